@@ -1,5 +1,5 @@
-# The commands of the project. Needs GNU make, a POSIX shell and Python 3.11 to 3.13 with pip; the rest is installed
-# into .venv, pinned with hashes. `make help` lists the targets.
+# Development commands. They need GNU make, a POSIX shell, and Python 3.11 to 3.13 with pip. Everything else is
+# installed into .venv, pinned with hashes. `make help` lists the targets.
 
 SHELL := /bin/sh
 VENV := .venv
@@ -8,8 +8,8 @@ BUILD := .build
 OPTIONAL := beancount relay console pdf peers tracing site
 PACKAGES := engine router cli apps chaos bench docs/generator client/postingengine client/postingengine_pytest.py
 
-# The first interpreter of a supported version that has pip; Debian's has no ensurepip, and need not. The distribution's
-# own is asked first: it is built with profile-guided optimization, which one's own builds seldom are.
+# Use the first supported interpreter that has pip; ensurepip is not needed. The distribution's interpreter is preferred,
+# because it is built with profile-guided optimization.
 PYTHON ?= $(shell for name in /usr/bin/python3 python3 python3.13 python3.12 python3.11; do \
 	$$name -c 'import sys, pip, venv; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' 2>/dev/null \
 	&& { echo $$name; break; }; done)
@@ -18,7 +18,7 @@ INSTALL = $(PIP) install --require-hashes
 APT = timeout 600 apt-get --quiet --yes -o DPkg::Lock::Timeout=300
 
 export HYPOTHESIS_PROFILE ?= dev
-# Python keeps the bytecode of each module: hundreds of processes start here.
+# Let Python cache bytecode, because the tests start hundreds of processes.
 unexport PYTHONDONTWRITEBYTECODE
 PROCESSES ?= $(shell nproc)
 SEEDS ?= 500
@@ -32,11 +32,11 @@ BUILDER ?= podman
 BASE ?= python:$(shell $(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])')-slim
 IMAGE ?= posting-engine:$(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 
-# One benchmark at a time: two would measure each other.
+# Run one benchmark at a time, because two would distort each other's results.
 ALONE = lock=$${TMPDIR:-/tmp}/posting-engine-bench.lock; flock --nonblock $$lock true \
-	|| echo "Another benchmark runs: this one waits for its end." >&2; exec flock $$lock
+	|| echo "Waiting for another benchmark to finish." >&2; exec flock $$lock
 
-# Two at a time: kernels compile while pip installs, and tests run beside checks.
+# Run two jobs, so that kernels compile while pip installs and tests run during the checks.
 MAKEFLAGS += --jobs=2
 
 .DELETE_ON_ERROR:
@@ -46,16 +46,16 @@ MAKEFLAGS += --jobs=2
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
 
-setup: $(BUILD)/dev.stamp $(BUILD)/kernels.stamp ## everything for development into .venv
+setup: $(BUILD)/dev.stamp $(BUILD)/kernels.stamp ## install everything for development into .venv
 
-setup-runtime: $(BUILD)/runtime.stamp $(BUILD)/kernels.stamp ## only what runs the engine into .venv
+setup-runtime: $(BUILD)/runtime.stamp $(BUILD)/kernels.stamp ## install only the engine into .venv
 
-console: ## add what `posting-engine console` needs
-relay: ## add what `posting-engine relay` needs
-pdf: ## add what statements as PDF need
-beancount: ## add what `posting-engine import beancount` needs
-peers: ## add what `make bench-peers` needs
-tracing: ## add what traces need
+console: ## install the dependencies of `posting-engine console`
+relay: ## install the dependencies of `posting-engine relay`
+pdf: ## install the dependencies of PDF statements
+beancount: ## install the dependencies of `posting-engine import beancount`
+peers: ## install the dependencies of `make bench-peers`
+tracing: ## install the dependencies of tracing
 $(OPTIONAL): %: $(BUILD)/%.stamp
 
 $(BIN)/python:
@@ -69,7 +69,7 @@ $(BUILD)/runtime.stamp: requirements/build.txt requirements/runtime.txt pyprojec
 	$(PIP) install --no-deps --no-build-isolation --editable .
 	@touch $@
 
-# All at once, which takes a third of the time of one after the other.
+# One pip command takes a third of the time of one command per file.
 $(BUILD)/dev.stamp: $(patsubst %,requirements/%.txt,dev $(OPTIONAL)) $(BUILD)/runtime.stamp
 	$(INSTALL) $(patsubst %,-r requirements/%.txt,dev $(OPTIONAL))
 	@touch $(OPTIONAL:%=$(BUILD)/%.stamp) $@
@@ -78,12 +78,12 @@ $(OPTIONAL:%=$(BUILD)/%.stamp): $(BUILD)/%.stamp: requirements/%.txt $(BUILD)/ru
 	$(INSTALL) -r $<
 	@touch $@
 
-# Compiled once, before several processes start and would each compile; other checkouts of the same kernels find them too.
+# Compile the kernels once, before several processes would each compile them. Other checkouts share the cache.
 $(BUILD)/kernels.stamp: $(BUILD)/runtime.stamp $(wildcard engine/core/*.py engine/core/*/*.py)
 	$(if $(HOME),NUMBA_CACHE_DIR=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/posting-engine) $(BIN)/posting-engine warm-up
 	@touch $@
 
-debian: ## install what requirements/debian.txt lists and is missing, where that can be done
+debian: ## install the missing packages of requirements/debian.txt, if apt-get can
 	@export DEBIAN_FRONTEND=noninteractive; missing=; \
 	for name in $$(sed 's/#.*//' requirements/debian.txt); do \
 		dpkg-query --show --showformat='$${Status}' $$name 2>/dev/null | grep -q ' installed$$' || missing="$$missing $$name"; done; \
@@ -96,7 +96,7 @@ requirements: $(BUILD)/dev.stamp ## pin requirements/*.in with hashes, for every
 		../$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
 		--no-emit-index-url --no-emit-find-links --no-header --no-annotate $$name.in --output-file $$name.txt || exit 1; done
 
-proto: $(BUILD)/dev.stamp ## generate the Python code of the contract
+proto: $(BUILD)/dev.stamp ## generate Python code from the .proto files
 	$(BIN)/python proto/contract.py generate
 
 reference: setup ## generate docs/reference from the code
@@ -105,40 +105,40 @@ reference: setup ## generate docs/reference from the code
 docs: $(BUILD)/site.stamp ## build the manual as a site in .build/site; fails on a broken link
 	$(BIN)/mkdocs build
 
-baseline: $(BUILD)/dev.stamp ## accept today's contract as the one that later changes must not break
+baseline: $(BUILD)/dev.stamp ## record the current gRPC API as the one that later changes must not break
 	$(BIN)/python proto/contract.py baseline
 
-check: $(BUILD)/dev.stamp ## format, lint, types, import contracts, generated code, contract
+check: $(BUILD)/dev.stamp ## check formatting, lint, types, imports, generated code and API compatibility
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy --strict $(PACKAGES)
 	$(BIN)/lint-imports
 	$(BIN)/python proto/contract.py check
 
-format: $(BUILD)/dev.stamp ## format and mend what ruff can mend
+format: $(BUILD)/dev.stamp ## format the code and apply ruff's fixes
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-test: ## before each change: checks, and every test but the long ones
+test: ## run the checks and every test that is not marked long
 	$(MAKE) --keep-going check test-quick
 
-# Each processor takes the next test when it has none. A test that hangs fails in the end, and says where it stood.
+# An idle worker takes tests from the others. A test that hangs times out and prints its stack.
 PYTEST = $(BIN)/pytest -q --dist=worksteal --max-worker-restart=4
 
-# Quick tests wait for timers and sockets nearly half of their time: two processes more keep the processors busy.
+# Quick tests spend nearly half of their time waiting, so two extra workers keep the CPUs busy.
 test-quick: setup
 	$(PYTEST) --numprocesses=$$(($(PROCESSES) + 2)) --timeout=300 -m "not long"
 
-test-failed: ## what failed in the last run, one test after the other
+test-failed: ## rerun the failed tests of the last run, one at a time
 	$(BIN)/pytest -q --timeout=900 --last-failed --last-failed-no-failures=none
 
-test-long: setup debian ## the rest: whole clusters killed at length, installs, and random tests with more examples
+test-long: setup debian ## run the long tests, and the random tests with more examples
 	HYPOTHESIS_PROFILE=ci $(PYTEST) --numprocesses=$(PROCESSES) --timeout=900 -m "long or hypothesis"
 
-demo: $(BUILD)/beancount.stamp $(BUILD)/kernels.stamp ## a real ledger through a cluster that is killed half-way
+demo: $(BUILD)/beancount.stamp $(BUILD)/kernels.stamp ## import a sample ledger while a leader is killed
 	$(BIN)/posting-engine demo
 
-image: image-wheels ## an image for containers: BUILDER=podman|buildah|docker BASE=one with Python and pip
+image: image-wheels ## build a container image: BUILDER=podman|buildah|docker BASE=an image with Python and pip
 	$(BUILDER) build --file deploy/Containerfile --build-arg BASE=$(BASE) --tag $(IMAGE) $(IMAGE_WHEELS)
 
 # The wheels are built in .venv, because an isolated build would compile the kernels with the newest Numba. The image
@@ -152,37 +152,37 @@ image-wheels: $(BUILD)/runtime.stamp
 	$(BUILD_WHEELS) --require-hashes $(IMAGE_REQUIREMENTS:%=-r requirements/%.txt)
 	$(BUILD_WHEELS) .
 
-up: setup-runtime ## a cluster on this machine, in ./data
+up: setup-runtime ## run a cluster on this machine, in ./data
 	$(BIN)/posting-engine up --folder data
 
-bench-smoke: setup-runtime ## a short benchmark: one line of JSON
+bench-smoke: setup-runtime ## run a short benchmark and print one line of JSON
 	$(ALONE) $(BIN)/python -m bench.smoke $(BENCH_OPTIONS)
 
-bench-secure: setup-runtime ## what TLS on every port costs: likewise
+bench-secure: setup-runtime ## measure the cost of TLS on every port
 	$(ALONE) $(BIN)/python -m bench.secure $(BENCH_OPTIONS)
 
-bench-contention: setup-runtime ## what hot accounts and a payroll cost: one line of JSON, and a page with plots
+bench-contention: setup-runtime ## measure hot accounts and a payroll, and write an HTML report
 	$(ALONE) $(BIN)/python -m bench.contention \
 		--groups $(BENCH_GROUPS) --replicas $(BENCH_REPLICAS) --report $(BUILD)/bench $(BENCH_OPTIONS)
 
-bench-peers: setup-runtime $(BUILD)/peers.stamp ## beside PostgreSQL, and TigerBeetle where you have it: likewise
+bench-peers: setup-runtime $(BUILD)/peers.stamp ## compare with PostgreSQL, and with TigerBeetle if it is installed
 	$(ALONE) $(BIN)/python -m bench.peers --report $(BUILD)/bench $(BENCH_OPTIONS)
 
-chaos: setup ## kill and cut the power, at length: KILLS=number IMAGES=number SEED=first
+chaos: setup ## kill processes and simulate power failures: KILLS=number IMAGES=number SEED=first
 	AT_LENGTH=1 KILLS=$(KILLS) IMAGES=$(IMAGES) SEED=$(SEED) $(BIN)/pytest -q -s tests/chaos
 
-chaos-controls: setup ## does the judge of `posting-engine chaos` find planted faults?
+chaos-controls: setup ## check that `posting-engine chaos` finds planted faults
 	$(BIN)/pytest -q -v tests/unit/chaos/test_judge_planted_faults.py
 
-crashpoints: setup ## kill nodes and routers at each step of cross-group transactions, in turn: SEED=first
+crashpoints: setup ## kill nodes and routers at each step of a cross-group transaction: SEED=first
 	CRASHPOINTS=all CRASHPOINTS_ENDED_S=5 SEED=$(SEED) $(BIN)/pytest -q -s tests/chaos/test_crashpoints.py
 
-simulate: setup ## the replicated log, then groups, routers and recovery workers, in virtual time: SEEDS=number SEED=first
+simulate: setup ## simulate the replicated log and whole clusters in virtual time: SEEDS=number SEED=first
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed $(SEED) --groups 3 --both
 	$(BIN)/python -m tests.equality --seeds $(SEEDS) --seed $(SEED)
 	$(BIN)/python -m tests.equality --split --seeds $(SEEDS) --seed $(SEED)
 
-clean: ## remove .venv and everything generated but data
+clean: ## remove .venv and all generated files, but keep ./data
 	rm -rf $(VENV) $(BUILD) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 	rm -rf *.egg-info client/*.egg-info
