@@ -1,12 +1,13 @@
 """Generates the reference of commands and flags from the help that Click prints."""
 
+import copy
 from collections.abc import Iterator
 from typing import Final
 
 import click
 
 from cli.main import ALIASES, posting_engine
-from docs.generator.markdown import format_code
+from docs.generator.markdown import ROOT, format_code
 
 HELP_COLUMNS: Final = 100
 
@@ -23,9 +24,19 @@ def _render_command(command: click.Command, name: str, parent: click.Context | N
     if parent is not None:
         path = context.command_path.split()[1:]
         yield f"{'#' * min(1 + len(path), 3)} {' '.join(path)}"
-    yield format_code(command.get_help(context))
+    yield format_code(_with_relative_paths(command).get_help(context))
     if isinstance(command, click.Group):
         for child_name in command.list_commands(context):
             child = command.get_command(context, child_name)
             if child is not None and not child.hidden and not (parent is None and child_name in ALIASES):
                 yield from _render_command(child, child_name, context)
+
+
+def _with_relative_paths(command: click.Command) -> click.Command:
+    """Return a copy of a command whose options' help does not depend on the location of the checkout."""
+    portable = copy.copy(command)
+    portable.params = [copy.copy(parameter) for parameter in command.params]
+    for parameter in portable.params:
+        if isinstance(parameter, click.Option) and parameter.help:
+            parameter.help = parameter.help.replace(f"{ROOT}/", "")
+    return portable

@@ -116,7 +116,7 @@ class Cluster:
         for node, source in zip(self.new, layout.grows, strict=True):
             node.journals, node.takes = self.nodes[source : source + 1], False
         self.routers = [RouterNode(name, config, self.wire) for name in (ROUTER, OTHER_ROUTER)]
-        self.cursors = dict(enumerate((*self.nodes, *self.routers)))
+        self.places = dict(enumerate((*self.nodes, *self.routers)))
         self.raised: list[BaseException] = []
         """Uncaught exceptions from nodes and routers."""
         for node in self.nodes:

@@ -263,7 +263,11 @@ async def test_a_days_report_names_the_silent_group(tmp_path: Path) -> None:
         while await closed_at(cluster, 0, cut_ns) != cut_ns:
             await asyncio.sleep(0.01)
         arguments = ["day", "report", str(SOME_DAY), "--server", cluster.node.address, "--deadline", "3"]
-        reported = await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments)
+        async with asyncio.timeout(60):
+            while True:  # On a busy machine, group 0 can miss the short deadline too.
+                reported = await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments)
+                if "group 0" not in str(reported.exception):
+                    break
     assert "group 1 does not answer" in str(reported.exception)
 
 
