@@ -13,6 +13,7 @@ import click
 from apps.common.account_names import TYPED_IDS_KEY
 from apps.common.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, load_folder_config
 from apps.common.cluster_reader import AllGroupsServer, cluster_reader
+from apps.common.conflicts import format_conflict_warning
 from apps.common.connection import STALE
 from apps.common.output import read_member_docstrings
 from apps.common.target import ClusterTarget
@@ -324,13 +325,14 @@ class DateType(click.ParamType[str]):
 
 
 def build_transfer_refusal(transfer_id: bytes, outcome: int, detail: str = "") -> EngineStopped:
-    """Build the error for a refused transfer, which also says that the id cannot be reused.
+    """Build the error for a refused transfer, with the next step that is safe for its outcome.
 
     `outcome` is the outcome's number, and `detail` is any further explanation.
     """
     message = f"{_format_refusal(transfer_id, outcome)}{f' ({detail})' if detail else ''}"
-    id_status = "keeps the outcome of the first request that used it" if is_conflict(outcome) else "stays refused"
-    return EngineStopped(ExitCode.REFUSED, f"{message}; this id {id_status}: use a new id to try again")
+    if is_conflict(outcome):
+        return EngineStopped(ExitCode.REFUSED, f"{message}; {format_conflict_warning(id_text(transfer_id))}")
+    return EngineStopped(ExitCode.REFUSED, f"{message}; this id stays refused: use a new id to try again")
 
 
 def build_account_refusal(command_id: bytes, outcome: int) -> EngineStopped:

@@ -15,6 +15,7 @@ from apps.beancount.changes import BookOptions, ImportChanges, ImportComparison
 from apps.beancount.plan import ImportPlan, PlannedAccount, compute_required_scales, make_plan
 from apps.beancount.posting import ChainPoster, PostingPace, ProgressCallback
 from apps.beancount.source import Balances, BeancountFile, SourceLocation
+from apps.common.conflicts import CONFLICT_NAME_PREFIX, format_conflict_warning
 from apps.common.connection import LedgerInfo, enum_value_name
 from apps.common.values import decimal_places
 from engine.core.bounds import BATCH_TRANSFERS_MAX
@@ -62,6 +63,8 @@ class ImportReport(NamedTuple):
                 message += "; --late posts them anyway"
             if self.held_back:
                 message += f"; new transactions that may replace these were not posted: {self.held_back}"
+            if conflicts := [id for id, name in self.refusals if name.startswith(CONFLICT_NAME_PREFIX)]:
+                message += f"; the id {conflicts[0]} was already used, and {format_conflict_warning(conflicts[0])}"
             raise EngineStopped(ExitCode.REFUSED, message)
         if self.assertions_failed:
             failure = self.assertions_failed[0]

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import click
 
 from apps.common.account_names import UNKNOWN_ACCOUNT_PATTERN, build_rename_hint
+from apps.common.conflicts import CONFLICT_NAME_PREFIX, format_conflict_warning
 from apps.common.connection import Server
 from apps.common.output import json_option, print_json, print_line, print_table, report_progress
 from apps.common.values import format_amount, id_text
@@ -216,10 +217,22 @@ def run_postings(
             )
         _print_results(job, summary(totals), counts, unserved)
     if unserved:
-        message = f"{len(unserved)} of {len(postings.rows)} could not be served"
-        advice = "fix the reasons, and run the same command again to pay the rest"
-        payroll_hint = "; correct wrong lines in the file that --unserved writes" if job.kind == "payroll" else ""
-        raise EngineStopped(ExitCode.REFUSED, f"{message}: {advice}{payroll_hint}")
+        raise build_unserved_error(job.kind, unserved, len(postings.rows))
+
+
+def build_unserved_error(job_kind: str, unserved: list[dict[str, str]], payment_count: int) -> EngineStopped:
+    """Build the error for a job that left payments unpaid, with a warning if an id was already used."""
+    message = (
+        f"{len(unserved)} of {payment_count} could not be served: "
+        "fix the reasons, and run the same command again to pay the rest"
+    )
+    if job_kind == "payroll":
+        message += "; correct wrong lines in the file that --unserved writes"
+    if conflicts := [payment["transfer"] for payment in unserved if payment["reason"].startswith(CONFLICT_NAME_PREFIX)]:
+        message += f"; the id {conflicts[0]} was already used, and {format_conflict_warning(conflicts[0])}"
+        if len(conflicts) > 1:
+            message += f"; do the same for all {len(conflicts)} payments with an ID_REUSED reason"
+    return EngineStopped(ExitCode.REFUSED, message)
 
 
 _LOOP_META_KEY: Final = f"{__name__}.loop"

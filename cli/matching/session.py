@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import click
 
+from apps.common.conflicts import format_conflict_warning
 from apps.common.connection import Server
 from apps.common.output import print_line, print_table
 from apps.common.values import format_amount, id_text
@@ -716,8 +717,9 @@ class MatchingSession:
         transfer = assign_unused_id(self._client, transfer, reconciliation.entries)
         result = self._client.post_transfer(transfer)
         if is_conflict(result.outcome):
-            message = f"{id_text(result.id)} repaired this with another account meanwhile"
-            raise EngineStopped(ExitCode.REFUSED, f"{message}: reverse that first if it was the wrong one")
+            message = f"{id_text(result.id)} was already used to repair this item with another account"
+            warning = format_conflict_warning(id_text(result.id))
+            raise EngineStopped(ExitCode.REFUSED, f"{message}; {warning}, and reverse it if the account was wrong")
         if not result.posted:
             message = f"{id_text(result.id)} was refused, {result.outcome.name}: {explain_outcome(result.outcome)}"
             raise EngineStopped(

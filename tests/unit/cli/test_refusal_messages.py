@@ -3,12 +3,21 @@
 import pytest
 from click.testing import CliRunner
 
+from apps.beancount.importer import ImportReport
+from apps.common.conflicts import CONFLICT_NAME_PREFIX
+from cli.jobs.runner import build_unserved_error
 from cli.main import posting_engine
-from cli.options import build_account_refusal, build_transfer_refusal
-from engine.exit_codes import ExitCode
+from cli.options import build_account_refusal, build_transfer_refusal, explain_outcome
+from engine.core.outcomes import is_conflict
+from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.outcomes import Outcome
 
 ID = bytes(15) + b"\7"
+ID_TEXT = "00000000-0000-0000-0000-000000000007"
+CONFLICT_WARNING = (
+    "the first transfer with this id may have moved money: "
+    f"look it up with `posting-engine transfer {ID_TEXT}` before you pay again"
+)
 
 
 def test_a_refusal_says_why_and_that_its_id_is_spent() -> None:
@@ -20,11 +29,23 @@ def test_a_refusal_says_why_and_that_its_id_is_spent() -> None:
     )
 
 
-def test_a_conflict_does_not_say_that_the_first_body_was_refused() -> None:
-    told = str(build_transfer_refusal(ID, Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT))
-    assert "a different amount" in told and told.endswith(
-        "keeps the outcome of the first request that used it: use a new id to try again"
-    )
+@pytest.mark.parametrize("outcome", [outcome for outcome in Outcome if is_conflict(outcome)])
+def test_a_conflict_warns_that_money_may_have_moved_and_suggests_no_new_id(outcome: Outcome) -> None:
+    message = str(build_transfer_refusal(ID, outcome))
+    assert message == f"{ID_TEXT} was refused, {outcome.name}: {explain_outcome(outcome)}; {CONFLICT_WARNING}"
+    assert outcome.name.startswith(CONFLICT_NAME_PREFIX), "jobs and imports recognize a conflict by its name"
+
+
+@pytest.mark.parametrize(("reason", "warns"), [("ID_REUSED_WITH_DIFFERENT_AMOUNT", True), ("DAY_CLOSED", False)])
+def test_jobs_and_imports_warn_about_a_conflict_behind_another_refusal(reason: str, warns: bool) -> None:
+    refusals = [("another id", "INSUFFICIENT_FUNDS"), (ID_TEXT, reason)]
+    unserved = [{"transfer": transfer, "reason": name} for transfer, name in refusals]
+    assert (CONFLICT_WARNING in str(build_unserved_error("payroll", unserved, 5))) == warns
+
+    report = ImportReport._make([0] * len(ImportReport._fields))._replace(refused=2, refusals=refusals)
+    with pytest.raises(EngineStopped) as stopped:
+        report.require_clean()
+    assert (CONFLICT_WARNING in str(stopped.value)) == warns
 
 
 @pytest.mark.parametrize("outcome", [one for one in Outcome if one >= 10])

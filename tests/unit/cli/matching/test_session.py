@@ -627,7 +627,8 @@ def test_a_repair_to_another_account_at_the_same_time_is_refused(
     found = session.reconcile()
     (item,) = found.decision.items()
     session.repair(found, item, OTHER)
-    with pytest.raises(EngineStopped, match="repaired this with another account meanwhile: reverse that first"):
+    warning = "repair this item with another account; .* may have moved money: look it up .* and reverse it"
+    with pytest.raises(EngineStopped, match=warning):
         session.repair(found, item, id_of_name("a third").bytes)
 
 
