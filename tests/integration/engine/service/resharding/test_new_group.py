@@ -89,7 +89,7 @@ class Idle:
     def group_has_slots(self, _: int) -> bool:
         return False
 
-    async def change(self, extra: bytes, _: str, *, frees: bool = False) -> None:
+    async def log_change(self, extra: bytes, _: str, *, frees: bool = False) -> None:
         change = decode_change(extra)
         assert isinstance(change, AwaitCutover) and frees is change.is_over, "others wait for that"
         self.logged += 1
@@ -112,10 +112,14 @@ async def test_what_begins_while_accounts_move_waits_for_that(tmp_path: Path) ->
         return SimpleNamespace(caller=SimpleNamespace(epoch=1), deadline_s=loop.time() + 60, **kind)
 
     await pause.pause_and_drain(1)
-    await pause.wait_until_allowed(submission(begins=False, only_begins=False))  # another group has it on record
+    await pause.wait_until_allowed(
+        submission(starts_transaction=False, only_starts_transfers=False)
+    )  # another group has it on record
     with pytest.raises(CallFailed, match="about to move"):  # another group may have to wait for it
-        await pause.wait_until_allowed(submission(begins=True, only_begins=False))
-    begun = asyncio.create_task(pause.wait_until_allowed(submission(begins=True, only_begins=True)))
+        await pause.wait_until_allowed(submission(starts_transaction=True, only_starts_transfers=False))
+    begun = asyncio.create_task(
+        pause.wait_until_allowed(submission(starts_transaction=True, only_starts_transfers=True))
+    )
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     assert pause.is_active and not begun.done()

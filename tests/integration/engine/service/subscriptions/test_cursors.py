@@ -488,13 +488,13 @@ async def test_a_new_leader_forgets_what_it_has_yet_to_apply() -> None:
     logged: list[bytes] = []
 
     async def read(*_: object) -> None:
-        book.places = (BOOKS,)
+        book.cursors = (BOOKS,)
 
     async def change(data: bytes, _: str) -> None:
         logged.append(data)
 
-    book, place = SimpleNamespace(places=()), SimpleNamespace(group=0)
-    machine, batcher = SimpleNamespace(book=book), SimpleNamespace(change=change)
+    book, place = SimpleNamespace(cursors=()), SimpleNamespace(group=0)
+    machine, batcher = SimpleNamespace(book=book), SimpleNamespace(log_change=change)
     leader: Any = SimpleNamespace(machine=machine, batcher=batcher, identity=place, is_leader=True, read=read)
     request = KeepPlaceRequest(subscription="books", instance=identity(1), action=cursors.FORGET)
     await cursors.SubscriptionCursors(leader).handle_request(
