@@ -226,7 +226,7 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, plain: bool) -> None:
     print_line(
         "What was acknowledged later is missing: let callers send again, with the same ids, what they sent since then."
     )
-    print_start_instructions(folder, secure=result.secure)
+    print_start_instructions(folder, secure=result.secure, promoted=True)
 
 
 def _load_standby_config(folder: Path) -> ClusterConfig:

@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
+from enum import StrEnum
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -60,6 +61,16 @@ class CertificateSpec(NamedTuple):
     """The identity, such as node/0/a, in the format of `engine.rpc.security.certificates`."""
     hosts: tuple[str, ...] = ()
     """The host names and addresses at which the process serves. Empty for a client."""
+
+
+class CertificateProblem(StrEnum):
+    """A reason to reissue a certificate. Each value completes the phrase "certificates that"."""
+
+    OTHER_CLUSTER = "do not name this cluster's id, which `promote` changes"
+    OTHER_KEY = "do not match their keys"
+    OTHER_AUTHORITY = f"are not signed directly by an authority in {AUTHORITY_FILE}"
+    HOST_MISSING = "do not name all hosts of their process"
+    EXPIRING = f"have expired or expire within {RENEWAL_WINDOW.days} days"
 
 
 class CertificateAuthority(NamedTuple):
@@ -143,14 +154,16 @@ def write_signing_requests(
 ) -> list[Path]:
     """Write signing requests for an external certificate authority, creating missing keys, and return their paths.
 
-    A certificate that is not about to expire is skipped unless `renew` is set. Raises `EngineStopped`.
+    A certificate that belongs to this cluster and is not about to expire is skipped unless `renew` is set. Raises
+    `EngineStopped`.
     """
     paths = []
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for spec in specs:
             cert, key_file = certificate_paths(folder, spec.name)
-            if cert.exists() and key_file.exists() and not renew and not _expires_soon(cert):
+            is_current = _has_identity(cert, cluster_id, spec) and not _expires_soon(cert)
+            if is_current and key_file.exists() and not renew:
                 continue
             key = _load_private_key(key_file) if key_file.exists() else ec.generate_private_key(ec.SECP256R1())
             builder = x509.CertificateSigningRequestBuilder().subject_name(_build_subject(spec.name))
@@ -186,19 +199,26 @@ def _needs_certificate(folder: Path, cluster_id: str, spec: CertificateSpec) -> 
     cert, key = certificate_paths(folder, spec.name)
     if not cert.exists() or not key.exists():
         return True
-    is_good = (
-        _has_required_names(cert, cluster_id, spec)
-        and _has_matching_key(cert, key)
-        and _is_trusted(folder, cert)
-        and not _expires_soon(cert)
-    )
-    return (folder / AUTHORITY_KEY).exists() and not is_good
+    return (folder / AUTHORITY_KEY).exists() and find_problem(folder, cluster_id, spec) is not None
 
 
-def _has_required_names(cert: Path, cluster_id: str, spec: CertificateSpec) -> bool:
-    """Return whether a certificate names the current cluster id, which promotion changes, and all required hosts."""
-    is_own = spiffe_uri(cluster_id, spec.name) in (str(name.value) for name in _read_alternative_names(cert))
-    return is_own and {*map(_to_general_name, spec.hosts)} <= {*map(_to_general_name, _read_hosts(cert))}
+def find_problem(folder: Path, cluster_id: str, spec: CertificateSpec) -> CertificateProblem | None:
+    """Return why an existing certificate should be reissued, or None if it needs no change."""
+    cert, key = certificate_paths(folder, spec.name)
+    if not _has_identity(cert, cluster_id, spec):
+        return CertificateProblem.OTHER_CLUSTER
+    if not _has_matching_key(cert, key):
+        return CertificateProblem.OTHER_KEY
+    if not _is_trusted(folder, cert):
+        return CertificateProblem.OTHER_AUTHORITY
+    if not {*map(_to_general_name, spec.hosts)} <= {*map(_to_general_name, _read_hosts(cert))}:
+        return CertificateProblem.HOST_MISSING
+    return CertificateProblem.EXPIRING if _expires_soon(cert) else None
+
+
+def _has_identity(cert: Path, cluster_id: str, spec: CertificateSpec) -> bool:
+    """Return whether a certificate names its owner under the current cluster id, which promotion changes."""
+    return spiffe_uri(cluster_id, spec.name) in (str(name.value) for name in _read_alternative_names(cert))
 
 
 def _read_hosts(cert: Path) -> tuple[str, ...]:

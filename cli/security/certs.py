@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -24,6 +24,9 @@ from engine.core.roles import Policy
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import AUTHORITY_FILE
+
+if TYPE_CHECKING:
+    from cli.security.certificates import CertificateSpec
 
 VALIDITY_DAYS_DEFAULT: Final = 365
 _SECURITY_SECTION: Final = (
@@ -79,8 +82,11 @@ def was_secure(archive: Path | None, settings: Settings) -> bool:
     return settings.roles.policy is not Policy.OFF or (archive is not None and is_secure(archive))
 
 
-def print_start_instructions(folder: Path, *, secure: bool) -> None:
-    """Print how to start a restored or standby cluster. `secure` says whether its source cluster was secure."""
+def print_start_instructions(folder: Path, *, secure: bool, promoted: bool = False) -> None:
+    """Print how to start a restored, standby or promoted cluster.
+
+    `secure` says whether its source cluster was secure.
+    """
     start, section = f"posting-engine up --folder {folder}", load_config(folder / FILE_NAME).security
     requires_tls = isinstance(section, SecurityConfig) and section.plain is PlainTextMode.REFUSED
     if secure and not requires_tls:
@@ -92,7 +98,11 @@ def print_start_instructions(folder: Path, *, secure: bool) -> None:
         return
     prefix = "It was secure, and nobody gets in" if requires_tls else "It does not start"
     print_line(f"{prefix} before it has certificates of its own. Make them, for each caller, too:")
-    print_line(f"  posting-engine certs --folder {folder} --client NAME")
+    print_line(f"  posting-engine certs --folder {folder} {'--renew ' if promoted else ''}--client NAME")
+    if promoted:
+        print_line("The standby's certificates are invalid now, because the promotion changed the cluster id.")
+        print_line(f"If they came from `certs`, put ca.key into {section.folder} first.")
+        print_line("If you use your own certificate authority, add --requests and have the requests signed.")
     print_line(f"Then start it with: {start}")
 
 
@@ -193,6 +203,7 @@ def certs(
     existing_clients = [
         spec for spec in build_client_specs(list_clients(certificate_folder)) if spec not in specs
     ]  # Renew these too.
+    problems = ""
     if requests:
         paths = write_signing_requests(certificate_folder, config.cluster_id, [*specs, *existing_clients], renew=renew)
         advice = (
@@ -203,17 +214,46 @@ def certs(
             certificate_folder, config.cluster_id, [*specs, *existing_clients], days, renew=renew
         )
         advice = f"keep {certificate_folder / 'ca.key'} to yourself"
-    click.echo("\n".join(_describe_result(paths, advice, path if section is None else None)))
+        if not paths:
+            problems = _check_without_authority_key(certificate_folder, config.cluster_id, [*specs, *existing_clients])
+    click.echo("\n".join(_describe_result(paths, advice, problems, path if section is None else None)))
 
 
-def _describe_result(paths: list[Path], advice: str, plain: Path | None) -> Iterator[str]:
+def _check_without_authority_key(folder: Path, cluster_id: str, specs: "list[CertificateSpec]") -> str:
+    """Describe the certificates that only the missing ca.key kept from being reissued, or return "" if there are none.
+
+    Raises `EngineStopped` if a certificate belongs to another cluster id, because no process accepts it.
+    """
+    from cli.security.certificates import AUTHORITY_KEY, CertificateProblem, find_problem
+
+    names: dict[CertificateProblem, list[str]] = {}
+    for spec in specs:
+        if problem := find_problem(folder, cluster_id, spec):
+            names.setdefault(problem, []).append(spec.name)
+    if not names:
+        return ""
+    findings = "; ".join(f"certificates that {problem}: {', '.join(owners)}" for problem, owners in names.items())
+    message = (
+        f"{AUTHORITY_KEY} is missing, so it cannot sign replacements for {findings}. To reissue them, put "
+        f"{AUTHORITY_KEY} into {folder} and run this command with --renew. If you use your own certificate authority, "
+        "run it with --renew --requests and have the requests signed"
+    )
+    if CertificateProblem.OTHER_CLUSTER in names:
+        raise EngineStopped(ExitCode.CONFIG_INVALID, message)
+    return message
+
+
+def _describe_result(paths: list[Path], advice: str, problems: str, plain: Path | None) -> Iterator[str]:
     """Yield messages about the files created and the next steps.
 
+    `problems` describes the certificates that could not be reissued.
     `plain` is the cluster.yml if it does not enable TLS yet.
     """
     if paths:
         subject = paths[0].name if len(paths) == 1 else f"{len(paths)} files"
         yield f"Made {subject} in {paths[0].parent}: {advice}."
+    elif problems:
+        yield f"Nothing was made: {problems}."
     else:
         yield "Nothing was made: all certificates exist and are valid for at least 30 days."
     if plain is not None:

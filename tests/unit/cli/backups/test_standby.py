@@ -380,6 +380,7 @@ def test_what_is_made_of_a_secure_cluster_stays_closed_until_it_has_certificates
     with pytest.raises(EngineStopped, match="`posting-engine certs` makes them"):
         load_security(config, node_name(0, "a"))
     told = next(line for line in done.output.splitlines() if "posting-engine certs" in line)
+    assert ("--renew" in told) == ("ca.key" in done.output) == (command == "promote")
     assert asked(*told.replace("NAME", "shop").split()[1:]).exit_code == 0
     assert load_operator_credentials(config) is not None
     assert load_security(config, node_name(0, "a")) is not None

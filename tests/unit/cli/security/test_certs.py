@@ -243,3 +243,35 @@ def test_a_host_may_have_letters_beyond_ascii(tmp_path: Path, config: ClusterCon
     cert = x509.load_pem_x509_certificate((tmp_path / "certificates" / f"{CONSOLE}.pem").read_bytes())
     names = cert.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert "xn--bcher-kva.example" in names.get_values_for_type(x509.DNSName)
+
+
+def change_cluster_id(folder: Path, config: ClusterConfig) -> None:
+    path = folder / FILE_NAME
+    path.write_text(path.read_text().replace(config.cluster_id, "b" * 32))
+
+
+def test_certificates_of_a_former_cluster_id_are_reported_without_the_authority_key(
+    tmp_path: Path, config: ClusterConfig
+) -> None:
+    certs(tmp_path)
+    change_cluster_id(tmp_path, config)
+    key = tmp_path / "certificates" / "ca.key"
+    key.rename(tmp_path / "ca.key")
+    refused = certs(tmp_path).exception
+    assert isinstance(refused, EngineStopped)
+    assert refused.code == ExitCode.CONFIG_INVALID
+    assert f"put ca.key into {key.parent}" in str(refused)
+    assert "--renew" in str(refused)
+    assert f"Made {len(NAMES)} files" in certs(tmp_path, "--requests").output
+    (tmp_path / "ca.key").rename(key)
+    assert f"Made {len(NAMES)} files" in certs(tmp_path, "--renew").output
+
+
+def test_expiring_certificates_are_reported_without_the_authority_key(tmp_path: Path, config: ClusterConfig) -> None:
+    certs(tmp_path, "--days", "10")
+    (tmp_path / "certificates" / "ca.key").unlink()
+    result = certs(tmp_path)
+    assert result.exit_code == 0
+    assert "valid for at least" not in result.output
+    assert "node/0/a" in result.output
+    assert "put ca.key into" in result.output
