@@ -37,11 +37,11 @@ import { type Followed, type Follower, following, type Result, resultOf, type Tr
 const ITEMS_MAX = 8190;
 const MISSING_RESULT_STATUS = { code: status.UNKNOWN, message: "the server's response has no result for this item", details: [] };
 const MISSING_RESULT: ResultMessage = { outcome: 0, fault: null, replayed: false };
-/** The error for an older engine that silently ignored the name or velocity limits of a request. */
+/** The error for an older engine that silently ignored the name, velocity limits or limit time zone of a request. */
 const LIMITS_IGNORED: Told = {
   code: status.UNIMPLEMENTED,
   message:
-    "the engine runs a version without account names or velocity limits, and applied this request without them:" +
+    "the engine runs a version without account names, velocity limits or limit time zones, and applied this request without them:" +
     " upgrade it, then set them with an account update",
   reason: "LIMITS_IGNORED",
   mayBeLogged: false,
@@ -68,10 +68,11 @@ interface ResultMessage {
   fault: StatusMessage | null;
   replayed: boolean;
   knowsLimits?: boolean;
+  knowsLimitsTimeZone?: boolean;
 }
 
-/** For each item of a call, whether it is a reservation and whether it sets velocity limits. */
-type ItemTraits = Partial<Record<"holds" | "limited", readonly boolean[]>>;
+/** For each item of a call, whether it is a reservation, sets velocity limits, or sets their time zone. */
+type ItemTraits = Partial<Record<"holds" | "limited" | "zoned", readonly boolean[]>>;
 
 interface TransfersPage extends Page {
   transfers: FoundMessage[];
@@ -168,7 +169,8 @@ export class PostingClient {
   /** Creates up to 8190 accounts, and returns one `Result` or `Fault` per account, in order. A retry is safe. */
   async createAccounts(accounts: readonly Account[]): Promise<(Result | Fault)[]> {
     const request = { accounts: requireBatchSize(accounts).map(accountMessage) };
-    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id), { limited: accounts.map(namesLimits) });
+    const traits = { limited: accounts.map(namesLimits), zoned: accounts.map(({ limitsTimeZone }) => Boolean(limitsTimeZone)) };
+    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id), traits);
   }
 
   /**
@@ -180,7 +182,8 @@ export class PostingClient {
   async updateAccount(account: AccountState, change: AccountChange): Promise<Result> {
     const id = change.id ?? newId();
     const request = { updates: [updateMessage(account, { ...change, id })] };
-    return singleResult(await this.#sendBatch("UpdateAccounts", request, [id], { limited: [namesLimits(change) || change.name !== undefined] }));
+    const traits = { limited: [namesLimits(change) || change.name !== undefined], zoned: [Boolean(change.limitsTimeZone)] };
+    return singleResult(await this.#sendBatch("UpdateAccounts", request, [id], traits));
   }
 
   /** Reads one account with its version and balance. Throws a `Fault` if it does not exist. */
@@ -282,7 +285,7 @@ export class PostingClient {
   }
 
   /** Retries a batch until each item has an outcome or a fault. An item keeps the first outcome that it receives. */
-  async #sendBatch(method: string, request: object, ids: readonly string[], { holds = [], limited = [] }: ItemTraits): Promise<(Result | Fault)[]> {
+  async #sendBatch(method: string, request: object, ids: readonly string[], { holds = [], limited = [], zoned = [] }: ItemTraits): Promise<(Result | Fault)[]> {
     // Keep the first outcome, because a retry for other items would report this one as replayed.
     const outcomes: (Result | Fault | undefined)[] = [];
     const inDoubt = new Set<number>(); // Items that an attempt may have logged.
@@ -291,10 +294,11 @@ export class PostingClient {
       hasResponded = true;
       let retryStatus: Told | undefined;
       const results = ids.map((id, index) => {
-        const { answer, outcome, fault, replayed, knowsLimits } = response.results[index] ?? MISSING_RESULT;
+        const { answer, outcome, fault, replayed, knowsLimits, knowsLimitsTimeZone } = response.results[index] ?? MISSING_RESULT;
         if (answer === "outcome") {
           const result = resultOf(id, outcome, replayed, holds[index] ?? false);
-          outcomes[index] ??= result.posted && limited[index] && !knowsLimits ? new Fault(LIMITS_IGNORED, false, [id]) : result;
+          const isIgnored = (limited[index] && !knowsLimits) || (zoned[index] && !knowsLimitsTimeZone);
+          outcomes[index] ??= result.posted && isIgnored ? new Fault(LIMITS_IGNORED, false, [id]) : result;
         }
         if (outcomes[index] !== undefined) {
           return outcomes[index];

@@ -238,6 +238,24 @@ test("an engine that passes over limits is noticed", async () => {
   assert.deepEqual(outcomes(told), ["LIMITS_IGNORED", "ACCOUNT_CREATED"]);
 });
 
+test("an engine that ignores the time zone of limits is noticed", async () => {
+  const known = { outcome: "OUTCOME_ACCOUNT_CREATED", knowsLimits: true };
+  const created = encode("postingengine.v1.CreateAccountsResponse", { results: [known, known, { ...known, knowsLimitsTimeZone: true }] });
+  const updated = encode("postingengine.v1.UpdateAccountsResponse", { results: [{ ...known, outcome: "OUTCOME_ACCOUNT_UPDATED" }] });
+  const port = await serve("CreateAccounts", (_, answer) => answer!(null, created), { UpdateAccounts: (_, answer) => answer!(null, updated) });
+  const older = new PostingClient(`127.0.0.1:${port}`);
+  try {
+    const card = { ledger: 1, debitLimits: { dayMax: 70n } };
+    const zoned = { ...card, limitsTimeZone: "Asia/Tokyo" };
+    const results = await older.createAccounts([zoned, card, zoned].map((account) => ({ ...account, id: newId() })));
+    assert.deepEqual(outcomes(results), ["LIMITS_IGNORED", "ACCOUNT_CREATED", "ACCOUNT_CREATED"]);
+    const state = { id: newId(), ledger: 1, version: 1, flags: [], overdraftLimit: 0n };
+    await assert.rejects(older.updateAccount(state as never, { limitsTimeZone: "business" }), { reason: "LIMITS_IGNORED" });
+  } finally {
+    older.close();
+  }
+});
+
 test("the life of a transfer has every step, and who asked", async () => {
   const [bank, alice] = await accounts();
   const payment = { id: newId(), debit: bank, credit: alice, amount: 9n, ledger: 1 };
