@@ -10,7 +10,7 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from apps.beancount.plan import PlannedTransfer
-from apps.common.connection import enum_value_name, format_fault, is_known_not_logged, status_of
+from apps.common.connection import enum_value_name, format_fault, is_known_not_logged, raise_if_too_large, status_of
 from apps.common.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.sockets import open_channel
@@ -168,6 +168,7 @@ class ChainPoster:
         try:
             response = await self._stub.PostTransfers(request, timeout=self._attempt_timeout_s(attempt))
         except grpc.aio.AioRpcError as error:
+            raise_if_too_large("the import stopped, and it resumes when you start it again", error)
             self._note_fault(status_of(error), len(transfers))
             return chains
         finally:
@@ -230,6 +231,7 @@ async def connect(address: str, credentials: grpc.ChannelCredentials | None = No
         try:
             yield channel
         except grpc.aio.AioRpcError as error:
+            raise_if_too_large(address, error)
             raise EngineStopped(ExitCode.UNREACHABLE, f"{address}: {format_fault(status_of(error))}") from error
 
 

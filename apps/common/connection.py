@@ -35,7 +35,7 @@ from engine.rpc.faults import (
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, open_blocking_channel, open_channel
 from postingengine import NotAllowed
 from postingengine.certificates import Shown, refused_by_grpc
-from postingengine.faults import MESSAGE_TOO_LARGE, told_by_error
+from postingengine.faults import MESSAGE_TOO_LARGE, Told, told_by_error
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.finding_pb2 import ListAccountsRequest
@@ -231,7 +231,7 @@ class Server:
             try:
                 return self._call_once(self._route_to_leader(method), request, max(deadline - sent_s, 0.001))
             except grpc.RpcError as error:
-                _raise_if_too_large(self.address, error)
+                raise_if_too_large(self.address, error)
                 self._leader_timeout.record_timeout(time.monotonic() - sent_s)
                 status = most_informative_status(status_of(error), status)
                 if self._switch_leader(leader_address_in(status_of(error))) and time.monotonic() < deadline:
@@ -329,15 +329,20 @@ class Server:
         return EngineStopped(ExitCode.REFUSED, f"{self.address} {problem}")
 
 
-def _raise_if_too_large(address: str, error: Any) -> None:
-    """Raise `EngineStopped` if a call exceeded gRPC's message size limit.
+def size_limit_failure(error: Any) -> Told | None:
+    """Return the failure of a call that exceeded gRPC's message size limit, or None for any other error.
 
     gRPC reports this limit with the same status code as overload, but a retry would fail in the same way.
     """
     status = told_by_error(error)
-    if status.reason == MESSAGE_TOO_LARGE:
+    return status if status.reason == MESSAGE_TOO_LARGE else None
+
+
+def raise_if_too_large(context: str, error: Any) -> None:
+    """Raise `EngineStopped`, with `context` before its message, if a call exceeded gRPC's message size limit."""
+    if (status := size_limit_failure(error)) is not None:
         warning = "; the request may have taken effect" if status.may_be_logged else ""
-        raise EngineStopped(ExitCode.REFUSED, f"{address}: {status.message}{warning}") from error
+        raise EngineStopped(ExitCode.REFUSED, f"{context}: {status.message}{warning}") from error
 
 
 def most_informative_status(fault: Status, previous: Status) -> Status:

@@ -18,6 +18,7 @@ from apps.common.connection import (
     is_known_not_logged,
     is_permission_denied,
     most_informative_status,
+    size_limit_failure,
     status_of,
 )
 from apps.common.output import json_option, print_json
@@ -190,6 +191,10 @@ def _post_with_retries(server: Server, transfer: Transfer) -> TransferResult:
         try:
             result = server.posting.PostTransfers(request, timeout=remaining_s, wait_for_ready=True).results[0]
         except grpc.RpcError as error:
+            if (too_large := size_limit_failure(error)) is not None:
+                may_be_logged |= too_large.may_be_logged
+                reported_fault = Status(code=too_large.code.value[0], message=too_large.message)
+                break
             fault = status_of(error)
         else:
             if not result.HasField("fault"):

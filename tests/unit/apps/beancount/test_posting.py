@@ -117,7 +117,7 @@ async def test_a_fault_that_can_never_heal_ends_the_import() -> None:
 
 async def test_without_an_answer_for_too_long_the_import_stops_and_says_that_it_resumes() -> None:
     engine = FakeEngine(*[grpc.StatusCode.UNAVAILABLE] * 50)
-    async with served(engine, give_up_s=0.0) as poster:
+    async with served(engine, retry_timeout_s=0.0) as poster:
         with pytest.raises(EngineStopped, match="it resumes") as stopped:
             await poster.post([chain(1)])
     assert stopped.value.code == ExitCode.UNREACHABLE
@@ -141,3 +141,18 @@ async def test_legs_of_a_transaction_are_linked() -> None:
     async with served(engine) as poster:
         await poster.post([chain(1, 3)])
     assert [list(one.flags) for one in engine.posted.values()] == [[1], [1], []]
+
+
+async def test_a_batch_above_the_message_size_limit_is_not_retried() -> None:
+    server = grpc.aio.server(options=[("grpc.max_receive_message_length", 16)])
+    add_PostingServiceServicer_to_server(FakeEngine(), server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        async with connect(f"127.0.0.1:{port}") as channel:
+            poster = ChainPoster(channel, {"USD": 1}, PostingPace(retry_timeout_s=1), lambda _: None)
+            with pytest.raises(EngineStopped, match="too large for gRPC") as stopped:
+                await poster.post([chain(1)])
+    finally:
+        await server.stop(None)
+    assert (stopped.value.code, poster.tally.unknown) == (ExitCode.REFUSED, 0)

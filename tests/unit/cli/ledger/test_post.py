@@ -1,0 +1,46 @@
+"""`post` does not retry a message that is too large for gRPC, and says whether the money may have moved."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+import pytest
+
+from apps.common.connection import Server
+from cli.ledger.post import _post_with_retries
+from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.v1.transfer_pb2 import Transfer
+
+OUTAGE = (grpc.StatusCode.UNAVAILABLE, "the connection broke")
+LARGE_REQUEST = (grpc.StatusCode.RESOURCE_EXHAUSTED, "SERVER: Received message larger than max (90 vs. 16)")
+LARGE_RESPONSE = (grpc.StatusCode.RESOURCE_EXHAUSTED, "CLIENT: Received message larger than max (90 vs. 16)")
+
+
+@pytest.mark.parametrize(
+    ("failures", "exit_code", "advice"),
+    [
+        ([LARGE_REQUEST], ExitCode.REFUSED, "nothing was posted"),
+        ([LARGE_RESPONSE], ExitCode.UNREACHABLE, "the money may have moved"),
+        ([OUTAGE, LARGE_REQUEST], ExitCode.UNREACHABLE, "the money may have moved"),
+    ],
+)
+def test_the_message_size_limit_ends_the_retries(
+    failures: list[tuple[grpc.StatusCode, str]], exit_code: ExitCode, advice: str
+) -> None:
+    requests: list[bytes] = []
+
+    def fail(request: bytes, context: grpc.ServicerContext) -> None:
+        requests.append(request)
+        context.abort(*failures[min(len(requests), len(failures)) - 1])
+
+    methods = {"PostTransfers": grpc.unary_unary_rpc_method_handler(fail)}
+    handler = grpc.method_handlers_generic_handler("postingengine.v1.PostingService", methods)
+    engine = grpc.server(ThreadPoolExecutor(1), handlers=[handler])
+    port = engine.add_insecure_port("127.0.0.1:0")
+    engine.start()
+    try:
+        with Server(f"127.0.0.1:{port}", 10) as server, pytest.raises(EngineStopped, match=advice) as stopped:
+            _post_with_retries(server, Transfer(id=b"t" * 16))
+    finally:
+        engine.stop(None)
+    assert "too large for gRPC" in str(stopped.value)
+    assert (stopped.value.code, len(requests)) == (exit_code, len(failures))
