@@ -15,7 +15,7 @@ from apps.common.extras import import_extra
 from apps.common.output import json_option, print_json, print_line, print_table
 from apps.common.values import NS_PER_S, format_timestamp, id_text
 from apps.relay.envelope import parse_kind_and_subject
-from apps.relay.redaction import hide_from_process_list, redact_address
+from apps.relay.redaction import hide_from_process_list
 from apps.relay.rows import list_flag_names
 from apps.relay.runner import (
     BACKOFF_S_MIN,
@@ -31,6 +31,7 @@ from cli.ledger.accounts import require_accounts_exist
 from cli.ledger.event_options import EventFilterOptions, build_event_filter, with_event_filter
 from cli.options import TIME, Command, with_router
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.redaction import redact_address
 from postingengine import AccountFlag, Client, Fault
 from postingengine.following import Begin, Wanted
 from postingengine.v1.admin_service_pb2 import BusinessDay, DescribeClusterRequest, ReadDaysRequest

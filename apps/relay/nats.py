@@ -21,9 +21,9 @@ from nats.js.errors import NoStreamResponseError, NotFoundError, ServiceUnavaila
 from apps.common.extras import import_extra
 from apps.relay.broker import BrokerSink
 from apps.relay.envelope import CONTENT_TYPE, format_event_id
-from apps.relay.redaction import redact_address
 from apps.relay.runner import SinkUnavailable, print_relay_status
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.redaction import redact_address
 from postingengine import Event, EventBatch, EventKind
 
 Value = TypeVar("Value")

@@ -25,7 +25,6 @@ from apps.relay.postgres_tables import (
     TRANSFER_COLUMN_TYPES,
     migrate_schema,
 )
-from apps.relay.redaction import HIDDEN
 from apps.relay.rows import (
     MONEY_MOVING_KINDS,
     TRANSFER_COLUMNS,
@@ -41,6 +40,7 @@ from apps.relay.rows import (
 )
 from apps.relay.runner import EventMerger, Sink, SinkUnavailable
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.redaction import HIDDEN
 from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Fault, Flag, IdBytes
 from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import BusinessDay

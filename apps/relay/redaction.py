@@ -1,45 +1,10 @@
-"""Removes secrets from the addresses that relays print, store or show in the process list.
+"""Removes the secrets of a relay's address from the process list."""
 
-Addresses are not parsed with a URL library, because a password with an unescaped "/", "@" or "," would then be taken
-for a host or a path and be shown. If the address is ambiguous, everything that could be a secret is hidden.
-"""
-
-import re
 import sys
-from typing import Final
 
 from setproctitle import setproctitle
 
-HIDDEN: Final = "***"
-_SCHEME: Final = re.compile(r"\W*([a-z][a-z0-9+.-]*)://", re.IGNORECASE)
-_WEB_SCHEMES: Final = frozenset({"http", "https", "ws", "wss"})
-"""Schemes whose path is hidden too, because many webhook receivers use the path as the credential."""
-_NEXT_SERVER: Final = re.compile(r",\s*(?=[a-z]+://)", re.IGNORECASE)
-_SECRET_KEYWORD: Final = re.compile(r"(?:password|secret|key)\s*=", re.IGNORECASE)
-"""Starts a secret in PostgreSQL's "host=... password=..." form."""
-_URL_IN_TEXT: Final = re.compile(r"[a-z][a-z0-9+.-]{0,30}://\S+", re.IGNORECASE)
-
-
-def redact_address(address: str) -> str:
-    """Return a URL, a list of servers or a connection string without its credentials, query and fragment."""
-    scheme = _SCHEME.match(address)
-    is_web = scheme is not None and scheme[1].lower() in _WEB_SCHEMES
-    tail = re.search("[/?#]" if is_web else "[?#]", address[scheme.end() if scheme else 0 :])
-    if tail is None and len(servers := _NEXT_SERVER.split(address)) > 1:
-        return ",".join(map(redact_address, servers))
-    prefix = scheme[0] if scheme else ""
-    rest = address[len(prefix) :]
-    host_start = rest.rfind("@") + 1
-    visible_end = min((found.end() for found in (tail, _SECRET_KEYWORD.search(rest)) if found), default=len(rest))
-    if host_start > visible_end:
-        return prefix + HIDDEN
-    user = f"{HIDDEN}@" if host_start else ""
-    return prefix + user + rest[host_start:visible_end] + (HIDDEN if rest[visible_end:] else "")
-
-
-def redact_urls(text: str) -> str:
-    """Return a message, such as a library's error, with every URL in it redacted."""
-    return _URL_IN_TEXT.sub(lambda url: redact_address(url[0]), text)
+from engine.redaction import redact_address
 
 
 def hide_from_process_list(address: str) -> None:

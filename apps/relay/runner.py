@@ -16,9 +16,9 @@ from typing import Final, Protocol, Unpack
 import click
 
 from apps.common.event_stream import read_batches_until
-from apps.relay.redaction import redact_urls
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
+from engine.redaction import redact_urls
 from postingengine import Client, Event, EventBatch, Fault
 from postingengine.events import Place, cursor_of, places_of
 from postingengine.following import Begin, Wanted

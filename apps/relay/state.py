@@ -8,9 +8,9 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 
-from apps.relay.redaction import redact_urls
 from apps.relay.runner import SinkUnavailable
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.redaction import redact_urls
 
 BUSY_TIMEOUT_S: Final = 10.0
 CREATE_TABLES_SQL: Final = """

@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from engine.redaction import redact_address, redact_address_parts
 from engine.rpc.faults import CODES, INTERNAL_ERROR, CallFailed, Fault
 from engine.rpc.server import Context, UnaryHandler
 from engine.rpc.streams import NumberedBatch, PostBatch
@@ -38,6 +39,8 @@ TRACES_ENDPOINT: Final = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"
 PROTOCOL: Final = "OTEL_EXPORTER_OTLP_PROTOCOL"
 _EXPORTER_MODULES: Final = {"grpc": "grpc", "http/protobuf": "http"}
 """The name of OpenTelemetry's exporter module for each OTLP protocol."""
+_EXPORTER_LOGGERS: Final = frozenset({"opentelemetry", "grpc", "requests", "urllib3"})
+"""The top-level loggers of the libraries that see the collector's address."""
 SAMPLER: Final = "OTEL_TRACES_SAMPLER"
 SAMPLER_ARG: Final = "OTEL_TRACES_SAMPLER_ARG"
 TRACEPARENT: Final = "traceparent"
@@ -223,6 +226,21 @@ def get_traceparent(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:
     return next((str(value) for key, value in metadata or () if key == TRACEPARENT), "")
 
 
+class _EndpointRedactor(logging.Filter):
+    """Removes the secrets of the collector's address from the log records of the exporter's libraries."""
+
+    def __init__(self, endpoint: str) -> None:
+        super().__init__()
+        self._endpoint = endpoint
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Redact the record in place and keep it. Its traceback becomes part of the message."""
+        if record.name.partition(".")[0] in _EXPORTER_LOGGERS:
+            record.msg = redact_address_parts(logging.Formatter().format(record), self._endpoint)
+            record.args = record.exc_info = record.exc_text = record.stack_info = None
+        return True
+
+
 def set_up_tracing(instance: str) -> Tracing | None:
     """Set up tracing for a process such as `router/0`. Returns None if tracing is off or cannot be set up."""
     endpoint_variable = next((name for name in (TRACES_ENDPOINT, ENDPOINT) if os.environ.get(name)), None)
@@ -260,7 +278,22 @@ def set_up_tracing(instance: str) -> Tracing | None:
     share, parent_based = _read_sampler()
     id_generator = None if parent_based else _ids_within_ratio(share)
     provider = TracerProvider(sampler=ALWAYS_ON, resource=resource, shutdown_on_exit=False, id_generator=id_generator)
-    exporter = exporters.OTLPSpanExporter()
+    endpoint = os.environ[endpoint_variable]
+    for handler in logging.getLogger().handlers:  # A logger's own filters do not apply to its child loggers.
+        handler.addFilter(_EndpointRedactor(endpoint))
+    try:
+        exporter = exporters.OTLPSpanExporter()
+    except ValueError as error:
+        # The error is left out if the address has secrets, because a URL parser may quote any piece of them.
+        redacted = redact_address(endpoint)
+        LOG.warning(
+            "the exporter for %s cannot be created (%s), so nothing is traced: check %s and the other exporter "
+            "settings, and percent-encode special characters in a password",
+            redacted,
+            error if redacted == endpoint else type(error).__name__,
+            endpoint_variable,
+        )
+        return None
     provider.add_span_processor(BatchSpanProcessor(exporter))
     return Tracing(provider, share, exporter.shutdown, parent_based=parent_based)
 

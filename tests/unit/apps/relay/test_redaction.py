@@ -11,11 +11,11 @@ from click.testing import CliRunner
 from apps.relay import postgres, webhook
 from apps.relay.kafka import KafkaSink, read_properties
 from apps.relay.nats import NatsSink
-from apps.relay.redaction import redact_address
 from apps.relay.runner import SinkUnavailable
 from apps.relay.state import RelayStateFile, build_dead_letter, open_dead_letters, read_dead_letters
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped
+from engine.redaction import redact_address
 from tests.support.ports import free_address
 
 SECRET = "hunter2"
