@@ -20,9 +20,8 @@ _INNER: Final = re.compile(
 
 def escape_formulas(text: str) -> str:
     """Return the text with an apostrophe wherever a formula could start."""
-    leading = _LEADING.match(text)
-    start = leading.end() if leading else 0
-    return ("'" if leading else "") + text[:start] + _INNER.sub(r"\g<0>'", text[start:])
+    # Leading spaces can be trimmed or taken for a separator, so " =1" needs both apostrophes: "' '=1".
+    return ("'" if _LEADING.match(text) else "") + _INNER.sub(r"\g<0>'", text)
 
 
 def unescape_start(cell: str) -> str:
@@ -32,4 +31,4 @@ def unescape_start(cell: str) -> str:
 
 def unescape_formulas(cell: str) -> str:
     """Remove all apostrophes that `escape_formulas` added."""
-    return _INNER.sub(r"\g<separator>", unescape_start(cell))
+    return unescape_start(_INNER.sub(r"\g<separator>", cell))

@@ -20,6 +20,7 @@ from postingengine.v1.statement_pb2 import Entry
 from postingengine.v1.types_pb2 import Ledger
 
 TEXTS = ["=1+1", "a;=1+1;", "a; +1", 'a;"=1+1"', "a;;-1", "a\t=1", "a|@SUM(1)", "a,=1", "a;＝1", "a =1", "a:-cmd|x"]
+TEXTS += [" =1", "   @SUM(1)", "\N{NO-BREAK SPACE} =1", "a;  =1"]
 
 
 def formulas_in(export: str) -> list[str]:
@@ -55,7 +56,7 @@ def test_ordinary_text_is_unchanged(text: str) -> None:
     assert escape_cell(text) == text
 
 
-@pytest.mark.parametrize("text", ["a;=1", "a;'=1", "=a, -5"])
+@pytest.mark.parametrize("text", ["a;=1", "a;'=1", "=a, -5", " =1"])
 def test_a_payroll_of_unserved_payments_has_the_original_texts(text: str, tmp_path: Path) -> None:
     payroll = read_payroll(unserved_file(tmp_path, text), AccountCurrency("EUR", 2), parse_id)
     assert payroll.describe_line(0) == {"account": "7", "reference": text, "description": text}
@@ -71,3 +72,8 @@ def test_escaping_can_be_undone() -> None:
     for _ in range(5000):
         text = generator.choice("a=; ") + "".join(generator.choices("a;,| :'\"=-(", k=8))
         assert unescape_formulas(escape_formulas(text)) == text
+
+
+@pytest.mark.parametrize("text", [" =1", "  +1", " -1", " @a", "\N{NO-BREAK SPACE}=1"])
+def test_a_sign_after_leading_spaces_stays_text_if_the_spaces_are_trimmed(text: str) -> None:
+    assert escape_cell(text).strip()[0] not in "=+-@"
