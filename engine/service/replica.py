@@ -528,7 +528,7 @@ class Replica:
                 RECORD_WAIT_S_MAX if self.leads_log or self._stopping else EX_LEADER_PROPOSAL_TIMEOUT_S
             )
             self.log.truncate_below(self.machine.synced_log_index)
-            if self._loop.time() >= space_s:
+            if self._loop.time() >= space_s or self.batcher.map_budget.needs_measurement:
                 space_s = self._loop.time() + SPACE_CHECK_INTERVAL_S
                 await self._measure_space()
             self.log.report_health(self._health_problem())
@@ -563,6 +563,7 @@ class Replica:
 
         Reads continue.
         """
+        budget, saved_index = self.batcher.map_budget, self.machine.synced_log_index
         try:
             spare = self.identity.config.limits.disk_free_bytes_min
             space = await self._loop.run_in_executor(None, self.machine.space, spare)
@@ -570,7 +571,10 @@ class Replica:
             LOG.warning("the free space cannot be measured: %s", error)
             return
         self.disk_bytes_free = space.disk_bytes_free
-        before, self.space_warning = self.space_warning, space.nearly_full or ""
+        budget.record_measurement(
+            space.map_bytes_used, saved_index=saved_index, applied_index=self.machine.applied_index
+        )
+        before, self.space_warning = self.space_warning, space.nearly_full or budget.shortage
         self._update_write_refusal()
         if self.space_warning and not before:
             LOG.warning("writes are refused while this replica leads: %s", self.space_warning)

@@ -23,6 +23,7 @@ from engine.replication.interface import NotProposed, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, stale_placement, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.writing.clock import TimestampSource
+from engine.service.writing.map_budget import MapBudget
 from engine.service.writing.step_queue import StepQueue, StepSubmission
 from engine.service.writing.submission import (
     RECORD_WAIT_S_MAX,
@@ -79,6 +80,7 @@ class Batcher:
         flight.
         """
         self._texts = TextQueue(clock_ns)
+        self.map_budget = MapBudget(limits.store_map_bytes_max)
         self._ready_proposals: deque[Proposal] = deque()
         """Records to propose next: one that the log had no room for, or those queued after a text record."""
         self._pump_due = False
@@ -124,16 +126,20 @@ class Batcher:
         self._require_current_placement(caller)
         if ends_in_open_chain(rows):  # The log record would link the last row to the next caller's first row.
             raise CallFailed(_CHAIN_OPEN)
+        size_bytes = rows.nbytes + (_text_bytes(texts) if texts else 0)
+        self.map_budget.require_room(size_bytes)
         if texts:
             self._texts.put(texts)
         submission = self._transfers.admit(rows, caller, deadline_s)
         self._pump_soon()
         # `asyncio.timeout_at` would cost several times as much.
         expiry = self._loop.call_at(deadline_s, self._transfers.expire, submission)
+        self.map_budget.begin(size_bytes)
         try:
             return await submission.done
         finally:
             expiry.cancel()
+            self.map_budget.finish(size_bytes)
 
     async def step(self, submission: StepSubmission) -> StepSubmission:
         """Log and apply steps, and return after each has a response. Raises `CallFailed` if any step has none.
@@ -147,9 +153,16 @@ class Batcher:
             submission.starts_transaction or self.refusal.reason != Reason.DISK_NEARLY_FULL
         ):
             raise CallFailed(self.refusal)
+        size_bytes = submission.queued_bytes
+        if submission.starts_transaction:
+            self.map_budget.require_room(size_bytes)
         self.steps.admit(submission)
         self._pump_soon()
-        return await submission.done
+        self.map_budget.begin(size_bytes)
+        try:
+            return await submission.done
+        finally:
+            self.map_budget.finish(size_bytes)
 
     async def advance_time(self, to_ns: int) -> None:
         """Advance group time to `to_ns` by logging an empty record, and wait until it is applied.
@@ -225,11 +238,18 @@ class Batcher:
         """
         if self.refusal is not None and not (frees and self.refusal.reason == Reason.DISK_NEARLY_FULL):
             raise CallFailed(self.refusal)
+        size_bytes = _text_bytes(texts)
+        if not frees:
+            self.map_budget.require_room(size_bytes)
         self._texts.put(texts)
         if self._texts.any_pending(texts):
             applied = self._texts.add_waiter()
             self._pump_soon()
-            await applied
+            self.map_budget.begin(size_bytes)
+            try:
+                await applied
+            finally:
+                self.map_budget.finish(size_bytes)
 
     async def _propose_and_wait(self, record: bytes) -> None:
         """Propose a record without rows, and return once it is applied; raises `CallFailed`."""
@@ -363,6 +383,10 @@ _CHAIN_OPEN: Final = invalid(
 )
 _MOVING_MESSAGE: Final = "some accounts are moving to another group; refresh the placement and retry"
 _PLACEMENT_CHANGING_FAULT: Final = unavailable(Reason.NOT_READY, "some accounts are moving to another group; retry now")
+
+
+def _text_bytes(texts: Texts) -> int:
+    return sum(map(len, texts)) + sum(map(len, texts.values()))
 
 
 def _ignore_result(*_: object) -> None:

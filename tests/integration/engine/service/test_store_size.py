@@ -69,3 +69,28 @@ async def test_metrics_announce_a_full_store_and_a_higher_limit_repairs_it(tmp_p
     async with node_with_limit(ROOMY_LIMIT_BYTES) as node:
         await node.post(transfer(next(ids), ALICE, BOB))
         assert await metric("store_nearly_full") == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("callers", "batch_rows"), [(1, 2000), (4, 8000)])
+async def test_a_small_store_under_load_refuses_writes_and_keeps_serving(
+    tmp_path: Path, callers: int, batch_rows: int
+) -> None:
+    ids, config = itertools.count(100), cluster(tmp_path, store_map_bytes_max=8 << 20)
+
+    async def post_until_full(node: Node) -> None:
+        while True:
+            try:
+                await node.post(*(transfer(next(ids), ALICE, BOB) for _ in range(batch_rows)))
+            except grpc.aio.AioRpcError as error:
+                assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+                if "store_map_bytes_max" in (error.details() or ""):
+                    return
+                await asyncio.sleep(0.05)
+
+    async with asyncio.timeout(120), running_node(config) as node:
+        await node.make_accounts(ALICE, BOB)
+        await asyncio.gather(*(post_until_full(node) for _ in range(callers)))
+    assert (tmp_path / "data" / "store" / "data.mdb").stat().st_size > 4 << 20
+    async with running_node(config):  # A restart fails if the logged records do not fit into the store.
+        pass
