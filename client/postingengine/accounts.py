@@ -19,12 +19,15 @@ class AccountFlag(IntFlag):
     """Balance rules and status flags of an account."""
 
     NONE = 0
+    """No balance rule applies, and the account is neither frozen nor closed."""
     DEBITS_MUST_NOT_EXCEED_CREDITS = 1
     """Refuse debits that would take the available balance below zero, as for a customer's deposit account."""
     CREDITS_MUST_NOT_EXCEED_DEBITS = 2
     """Refuse credits that would exceed the debits. This flag cannot be combined with the debit rule."""
     FROZEN = 4
+    """The account refuses every transfer except a release until it is unfrozen. Its reservations still expire."""
     CLOSED = 8
+    """The account is closed permanently and refuses transfers."""
     TRANSIT = 16
     """An internal account that holds money in transit between groups."""
     BUCKET = 32
@@ -44,9 +47,11 @@ class Limits(NamedTuple):
     """
 
     payment_max: Amount | None = None
+    """The most per payment."""
     day_max: Amount | None = None
     """The most per day. `Account.limits_time_zone` defines when days and months begin."""
     month_max: Amount | None = None
+    """The most per month."""
 
 
 class _Allowance(NamedTuple):
@@ -55,11 +60,15 @@ class _Allowance(NamedTuple):
     left_today: int | None
     """Amount still allowed today under the day and month limits, or None if there are no such limits."""
     left_this_month: int | None
+    """Amount still allowed this month, or None if there is no month limit."""
     spent_today: int
+    """Amount counted toward the day limit so far."""
     spent_this_month: int
+    """Amount counted toward the month limit so far."""
     next_day_at: int
     """When the daily total resets, in nanoseconds since the Unix epoch."""
     next_month_at: int
+    """When the monthly total resets, in nanoseconds since the Unix epoch."""
 
 
 class Allowance(Extended, _Allowance):
@@ -79,10 +88,13 @@ class Account:
     """An account to create. Creating it again with the same fields is safe, and is reported as `replayed`."""
 
     id: Id
+    """The account's permanent id, which you choose."""
     ledger: LedgerName
+    """The ledger, by number or by code such as "EUR"."""
     code: int = 0
     """A category from your chart of accounts, 0 to 65535."""
     flags: AccountFlag = AccountFlag.NONE
+    """The account's balance rule and initial status."""
     overdraft_limit: Amount = 0
     """How far below zero the account may go if it has a balance rule in `flags`."""
     reference: Reference = NO_ID
@@ -112,16 +124,23 @@ class AccountUpdate:
     """
 
     account: Id
+    """Id of the account to update."""
     ledger: LedgerName
+    """The account's ledger, by number or by code."""
     expected_version: int
+    """The `AccountState.version` that you read. The update is refused if the account has changed since."""
     overdraft_limit: Amount = 0
+    """The new overdraft limit. The default removes the overdraft."""
     frozen: bool = False
+    """Whether the account is frozen after the update."""
     closed: bool = False
     """Close the account permanently. Its debits and credits must be equal, with nothing reserved."""
     id: Id = field(default_factory=new_returned_id)
     """The idempotency key of the update."""
     reference: Id = NO_ID
+    """Your business key for the update. It does not replace the account's reference."""
     code: int = 0
+    """Your reason for the update, 0 to 65535. It does not replace the account's code."""
     name: str | None = None
     """The new display name, or None to keep the current name."""
     debit_limits: Limits | None = None
@@ -136,7 +155,9 @@ class ReadPoint(NamedTuple):
     """The point in a group's log that a read reflects."""
 
     group: int
+    """The group that served the read."""
     log_index: int
+    """Index of the last log record that the read reflects."""
     as_of: int
     """Timestamp of the log record at `log_index`, in nanoseconds since the Unix epoch."""
     stale_ms: int | None = None
@@ -147,9 +168,13 @@ class _Balance(NamedTuple):
     """The tuple fields of `Balance`."""
 
     debits_posted: int
+    """Total of all posted debits, in minor units."""
     credits_posted: int
+    """Total of all posted credits, in minor units."""
     debits_reserved: int
+    """Minor units that open reservations may still debit."""
     credits_reserved: int
+    """Minor units that open reservations may still credit."""
     posted: int
     """Posted credits minus posted debits. May be negative."""
     available: int
@@ -157,6 +182,7 @@ class _Balance(NamedTuple):
     scale: int
     """Number of decimal places of the ledger, such as 2 for EUR."""
     read_at: ReadPoint
+    """The point in the group's log that this read reflects."""
 
 
 class Balance(Extended, _Balance):
@@ -179,9 +205,13 @@ class _AccountState(NamedTuple):
     """The tuple fields of `AccountState`."""
 
     id: IdBytes
+    """The account's id as 16 bytes."""
     ledger: int
+    """Number of the account's ledger."""
     code: int
+    """The category from your chart of accounts, 0 to 65535."""
     flags: AccountFlag
+    """The account's balance rule and current status."""
     overdraft_limit: int
     """Overdraft limit in minor units."""
     reference: IdBytes
@@ -191,6 +221,7 @@ class _AccountState(NamedTuple):
     created_at: int
     """Creation time in nanoseconds since the Unix epoch."""
     balance: Balance
+    """The account's balance at the time of the read."""
 
 
 class AccountState(Extended, _AccountState):
@@ -232,12 +263,15 @@ class Left(NamedTuple):
     """
 
     account: AccountState
+    """The account whose limit refused the transfer, as read after the refusal."""
     side: str
     """The side that the limit applies to: "debit" or "credit"."""
     limit: str
     """The `Limits` field that refused. It is "month_max" also if the month allows no more than the day."""
     most: int
+    """The limit, in minor units."""
     left: int
+    """Minor units that the limit still allows."""
     free_at: int | None
     """When the limit resets, in nanoseconds since the Unix epoch, or None if waiting would not help."""
 
@@ -284,6 +318,7 @@ class Ledger(NamedTuple):
     """A currency or asset."""
 
     ledger: int
+    """The number that identifies the ledger in accounts and transfers."""
     code: str
     """ISO 4217 code, ticker, or any name."""
     scale: int

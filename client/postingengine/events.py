@@ -30,11 +30,17 @@ class EventKind(IntEnum):
     """The type of a ledger event."""
 
     POST = 1
+    """A transfer that moves money immediately."""
     RESERVE = 2
+    """A reservation of money for a later commit or release."""
     COMMIT = 3
+    """A commit of all or part of a reservation."""
     RELEASE = 4
+    """A release of a reservation's remaining amount."""
     REVERSE = 5
+    """A reversal of all or part of an earlier transfer."""
     CREATE_ACCOUNT = 64
+    """The creation of an account."""
     UPDATE_ACCOUNT = 65
     """An account's settings changed, or it was frozen, unfrozen or closed."""
     EXPIRE = 128
@@ -76,17 +82,22 @@ class _Event(NamedTuple):
     id: IdBytes
     """Id of the transfer or of the created account. For EXPIRE, the id of the reservation."""
     kind: EventKind
+    """The type of the event."""
     debit: IdBytes
     """The debit account. For UPDATE_ACCOUNT, the updated account."""
     credit: IdBytes
+    """The credit account of a transfer."""
     amount: int
     """Minor units moved, reserved or released.
 
     For a refusal, the requested amount. For an account event, the overdraft limit.
     """
     ledger: int
+    """Number of the ledger."""
     code: int
+    """The code that the caller gave the transfer, account or update, 0 to 65535."""
     outcome: Outcome
+    """Whether the request took effect, or why it was refused."""
     reference: IdBytes
     """The business key as 16 bytes, all zeros if there is none. A text reference is in `reference.text`."""
     followed: IdBytes
@@ -106,9 +117,11 @@ class _Event(NamedTuple):
     asked_by: str
     """Name of the caller that made the request. Empty if the engine acted itself or the caller is unknown."""
     group: int
+    """The group that recorded the event."""
     position: int
     """Position in the group's journal. A group's events are delivered in this order."""
     description: str = ""
+    """The description of the transfer or account, or an empty string."""
 
 
 class Event(Extended, _Event):
@@ -125,9 +138,11 @@ class Event(Extended, _Event):
     None unless `balances` was requested and the account exists.
     """
     credit_balance: int | None = None
+    """Like `debit_balance`, but for the credit account."""
     debit_limits: Limits | None = None
     """For an account event, the debit velocity limits that it sets, in minor units. `NO_LIMIT` removes a limit."""
     credit_limits: Limits | None = None
+    """Like `debit_limits`, but for money entering the account."""
 
     __repr__ = _Event.__repr__
 

@@ -22,10 +22,15 @@ class Step(IntEnum):
     DECIDED = 3
     """The group made the decision as coordinator of a cross-group transfer."""
     COMMITTED = 4
+    """The group applied the coordinator's decision to commit."""
     HELD = 5
+    """The group keeps its side reserved, because the coordinator accepted a reservation."""
     GIVEN_BACK = 6
+    """The group released the amount that it had prepared, because another group refused."""
     REFUSAL_NOTED = 7
+    """The group recorded another group's refusal."""
     EXPIRED = 8
+    """The group ended a reservation that had expired."""
     REPEATED = 9
     """The group received a retry and returned the stored outcome."""
 
@@ -34,8 +39,11 @@ class TransferEvent(NamedTuple):
     """One group's step for a transfer, or for one of its commits, releases or reversals."""
 
     transfer_id: IdBytes
+    """Id of the transfer, commit, release or reversal that the step belongs to."""
     kind: EventKind
+    """The operation that the step belongs to."""
     step: Step
+    """The step that the group performed."""
     outcome: Outcome | None
     """The outcome, or None if this step did not produce one."""
     amount: int
@@ -43,16 +51,21 @@ class TransferEvent(NamedTuple):
     timestamp: int
     """Time of the step in nanoseconds since the Unix epoch."""
     group: int
+    """The group that performed the step."""
     position: int
+    """Position of the record in that group's journal."""
     asked_by: str
     """Name of the caller. Empty if the engine acted itself or the caller is unknown."""
     asked_at: int
     """When the engine first saw the request, in nanoseconds since the Unix epoch; 0 if unknown."""
     attempt: int
+    """The caller's attempt number, from 1; 0 if unknown."""
     debit_balance: int | None
     """The debit account's posted balance after the step, if this group owns the account."""
     credit_balance: int | None
+    """The credit account's posted balance after the step, if this group owns the account."""
     log_index: int
+    """Index of the log record that contains the step."""
     block_hash: bytes
     """Hash of the journal block that contains the step, for use with `posting-engine verify`."""
     description: str = ""

@@ -32,6 +32,7 @@ class Result(NamedTuple):
     It compares equal to its `uuid.UUID`, but use `uuid` as a key in a dict of UUIDs.
     """
     outcome: Outcome
+    """Whether the request took effect, or why it was refused."""
     timestamp: int
     """Booking time in nanoseconds since the Unix epoch."""
     group: int

@@ -29,7 +29,9 @@ class Side(IntEnum):
     """Whether an entry debits or credits the account."""
 
     DEBIT = 1
+    """The entry debits the account, which lowers its posted balance."""
     CREDIT = 2
+    """The entry credits the account, which raises its posted balance."""
 
 
 class ChainState(IntEnum):
@@ -38,8 +40,11 @@ class ChainState(IntEnum):
     NONE = 0
     """The transfer is not part of a chain."""
     OPEN = 1
+    """Some groups have prepared the chain, and the coordinator has not decided yet."""
     POSTED = 2
+    """All legs took effect."""
     REFUSED = 3
+    """No leg took effect."""
 
 
 class ReservationState(IntEnum):
@@ -48,24 +53,34 @@ class ReservationState(IntEnum):
     NONE = 0
     """The transfer is not a successful reservation."""
     OPEN = 1
+    """An amount is still reserved."""
     COMMITTED = 2
+    """The reservation was committed in full or in part, and nothing remains reserved."""
     RELEASED = 3
+    """A release ended the reservation."""
     EXPIRED = 4
+    """The reservation expired, and its remaining amount was released."""
 
 
 class _Entry(NamedTuple):
     """The tuple fields of `Entry`."""
 
     transfer_id: IdBytes
+    """Id of the transfer that caused the entry."""
     kind: Kind
+    """The operation that the transfer performed."""
     side: Side
+    """Whether the entry debits or credits the statement's account."""
     amount: int
     """The amount in minor units, never negative."""
     running_balance: int
     """Posted credits minus debits after this entry, in the order of the statement's basis, in minor units."""
     counter_account: IdBytes
+    """Id of the transfer's other account."""
     ledger: int
+    """Number of the ledger."""
     code: int
+    """The caller's category or reason for the transfer, 0 to 65535."""
     reference: IdBytes
     """The business key as 16 bytes, all zeros if there is none. A text reference is in `reference.text`."""
     followed: IdBytes
@@ -75,7 +90,9 @@ class _Entry(NamedTuple):
     effective_at: int
     """Value date in nanoseconds since the Unix epoch."""
     group: int
+    """The group that recorded the entry."""
     position: int
+    """Position of the record in that group's journal."""
     scale: int
     """Number of decimal places of the ledger, such as 2 for EUR."""
 
@@ -102,10 +119,13 @@ class _PostedBalance(NamedTuple):
     """The tuple fields of `PostedBalance`."""
 
     debits_posted: int
+    """Total of all posted debits, in minor units."""
     credits_posted: int
+    """Total of all posted credits, in minor units."""
     posted: int
     """Posted credits minus posted debits. May be negative."""
     read_at: ReadPoint
+    """The point in the group's log that this read reflects."""
 
 
 class PostedBalance(Extended, _PostedBalance):
@@ -138,14 +158,19 @@ class _StoredTransfer(NamedTuple):
     For a reservation, the amount originally reserved, however it ended.
     """
     outcome: Outcome
+    """Whether the transfer took effect, or why it was refused."""
     timestamp: int
     """Booking time in nanoseconds since the Unix epoch."""
     group: int
+    """The group from whose journal the transfer was read."""
     position: int
+    """Position of the record in that group's journal."""
     leg: int
     """Zero-based index of the transfer within its chain, or 0 for an unlinked transfer."""
     chain_state: ChainState
+    """The state of the chain that the transfer belongs to, if any."""
     reservation_state: ReservationState
+    """For a reservation, whether it is still open or how it ended."""
     reversed: int | None
     """Minor units reversed so far, or None if the coordinator group did not respond."""
 

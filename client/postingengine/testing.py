@@ -40,8 +40,11 @@ class Certificates(TypedDict, total=False):
     """Paths of the CA certificate, client certificate and client key for a secure test engine."""
 
     ca: Path
+    """The certificate of the authority that the client trusts."""
     cert: Path
+    """The client's certificate."""
     key: Path
+    """The client's private key."""
 
 
 class Engine:

@@ -44,22 +44,29 @@ class Kind(IntEnum):
     """The operation that a transfer performs. `Client` has a method for each kind."""
 
     POST = 1
+    """Move the amount immediately."""
     RESERVE = 2
+    """Reserve the amount until it is committed or released, or until the reservation expires."""
     COMMIT = 3
+    """Move all or part of the amount of the reservation `followed`."""
     RELEASE = 4
+    """End the reservation `followed` without moving its remaining amount."""
     REVERSE = 5
+    """Move back all or part of the amount of the transfer `followed`."""
 
 
 class Flag(IntFlag):
     """Options that change how a transfer is checked or applied."""
 
     NONE = 0
+    """No option is set."""
     LINKED = 1
     """This transfer and the next transfer of the same call are legs of one chain. `post_chain` sets the flag. It is
     invalid on the last transfer of a call."""
     BALANCING_DEBIT = 2
     """Move as much as is available on the debit account, up to the requested amount."""
     BALANCING_CREDIT = 4
+    """Like `BALANCING_DEBIT`, but for the credit account. With both flags, the smaller amount moves."""
     FORCE = 8
     """Skip balance and velocity limits, but no other check. If roles are enforced, this requires the role `force`."""
     KEEP_REST = 16
@@ -84,12 +91,19 @@ class Transfer:
     """
 
     debit: Id
+    """Id of the account that pays. For a reversal, the original transfer's debit account."""
     credit: Id
+    """Id of the account that receives. For a reversal, the original transfer's credit account."""
     amount: Amount
+    """The amount. An `int` is in minor units; see `Amount` for the other forms."""
     ledger: LedgerName
+    """The ledger of both accounts, by number or by code such as "EUR"."""
     kind: Kind = Kind.POST
+    """The operation to perform."""
     id: Id = field(default_factory=new_returned_id)
+    """The idempotency key. Each id has one permanent outcome."""
     flags: Flag = Flag.NONE
+    """Options that change how the transfer is checked or applied."""
     followed: Id = NO_ID
     """Id of the original transfer: the reservation to commit or release, or the transfer to reverse."""
     reference: Reference = NO_ID

@@ -50,7 +50,9 @@ def render() -> Iterator[str]:
     docs: dict[str, str] = {}
     for path in sorted((ROOT / "client" / "postingengine").glob("*.py")):
         docs |= read_assignment_docs(ast.parse(path.read_text()).body)
-    yield format_table(("name", "meaning"), [(f"`{name}`", docs[name]) for name in exported if name in docs])
+    # A module may use the name of a public class for something else, such as the type variable `Client`.
+    constants = [name for name in exported if name in docs and not (inspect.isclass(exported[name]) and not docs[name])]
+    yield format_table(("name", "meaning"), [(f"`{name}`", docs[name]) for name in constants])
     yield "## postingengine.testing"
     yield escape_prose(inspect.getdoc(testing) or "")
     for name, value in vars(testing).items():

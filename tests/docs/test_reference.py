@@ -15,8 +15,9 @@ def test_a_generated_page_is_current(name):
     assert is_current, f"docs/reference/{name} is out of date: run `make reference`"
 
 
-def test_every_configuration_key_is_explained():
-    rows = [line for line in (FOLDER / "configuration.md").read_text().splitlines() if line.startswith("| `")]
+@pytest.mark.parametrize("name", ["configuration.md", "python.md"])
+def test_every_key_field_and_member_is_explained(name):
+    rows = [line for line in (FOLDER / name).read_text().splitlines() if line.startswith("| `")]
     assert len(rows) > 50
     assert not [row for row in rows if row.endswith("|  |")]
 
