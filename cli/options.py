@@ -180,7 +180,7 @@ basis_option = click.option(
     type=click.Choice(list(BASIS_BY_NAME)),
     default="booked",
     show_default=True,
-    help="Use the time when the engine booked each transfer (booked), or its effective date (value).",
+    help="Use the time when the engine booked each transfer (booked), or its value date (value).",
 )
 stale_option = click.option(
     "--stale",

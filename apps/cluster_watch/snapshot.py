@@ -107,4 +107,4 @@ class ClusterSnapshot(NamedTuple):
 
 
 def _with_age(fault: str, last_contact_s: float | None) -> str:
-    return fault if last_contact_s is None else f"{fault} (heard {format_age(int(last_contact_s * 1000))})"
+    return fault if last_contact_s is None else f"{fault} (last response {format_age(int(last_contact_s * 1000))})"

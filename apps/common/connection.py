@@ -551,7 +551,7 @@ def format_unreachable_group(group: UnreachableGroup) -> str:
         return str(group.fault.message)
     counts = f"accounts {group.last_accounts}, open reservations {group.last_open_reservations}"
     return (
-        f"{group.fault.message} (heard {format_age(group.last_heard_ms)}: log index "
+        f"{group.fault.message} (last response {format_age(group.last_heard_ms)}: log index "
         f"{group.last_applied_index}, {counts})"
     )
 
@@ -587,16 +587,16 @@ def require_complete(missing: Collection[UnreachableGroup], read_at: Iterable[Re
     stale = {point.group: point.HasField("stale_ms") for point in read_at}
     stale_groups = [unreachable.group for unreachable in missing if stale.get(unreachable.group)]
     absent_groups = [unreachable.group for unreachable in missing if unreachable.group not in stale_groups]
-    sentences = [f"{_format_groups_subject(absent_groups)} missing in this answer"] if absent_groups else []
+    sentences = [f"the data of {_format_groups(absent_groups)} is missing from this output"] if absent_groups else []
     if stale_groups:
         sentences.append(
-            f"{_format_groups_subject(stale_groups)} read from one replica, without a majority: "
+            f"the data of {_format_groups(stale_groups)} was read from one replica, without a majority: "
             "recent changes may be missing"
         )
     if absent_groups or stale.keys() - set(stale_groups):
-        sentences.append("the rest of it is right")
+        sentences.append("the rest of the output is correct")
     raise EngineStopped(ExitCode.INCOMPLETE, "; ".join(sentences))
 
 
-def _format_groups_subject(groups: Sequence[int]) -> str:
-    return f"group {groups[0]} is" if len(groups) == 1 else f"groups {', '.join(map(str, groups))} are"
+def _format_groups(groups: Sequence[int]) -> str:
+    return f"group {groups[0]}" if len(groups) == 1 else f"groups {', '.join(map(str, groups))}"

@@ -162,4 +162,4 @@ def describe_restored_data(until_ns: int, *, beyond: bool) -> str:
     `beyond` means that later records were also restored if they depend on no lost record (see `archive.beyond`).
     """
     later = ", plus each group's later records that depend on no lost record" if beyond else ""
-    return f"all that was there at {format_timestamp(until_ns)}{later}"
+    return f"all data up to {format_timestamp(until_ns)}{later}"

@@ -56,7 +56,7 @@ KIND_NOUNS: Final = {"POST": "transfer", "RESERVE": "reservation", "REVERSE": "r
 STUCK_AGE_NS: Final = 5 * NS_PER_S
 """Age after which an open cross-group transaction is highlighted as stuck."""
 STEP_DESCRIPTIONS: Final = {
-    TransferStep.TRANSFER_STEP_JUDGED: "judged the {}",
+    TransferStep.TRANSFER_STEP_JUDGED: "validated the {}",
     TransferStep.TRANSFER_STEP_RESERVED: "reserved its part of the {}",
     TransferStep.TRANSFER_STEP_DECIDED: "decided the {}",
     TransferStep.TRANSFER_STEP_COMMITTED: "booked the {}",

@@ -165,7 +165,7 @@ def _describe_unreachable_replica(replica: ReplicaDescription) -> str:
         return str(replica.fault.message)
     last = replica.last
     last_status = f"{_format_role(last)} in term {last.term}, with log index {last.applied_index} applied"
-    return f"{replica.fault.message} (heard {format_age(replica.last_heard_ms)}: {last_status})"
+    return f"{replica.fault.message} (last response {format_age(replica.last_heard_ms)}: {last_status})"
 
 
 def _collect_warnings(group: GroupDescription) -> list[str]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 import grpc
+from rich.filesize import decimal as decimal_size
 
 from apps.common.cluster_reader import cluster_reader
 from apps.common.output import print_line, print_timestamped
@@ -120,9 +121,7 @@ def backup(target: ClusterTarget, archive: Path, follow: bool, check: bool, keep
 
             result = asyncio.run(run())
             if check:
-                print_line(
-                    f"All {sum(scrub_archive(archive, result.manifest)) / 1e6:,.1f} MB of the archive are intact."
-                )
+                print_line(f"Checked {decimal_size(sum(scrub_archive(archive, result.manifest)))}: no damage.")
         print_line(_summarize_backup(archive, result))
         return result
 
@@ -225,7 +224,7 @@ def _summarize_backup(archive: Path, result: "BackupResult") -> str:
     manifest = result.manifest
     size = sum(part.bytes for group in manifest.groups for part in group.parts)
     last_ns = manifest.last_consistent_time(manifest.last_ns)
-    return f"{archive} holds the cluster up to {format_timestamp(last_ns)}: {size / 1e6:,.1f} MB."
+    return f"The archive {archive} is complete up to {format_timestamp(last_ns)} ({decimal_size(size)})."
 
 
 def explain_shortfall(result: "BackupResult") -> str:

@@ -75,7 +75,11 @@ def restore(
     with staged_cluster(folder, archive) as staging:
         shape = ClusterShape(len(manifest.groups), replicas, routers, port)
         secure = _build_cluster_folder(staging, archive, manifest, until_ns, shape, tails, beyond=beyond, plain=plain)
-    print_line(f"{folder} holds a new cluster with {describe_restored_data(until_ns, beyond=beyond)}.")
+    print_line(f"Restored a new cluster in {folder}, with {describe_restored_data(until_ns, beyond=beyond)}.")
+    print_line(
+        "Later writes may be missing, even if they were acknowledged: callers must resend them with the same ids."
+    )
+    print_line("Stop the old cluster before you start this one, because their books cannot be merged.")
     print_start_instructions(folder, secure=secure)
 
 
@@ -92,10 +96,10 @@ def _choose_restore_time(archive: Path, manifest: "ArchiveManifest", at_ns: int 
         first = format_timestamp(
             -(-first_ns // NS_PER_US) * NS_PER_US
         )  # Round up, because times print in microseconds.
-        problem = (
-            f"{archive} can be restored as of {first} to {format_timestamp(manifest.last_consistent_time(last_ns))}"
-        )
-        raise EngineStopped(ExitCode.REFUSED, f"{problem}: name a moment between the two")
+        last = format_timestamp(manifest.last_consistent_time(last_ns))
+        requested = format_timestamp(last_ns if at_ns is None else at_ns)
+        message = f"{archive} cannot be restored to {requested}: choose a time from {first} to {last} with --at"
+        raise EngineStopped(ExitCode.REFUSED, message)
     return until_ns
 
 

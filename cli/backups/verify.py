@@ -15,6 +15,7 @@ from cli.cluster.kernels import compile_with_progress
 from engine.exit_codes import EngineStopped, ExitCode, require
 
 if TYPE_CHECKING:
+    from engine.replication.inspection import LogReport
     from engine.storage.verify.report import AuditedHead, VerificationReport
 
 
@@ -102,22 +103,35 @@ def verify(folder: Path, head: str | None, outcomes: bool, as_json: bool) -> Non
     folder = newest_archive(folder)
     if is_archive(folder):
         if expected_head is not None:
-            message = "an archive has several groups: `restore` it, and give --head with the folder of one replica"
+            message = "--head does not work on an archive: `restore` the archive, and verify the folder of one replica"
             raise click.BadParameter(message)
         _verify_archive(folder, outcomes, as_json)
         return
     with open_lockable_view(folder) as opened:
-        report = verify_folder(opened, audited_head=expected_head, outcomes=outcomes)
+        try:
+            report = verify_folder(opened, audited_head=expected_head, outcomes=outcomes)
+        except EngineStopped as error:
+            if expected_head is None or error.code != ExitCode.DATA_DAMAGED:
+                raise
+            advice = "first check that --head has no typing error and was recorded for this replica's group"
+            raise EngineStopped(error.code, f"{error}, but {advice}") from error
         has_log = not (opened / STANDBY_FILE).exists()
         log = inspect_log(opened / LOG_FOLDER, report.own_log_index) if has_log else None
     if as_json:
         print_json(_report_to_json(report) | {"log": None if log is None else log._asdict()})
         return
     click.echo(report.format_summary())
+    if expected_head is not None:
+        click.echo(f"the state hash at log index {expected_head.log_index} matches {expected_head.hash.hex()}")
+    click.echo(_format_log_summary(log))
+
+
+def _format_log_summary(log: "LogReport | None") -> str:
     if log is None:
-        click.echo("the folder belongs to a standby, which has no log")
-    else:
-        click.echo(f"the log's records {log.first_index} to {log.last_index} are sound, up to term {log.term}")
+        return "the folder belongs to a standby, which has no log"
+    if log.last_index < log.first_index:
+        return f"the log is empty, in term {log.term}"
+    return f"log records {log.first_index} to {log.last_index} are intact, up to term {log.term}"
 
 
 def _verify_archive(archive: Path, outcomes: bool, as_json: bool) -> None:

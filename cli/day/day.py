@@ -72,8 +72,8 @@ class CutoffTimeType(click.ParamType[int]):
 def day() -> None:
     """Close and report business days.
 
-    Every booking belongs permanently to one business day. A transfer whose --effective date lies in a closed day is
-    refused unless it is posted with --late.
+    Every booking belongs permanently to one business day. A transfer whose value date (--effective) lies in a closed
+    day is refused unless it is posted with --late.
     """
 
 
@@ -260,7 +260,13 @@ def _print_closed_day(closed: BusinessDay, days: BusinessDays, *, as_json: bool)
         missing = [unreachable_group_json(unreachable) for unreachable in days.unreachable]
         print_json({"day": closed.date, "until": format_timestamp(closed.cut + 1), "missing": missing})
     else:
-        print_line(f"{closed.date} is closed: it went until {format_timestamp(closed.cut + 1)}")
+        print_line(f"{closed.date} is closed (cutoff {_format_cutoff_time(closed.cut + 1)})")
+
+
+def _format_cutoff_time(time_ns: int) -> str:
+    """Format a cutoff with its time of day even at midnight, because a bare date would look like an included day."""
+    text = format_timestamp(time_ns)
+    return text if "T" in text else f"{text}T00:00:00Z"
 
 
 def _format_next_cutoff(days: BusinessDays) -> str | None:

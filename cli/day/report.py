@@ -208,14 +208,27 @@ def format_balance_row(line: TrialBalanceLine) -> tuple[str, ...]:
     return line.ledger.code, str(line.code), *(format_amount(amount, scale) for amount in line[2:6])
 
 
-def format_summary_lines(report: DayReport) -> list[str]:
+class SummaryLabels(NamedTuple):
+    """The wording of a report's summary lines."""
+
+    posted: str
+    approved: str
+    no_requests: str
+
+
+TEXT_LABELS: Final = SummaryLabels("posted", "were posted", "no transfers were requested")
+HTML_LABELS: Final = SummaryLabels("took effect", "took effect", "nothing was asked for")
+"""The wording of the HTML report, which stays fixed because users compare the page with their stored copies."""
+
+
+def format_summary_lines(report: DayReport, labels: SummaryLabels = TEXT_LABELS) -> list[str]:
     """Return the report's summary lines: transfer counts, duplicates, approval rate and open reservations."""
     kinds = ", ".join(f"{count} {kind}" for kind, count in report.kinds.items()) or "none"
     refused = ", ".join(f"{count} {reason}" for reason, count in report.refused.items()) or "none"
     rate = (
-        f"{report.approval_percent} % of the transfers took effect"
+        f"{report.approval_percent} % of the transfers {labels.approved}"
         if report.approval_percent
-        else "nothing was asked for"
+        else labels.no_requests
     )
     balance_status = (
         "debits equal credits" if report.is_balanced else "DEBITS AND CREDITS DIFFER: run `posting-engine reconcile`"
@@ -223,7 +236,7 @@ def format_summary_lines(report: DayReport) -> list[str]:
     ages = ", ".join(f"{count} for {days} days" for days, count in report.reserved.items()) or "none"
     reserved = f"open reservations at its end: {ages}"
     return [
-        f"took effect: {kinds}",
+        f"{labels.posted}: {kinds}",
         f"refused: {refused}",
         _format_duplicates(report),
         f"{rate}; {balance_status}",
@@ -375,7 +388,7 @@ def render_report_html(report: DayReport) -> str:
         ),
         _render_section(
             "Transfers",
-            "".join(f"<p>{_escape_html(line)}</p>" for line in format_summary_lines(report))
+            "".join(f"<p>{_escape_html(line)}</p>" for line in format_summary_lines(report, HTML_LABELS))
             + _render_count_chart(report.kinds),
         ),
         _render_section("Refused, by reason", _render_count_chart(report.refused)) if report.refused else "",

@@ -132,13 +132,17 @@ def read_accounts(
     return answers
 
 
-def require_all_available(server: Server, answers: Iterable[AccountAnswer]) -> None:
-    """Raise `EngineStopped` if any account could not be read because its group is unavailable."""
+def require_all_available(server: Server, answers: Sequence[AccountAnswer], ids: Sequence[bytes] = ()) -> None:
+    """Raise `EngineStopped` if any account could not be read because its group is unavailable.
+
+    `ids` are the requested accounts in the order of `answers`. A search has none, so its error gives only a count.
+    """
     faults = [answer.fault for answer in answers if answer.HasField("fault")]
     if faults:
-        subject = "an account is" if len(faults) == 1 else f"{len(faults)} accounts are"
+        names = [format_typed_id(id) for id, answer in zip(ids, answers, strict=False) if answer.HasField("fault")]
+        subject = ", ".join(names) or ("an account" if len(faults) == 1 else f"{len(faults)} accounts")
         reasons = "; ".join(dict.fromkeys(fault.message for fault in faults))
-        raise EngineStopped(server.without_group, f"{subject} missing in this answer: {reasons}")
+        raise EngineStopped(server.without_group, f"{subject} could not be read: {reasons}")
 
 
 def require_accounts_exist(server: Server, ids: Collection[bytes]) -> None:
@@ -171,11 +175,11 @@ def fetch_account_ledger(server: Server, account: bytes) -> int:
     (answer,) = server.call(server.posting.GetAccounts, request).accounts
     if answer.HasField("fault") and not is_group_unavailable(answer.fault):
         (answer,) = read_accounts(server, [account])  # The account may be new and the replica may lag.
-    require_all_available(server, [answer])
+    require_all_available(server, [answer], [account])
     return answer.state.account.ledger
 
 
-def print_accounts(server: Server, answers: Iterable[AccountAnswer], *, as_json: bool) -> None:
+def print_accounts(server: Server, ids: Sequence[bytes], answers: Iterable[AccountAnswer], *, as_json: bool) -> None:
     """Print accounts as a table, or as JSON in minor units. Then raise `EngineStopped` if any were unavailable."""
     all_answers = list(answers)
     available = [answer for answer in all_answers if not answer.HasField("fault")]
@@ -184,7 +188,7 @@ def print_accounts(server: Server, answers: Iterable[AccountAnswer], *, as_json:
     elif available:
         _print_table(server, available)
         print_staleness(answer.read_at for answer in available)
-    require_all_available(server, all_answers)
+    require_all_available(server, all_answers, ids)
 
 
 def _print_table(
@@ -478,7 +482,7 @@ def create(
 @with_server_to_read
 def show(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None, as_json: bool) -> None:
     """Show accounts and their balances by id."""
-    print_accounts(server, read_accounts(server, ids, consistency=consistency), as_json=as_json)
+    print_accounts(server, ids, read_accounts(server, ids, consistency=consistency), as_json=as_json)
 
 
 @accounts.command(name="list")
@@ -603,7 +607,7 @@ def update(
     Example: `posting-engine accounts update name:alice --overdraft 100`
     """
     (answer,) = read_accounts(server, [account])
-    require_all_available(server, [answer])
+    require_all_available(server, [answer], [account])
     state = answer.state
     was_frozen = AccountFlag.ACCOUNT_FLAG_FROZEN in state.account.flags
     limit, scale = state.account.overdraft_limit, server.scale(state.account.ledger)
@@ -716,11 +720,14 @@ def balance(
     including its overdraft. "Left today" and "room today" are the amounts that velocity limits still allow to leave and
     to reach the account.
 
+    If a group is unavailable, the command falls back to stale reads even without --stale. It then prints the age of the
+    data and exits with INCOMPLETE.
+
     Example: `posting-engine balance name:alice --at 2026-12-01`
     """
     if time_ns is None:
         print_accounts(
-            server, read_accounts(server, accounts, consistency=consistency, buckets=buckets), as_json=as_json
+            server, accounts, read_accounts(server, accounts, consistency=consistency, buckets=buckets), as_json=as_json
         )
         return
     rows = [

@@ -70,7 +70,7 @@ COLUMNS: Final = (
     "other group",
     "its transit",
     "difference",
-    "on its way",
+    "in flight",
     "undecided",
     "between buckets",
     "unexplained",
@@ -117,8 +117,11 @@ def _print_reconciliation(cluster: ClusterReader, snapshot: AuditSnapshot, pairs
     unexplained_count = sum(1 for pair in pairs if pair.unexplained)
     uncompared_count = sum(1 for pair in pairs if pair.unexplained is None)
     suffix = f"; {uncompared_count} pairs could not be compared" if uncompared_count else ""
-    scope = " in the groups that answered" if snapshot.missing else ""
-    print_line(f"{len(snapshot.chains)} open chains{scope}; {unexplained_count} differences not explained{suffix}")
+    scope = " in the groups that responded" if snapshot.missing else ""
+    open_count = len(snapshot.chains)
+    print_line(
+        f"{open_count} open cross-group transactions{scope}; {unexplained_count} unexplained differences{suffix}"
+    )
     if snapshot.reused:
         print_table(REUSED_COLUMNS, format_reused_id_rows(cluster, snapshot.reused), numbers=("moved",))
     for unreachable in snapshot.missing.values():

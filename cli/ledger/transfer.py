@@ -61,7 +61,7 @@ COLUMNS: Final = (
     "outcome",
     "debit balance",
     "credit balance",
-    "asked by",
+    "caller",
     "transfer",
     "log index",
 )
@@ -103,7 +103,7 @@ def format_proof_rows(history: GetTransferHistoryResponse) -> list[tuple[str, st
         event.group: event for event in sorted(history.events, key=lambda event: event.log_index) if event.block_hash
     }
     return [
-        (f"proof of group {group}", f"verify --head {event.log_index}:{event.block_hash.hex()}")
+        (f"state hash of group {group}", f"verify --head {event.log_index}:{event.block_hash.hex()}")
         for group, event in sorted(last_event_by_group.items())
     ]
 
@@ -120,7 +120,7 @@ def print_history(server: Server, history: GetTransferHistoryResponse) -> None:
     for account in _find_split_accounts(server, history.transfer.transfer):
         print_line(f"{id_text(account)} is split: its balances here are those of its bucket in the group")
     for group in history.missing:
-        print_line(f"missing: group {group} does not answer; what it did is not shown")
+        print_line(f"missing: group {group} did not respond, so its steps are not shown")
 
 
 def _find_split_accounts(server: Server, transfer_fields: Transfer) -> list[bytes]:
@@ -144,6 +144,14 @@ def _is_whole_remainder(event: TransferEvent) -> bool:
     return amount == AMOUNT_ALL or (not amount and event.kind == EventKind.EVENT_KIND_RELEASE)
 
 
+def _format_step_name(event: TransferEvent) -> str:
+    if is_prepare_refusal(event):
+        return "refused"
+    if event.step == TransferStep.TRANSFER_STEP_JUDGED:
+        return "validated"
+    return enum_value_name(TransferStep, event.step).lower().replace("_", " ")
+
+
 def _format_step_row(event: TransferEvent, scale: int) -> list[str]:
     def format_balance(field: str, value: Int128) -> str:
         return amount_text(signed(value), scale) if event.HasField(field) else ""
@@ -152,7 +160,7 @@ def _format_step_row(event: TransferEvent, scale: int) -> list[str]:
         format_timestamp(event.timestamp),
         str(event.group),
         enum_value_name(EventKind, event.kind),
-        "refused" if is_prepare_refusal(event) else enum_value_name(TransferStep, event.step).lower().replace("_", " "),
+        _format_step_name(event),
         "all" if _is_whole_remainder(event) else amount_text(unsigned(event.amount), scale),
         enum_value_name(Outcome, event.outcome),
         format_balance("debit_balance", event.debit_balance),
@@ -184,8 +192,8 @@ def _step_to_json(event: TransferEvent) -> dict[str, object]:
     }
 
 
-UNDECIDED_LABEL: Final = "none yet: it is on its way between groups"
-REFUSED_REASON_UNKNOWN_LABEL: Final = "refused; the group that knows why does not answer"
+UNDECIDED_LABEL: Final = "none yet: it is in flight between groups"
+REFUSED_REASON_UNKNOWN_LABEL: Final = "refused; the group that knows the reason did not respond"
 
 
 @click.command()
@@ -234,7 +242,7 @@ def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | 
             history_rows = list[tuple[str, str]]()
             if history:
                 history_rows = [
-                    ("asked by", format_requester(record, history)),
+                    ("caller", format_requester(record, history)),
                     ("waits for", describe_wait(record, history)),
                     *format_proof_rows(history),
                 ]
@@ -294,8 +302,8 @@ def _format_transfer_rows(
         ("left", format_amount(stored.remaining) if reservation_state else ""),
         ("follows", format_optional_id(request.followed)),
         ("flags", ", ".join(get_flag_names(stored))),
-        ("booked" if stored.outcome else "asked for", format_timestamp(stored.timestamp)),
-        ("effective", format_timestamp(request.effective_at)),
+        ("booked" if stored.outcome else "requested", format_timestamp(stored.timestamp)),
+        ("value date", format_timestamp(request.effective_at)),
         ("reference", format_reference(request)),
         ("description", request.description),
         ("code", str(request.code or "")),

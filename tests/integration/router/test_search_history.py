@@ -148,7 +148,7 @@ async def test_retries_are_told_with_who_asked_again_and_when(cluster: Running) 
         logged = [one for one in again if one.log_index]
         assert logged and all(one.asked_by and len(one.block_hash) == 32 for one in logged)
         shown = await cluster.command("transfer", payment.id.hex())
-        assert re.search(r"asked by +ipv\S+, first at 20\S+Z", shown), shown
+        assert re.search(r"caller +ipv\S+, first at 20\S+Z", shown), shown
         assert shown.count(" repeated ") == len(again)
         proof = f"verify --head {again[-1].log_index}:{again[-1].block_hash.hex()}"
         assert again[-1].log_index == 0 or proof in shown, "the newest block vouches for those before it"

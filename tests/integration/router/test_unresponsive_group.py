@@ -234,7 +234,7 @@ async def test_what_a_silent_group_may_have_told_otherwise_is_told_by_nobody_els
         told = await asyncio.to_thread(
             CliRunner().invoke, posting_engine, ["transfer", id_text(refused.id), "--server", cluster.node.address]
         )
-    assert "refused; the group that knows why does not answer" in told.output
+    assert "refused; the group that knows the reason did not respond" in told.output
 
 
 async def test_each_group_tells_the_same_time_of_a_transfer_between_them(tmp_path: Path) -> None:

@@ -45,7 +45,7 @@ def answers(missing: messages.UnreachableGroup) -> dict[str, Message]:
 @pytest.mark.parametrize("command", ["describe", "open", "hot", "audit", "reconcile"])
 def test_each_command_names_who_is_missing_and_ends_with_a_code_of_its_own(command: str) -> None:
     for missing, last in (
-        (HEARD, " (heard 12 s ago: log index 15, accounts 3, open reservations 2)"),
+        (HEARD, " (last response 12 s ago: log index 15, accounts 3, open reservations 2)"),
         (NEVER_HEARD, ""),
     ):
         printed, code = run(command, answers(missing))
@@ -116,7 +116,7 @@ def test_a_node_alone_finds_no_fault_with_groups_that_it_does_not_know() -> None
     asked |= {"Audit": messages.AuditResponse(groups=[AUDIT]), "ListOpen": messages.ListOpenResponse()}
     printed, code = run("reconcile", asked)
     assert code == ExitCode.INCOMPLETE
-    assert "0 differences not explained; 1 pairs could not be compared" in printed
+    assert "0 unexplained differences; 1 pairs could not be compared" in printed
 
 
 def reservation(group: int, remaining: int) -> messages.OpenReservation:

@@ -68,7 +68,7 @@ async def test_a_group_that_goes_away_keeps_its_last_figures_and_the_other_is_se
     assert counter_rate(whole.groups[1].figures, silent.figures, "journal_rows_total") is None, "a gap"
     assert part.opened is not None
     assert (part.opened.missing, len(part.opened.holds)) == ((1,), 1)
-    assert any("heard" in one for one in part.outage_messages)
+    assert any("(last response " in one for one in part.outage_messages)
     assert late.groups[1].fault and late.groups[1].heard_s is not None, "a router heard it before this began to look"
     assert late.groups[1].replicas[0].said is not None
 

@@ -135,7 +135,7 @@ async def test_a_transfer_can_be_looked_up(tmp_path: Path) -> None:
     assert ["left", "10.00", "EUR"] in [line.split() for line in shown]
     amounts = {line[4] for line in ended if line[2:4] == ["COMMIT", "reserved"]}
     assert amounts == {"2.50", "all"}, "what was asked for, before it is known what that is"
-    assert ["effective", "2024-05-01"] in [line.split() for line in shown]
+    assert ["value", "date", "2024-05-01"] in [line.split() for line in shown]
     assert "waits for a commit or release" in [" ".join(line.split()) for line in shown]
     life = found["history"]
     assert list(dict.fromkeys(one["kind"] for one in life if one["asked_by"])) == ["RESERVE", "COMMIT"]

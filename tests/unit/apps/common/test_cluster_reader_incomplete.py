@@ -8,16 +8,17 @@ from postingengine.v1.admin_service_pb2 import UnreachableGroup
 from postingengine.v1.types_pb2 import ReadPoint
 
 FRESH, OLD = ReadPoint(group=0), ReadPoint(group=1, stale_ms=9000)
-LACKS = "group 1 is read from one replica, without a majority: recent changes may be missing"
+LACKS = "the data of group 1 was read from one replica, without a majority: recent changes may be missing"
+REST = "the rest of the output is correct"
 
 
 @pytest.mark.parametrize(
     ("missing", "read_at", "said"),
     [
-        ([1], [FRESH], "group 1 is missing in this answer; the rest of it is right"),
+        ([1], [FRESH], f"the data of group 1 is missing from this output; {REST}"),
         ([1], [OLD, OLD], LACKS),
-        ([1], [FRESH, OLD], f"{LACKS}; the rest of it is right"),
-        ([1, 2, 3], [OLD], f"groups 2, 3 are missing in this answer; {LACKS}; the rest of it is right"),
+        ([1], [FRESH, OLD], f"{LACKS}; {REST}"),
+        ([1, 2, 3], [OLD], f"the data of groups 2, 3 is missing from this output; {LACKS}; {REST}"),
     ],
 )
 def test_nothing_old_is_said_to_be_right(missing: list[int], read_at: list[ReadPoint], said: str) -> None:

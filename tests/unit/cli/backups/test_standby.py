@@ -82,7 +82,7 @@ def test_a_standby_is_verified_without_a_log_and_a_cluster_with_one(machine: Sta
         assert "the folder belongs to a standby, which has no log" in checked.output
     promoted(tmp_path / "standby")
     for name in "ab":
-        assert "the log's records" in asked("verify", tmp_path / "standby" / "group-0" / name).output
+        assert "the log is empty" in asked("verify", tmp_path / "standby" / "group-0" / name).output
 
 
 @pytest.mark.parametrize("ends_ago_s", [1, -60, 60])

@@ -170,7 +170,7 @@ def test_what_nobody_can_tell_is_a_question_mark_and_null_and_no_zero() -> None:
     }
     printed, code = run("reconcile", answers)
     assert printed.splitlines()[1].split() == ["EUR", "0", "5.00", "1", *"??????"]
-    assert "1 open chains in the groups that answered" in printed
+    assert "1 open cross-group transactions in the groups that responded" in printed
     assert code == ExitCode.INCOMPLETE
     (pair,) = json.loads(run("reconcile", answers, "--json")[0])["pairs"]
     unknown = {name for name, value in pair.items() if value is None}

@@ -164,7 +164,7 @@ async def test_how_old_the_last_backup_is_is_told_and_without_any_how_long_there
                 await asyncio.sleep(0.02)
         words = [str(tmp_path / one) if one == "ARCHIVE" else one for one in advised("BackupLate")]
         done = await asyncio.to_thread(CliRunner().invoke, posting_engine, [*words, "--server", node.address])
-        assert "holds the cluster up to" in done.output
+        assert "is complete up to" in done.output
         healed = await figures(address)
     age = ("posting_engine_backup_age_seconds",)
     assert before[age] == before["posting_engine_uptime_seconds",] < 600

@@ -184,7 +184,8 @@ def test_a_restore_overwrites_nothing(archive: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize("moment", ["2001-01-01", "2200-01-01"])
 def test_a_moment_that_is_not_archived_is_told_those_that_are(archive: Path, tmp_path: Path, moment: str) -> None:
     told = refused(restored(archive, tmp_path / "new", "--at", moment), ExitCode.REFUSED)
-    first, last = re.findall(r"\d{4}-\d\d-\d\d(?:T[\d:.]+Z)?", told.removeprefix(str(archive)))
+    rejected, first, last = re.findall(r"\d{4}-\d\d-\d\d(?:T[\d:.]+Z)?", told.removeprefix(str(archive)))
+    assert rejected == moment
     for number, one in enumerate((first, last)):
         assert restored(archive, tmp_path / str(number), "--at", one).exit_code == 0
 
@@ -317,6 +318,24 @@ def test_a_backup_starts_on_a_new_disk(machine: StateMachine, tmp_path: Path) ->
     (tmp_path / "disk" / "lost+found").mkdir(parents=True)
     back_up(tmp_path / "disk", {0: machine})
     assert read_manifest(tmp_path / "disk").groups[0].log_index == machine.head.log_index
+
+
+def test_restore_warns_about_later_writes_and_the_old_cluster(archive: Path, tmp_path: Path) -> None:
+    output = restored(archive, tmp_path / "new").stdout
+    assert "callers must resend them with the same ids" in output
+    assert "Stop the old cluster before you start this one" in output
+
+
+def test_verify_confirms_a_recorded_state_hash_and_questions_a_wrong_one(archive: Path, tmp_path: Path) -> None:
+    assert restored(archive, tmp_path / "new").exit_code == 0
+    folder = tmp_path / "new" / "group-0" / "a"
+    head = verify(folder).head
+    arguments = ["verify", str(folder), "--head"]
+    output = CliRunner().invoke(posting_engine, [*arguments, f"{head.log_index}:{head.hash.hex()}"]).stdout
+    assert f"the state hash at log index {head.log_index} matches {head.hash.hex()}" in output
+    assert "the log is empty" in output
+    mistyped = CliRunner().invoke(posting_engine, [*arguments, f"{head.log_index}:{'0' * 64}"])
+    assert "first check that --head has no typing error" in refused(mistyped, ExitCode.DATA_DAMAGED)
 
 
 @pytest.mark.parametrize("command", ["restore", "standby"])
