@@ -73,6 +73,7 @@ nav:
       - reference/outcomes.md
       - reference/python.md
       - reference/ids.md
+      - reference/cross-group-differences.md
       - reference/metrics.md
       - reference/alerts.md
   - Internals:

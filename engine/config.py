@@ -478,9 +478,10 @@ class ClusterConfig(_Section, frozen=True):
     hot_accounts: HotAccountsConfig = HotAccountsConfig()
     """When an account counts as hot, and whether it is split automatically. Every key has a default."""
     begun: bool = False
-    """Whether the cluster has been bootstrapped. `posting-engine up` sets it. Otherwise, set it to true after all
+    """Whether the cluster has been bootstrapped. If you run `posting-engine node` yourself, set it to true after all
     groups have served for the first time. A single-replica group then refuses to start from scratch with an empty data
-    folder, which usually means that its disk is not mounted."""
+    folder, which usually means that its disk is not mounted. `posting-engine up` does not need the key, because it
+    records the bootstrapped groups in `groups-begun.json` next to cluster.yml."""
     standby: str | None = None
     """The archive folder of a primary cluster.
 

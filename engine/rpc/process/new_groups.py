@@ -37,7 +37,7 @@ def groups_health_name(config: ClusterConfig) -> str:
 def only_adds_groups(before: ClusterConfig, after: ClusterConfig) -> bool:
     """Return whether the only change in `after` is the addition of groups that will take over accounts."""
     groups, added = after.groups[: len(before.groups)], after.groups[len(before.groups) :]
-    # `up` writes `begun`.
+    # An operator may set `begun` while the cluster runs.
     is_same = msgspec.structs.replace(before, groups=after.groups, begun=after.begun) == after
     return is_same and bool(added) and groups == before.groups and all(group.splits is not None for group in added)
 
