@@ -127,8 +127,8 @@ class LazyGroup(click.Group):
         for task, names in COMMANDS_BY_TASK.items():
             rows = []
             for name in names:
-                command = self.get_command(ctx, name)
-                assert command is not None
+                if (command := self.get_command(ctx, name)) is None:
+                    continue
                 aliases = [alias for alias, original in ALIASES.items() if original == name]
                 rows.append((", ".join([name, *aliases]), command.get_short_help_str(limit=sys.maxsize)))
             with formatter.section(task):

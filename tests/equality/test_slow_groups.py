@@ -301,7 +301,7 @@ def test_a_batch_is_judged_in_order_though_a_row_is_in_doubt(between: int) -> No
     assert beside_a_doubt(" ; ".join(rows)) == ["POSTED"] * len(rows)
 
 
-@pytest.mark.parametrize("known", [{"is_earlier": True}, {"heard_s": NEVER_HEARD_S}])
+@pytest.mark.parametrize("known", [{"is_older_release": True}, {"since_contact_s": NEVER_HEARD_S}])
 def test_no_record_is_logged_that_a_replica_may_not_read(
     known: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,7 +17,7 @@ GENERATED: Final = ("client/postingengine/v1", "engine/peer/v1")
 FUNCTION_STATEMENTS_MAX: Final = 53
 """Statements are counted instead of lines, so that comments and descriptive names cost nothing."""
 DURATION_WORDS: Final = {"TIMEOUT", "DEADLINE", "PAUSE", "AGE", "INTERVAL", "OFF"}
-UNITS: Final = {"S", "MS", "US", "NS", "DAYS"}
+UNITS: Final = {"S", "MS", "US", "NS", "DAYS", "FRACTION", "FACTOR", "MULTIPLIER", "DIVISOR", "DOUBLINGS"}
 TEXT_SUFFIXES: Final = {".py", ".pyi", ".md", ".toml", ".yml", ".yaml", ".txt", ".in", ".proto", ""}
 # A name with dots that ends in a public suffix, or any address with a scheme. RFC 2606 reserves the `example` names.
 HOST_NAME: Final = re.compile(r"https?://|\b[a-z0-9-]+(\.[a-z0-9-]+)*\.(com|org|net|io|dev|cloud|corp|lan)\b", re.I)

@@ -204,12 +204,12 @@ def make_server(
 
 def get_caller_identity(context: Context) -> CallerIdentity | None:
     """Return the caller's identity, or None if the call is not authenticated."""
-    return context.asker if isinstance(context, _AuthenticatedContext) else None
+    return context.identity if isinstance(context, _AuthenticatedContext) else None
 
 
 def may_post_anything(context: Context) -> bool:
     """Return whether the caller may post any transfer."""
-    return not isinstance(context, _AuthenticatedContext) or context.posts_freely()
+    return not isinstance(context, _AuthenticatedContext) or context.may_post_anything()
 
 
 def denied_transfers(context: Context, transfers: Words) -> list[Fault]:
@@ -222,9 +222,9 @@ def denied_transfers(context: Context, transfers: Words) -> list[Fault]:
 
 def apply_caller_limits(context: Context, post: PostBatch) -> PostBatch:
     """Wrap `post` so that each batch of a stream counts as one call against the caller's limits."""
-    if not isinstance(context, _AuthenticatedContext) or context.asker.is_member:
+    if not isinstance(context, _AuthenticatedContext) or context.identity.is_member:
         return post
-    name, limits = context.asker.name, context.limits
+    name, limits = context.identity.name, context.limits
 
     async def post_one(numbered: NumberedBatch) -> bytes:
         size = len(numbered.batch)

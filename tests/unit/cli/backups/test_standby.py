@@ -286,7 +286,9 @@ def replica_of(machine: StateMachine) -> Any:
 
     applier = SimpleNamespace(run=run, on_save=[], skip_to=lambda _: None)
     place = SimpleNamespace(group=0, config=SimpleNamespace(groups=[SimpleNamespace(group=0)]))
-    return SimpleNamespace(machine=machine, applier=applier, identity=place, stop_admitting=lambda _: None, shortage="")
+    return SimpleNamespace(
+        machine=machine, applier=applier, identity=place, stop_admitting=lambda _: None, space_warning=""
+    )
 
 
 async def test_a_standby_waits_for_an_archive_that_is_damaged_or_away(
@@ -330,14 +332,14 @@ async def test_a_standby_whose_disk_is_nearly_full_stays_where_it_is(
     monkeypatch.setattr(standby, "ARCHIVE_POLL_INTERVAL_S", 0.01)
     with opened(tmp_path / "follower", ROOMY) as follower:
         replica, log = replica_of(follower), standby.ArchiveLog("a")
-        replica.shortage = "the disk is nearly full"
+        replica.space_warning = "the disk is nearly full"
         following = standby.ArchiveFollower(replica, log, tmp_path / "archive")
         following.start()
         async with asyncio.timeout(60):
-            while log.stall_reason != replica.shortage:
+            while log.stall_reason != replica.space_warning:
                 await asyncio.sleep(0.01)
             assert (follower.applied_index, log.complete_until_ns) == (0, 0)
-            replica.shortage = ""
+            replica.space_warning = ""
             while follower.applied_index < FIRST:
                 await asyncio.sleep(0.01)
         await following.stop()

@@ -52,7 +52,7 @@ def test_a_large_value_is_had_without_asking_for_all_of_it(tmp_path: Path) -> No
         def __init__(self, cursor: lmdb.Cursor) -> None:
             self.key, self._cursor = cursor.key, cursor
 
-        def lazy_value(self) -> bytes:
+        def value(self) -> bytes:
             asked.append(len(self._cursor.value()))
             return self._cursor.value()
 

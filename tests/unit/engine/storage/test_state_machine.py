@@ -96,7 +96,7 @@ def test_a_checkpoint_is_spread_over_several_saves(tmp_path: Path) -> None:
         assert machine._checkpoints.manifest.log_index == 0
         machine.save()
         assert not machine._checkpoints.in_progress
-        assert machine._checkpoints.read_manifest.log_index == 2
+        assert machine._checkpoints.manifest.log_index == 2
 
 
 def test_checkpoints_begin_by_bytes_of_journal(tmp_path: Path) -> None:

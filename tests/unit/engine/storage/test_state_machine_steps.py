@@ -81,7 +81,7 @@ def states_after(
     """The group's state after a record, for each step, and whether the step changed it."""
     answers = apply(machine, RecordKind.STEPS, np.ascontiguousarray(record.rows).tobytes(), encode_steps(record))
     states = read_states(answers, chains, 0)
-    rows = zip(states, (answers.answers["flags"] & ON_RECORD) == 0, strict=True)
+    rows = zip(states, (answers.entries["flags"] & ON_RECORD) == 0, strict=True)
     return [(State.NONE if logged is None else logged.state, bool(one)) for logged, one in rows]
 
 

@@ -119,8 +119,8 @@ def test_a_head_noted_earlier_must_still_be_in_the_journal(copy: Path) -> None:
         block = store.journal.block_for_log_index(10)
     assert block is not None
     verify(copy, audited_head=AuditedHead(10, block.header.hash))
-    refused(copy, ExitCode.DATA_DAMAGED, "log index 10", noted=AuditedHead(10, bytes(32)))
-    refused(copy, ExitCode.DATA_DAMAGED, "log index 999", noted=AuditedHead(999, bytes(32)))
+    refused(copy, ExitCode.DATA_DAMAGED, "log index 10", audited_head=AuditedHead(10, bytes(32)))
+    refused(copy, ExitCode.DATA_DAMAGED, "log index 999", audited_head=AuditedHead(999, bytes(32)))
 
 
 def test_a_folder_in_use_or_without_a_store_is_refused(copy: Path, tmp_path: Path) -> None:
@@ -205,7 +205,7 @@ def test_a_resealed_journal_is_found_by_a_noted_hash(copy: Path) -> None:
 
     rewrite(copy, other_reference, find_block_with(copy, 1, 1))
     verify(copy)
-    refused(copy, ExitCode.DATA_DAMAGED, "was noted", noted=AuditedHead(noted.log_index, noted.hash))
+    refused(copy, ExitCode.DATA_DAMAGED, "was noted", audited_head=AuditedHead(noted.log_index, noted.hash))
 
 
 def test_a_head_that_the_journal_does_not_reach_is_damage(copy: Path) -> None:
