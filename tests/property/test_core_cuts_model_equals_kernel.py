@@ -13,9 +13,9 @@ from tests.support.seeds import seeds
 HISTORIES_MAX: Final = 40
 RECORDS: Final = 8
 FAULTS: Final[dict[str, Callable[..., Any]]] = {
-    "_note_moved": lambda *_: None,
-    "_lay_out": lambda *_: None,
-    "_let_go": lambda *_: None,
+    "_apply_as_other_group": lambda *_: None,
+    "_reassign_reservations": lambda *_: None,
+    "_clear_accounts": lambda *_: None,
 }
 
 

@@ -207,7 +207,7 @@ FAULTS: Final[dict[str, list[tuple[object, str, object]]]] = {
     "names are never synced": [(MemoryDisk, "sync_folder", lambda *_: None)],
     "segments go too early": [(SegmentedLog, "discard_through", recycle_before_base_is_durable)],
     "every segment has the same seed": [
-        (module, "seed_of", lambda salt, _: salt) for module in (segments, segment_format)
+        (module, "compute_crc_seed", lambda salt, _: salt) for module in (segments, segment_format)
     ],
     "a truncated entry counts as durable": [(SegmentedLog, "truncate_from", forget_what_is_in_flight)],
     "a torn log goes on in place": [(RecoveredLog, "torn", False)],

@@ -202,17 +202,17 @@ def make_server(
     )
 
 
-def get_caller_identity(context: Context) -> CallerIdentity | None:
+def get_caller_identity(context: object) -> CallerIdentity | None:
     """Return the caller's identity, or None if the call is not authenticated."""
     return context.identity if isinstance(context, _AuthenticatedContext) else None
 
 
-def may_post_anything(context: Context) -> bool:
+def may_post_anything(context: object) -> bool:
     """Return whether the caller may post any transfer."""
     return not isinstance(context, _AuthenticatedContext) or context.may_post_anything()
 
 
-def denied_transfers(context: Context, transfers: Words) -> list[Fault]:
+def denied_transfers(context: object, transfers: Words) -> list[Fault]:
     """Return a fault for each transfer that the caller may not post.
 
     `transfers` has shape (n, 16). Raises `CallFailed` if every transfer is denied.
@@ -220,7 +220,7 @@ def denied_transfers(context: Context, transfers: Words) -> list[Fault]:
     return context.denied_transfers(transfers) if isinstance(context, _AuthenticatedContext) else []
 
 
-def apply_caller_limits(context: Context, post: PostBatch) -> PostBatch:
+def apply_caller_limits(context: object, post: PostBatch) -> PostBatch:
     """Wrap `post` so that each batch of a stream counts as one call against the caller's limits."""
     if not isinstance(context, _AuthenticatedContext) or context.identity.is_member:
         return post

@@ -178,7 +178,7 @@ async def test_whoever_is_asked_later_can_say_why_a_payment_was_refused(cluster:
     for one in refused:
         told = " ".join((await cluster.command("transfer", one.id.hex())).split())
         assert "payer then had 461.00 EUR, of which 400.00 EUR was held" in told
-        assert "what is available there is below the amount" in told and "reserved" not in told
+        assert "is less than the amount" in told and "reserved" not in told
         (as_json,) = json.loads(await cluster.command("transfer", one.id.hex(), "--json"))
         assert as_json["payer_then"] == {"balance": 46_100, "held": 40_000}
         moment = datetime.fromisoformat(as_json["timestamp"].replace("Z", "+00:00")) + timedelta(microseconds=1)

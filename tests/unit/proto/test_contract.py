@@ -112,13 +112,13 @@ def test_the_client_asks_for_the_versions_that_its_generated_code_insists_on() -
 
 def test_code_that_is_not_current_is_found(copy: Path) -> None:
     spoil(copy, "types.proto", "string code = 2;", "string code = 2;\n  // Its name.\n  string name = 9;")
-    assert contract.stale(copy, ROOT) == ["types_pb2.py", "types_pb2.pyi"]
+    assert contract.find_stale_files(copy, ROOT) == ["types_pb2.py", "types_pb2.pyi"]
 
 
 def test_the_peers_code_that_is_not_current_is_found_too(copy: Path) -> None:
     path = copy / "engine" / "peer" / "v1" / "peer_service.proto"
     path.write_text(path.read_text().replace("uint64 log_index = 2;", "fixed64 log_index = 2;"))
-    assert contract.stale(copy, ROOT) == ["peer_service_pb2.py"]
+    assert contract.find_stale_files(copy, ROOT) == ["peer_service_pb2.py"]
 
 
 def test_a_field_without_a_comment_is_found(copy: Path) -> None:
@@ -142,12 +142,12 @@ def test_a_field_without_a_comment_is_found(copy: Path) -> None:
 def test_a_breaking_change_is_found(copy: Path, file: str, old: str, new: str, told: str) -> None:
     spoil(copy, file, old, new)
     with pytest.raises(contract.ContractError, match=told):
-        contract.breaking(copy)
+        contract.check_compatibility(copy)
 
 
 def test_an_added_field_breaks_nothing(copy: Path) -> None:
     spoil(copy, "types.proto", "string code = 2;", "string code = 2;\n  // Its name.\n  string name = 9;")
-    contract.breaking(copy)
+    contract.check_compatibility(copy)
 
 
 def test_the_exported_contract_is_whole(copy: Path, tmp_path: Path) -> None:

@@ -144,9 +144,9 @@ async def test_what_is_posted_while_accounts_are_copied_changes_no_report(
 
         monkeypatch.setattr(Replica, "read", read_slowly)
         for module in (day_totals, day_report):
-            monkeypatch.setattr(module, "ACCOUNTS_AT_ONCE", 2)
+            monkeypatch.setattr(module, "ACCOUNTS_PER_COPY", 2)
         for module in (day_reservations, day_report):
-            monkeypatch.setattr(module, "HOLDS_AT_ONCE", 1)
+            monkeypatch.setattr(module, "RESERVATIONS_PER_SCAN", 1)
         assert await reports(cluster) == before
         assert len(parts) > 2 * len(FORMS)
 

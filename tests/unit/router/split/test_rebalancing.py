@@ -32,7 +32,7 @@ class Groups:
         one = self.buckets[group]
         self.buckets[group] = one._replace(head=one.head._replace(debits_posted=one.head.debits_posted + amount))
 
-    async def moved(self, _: SplitState, __: AccountSide, pull: BucketMove, nonce: bytes, ___: float) -> bool:
+    async def post_move(self, _: SplitState, __: AccountSide, pull: BucketMove, nonce: bytes, ___: float) -> bool:
         name = (pull.source, pull.destination, nonce)
         if name in self.ids:
             return False
