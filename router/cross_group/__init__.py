@@ -34,11 +34,11 @@ group 0's recovery worker repeats DECIDE, learns that the transfer is posted, an
 
 - Local (`local_driver`): every side of a transfer or chain is in one group. That group posts the rows in one log
   record, without two-phase commit. A single transfer with a split account also runs here.
-- Single transfer (`single_transfer`): the batch has exactly one unlinked transfer from a given debit group to a given
-  credit group. This path avoids array overhead. After a refusal, a retry, a changed amount or an error, it hands the
-  transfer to the vectorized path.
-- Vectorized (`vectorized_driver`): the batch has two or more unlinked transfers for such a pair of groups. They share
-  one request per step, with no Python object per transfer.
+- Single transfer (`single_transfer`): a small or shared batch has exactly one unlinked transfer from a given debit
+  group to a given credit group. This path avoids array overhead. After a refusal, a retry, a changed amount or an
+  error, it hands the transfer to the vectorized path.
+- Vectorized (`vectorized_driver`): all other unlinked transfers between two groups. They form one *run*, which sends
+  each group one request per step and creates no Python object per transfer. `run_queue` forms the runs.
 - General (`general_driver`): a chain of several legs spans groups. This path also takes over a row for which a group
   reports another plan, a reused id, an original transfer that runs elsewhere, or an underfunded bucket during a
   cross-group step.

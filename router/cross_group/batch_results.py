@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_io import NO_POSITION, RESULT_DTYPE
+from engine.core.batch_io import NO_POSITION
 from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState
@@ -116,19 +116,20 @@ class BatchResults:
         elsewhere, short = (flags & ResultFlag.DECIDED_ELSEWHERE) != 0, (flags & ResultFlag.SHORT) != 0
         return UndecidedRows(elsewhere, short, rows[missing])
 
-    def store_vectorized(self, rows: RowIndexes, driver: VectorizedDriver, coordinator: int) -> None:
-        """Store the results of a vectorized driver."""
-        results = np.empty(len(rows), RESULT_DTYPE)
-        results["position"], results["timestamp"] = driver.positions, driver.timestamps
-        results["outcome"], results["flags"], results["group"] = driver.outcomes(), driver.flags(), coordinator
-        self.results[rows] = _clear_conflict_details(results)
-        for index, fault in driver.faults.items():
-            self.fail(rows[index : index + 1], fault)
-        self.stale += rows[driver.stale].tolist()
-        self.newly_logged |= {int(rows[index]) for index in driver.stale if driver.is_begun(index)}
-        self.recorded |= {
-            int(rows[index]) for index in (*driver.stale, *driver.general_rows) if driver.is_on_record(index)
-        }
+    def store_vectorized(self, rows: RowIndexes, driver: VectorizedDriver, driver_rows: RowIndexes) -> None:
+        """Store the results of the settled `rows`, which `driver` knows under the indexes `driver_rows`."""
+        self.results[rows] = _clear_conflict_details(driver.results(driver_rows))
+        for index, driver_row in enumerate(driver_rows.tolist()) if driver.faults else ():
+            if fault := driver.faults.get(driver_row):
+                self.fail(rows[index : index + 1], fault)
+        for index in np.flatnonzero(driver.is_stale[driver_rows] | driver.is_general[driver_rows]).tolist():
+            row, driver_row = int(rows[index]), int(driver_rows[index])
+            if driver.is_stale[driver_row]:
+                self.stale.append(row)
+                if driver.is_begun(driver_row):
+                    self.newly_logged.add(row)
+            if driver.is_on_record(driver_row):
+                self.recorded.add(row)
         self.note_log_indexes(driver.log_indexes)
 
     def store_single(self, row: int, driver: SingleTransferDriver, coordinator: int) -> None:

@@ -1,11 +1,12 @@
 """Classifies the rows of a batch by posting path, using pure array functions.
 
 A *local* transfer or chain has every side in one group. A *batched* transfer is a single transfer between two groups,
-and is driven together with the others for the same pair of groups. A chain of several legs that spans groups takes the
+and is driven together with the batch's other such transfers. A chain of several legs that spans groups takes the
 *general* path.
 """
 
-from typing import Final, NamedTuple
+from itertools import pairwise
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -26,21 +27,13 @@ RowIndexes = npt.NDArray[np.int64]
 """Indexes of rows in a batch, in ascending order."""
 
 
-class BatchedPart(NamedTuple):
-    """The single transfers of a batch that have the same participant and the same coordinator."""
-
-    participant: int
-    coordinator: int
-    rows: RowIndexes
-
-
 class ClassifiedBatch(NamedTuple):
     """The rows of a batch by posting path. Every row appears in exactly one field."""
 
     local: dict[int, RowIndexes]
     """Maps each group to the rows of the transfers and chains that run entirely in that group."""
-    batched: list[BatchedPart]
-    """The single cross-group transfers, with one entry per ordered pair of groups."""
+    batched: RowIndexes
+    """The rows of the single cross-group transfers."""
     general: list[RowIndexes]
     """The rows of each chain of several legs that spans groups."""
 
@@ -50,17 +43,15 @@ def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> Classifie
     if len(transfers) == 1:
         return _classify_single(sides)
     starts = chain_starts(transfers)
-    lowest, highest = sides.min(axis=1), sides.max(axis=1)
+    lowest, highest = np.minimum(sides[:, 0], sides[:, 1]), np.maximum(sides[:, 0], sides[:, 1])
     if len(starts) == len(transfers):
-        return ClassifiedBatch(
-            _rows_by_group(lowest, lowest == highest), _rows_by_group_pair(sides, lowest != highest), []
-        )
+        return ClassifiedBatch(_rows_by_group(lowest, lowest == highest), np.flatnonzero(lowest != highest), [])
     legs = np.diff(starts, append=len(transfers))
     local = np.minimum.reduceat(lowest, starts) == np.maximum.reduceat(highest, starts)
     crosses = np.repeat(~local, legs)
     is_single = np.repeat(legs == 1, legs)
     general = [np.arange(starts[index], starts[index] + legs[index]) for index in np.flatnonzero(~local & (legs > 1))]
-    return ClassifiedBatch(_rows_by_group(lowest, ~crosses), _rows_by_group_pair(sides, crosses & is_single), general)
+    return ClassifiedBatch(_rows_by_group(lowest, ~crosses), np.flatnonzero(crosses & is_single), general)
 
 
 def exclude_rows(classified: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
@@ -68,13 +59,29 @@ def exclude_rows(classified: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBat
     if not len(rows):
         return classified
     local = {group: np.setdiff1d(path_rows, rows) for group, path_rows in classified.local.items()}
-    batched = [part._replace(rows=np.setdiff1d(part.rows, rows)) for part in classified.batched]
     excluded = set(rows.tolist())
     return ClassifiedBatch(
         {group: path_rows for group, path_rows in local.items() if len(path_rows)},
-        [part for part in batched if len(part.rows)],
+        np.setdiff1d(classified.batched, rows),
         [path_rows for path_rows in classified.general if int(path_rows[0]) not in excluded],
     )
+
+
+def split_by_key(rows: RowIndexes, keys: npt.NDArray[np.integer[Any]]) -> list[RowIndexes]:
+    """Divide `rows` into one array per value of `keys`, which has the same shape. Each array keeps its rows' order."""
+    if len(rows) <= 1:
+        return [rows] if len(rows) else []
+    order = keys.argsort(kind="stable")
+    rows, keys = rows[order], keys[order]
+    starts = (np.flatnonzero(keys[1:] != keys[:-1]) + 1).tolist()
+    return [rows[start:end] for start, end in pairwise([0, *starts, len(rows)])]
+
+
+def split_by_group_pair(rows: RowIndexes, sides: npt.NDArray[np.uint16]) -> list[RowIndexes]:
+    """Divide `rows` into one array per ordered pair of groups. `sides` covers the whole batch, shape (n, 2)."""
+    if len(rows) <= 1:
+        return [rows] if len(rows) else []
+    return split_by_key(rows, sides[rows, 0].astype(np.int64) << 16 | sides[rows, 1])
 
 
 def find_balancing_rows(transfers: Words) -> RowIndexes:
@@ -120,19 +127,9 @@ def confine_internal_accounts(transfers: Words, sides: npt.NDArray[np.uint16]) -
 def _classify_single(sides: npt.NDArray[np.uint16]) -> ClassifiedBatch:
     """Classify a batch of one transfer, which is the most common batch in live traffic."""
     (debit, credit), row = sides[0].tolist(), np.zeros(1, np.int64)
-    return (
-        ClassifiedBatch({debit: row}, [], [])
-        if debit == credit
-        else ClassifiedBatch({}, [BatchedPart(debit, credit, row)], [])
-    )
+    return ClassifiedBatch({debit: row}, _NO_ROWS, []) if debit == credit else ClassifiedBatch({}, row, [])
 
 
 def _rows_by_group(groups: npt.NDArray[np.uint16], chosen: npt.NDArray[np.bool_]) -> dict[int, RowIndexes]:
     rows = np.flatnonzero(chosen)
-    return {int(group): rows[groups[rows] == group] for group in np.unique(groups[rows])}
-
-
-def _rows_by_group_pair(sides: npt.NDArray[np.uint16], chosen: npt.NDArray[np.bool_]) -> list[BatchedPart]:
-    rows = np.flatnonzero(chosen)
-    pairs = sides[rows, 0].astype(np.int64) << 16 | sides[rows, 1]
-    return [BatchedPart(int(pair) >> 16, int(pair) & 0xFFFF, rows[pairs == pair]) for pair in np.unique(pairs)]
+    return {int(groups[group_rows[0]]): group_rows for group_rows in split_by_key(rows, groups[rows])}

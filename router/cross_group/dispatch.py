@@ -6,7 +6,7 @@ The package docstring describes the four paths.
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence, Set
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -34,7 +34,6 @@ from router.cross_group.background_work import (
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.claims import IdClaim, IdClaimRegistry, Sides, find_id_conflicts
 from router.cross_group.classify import (
-    BatchedPart,
     ClassifiedBatch,
     RowIndexes,
     classify_batch,
@@ -42,6 +41,7 @@ from router.cross_group.classify import (
     expand_to_chains,
     find_balancing_rows,
     find_full_reversals,
+    split_by_group_pair,
 )
 from router.cross_group.general_driver import (
     BucketUnderfunded,
@@ -54,18 +54,15 @@ from router.cross_group.general_driver import (
 )
 from router.cross_group.local_driver import ORIGINAL_CHANGING, LocalDriver
 from router.cross_group.network import COMMIT_INTERVAL_S, RESERVATION_INTERVAL_S, GroupNetwork, build_batch_context
-from router.cross_group.single_transfer import TABLE, SingleTransferDriver
-from router.cross_group.vectorized_driver import SenderPair, VectorizedDriver
+from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX, RunPart, RunQueue
+from router.cross_group.single_transfer import SenderPair, SingleTransferDriver
+from router.cross_group.vectorized_driver import VectorizedDriver
 from router.split.funds import Verdict, contended
 from router.split.map import SplitMap
 from router.split.shortfall_retry import IN_ANOTHER_BUCKET, OUT_OF_REACH, PULLS_MAX, ChainRelief, Unit, owing_units
 
-BATCHED_RUN_ROWS_MAX: Final = 5000
-"""The maximum number of rows in one vectorized run.
-
-A larger part is divided equally, so that its first rows are decided while the last rows are still being prepared. The
-limit exceeds half of a full batch, because every extra log record has a high fixed cost.
-"""
+FEW_ROWS_MAX: Final = 4
+"""Up to this many cross-group transfers are divided by pair of groups, because the single-transfer path is cheaper."""
 PLAN_ATTEMPTS_MAX: Final = 8
 """The maximum number of times that a transaction is planned, as groups reveal where its original transfers ran."""
 NS_PER_S: Final = 1_000_000_000
@@ -115,7 +112,7 @@ class BatchDispatcher:
         self._transfers, self._network, self._sent_as = transfers, network, sent_as
         self._recent, self._claims = recent, claims or IdClaimRegistry()
         self._unfinished, self._is_detached = unfinished or BackgroundWork(lambda _: False), False
-        self._is_shared = False
+        self._is_shared, self._runs = False, RunQueue()
         self._context = context = build_batch_context(transfers, network, sent_as, deadline_s, self._deadline_ns)
         self._sides, self._results = context.sides, BatchResults(len(transfers))
         self._balancing, self._full_reversals = find_balancing_rows(transfers), find_full_reversals(transfers)
@@ -169,7 +166,7 @@ class BatchDispatcher:
         already_running = np.array(list(earlier), np.int64)
         classified = exclude_rows(classify_batch(self._transfers, self._sides), already_running)
         claim, groups_to_check, contested_rows = self._claim_ids(already_running)
-        parts = start_parts(self._plan_work(exclude_rows(classified, contested_rows)))
+        parts = start_parts(self._plan_work(exclude_rows(classified, contested_rows), by_pair=True))
         for part in parts:
             part.task.add_done_callback(partial(self._end_part, claim, part.rows))
         if len(contested_rows):
@@ -316,13 +313,21 @@ class BatchDispatcher:
     def _end_part(self, claim: IdClaim, rows: RowIndexes, _: "asyncio.Task[None]") -> None:
         claim.release(rows, rows[self._rows_in_doubt(rows)])
 
-    def _plan_work(self, classified: ClassifiedBatch) -> list[PostingWork]:
-        """Return one unit of work for each part of a classified batch."""
+    def _plan_work(self, classified: ClassifiedBatch, *, by_pair: bool = False) -> list[PostingWork]:
+        """Return one unit of work for each part of a classified batch.
+
+        With `by_pair`, the single transfers of each pair of groups are a unit that ends on its own, so that their
+        results can be reported before those of a slow group. These units still share one vectorized run.
+        """
         post = self._post_balancing if len(self._balancing) else self._local.post
         works = [PostingWork(rows, {group}, post(group, rows)) for group, rows in classified.local.items()]
-        for pair_part in classified.batched:
-            groups = {pair_part.participant, pair_part.coordinator}
-            works += [PostingWork(part.rows, groups, self._post_batched(part)) for part in _divide_part(pair_part)]
+        if len(batched := classified.batched):
+            # A lookup of the split map can wait for a slow group, and must not hold up the other pairs.
+            by_pair |= len(batched) <= FEW_ROWS_MAX or bool(len(self._balancing) or len(self._full_reversals))
+            for part in split_by_group_pair(batched, self._sides) if by_pair else [batched]:
+                for rows in _divide_part(part, self._sides):
+                    groups = set(self._sides[rows[0]].tolist() if by_pair else _find_groups(self._sides[rows]))
+                    works.append(PostingWork(rows, groups, self._post_batched(rows, groups)))
         works += [PostingWork(rows, {*self._sides[rows].flat}, self._post_general(rows)) for rows in classified.general]
         return works
 
@@ -432,45 +437,57 @@ class BatchDispatcher:
 
     # ---- The single-transfer path and the vectorized path ----
 
-    async def _post_batched(self, part: BatchedPart) -> None:
-        rows = part.rows
+    async def _post_batched(self, rows: RowIndexes, groups: Set[int]) -> None:
+        """Post single cross-group transfers, which together touch `groups`."""
         if len(self._balancing) or len(self._full_reversals):
             rows = await self._exclude_newly_split(rows, np.union1d(self._balancing, self._full_reversals))
-        if not len(rows):
-            return
-        try:
-            senders = SenderPair(self._network.sender_of(part.participant), self._network.sender_of(part.coordinator))
-        except CallFailed as failed:
-            self._results.fail(rows, failed.fault)
-            return
-        transfers = self._transfers[rows]
+        for group in groups:
+            try:
+                self._network.sender_of(group)
+            except CallFailed as failed:  # Reserve no money for a group that this router cannot reach.
+                touches_group = (self._sides[rows] == group).any(axis=1)
+                self._results.fail(rows[touches_group], failed.fault)
+                rows = rows[~touches_group]
         if len(rows) == 1:
-            single = SingleTransferDriver(
-                transfers, senders, self._sent_as, self._deadline_ns, self._find_rerouted_rows
-            )
-            if await single.drive_to_decision(self._deadline_s):
-                interval_s = RESERVATION_INTERVAL_S if single.opens_reservation else COMMIT_INTERVAL_S
-                self._network.background.schedule(single.rows_left, single.finish, interval_s)
-                self._results.store_single(int(rows[0]), single, part.coordinator)
-                return
-            run = await single.to_vectorized(self._deadline_s)
-        else:
-            run = VectorizedDriver(
-                transfers, senders, TABLE, self._sent_as, self._deadline_ns, self._find_rerouted_rows
-            )
-        await run.drive_to_decision(self._deadline_s)
-        self._network.background.schedule(
-            run.rows_left(), run.finish, RESERVATION_INTERVAL_S if run.opens_reservations else COMMIT_INTERVAL_S
+            await self._post_single(rows)
+        elif len(rows):
+            async with asyncio.TaskGroup() as handovers:
+                store = partial(self._store_settled, rows, handovers)
+                transfers, sides = self._transfers.take(rows, axis=0), self._sides.take(rows, axis=0)
+                await self._runs.drive(self, RunPart(self._context, transfers, sides, self._find_rerouted_rows, store))
+
+    async def _post_single(self, rows: RowIndexes) -> None:
+        participant, coordinator = self._sides[rows[0]].tolist()
+        senders = SenderPair(self._network.sender_of(participant), self._network.sender_of(coordinator))
+        single = SingleTransferDriver(
+            self._transfers[rows], senders, self._sent_as, self._deadline_ns, self._find_rerouted_rows
         )
-        self._results.store_vectorized(rows, run, part.coordinator)
-        await _run_concurrently(
-            [
-                self._post_general(
-                    rows[index : index + 1], replayed=bool(run.replayed[index]), begun=run.is_begun(index)
-                )
-                for index in run.general_rows
-            ]
+        if await single.drive_to_decision(self._deadline_s):
+            interval_s = RESERVATION_INTERVAL_S if single.opens_reservation else COMMIT_INTERVAL_S
+            self._network.background.schedule(single.rows_left, single.finish, interval_s)
+            self._results.store_single(int(rows[0]), single, coordinator)
+            return
+        driver = await single.to_vectorized(self._deadline_s)
+        await driver.drive_to_decision(
+            self._deadline_s, partial(driver.schedule_final_steps, background=self._network.background)
         )
+        async with asyncio.TaskGroup() as handovers:
+            self._store_settled(rows, handovers, np.arange(1), driver, np.arange(1))
+
+    def _store_settled(
+        self,
+        part_rows: RowIndexes,
+        handovers: asyncio.TaskGroup,
+        indexes: RowIndexes,
+        driver: VectorizedDriver,
+        driver_rows: RowIndexes,
+    ) -> None:
+        """Store the results of `part_rows[indexes]`, and start the general path for the rows that need it."""
+        rows = part_rows[indexes]
+        self._results.store_vectorized(rows, driver, driver_rows)
+        for index in np.flatnonzero(driver.is_general[driver_rows]).tolist():
+            replayed, begun = bool(driver.replayed[driver_rows[index]]), driver.is_begun(driver_rows[index])
+            handovers.create_task(self._post_general(rows[index : index + 1], replayed=replayed, begun=begun))
 
     async def _find_rerouted_rows(self, transfers: Words) -> npt.NDArray[np.bool_]:
         """Return a mask of the rows that now run in one group, because an account was split after this batch's map was
@@ -685,9 +702,17 @@ def _exclude_rows(rows: RowIndexes, excluded: RowIndexes) -> RowIndexes:
     return np.setdiff1d(rows, excluded) if len(rows) and len(excluded) else rows
 
 
-def _divide_part(part: BatchedPart) -> list[BatchedPart]:
-    parts = -(-len(part.rows) // BATCHED_RUN_ROWS_MAX)
-    return [part] if parts == 1 else [part._replace(rows=rows) for rows in np.array_split(part.rows, parts)]
+def _find_groups(sides: Sides) -> list[int]:
+    return [int(group) for group in np.flatnonzero(np.bincount(sides.reshape(-1)))]
+
+
+def _divide_part(rows: RowIndexes, sides: Sides) -> list[RowIndexes]:
+    """Divide rows equally if a request to one group would otherwise exceed `BATCHED_RUN_ROWS_MAX`."""
+    if len(rows) <= BATCHED_RUN_ROWS_MAX or all(
+        np.bincount(groups).max() <= BATCHED_RUN_ROWS_MAX for groups in sides[rows].T
+    ):
+        return [rows]
+    return np.array_split(rows, -(-len(rows) // BATCHED_RUN_ROWS_MAX))
 
 
 async def _run_concurrently(work: Sequence[Coroutine[Any, Any, None]]) -> None:

@@ -7,7 +7,7 @@ a retry, a changed amount or a fault, a `VectorizedDriver` takes over and first 
 import asyncio
 import struct
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -18,7 +18,7 @@ from engine.core.records import Kind, Words
 from engine.rpc.faults import CallFailed
 from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
 from router.cross_group.step_sender import STUCK_PAUSE_S, Sender
-from router.cross_group.vectorized_driver import RESERVE_FAMILY, RerouteCheck, SenderPair, VectorizedDriver
+from router.cross_group.vectorized_driver import RESERVE_FAMILY, RerouteCheck, VectorizedDriver
 
 TABLE: Final[BatchedTable] = build_batched_table()
 _STEPS: Final[list[list[list[int]]]] = TABLE.step.tolist()
@@ -40,6 +40,13 @@ _NO_AMOUNTS: Final = np.empty(0, STEP_AMOUNT)
 
 if _STEP.size != STEP.itemsize:
     raise AssertionError("the two layouts of a step differ")
+
+
+class SenderPair(NamedTuple):
+    """The step senders for a participant and a coordinator."""
+
+    participant: Sender
+    coordinator: Sender
 
 
 class SingleTransferDriver:
@@ -96,7 +103,7 @@ class SingleTransferDriver:
         while self._next_step:
             if not await self._send_next_step(deadline_s):
                 run = await self.to_vectorized(deadline_s)
-                return await run.finish(deadline_s)
+                return await run.finish(np.arange(1), deadline_s)
         return None
 
     async def to_vectorized(self, deadline_s: float) -> VectorizedDriver:
@@ -104,13 +111,21 @@ class SingleTransferDriver:
 
         It has replayed all responses except the last, which it receives in its next round.
         """
-        senders = SenderPair(
-            _ReplayingSender(self._senders.participant, self._responses[0]),
-            _ReplayingSender(self._senders.coordinator, self._responses[1]),
+        senders = {
+            sender.group: _ReplayingSender(sender, responses)
+            for sender, responses in zip(self._senders, self._responses, strict=True)
+        }
+        run = VectorizedDriver(
+            self._transfers,
+            self._sides.copy(),
+            senders.__getitem__,
+            TABLE,
+            self._sent_as,
+            self._deadline_ns,
+            self._reroutes,
         )
-        run = VectorizedDriver(self._transfers, senders, TABLE, self._sent_as, self._deadline_ns, self._reroutes)
         for _ in range(len(self._responses[0]) + len(self._responses[1]) - 1):
-            await run.run_round(deadline_s)
+            await run.run_round(np.arange(1), deadline_s)
         return run
 
     @property

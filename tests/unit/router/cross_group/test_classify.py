@@ -8,7 +8,7 @@ from engine.core.records import Flag, Kind, Words
 from engine.rpc.faults import Logged
 from engine.rpc.responses import empty_results
 from router.cross_group.batch_results import BatchResults
-from router.cross_group.classify import ClassifiedBatch, classify_batch
+from router.cross_group.classify import ClassifiedBatch, classify_batch, split_by_group_pair
 from router.cross_group.network import LocalPostResponse
 from router.split.funds import contended
 
@@ -24,7 +24,7 @@ def batch(*linked: bool) -> Words:
 def rows_of(found: ClassifiedBatch) -> dict[str, object]:
     return {
         "local": {group: rows.tolist() for group, rows in found.local.items()},
-        "batched": {(part.participant, part.coordinator): part.rows.tolist() for part in found.batched},
+        "batched": found.batched.tolist(),
         "individual": [rows.tolist() for rows in found.general],
     }
 
@@ -33,28 +33,33 @@ def sides(*pairs: tuple[int, int]) -> np.ndarray:  # type: ignore[type-arg]
     return np.array(pairs, np.uint16).reshape(-1, 2)
 
 
-def test_single_transfers_go_by_pairs_of_groups() -> None:
+def test_rows_are_divided_by_ordered_pair_of_groups_and_keep_their_order() -> None:
+    pairs = split_by_group_pair(np.arange(1, 6), sides((0, 1), (2, 0), (0, 1), (1, 0), (2, 0), (0, 1)))
+    assert [rows.tolist() for rows in pairs] == [[2, 5], [3], [1, 4]]
+
+
+def test_single_transfers_between_any_groups_are_batched_together() -> None:
     found = classify_batch(batch(*[False] * 6), sides((0, 0), (0, 1), (1, 0), (1, 1), (0, 1), (2, 0)))
     assert rows_of(found) == {
         "local": {0: [0], 1: [3]},
-        "batched": {(0, 1): [1, 4], (1, 0): [2], (2, 0): [5]},
+        "batched": [1, 2, 4, 5],
         "individual": [],
     }
 
 
 def test_a_chain_whose_legs_lie_in_one_group_is_local() -> None:
     found = classify_batch(batch(True, False, False), sides((1, 1), (1, 1), (0, 1)))
-    assert rows_of(found) == {"local": {1: [0, 1]}, "batched": {(0, 1): [2]}, "individual": []}
+    assert rows_of(found) == {"local": {1: [0, 1]}, "batched": [2], "individual": []}
 
 
 @pytest.mark.parametrize("legs", [((0, 0), (1, 1)), ((0, 1), (0, 1)), ((0, 0), (0, 1))])
 def test_a_chain_that_reaches_another_group_is_driven_by_itself(legs: tuple[tuple[int, int], ...]) -> None:
     found = classify_batch(batch(False, True, False, False), sides((0, 0), *legs, (1, 1)))
-    assert rows_of(found) == {"local": {0: [0], 1: [3]}, "batched": {}, "individual": [[1, 2]]}
+    assert rows_of(found) == {"local": {0: [0], 1: [3]}, "batched": [], "individual": [[1, 2]]}
 
 
 def test_no_rows_are_no_chains() -> None:
-    assert rows_of(classify_batch(batch(), sides())) == {"local": {}, "batched": {}, "individual": []}
+    assert rows_of(classify_batch(batch(), sides())) == {"local": {}, "batched": [], "individual": []}
 
 
 @pytest.mark.parametrize(("follows_lost", "logged"), [(True, Logged.UNKNOWN), (False, Logged.NO)])

@@ -13,8 +13,8 @@ from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overlo
 from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
 from engine.service.api.peers import STEPS_MAX
 from router.cross_group import step_sender as chains_sending
-from router.cross_group.dispatch import BATCHED_RUN_ROWS_MAX
 from router.cross_group.network import IMMEDIATE_COMMIT_ROWS_MIN, BackgroundCommits
+from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX
 from router.cross_group.step_sender import NEW_TRANSACTION_REQUESTS_MAX, REQUEST_ROWS_TARGET, StepSender
 from tests.support.fake_time import let_pass
 from tests.support.protocol_rows import laid_out, row

@@ -2,6 +2,7 @@
 unknown.
 """
 
+import numpy as np
 import pytest
 
 from engine.core.cross_group.batched_transactions import build_batched_table
@@ -13,7 +14,7 @@ from engine.core.records import Kind, as_words
 from engine.rpc.faults import CallFailed
 from engine.rpc.steps import StepReplies, StepRequestOptions
 from router.cross_group.general_driver import GeneralDriver
-from router.cross_group.vectorized_driver import SenderPair, VectorizedDriver
+from router.cross_group.vectorized_driver import VectorizedDriver
 from tests.simulation.virtual_loop import virtually
 from tests.support.protocol_rows import laid_out, row
 
@@ -67,10 +68,9 @@ def test_groups_are_asked_seldom_for_what_they_cannot_judge_for_long(is_batched:
     async def work() -> int:
         doubts, sent_as = Doubts(), StepRequestOptions((), 1)
         if is_batched:
-            run = VectorizedDriver(
-                as_words(row("t") + row("u")), SenderPair(doubts, doubts), build_batched_table(), sent_as, 0
-            )
-            await run.drive_to_decision(30.0)
+            transfers, sides = as_words(row("t") + row("u")), np.array([[0, 1], [0, 1]], np.uint16)
+            run = VectorizedDriver(transfers, sides, lambda _: doubts, build_batched_table(), sent_as, 0)
+            await run.drive_to_decision(30.0, lambda _: None)
             assert sorted(run.faults) == [0, 1]
         else:
             with pytest.raises(CallFailed):
