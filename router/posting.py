@@ -29,6 +29,7 @@ from router.cross_group.claims import IdClaimRegistry
 from router.cross_group.classify import RowIndexes
 from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback
 from router.cross_group.network import GroupNetwork, LocalPostResponse
+from router.cross_group.run_queue import RunQueue
 from router.directory import ClusterDirectory
 from router.local_posts import RoutingEpochs, post_local, post_with_retries
 from router.metrics import TransferCounters
@@ -58,7 +59,7 @@ class PostHandlers:
         self.wrap: Callable[[PostBatch], PostBatch] | None = None
         """An optional wrapper around the function that posts each batch of a stream, used for tracing."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
-        self._recent, self._claims = RecentIds(), IdClaimRegistry()
+        self._recent, self._claims, self._runs = RecentIds(), IdClaimRegistry(), RunQueue()
         self._senders, self._background = buckets.senders, buckets.background
         self._background_work = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
 
@@ -253,7 +254,7 @@ class PostHandlers:
             network = network._replace(sender_of=text_sender.wrap_senders(sender_of))
         sent_as = StepRequestOptions(caller, placement.epoch, batch.attempt)
         return BatchDispatcher(
-            transfers, network, sent_as, deadline_s, self._recent, self._claims, self._background_work
+            transfers, network, sent_as, deadline_s, self._recent, self._claims, self._background_work, self._runs
         )
 
 

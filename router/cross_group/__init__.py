@@ -38,7 +38,8 @@ group 0's recovery worker repeats DECIDE, learns that the transfer is posted, an
   group to a given credit group. This path avoids array overhead. After a refusal, a retry, a changed amount or an
   error, it hands the transfer to the vectorized path.
 - Vectorized (`vectorized_driver`): all other unlinked transfers between two groups. They form one *run*, which sends
-  each group one request per step and creates no Python object per transfer. `run_queue` forms the runs.
+  each group one request per step and creates no Python object per transfer. `run_queue` forms the runs, and under load
+  merges the small calls of one caller into one run.
 - General (`general_driver`): a chain of several legs spans groups. This path also takes over a row for which a group
   reports another plan, a reused id, an original transfer that runs elsewhere, or an underfunded bucket during a
   cross-group step.

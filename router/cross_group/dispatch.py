@@ -54,7 +54,7 @@ from router.cross_group.general_driver import (
 )
 from router.cross_group.local_driver import ORIGINAL_CHANGING, LocalDriver
 from router.cross_group.network import COMMIT_INTERVAL_S, RESERVATION_INTERVAL_S, GroupNetwork, build_batch_context
-from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX, RunPart, RunQueue
+from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX, RunPart, RunQueue, build_merge_key
 from router.cross_group.single_transfer import SenderPair, SingleTransferDriver
 from router.cross_group.vectorized_driver import VectorizedDriver
 from router.split.funds import Verdict, contended
@@ -100,11 +100,12 @@ class BatchDispatcher:
         recent: RecentIds | None = None,
         claims: IdClaimRegistry | None = None,
         unfinished: BackgroundWork | None = None,
+        runs: RunQueue | None = None,
     ) -> None:
         """Place the rows in their groups without sending anything.
 
-        `deadline_s` is on the event loop's clock. `recent`, `claims` and `unfinished` are shared by all batches of the
-        router.
+        `deadline_s` is on the event loop's clock. `recent`, `claims`, `unfinished` and `runs` are shared by all batches
+        of the router.
         """
         remaining_s = deadline_s - asyncio.get_running_loop().time()
         self._deadline_s = deadline_s
@@ -112,7 +113,7 @@ class BatchDispatcher:
         self._transfers, self._network, self._sent_as = transfers, network, sent_as
         self._recent, self._claims = recent, claims or IdClaimRegistry()
         self._unfinished, self._is_detached = unfinished or BackgroundWork(lambda _: False), False
-        self._is_shared, self._runs = False, RunQueue()
+        self._is_shared, self._runs = False, runs or RunQueue()
         self._context = context = build_batch_context(transfers, network, sent_as, deadline_s, self._deadline_ns)
         self._sides, self._results = context.sides, BatchResults(len(transfers))
         self._balancing, self._full_reversals = find_balancing_rows(transfers), find_full_reversals(transfers)
@@ -454,7 +455,8 @@ class BatchDispatcher:
             async with asyncio.TaskGroup() as handovers:
                 store = partial(self._store_settled, rows, handovers)
                 transfers, sides = self._transfers.take(rows, axis=0), self._sides.take(rows, axis=0)
-                await self._runs.drive(self, RunPart(self._context, transfers, sides, self._find_rerouted_rows, store))
+                part = RunPart(self._context, transfers, sides, self._find_rerouted_rows, store)
+                await self._runs.drive(part, None if self._is_shared else build_merge_key(self._context, groups))
 
     async def _post_single(self, rows: RowIndexes) -> None:
         participant, coordinator = self._sides[rows[0]].tolist()

@@ -1,16 +1,27 @@
 """Combines parts of batches into vectorized runs, and reports to each part the results of its own rows.
 
 A part ends as soon as its own rows are settled, even if the run still waits for a slow group on behalf of other parts.
+
+The parts of one batch share a run if they arrive in the same turn of the event loop. Small calls of one caller are
+*merged* into a run as well, because a run and each of its log records have a high fixed cost. A call waits for others
+only while `RUNS_IN_FLIGHT_MAX` runs that it could have joined are in flight, so an idle router adds no delay.
+
+Only the cross-group steps are merged, which groups already process independently of each other. Each call keeps its own
+id claims, results and faults. It also sends its own local transfers, because a group holds back the later rows of a
+request behind a row that is in doubt, and that would let one call delay another.
 """
 
 import asyncio
-from collections.abc import Callable, Hashable
+import math
+from collections import Counter
+from collections.abc import Callable, Hashable, Set
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from engine.core.cross_group.step_record import Sides
-from engine.core.records import Words
+from engine.core.records import LAST_WORD, Kind, Words
 from router.cross_group.classify import RowIndexes
 from router.cross_group.network import BatchContext
 from router.cross_group.single_transfer import TABLE
@@ -22,6 +33,18 @@ BATCHED_RUN_ROWS_MAX: Final = 5000
 A larger part is divided equally, so that its first rows are decided while the last rows are still being prepared. The
 limit exceeds half of a full batch, because every extra log record has a high fixed cost.
 """
+MERGED_CALL_ROWS_MAX: Final = 1000
+"""Larger calls are not merged, because they fill their own requests."""
+RUNS_IN_FLIGHT_MAX: Final = 2
+"""While this many runs with one key are in flight, further calls with that key wait and are then merged."""
+MERGE_WAIT_S_MAX: Final = 0.02
+"""The longest time for which a call waits to be merged, however many runs are in flight."""
+MERGE_TIMEOUT_S_MIN: Final = 1.0
+"""A call with less time than this until its deadline is not merged."""
+DEADLINE_SPREAD_S_MAX: Final = 0.05
+"""The largest difference between the deadlines of merged calls. The run ends by the earliest deadline."""
+_KIND_AND_FLAGS_MASK: Final = np.uint64(0xFFFF << 16)
+_PLAIN_POST: Final = np.uint64(Kind.POST << 16)
 
 
 class RunPart(NamedTuple):
@@ -50,6 +73,7 @@ class _Run:
 
     def __init__(self) -> None:
         self.members: list[_Member] = []
+        self._earliest_deadline_s, self._latest_deadline_s = math.inf, -math.inf
         self._driver: VectorizedDriver | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -58,12 +82,16 @@ class _Run:
         return self.members[-1].end_row if self.members else 0
 
     def accepts(self, part: RunPart) -> bool:
-        return self.rows + len(part.transfers) <= BATCHED_RUN_ROWS_MAX
+        deadline_s = part.context.deadline_s
+        spread_s = max(self._latest_deadline_s, deadline_s) - min(self._earliest_deadline_s, deadline_s)
+        return self.rows + len(part.transfers) <= BATCHED_RUN_ROWS_MAX and spread_s <= DEADLINE_SPREAD_S_MAX
 
     async def join(self, part: RunPart) -> None:
         """Add a part and wait until its rows are settled. Cancellation stops only the rows of this part."""
         member = _Member(part, self.rows)
         self.members.append(member)
+        self._earliest_deadline_s = min(self._earliest_deadline_s, part.context.deadline_s)
+        self._latest_deadline_s = max(self._latest_deadline_s, part.context.deadline_s)
         try:
             await member.settled
         except asyncio.CancelledError:
@@ -87,13 +115,14 @@ class _Run:
             context.network.sender_of,
             TABLE,
             context.sent_as,
-            context.deadline_ns,
+            max(part.context.deadline_ns for part in parts),
             parts[0].reroutes,
+            [member.end_row for member in self.members],
         )
         for member in self.members:
             if member.settled.cancelled():
                 driver.abandon(np.arange(member.first_row, member.end_row))
-        await driver.drive_to_decision(context.deadline_s, lambda rows: self._report(driver, rows))
+        await driver.drive_to_decision(self._earliest_deadline_s, partial(self._report, driver))
 
     def _report(self, driver: VectorizedDriver, rows: RowIndexes) -> None:
         driver.schedule_final_steps(rows, self.members[0].part.context.network.background)
@@ -116,22 +145,55 @@ class _Run:
 
 
 class RunQueue:
-    """Combines the parts that have the same key and arrive in the same turn of the event loop."""
+    """Forms the vectorized runs of one router from parts with equal keys. Use it only on the event loop."""
 
     def __init__(self) -> None:
         """Create an empty queue. No event loop is needed yet."""
-        self._forming: dict[Hashable, _Run] = {}
+        self._forming: dict[Hashable, tuple[_Run, asyncio.Handle]] = {}
+        """The run that each key's parts can still join, with the callback that starts it."""
+        self._runs_in_flight = Counter[Hashable]()
 
-    async def drive(self, key: Hashable, part: RunPart) -> None:
-        """Drive a part until all of its rows are settled. Parts with equal keys must be able to share requests."""
-        if (run := self._forming.get(key)) and not run.accepts(part):
-            self._start(key, run)
+    async def drive(self, part: RunPart, merge_key: Hashable | None = None) -> None:
+        """Drive a part until all of its rows are settled.
+
+        Without a `merge_key` (see `build_merge_key`), the part shares a run only with parts of its own batch.
+        """
+        loop, key = asyncio.get_running_loop(), id(part.context) if merge_key is None else merge_key
+        if key in self._forming and not self._forming[key][0].accepts(part):
+            self._start(key)
         if key not in self._forming:
-            self._forming[key] = _Run()
-            asyncio.get_running_loop().call_soon(self._start, key, self._forming[key])
-        await self._forming[key].join(part)
+            waits = merge_key is not None and self._runs_in_flight[key] >= RUNS_IN_FLIGHT_MAX
+            starter = loop.call_later(MERGE_WAIT_S_MAX, self._start, key) if waits else loop.call_soon(self._start, key)
+            self._forming[key] = _Run(), starter
+        await self._forming[key][0].join(part)
 
-    def _start(self, key: Hashable, run: _Run) -> None:
-        if self._forming.get(key) is run:
-            del self._forming[key]
-            run.start()
+    def _start(self, key: Hashable) -> None:
+        run, starter = self._forming.pop(key)
+        starter.cancel()
+        self._runs_in_flight[key] += 1
+        run.start().add_done_callback(partial(self._on_run_done, key))
+
+    def _on_run_done(self, key: Hashable, _: "asyncio.Task[None]") -> None:
+        self._runs_in_flight[key] -= 1
+        if key in self._forming and self._runs_in_flight[key] < RUNS_IN_FLIGHT_MAX:
+            self._start(key)
+        elif not self._runs_in_flight[key]:
+            del self._runs_in_flight[key]
+
+
+def build_merge_key(context: BatchContext, groups: Set[int]) -> Hashable | None:
+    """Return a key that is equal for calls that may share a run, or None if this call must run on its own.
+
+    `groups` are the groups that the call's cross-group transfers touch. They are part of the key, so that a call never
+    waits behind the runs of a slow group that it does not touch. A call with texts has its own `sender_of`, and
+    therefore its own key.
+    """
+    transfers, network = context.transfers, context.network
+    if (
+        len(transfers) > MERGED_CALL_ROWS_MAX
+        or context.sent_as.attempt > 1
+        or context.deadline_s - asyncio.get_running_loop().time() < MERGE_TIMEOUT_S_MIN
+        or (transfers[:, LAST_WORD] & _KIND_AND_FLAGS_MASK != _PLAIN_POST).any()
+    ):
+        return None
+    return context.sent_as, network.sender_of, network.splits.map.epoch, frozenset(groups)

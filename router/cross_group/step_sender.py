@@ -91,6 +91,14 @@ async def wait_before_retry(since_s: float, sent_s: float, deadline_s: float) ->
     return True
 
 
+def may_be_caller_specific(fault: Fault) -> bool:
+    """Return whether a group may have rejected a whole request because of only some of its steps.
+
+    The steps of each call must then be sent separately, so that one call's steps do not fail the others.
+    """
+    return fault.code == INVALID_ARGUMENT or (fault.reason == Reason.DISK_NEARLY_FULL and fault.logged is Logged.NO)
+
+
 class _PendingSteps:
     """The steps of one call, waiting for the group's responses."""
 
@@ -230,11 +238,7 @@ class StepSender:
             deadline_s = max(pending.deadline_s for pending in combined) - DEADLINE_MARGIN_S
             replies = await self._send(record, combined[0].sent_as, deadline_s)
         except CallFailed as failed:
-            is_full = failed.fault.reason == Reason.DISK_NEARLY_FULL and failed.fault.logged is Logged.NO
-            may_be_caller_specific = failed.fault.code == INVALID_ARGUMENT or is_full
-            if (
-                may_be_caller_specific and len(combined) > 1
-            ):  # Keep one caller's rejected steps from failing the others.
+            if may_be_caller_specific(failed.fault) and len(combined) > 1:
                 for pending in combined:
                     await self._deliver([pending])
             else:

@@ -10,7 +10,7 @@ responds. A row is in at most one request at a time, so each row sees the same s
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from enum import IntEnum
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -36,7 +36,7 @@ from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
 from router.cross_group.classify import RowIndexes, split_by_group_pair, split_by_key
 from router.cross_group.general_driver import SenderLookup
 from router.cross_group.network import COMMIT_INTERVAL_S, RESERVATION_INTERVAL_S, BackgroundCommits
-from router.cross_group.step_sender import STUCK_PAUSE_S, wait_before_retry
+from router.cross_group.step_sender import STUCK_PAUSE_S, may_be_caller_specific, wait_before_retry
 
 ROUND_WAIT_S_MIN: Final = 0.01
 ROUND_WAIT_S_MAX: Final = 0.05
@@ -117,14 +117,16 @@ class VectorizedDriver:
         sent_as: StepRequestOptions,
         deadline_ns: int,
         reroutes: "RerouteCheck | None" = None,
+        part_ends: Sequence[int] = (),
     ) -> None:
         """Create a driver for rows of shape (n, 16) without sending anything.
 
         `sides`, shape (n, 2), holds each row's participant and coordinator. After the UTC time `deadline_ns`, recovery
         workers may abort a transaction of three or more groups. `reroutes` checks whether a missing original is
-        explained by a recent account split.
+        explained by a recent account split. If the rows come from several calls, `part_ends` holds the index after each
+        call's last row.
         """
-        self._reroutes = reroutes
+        self._reroutes, self._part_ends = reroutes, part_ends
         count = len(transfers)
         self.transfers, self._sides, self._sender_of = transfers, sides, sender_of
         self._table, self._sent_as = table, sent_as
@@ -308,7 +310,11 @@ class VectorizedDriver:
                     record, self._sent_as._replace(placement_epoch=ANY_PLACEMENT), deadline_s
                 )
         except CallFailed as failed:
-            self._fail_rows(rows, failed.fault)
+            parts = split_by_key(rows, np.searchsorted(self._part_ends, rows, side="right"))
+            if len(parts) > 1 and may_be_caller_specific(failed.fault):
+                await asyncio.gather(*(self._send(request._replace(rows=part), deadline_s) for part in parts))
+            else:
+                self._fail_rows(rows, failed.fault)
         else:
             self._record_responses(role, group, rows, replies)
 

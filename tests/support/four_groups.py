@@ -4,9 +4,14 @@ import asyncio
 import random
 from itertools import permutations
 
+import pytest
+
 from engine.core.records import as_words
 from engine.rpc.steps import StepRequestOptions
+from router.cross_group.claims import IdClaimRegistry
 from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.run_queue import RunQueue
+from router.cross_group.vectorized_driver import VectorizedDriver
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.support.fake_groups import FakeGroups
 from tests.support.fake_network import FakeNetwork, Weather, names_in
@@ -27,14 +32,15 @@ class FourGroups:
     def __init__(self, weather: Weather = PROMPT, seed: int = 1) -> None:
         accounts = {(group, ACCOUNTS[group]): Account(credits=FUNDS, flags=DEBITS_LIMITED) for group in GROUPS}
         self.network = FakeNetwork(FakeGroups(len(GROUPS), accounts), seed, weather)
-        self.router = self.network.router()
+        self.router, self.runs, self._claims = self.network.router(), RunQueue(), IdClaimRegistry()
 
     def dispatcher(
         self, rows: list[bytes], timeout_s: float = 30.0, sent_as: StepRequestOptions = FIRST_ATTEMPT
     ) -> BatchDispatcher:
         """Return the dispatcher for one call."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
-        return BatchDispatcher(as_words(bytearray(b"".join(rows))), self.router, sent_as, deadline_s)
+        transfers = as_words(bytearray(b"".join(rows)))
+        return BatchDispatcher(transfers, self.router, sent_as, deadline_s, claims=self._claims, runs=self.runs)
 
     def balances(self) -> list[int]:
         """Return the posted balance of each group's account."""
@@ -64,3 +70,10 @@ def expected_balances(payments: list[tuple[int, int, int]], is_posted: list[bool
         balances[debit] -= amount * posted
         balances[credit] += amount * posted
     return balances
+
+
+def count_drivers(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Return a list that gains an entry for every vectorized driver that is created."""
+    created, create = list[object](), VectorizedDriver.__init__
+    monkeypatch.setattr(VectorizedDriver, "__init__", lambda *arguments: created.append(create(*arguments)))
+    return created

@@ -27,6 +27,7 @@ from tests.support.four_groups import (
     PAIRS,
     FourGroups,
     between_all_pairs,
+    count_drivers,
     draw_payments,
     expected_balances,
     transfer,
@@ -35,13 +36,6 @@ from tests.support.seeds import seeds
 
 SLOW_GROUP = 3
 TOUCHES_SLOW_GROUP = [SLOW_GROUP in pair for pair in PAIRS]
-
-
-def count_drivers(monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    """Return a list that gains an entry for every vectorized driver that is created."""
-    created, create = list[object](), VectorizedDriver.__init__
-    monkeypatch.setattr(VectorizedDriver, "__init__", lambda *arguments: created.append(create(*arguments)))
-    return created
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
