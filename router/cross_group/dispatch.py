@@ -61,7 +61,7 @@ from router.split.funds import Verdict, contended
 from router.split.map import SplitMap
 from router.split.shortfall_retry import IN_ANOTHER_BUCKET, OUT_OF_REACH, PULLS_MAX, ChainRelief, Unit, owing_units
 
-FEW_ROWS_MAX: Final = 4
+FEW_ROWS_MAX: Final = 8
 """Up to this many cross-group transfers are divided by pair of groups, because the single-transfer path is cheaper."""
 PLAN_ATTEMPTS_MAX: Final = 8
 """The maximum number of times that a transaction is planned, as groups reveal where its original transfers ran."""
@@ -327,7 +327,9 @@ class BatchDispatcher:
             by_pair |= len(batched) <= FEW_ROWS_MAX or bool(len(self._balancing) or len(self._full_reversals))
             for part in split_by_group_pair(batched, self._sides) if by_pair else [batched]:
                 for rows in _divide_part(part, self._sides):
-                    groups = set(self._sides[rows[0]].tolist() if by_pair else _find_groups(self._sides[rows]))
+                    groups = set(
+                        self._sides[rows[0]].tolist() if by_pair else _find_groups(self._sides.take(rows, axis=0))
+                    )
                     works.append(PostingWork(rows, groups, self._post_batched(rows, groups)))
         works += [PostingWork(rows, {*self._sides[rows].flat}, self._post_general(rows)) for rows in classified.general]
         return works
@@ -711,7 +713,7 @@ def _find_groups(sides: Sides) -> list[int]:
 def _divide_part(rows: RowIndexes, sides: Sides) -> list[RowIndexes]:
     """Divide rows equally if a request to one group would otherwise exceed `BATCHED_RUN_ROWS_MAX`."""
     if len(rows) <= BATCHED_RUN_ROWS_MAX or all(
-        np.bincount(groups).max() <= BATCHED_RUN_ROWS_MAX for groups in sides[rows].T
+        np.bincount(groups).max() <= BATCHED_RUN_ROWS_MAX for groups in sides.take(rows, axis=0).T
     ):
         return [rows]
     return np.array_split(rows, -(-len(rows) // BATCHED_RUN_ROWS_MAX))

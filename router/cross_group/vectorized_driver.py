@@ -53,6 +53,7 @@ _ORIGINAL_MISSING: Final = np.uint16(Outcome.FOLLOWED_MISSING)
 _NO_STATE: Final = np.uint8(State.NONE)
 _POSTED: Final = np.uint16(Outcome.POSTED)
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
+_STATE_COUNT: Final = np.uint16(len(State))
 _GROUP_BITS: Final = 16
 _NO_REASON: Final = np.uint16(0)
 _CARRIES_AMOUNTS: Final = np.zeros(len(Step), np.bool_)
@@ -198,7 +199,7 @@ class VectorizedDriver:
     def schedule_final_steps(self, rows: RowIndexes, background: BackgroundCommits) -> None:
         """Schedule the steps that remain for the settled `rows`, separately per participant."""
         rows = rows[self._next_steps(rows) != _NONE]
-        for group_rows in split_by_key(rows, self._sides[rows, PARTICIPANT]):
+        for group_rows in split_by_key(rows, self._sides[:, PARTICIPANT][rows]):
             opens_reservations = (self._families[group_rows] == RESERVE_FAMILY).any()
             interval_s = RESERVATION_INTERVAL_S if opens_reservations else COMMIT_INTERVAL_S
             background.schedule(len(group_rows), partial(self.finish, group_rows), interval_s)
@@ -232,27 +233,33 @@ class VectorizedDriver:
         results["position"], results["timestamp"] = self.positions[rows], self.timestamps[rows]
         took_effect = _TOOK_EFFECT[self._states[COORDINATOR][rows]]
         results["outcome"] = np.where(took_effect, _POSTED, self._reasons[COORDINATOR][rows])
-        results["flags"], results["group"] = self.replayed[rows] * _REPLAYED, self._sides[rows, COORDINATOR]
+        results["flags"], results["group"] = self.replayed[rows] * _REPLAYED, self._sides[:, COORDINATOR][rows]
         return results
 
     # ---- Sending steps ----
 
-    def _table_index(self, rows: RowIndexes) -> tuple[npt.NDArray[np.uint8], ...]:
-        return self._families[rows], self._states[PARTICIPANT][rows], self._states[COORDINATOR][rows]
+    def _table_index(self, rows: RowIndexes) -> npt.NDArray[np.uint16]:
+        """Return each row's index into the flattened tables, which is faster to look up than three indexes."""
+        index: npt.NDArray[np.uint16] = self._families[rows].astype(np.uint16)
+        for states in self._states:
+            index *= _STATE_COUNT
+            index += states[rows]
+        return index
 
     def _waiting_mask(self, rows: RowIndexes) -> npt.NDArray[np.bool_]:
-        waiting: npt.NDArray[np.bool_] = self._is_active[rows] & ~self._table.can_respond[self._table_index(rows)]
+        waiting: npt.NDArray[np.bool_] = self._is_active[rows] & ~self._table.can_respond.take(self._table_index(rows))
         return waiting
 
     def _next_steps(self, rows: RowIndexes) -> npt.NDArray[np.uint8]:
-        return np.where(self._is_active[rows], self._table.step[self._table_index(rows)], _NONE)
+        return np.where(self._is_active[rows], self._table.step.take(self._table_index(rows)), _NONE)
 
     def _unrecorded_mask(self, rows: RowIndexes) -> npt.NDArray[np.bool_]:
-        return (self._states[PARTICIPANT][rows] | self._states[COORDINATOR][rows]) == _NO_STATE
+        unrecorded: npt.NDArray[np.bool_] = (self._states[PARTICIPANT][rows] | self._states[COORDINATOR][rows]) == 0
+        return unrecorded
 
     def _plan_round(
         self, rows: RowIndexes, deadline_s: float
-    ) -> list[tuple[RowIndexes, Callable[[], Coroutine[Any, Any, None]]]]:
+    ) -> Sequence[tuple[RowIndexes, Callable[[], Coroutine[Any, Any, None]]]]:
         """Divide `rows` into the tasks of one round, and return each task's rows and function."""
         misses_original = self._misses_original[rows]
         return [
@@ -271,7 +278,7 @@ class VectorizedDriver:
         if not len(rows):
             return []
         steps = self._next_steps(rows)
-        to_coordinator = _GOES_TO_COORDINATOR[steps]
+        to_coordinator = _GOES_TO_COORDINATOR.take(steps)
         actions = np.where(self._unrecorded_mask(rows), _Action.BEGIN.value, _Action.CONTINUE.value)
         actions[to_coordinator], actions[steps == _NONE] = _Action.DECIDE.value, _Action.WAIT.value
         participants, coordinators = self._sides.take(rows, axis=0).T
@@ -301,7 +308,7 @@ class VectorizedDriver:
         if action is _Action.WAIT:
             return
         role = COORDINATOR if action is _Action.DECIDE else PARTICIPANT
-        record = self._build_record(role, rows, self._table.step[self._table_index(rows)])
+        record = self._build_record(role, rows, self._table.step.take(self._table_index(rows)))
         try:
             if action is _Action.BEGIN:
                 replies = await self._sender_of(group).send_once(record, self._sent_as, deadline_s)
@@ -367,9 +374,11 @@ class VectorizedDriver:
         if reserves.all():
             return self._deadline_ns
         prepared_ns = self._prepared_ns[rows]
-        times = np.where(_CARRIES_DECISION_TIME[steps], np.maximum(self.timestamps[rows], prepared_ns), np.uint64(0))
+        times = np.where(
+            _CARRIES_DECISION_TIME.take(steps), np.maximum(self.timestamps[rows], prepared_ns), np.uint64(0)
+        )
         if len(decides := np.flatnonzero(steps == _DECIDE)):
-            participants = self._sides[rows[decides], PARTICIPANT]
+            participants = self._sides[:, PARTICIPANT][rows[decides]]
             latest_ns = np.zeros(int(participants.max()) + 1, np.uint64)
             np.maximum.at(latest_ns, participants, prepared_ns[decides])
             times[decides] = latest_ns[participants]
@@ -412,7 +421,7 @@ class VectorizedDriver:
 
         A row that is already on record is reported as "outcome unknown".
         """
-        for row in rows[~self._table.can_respond[self._table_index(rows)]].tolist():
+        for row in rows[~self._table.can_respond.take(self._table_index(rows))].tolist():
             is_on_record = self.is_on_record(row)
             if not is_on_record and fault.reason == Reason.PLACEMENT_STALE:
                 self.is_stale[row] = True
@@ -447,4 +456,4 @@ async def _collect_round(in_flight: "dict[asyncio.Task[None], _InFlight]") -> Ro
     finished = [task for task in in_flight if task.done()]
     for task in finished:
         task.result()
-    return np.sort(np.concatenate([in_flight.pop(task).rows for task in finished]))
+    return np.sort(np.concatenate([in_flight.pop(task).rows for task in finished]), kind="stable")
