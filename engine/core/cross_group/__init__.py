@@ -51,9 +51,10 @@ POSTED, and the worker commits. If Bob's account is closed, group 1 refuses, and
 protocol above:
 
 - Local: every side is in one group. The group posts the transfers in one log record, without this protocol.
-- Single transfer: a batch has exactly one unlinked transfer from a given debit group to a given credit group. Any
-  unusual response, such as a refusal, hands the transfer to the vectorized path.
-- Vectorized: a batch has several unlinked transfers for such a pair of groups. They are driven together as arrays.
+- Single transfer: a batch has only a few cross-group transfers, and just one of them goes from a given debit group to a
+  given credit group. Any unusual response, such as a refusal, hands the transfer to the vectorized path.
+- Vectorized: all other unlinked cross-group transfers of a batch are driven together as arrays, with one request per
+  group and step.
 - General: a chain of several legs spans groups, or a faster path met another plan, a reused id or an underfunded bucket
   of a split account.
 

@@ -28,7 +28,7 @@ _ENDED_MASK: Final = np.uint64(0xFF)
 
 @outlined
 def combine_entries(into: npt.NDArray[np.uint64], entry: npt.NDArray[np.uint64]) -> None:
-    """Merge a `FOLLOWED` entry into another entry for the same id, adding the amounts and keeping the greater `Ended`.
+    """Merge a `FOLLOWED` entry into another entry for the same id, adding the amounts and keeping the greater state.
 
     The two amounts always mean the same thing, because a reservation is never reversed and a POST can only be reversed.
     """
