@@ -91,6 +91,8 @@ class _InFlight(NamedTuple):
     """The rows of a request in flight, with the number and the start time of its round."""
 
     rows: RowIndexes
+    group: int | None
+    """The group that must respond, or None for a lookup of the split map."""
     round_number: int
     sent_s: float
 
@@ -181,10 +183,10 @@ class VectorizedDriver:
                 ready, round_number = ready[is_waiting], round_number + 1
                 planned = self._plan_round(ready, deadline_s)
                 if len(planned) == 1 and not in_flight:  # A single request needs no task.
-                    await planned[0][1]()
+                    await planned[0][2]()
                     continue
-                for rows, work in planned:
-                    in_flight[asyncio.create_task(work())] = _InFlight(rows, round_number, loop.time())
+                for rows, group, work in planned:
+                    in_flight[asyncio.create_task(work())] = _InFlight(rows, group, round_number, loop.time())
                 if not in_flight:
                     return
                 ready = await _collect_round(in_flight)
@@ -193,8 +195,11 @@ class VectorizedDriver:
                 task.cancel()
 
     def abandon(self, rows: RowIndexes) -> None:
-        """Send no further steps for `rows`. Recovery workers finish any of them that a group has on record."""
-        self._is_active[rows] = False
+        """Stop driving those of `rows` that have no outcome yet. Recovery workers finish any that a group has logged.
+
+        Rows with an outcome stay active, because their COMMIT steps may still be waiting in the background.
+        """
+        self._is_active[rows[self._waiting_mask(rows)]] = False
 
     def schedule_final_steps(self, rows: RowIndexes, background: BackgroundCommits) -> None:
         """Schedule the steps that remain for the settled `rows`, separately per participant."""
@@ -259,14 +264,14 @@ class VectorizedDriver:
 
     def _plan_round(
         self, rows: RowIndexes, deadline_s: float
-    ) -> Sequence[tuple[RowIndexes, Callable[[], Coroutine[Any, Any, None]]]]:
-        """Divide `rows` into the tasks of one round, and return each task's rows and function."""
+    ) -> Sequence[tuple[RowIndexes, int | None, Callable[[], Coroutine[Any, Any, None]]]]:
+        """Divide `rows` into the tasks of one round, and return each task's rows, group and function."""
         misses_original = self._misses_original[rows]
         return [
-            (pair_rows, partial(self._reroute, pair_rows))
+            (pair_rows, None, partial(self._reroute, pair_rows))
             for pair_rows in split_by_group_pair(rows[misses_original], self._sides)
         ] + [
-            (request.rows, partial(self._advance, request, deadline_s))
+            (request.rows, request.group, partial(self._advance, request, deadline_s))
             for request in self._plan_requests(rows[~misses_original])
         ]
 
@@ -448,8 +453,13 @@ async def _collect_round(in_flight: "dict[asyncio.Task[None], _InFlight]") -> Ro
     """Wait for one request and briefly for the rest of its round. Remove finished requests and return their rows."""
     await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
     first = next(request for task, request in in_flight.items() if task.done())
+    pending = {task: request for task, request in in_flight.items() if not task.done()}
+    # A group that still owes the response to an earlier round is slow, and is not waited for again.
+    slow_groups = {request.group for request in pending.values() if request.round_number < first.round_number}
     if others := [
-        task for task, request in in_flight.items() if request.round_number == first.round_number and not task.done()
+        task
+        for task, request in pending.items()
+        if request.round_number == first.round_number and request.group not in slow_groups
     ]:
         took_s = asyncio.get_running_loop().time() - first.sent_s
         await asyncio.wait(others, timeout=min(max(took_s, ROUND_WAIT_S_MIN), ROUND_WAIT_S_MAX))

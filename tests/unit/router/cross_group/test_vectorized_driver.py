@@ -166,3 +166,44 @@ def test_balances_match_the_outcomes_on_an_unreliable_network(seed: int) -> None
         assert (await cluster.dispatcher(rows).run()).results["outcome"].tolist() == outcomes
 
     run(work())
+
+
+def test_decided_transfers_are_committed_although_their_call_is_cancelled() -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        cluster.network.down.add(SLOW_GROUP)
+        rows = [transfer(f"t{number}", 0, 1) for number in range(10)]
+        call = asyncio.create_task(cluster.dispatcher([*rows, transfer("slow", SLOW_GROUP, 2)]).run())
+        while not cluster.router.background.rows:
+            await asyncio.sleep(0.0001)
+        call.cancel()
+        await cluster.router.background.drain()
+        assert cluster.balances()[:2] == [FUNDS - 10, FUNDS + 10]
+        await asyncio.sleep(60)  # Let the request to the slow group reach its deadline.
+
+    run(work())
+
+
+def test_a_run_waits_only_once_for_a_group_that_does_not_respond() -> None:
+    """The clock is virtual: the healthy pair needs two responses, and one more interval is spent on the slow group."""
+    response_s = 0.03
+
+    async def work() -> None:
+        cluster, loop, settled_s = FourGroups(), asyncio.get_running_loop(), dict[int, float]()
+
+        def delayed_sender(group: int) -> Sender:
+            async def send(record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
+                await asyncio.sleep(10 if group == SLOW_GROUP else response_s)
+                return await cluster.router.sender_of(group).send_once(record, sent_as, deadline_s)
+
+            return StepSender(group, send)
+
+        pairs, started_s = [(0, 1), (0, SLOW_GROUP), (SLOW_GROUP, 1)], loop.time()
+        rows = as_words(bytearray(b"".join(transfer(f"t{index}", *pair) for index, pair in enumerate(pairs))))
+        driver = VectorizedDriver(rows, np.array(pairs, np.uint16), delayed_sender, TABLE, FIRST_ATTEMPT, 0)
+        await driver.drive_to_decision(
+            started_s + 60, lambda settled: settled_s.update(dict.fromkeys(settled.tolist(), loop.time()))
+        )
+        assert round((settled_s[0] - started_s) / response_s) == 3
+
+    run(work())
