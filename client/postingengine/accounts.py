@@ -47,11 +47,11 @@ class Limits(NamedTuple):
     """
 
     payment_max: Amount | None = None
-    """The most per payment."""
+    """Largest amount that a single payment may move."""
     day_max: Amount | None = None
-    """The most per day. `Account.limits_time_zone` defines when days and months begin."""
+    """Largest total amount of payments per day. `Account.limits_time_zone` defines when days and months begin."""
     month_max: Amount | None = None
-    """The most per month."""
+    """Largest total amount of payments per month."""
 
 
 class _Allowance(NamedTuple):
@@ -75,10 +75,10 @@ class Allowance(Extended, _Allowance):
     """The used and remaining amounts under the velocity limits of one side of an account, in minor units."""
 
     counts_from: int | None = None
-    """Time from which payments count towards the totals, in nanoseconds since the Unix epoch.
+    """Time from which payments count towards the velocity limits, in nanoseconds since the Unix epoch.
 
-    For a new limit, this is when the side got its first limit. An older engine reports None. The attribute is not a
-    tuple field, because programs unpack the tuple.
+    For a new limit, this is when the account's debit or credit side got its first limit. An older engine reports None.
+    The attribute is not a tuple field, because programs unpack the tuple.
     """
 
 
@@ -148,11 +148,14 @@ class AccountUpdate:
     credit_limits: Limits | None = None
     """New velocity limits on money entering the account, or None to keep them."""
     limits_time_zone: str = ""
-    """As in `Account`; empty keeps the zone. A change keeps the sums of the current day and month."""
+    """New time zone in which the velocity limits count days and months, as in `Account`.
+
+    Empty keeps the current zone. A change keeps the amounts already counted for the current day and month.
+    """
 
 
 class ReadPoint(NamedTuple):
-    """The point in a group's log that a read reflects."""
+    """The point in a replica group's log up to which a read includes writes."""
 
     group: int
     """The group that served the read."""
@@ -217,7 +220,7 @@ class _AccountState(NamedTuple):
     reference: IdBytes
     """The business key as 16 bytes, all zeros if there is none. A text reference is in `reference.text`."""
     version: int
-    """The value to pass as `expected_version` in the next update."""
+    """The account's version for optimistic locking. Pass it as `expected_version` in the next update."""
     created_at: int
     """Creation time in nanoseconds since the Unix epoch."""
     balance: Balance
@@ -238,7 +241,10 @@ class AccountState(Extended, _AccountState):
     credit_limits: Limits | None = None
     """Velocity limits on money entering the account, in minor units."""
     limits_time_zone: str = ""
-    """The zone whose calendar days the limits count, or "business". Empty if the account has no limits."""
+    """The time zone in which the velocity limits count calendar days, or "business" for business days.
+
+    Empty if the account has no limits.
+    """
 
     def changed(self, **changes: Any) -> AccountUpdate:
         """Build an `AccountUpdate` that changes only the given fields, such as `state.changed(frozen=True)`."""
@@ -267,17 +273,21 @@ class Left(NamedTuple):
     side: str
     """The side that the limit applies to: "debit" or "credit"."""
     limit: str
-    """The `Limits` field that refused. It is "month_max" also if the month allows no more than the day."""
+    """Name of the `Limits` field whose limit refused the transfer.
+
+    It is also "month_max" if the month limit allows no more than the day limit.
+    """
     most: int
-    """The limit, in minor units."""
+    """The maximum amount of the velocity limit that refused the transfer, in minor units."""
     left: int
     """Minor units that the limit still allows."""
     free_at: int | None
     """When the limit resets, in nanoseconds since the Unix epoch, or None if waiting would not help."""
 
     def said(self, account: str, time: Callable[[int], str] = _format_utc_seconds) -> str:
-        """Describe the remaining amount in a sentence, with `account` as the account's label and `time` as
-        formatter.
+        """Describe in a sentence how much the velocity limit still allows.
+
+        `account` is the label to show for the account, and `time` formats the time at which the limit resets.
         """
         most, left = (f"{self.account.balance.whole(minor):f}" for minor in (self.most, self.left))
         direction = f"{'leave' if self.side == 'debit' else 'reach'} {account}"
@@ -288,12 +298,14 @@ class Left(NamedTuple):
         return f"at most {left} may {direction} in {spans[self.limit]}"
 
     def __str__(self) -> str:
-        """Describe the remaining amount, identifying the account by its name or id."""
+        """Describe how much the velocity limit still allows, identifying the account by its name or id."""
         return self.said(self.account.name or str(self.account.id))
 
 
 def left_after(outcome: int, account: AccountState) -> Left | None:
-    """Return the remaining amount under the limit behind `outcome`, or None if the account no longer has that limit."""
+    """Return how much is left under the velocity limit that caused the refusal `outcome`, or None if the account no
+    longer has that limit.
+    """
     side = LIMITED_SIDES[outcome]
     limits, allowance = getattr(account, f"{side}_limits") or Limits(), getattr(account.balance, f"{side}_allowance")
     if "PAYMENT" in Outcome(outcome).name:
@@ -339,7 +351,8 @@ def by_name(ledgers: Iterable[Ledger]) -> Ledgers:
 
 
 def measured(amount: Amount, ledger: LedgerName, known: Ledgers) -> tuple[int, int] | None:
-    """Return an amount in minor units with its ledger number, or None if the ledger must first be loaded.
+    """Return an amount in minor units together with its ledger number, or None if that requires a ledger that is not
+    among the `known` ledgers.
 
     Raises `InvalidItem` for an invalid amount.
     """

@@ -62,7 +62,10 @@ def not_found(what: str, id: Id) -> NotFound:
 
 
 def original_of(stored: StoredTransfer, debit: Id | None, credit: Id | None, ledger: int | None) -> Transfer:
-    """Select the transfer to reverse, using the caller's accounts and ledger if several transfers share the id."""
+    """Select the transfer to reverse.
+
+    If several transfers share the id, the caller's accounts and ledger choose among them.
+    """
     candidates = [stored.transfer, *(duplicate.transfer for duplicate in stored.duplicates)]
     matches = [
         candidate
@@ -166,11 +169,11 @@ class AsyncClient(Posting):
             await self._loop_state.endpoints.close()
 
     async def _post_single(self, record: bytes, deadline_s: float) -> Result:
-        running = self._get_loop_state()
-        if running.coalescer.is_full:
-            await running.coalescer.wait_for_room(deadline_s)
-        result: asyncio.Future[Result] = running.loop.create_future()
-        running.coalescer.submit(record, result, deadline_s)
+        loop_state = self._get_loop_state()
+        if loop_state.coalescer.is_full:
+            await loop_state.coalescer.wait_for_room(deadline_s)
+        result: asyncio.Future[Result] = loop_state.loop.create_future()
+        loop_state.coalescer.submit(record, result, deadline_s)
         return await result
 
     async def reverse(
@@ -211,10 +214,10 @@ class AsyncClient(Posting):
         return await self.post_transfer(reversal, timeout_s=deadline_s - self._get_loop_state().loop.time())
 
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
-        running = self._get_loop_state()
-        await running.coalescer.wait_for_room(deadline_s)
-        futures: list[asyncio.Future[Result]] = [running.loop.create_future() for _ in records]
-        running.coalescer.submit_chain(records, futures, deadline_s)
+        loop_state = self._get_loop_state()
+        await loop_state.coalescer.wait_for_room(deadline_s)
+        futures: list[asyncio.Future[Result]] = [loop_state.loop.create_future() for _ in records]
+        loop_state.coalescer.submit_chain(records, futures, deadline_s)
         return results_of_chain(await asyncio.gather(*futures, return_exceptions=True))
 
     async def post_batch(
@@ -565,7 +568,7 @@ class AsyncClient(Posting):
         return {} if self._loop_state is None else dict(self._loop_state.coalescer.log_indexes)
 
     async def let_go(self) -> None:
-        """Close all connections and pause until `go_on`, which retries pending calls.
+        """Close all connections, and open no new ones until `go_on` is called. Pending calls are then retried.
 
         `Client` uses this before a fork.
         """
@@ -573,12 +576,13 @@ class AsyncClient(Posting):
             await self._loop_state.endpoints.pause()
 
     def go_on(self) -> None:
-        """Allow new connections after `let_go`."""
+        """Allow new connections again after `let_go` closed them for a fork."""
         if self._loop_state is not None:
             self._loop_state.endpoints.resume()
 
     async def submit_later(self, records: Sequence[bytes], answers: Sequence[Waiter], timeout_s: float) -> None:
-        """Queue the packed records of one chain, waiting for room if necessary. For use by `Client`.
+        """Queue the packed records of one chain of linked transfers for sending, and wait if the queue is full. For use
+        by `Client`.
 
         Each result is delivered to the matching future in `answers`. Raises `Fault` if the records cannot be queued.
         """
@@ -587,7 +591,10 @@ class AsyncClient(Posting):
         self._get_loop_state().coalescer.submit_chain(records, answers, deadline_s)
 
     def submit_now(self, records: Sequence[bytes], answers: Sequence[Waiter], timeout_s: float) -> bool:
-        """Queue records like `submit_later`, but return False instead of waiting if the queue is full."""
+        """Queue the packed records of one chain of linked transfers for sending, and return True.
+
+        If the queue is full, return False instead of waiting as `submit_later` does.
+        """
         coalescer = self._get_loop_state().coalescer
         if coalescer.is_full:
             return False
@@ -596,7 +603,7 @@ class AsyncClient(Posting):
 
     @property
     def posts_nothing(self) -> bool:
-        """Whether no single post or chain is queued or in flight."""
+        """Whether the client has no transfers queued or in flight, apart from those of `post_batch` calls."""
         return self._loop_state is None or self._loop_state.coalescer.is_empty
 
     def saw(self, log_indexes: Mapping[int, int]) -> None:
@@ -611,30 +618,34 @@ class AsyncClient(Posting):
         address: str,
         answer: api.PostTransfersResponse | Told,
     ) -> None:
-        """Continue a chain whose first attempt `Client` sent directly to `address`. See `Coalescer.take_over`."""
-        running, batch, deadline_s = self._get_loop_state(), Batch(), self._deadline_s(timeout_s)
+        """Finish posting a chain of linked transfers after the blocking `Client` made the first attempt itself, to the
+        server at `address`.
+
+        See `Coalescer.take_over`.
+        """
+        loop_state, batch, deadline_s = self._get_loop_state(), Batch(), self._deadline_s(timeout_s)
         for record, waiter in zip(records, answers, strict=True):
             batch.add(record, waiter, deadline_s)
-        running.coalescer.take_over(batch, address, answer)
+        loop_state.coalescer.take_over(batch, address, answer)
 
     async def _send_batch(self, items: BatchItems, deadline_s: float) -> BatchResults:
-        running = self._get_loop_state()
-        batch_call = BatchCall(running.endpoints, items, deadline_s)
-        finished: asyncio.Future[None] = running.loop.create_future()
-        running.batches.add(finished)
+        loop_state = self._get_loop_state()
+        batch_call = BatchCall(loop_state.endpoints, items, deadline_s)
+        finished_future: asyncio.Future[None] = loop_state.loop.create_future()
+        loop_state.batches.add(finished_future)
         try:
             return await batch_call.run()
         finally:
-            running.batches.discard(finished)
-            finished.set_result(None)
-            running.coalescer.record_log_indexes(batch_call.log_indexes.items())
+            loop_state.batches.discard(finished_future)
+            finished_future.set_result(None)
+            loop_state.coalescer.record_log_indexes(batch_call.log_indexes.items())
 
     def _deadline_s(self, timeout_s: float | None) -> float:
         return self._get_loop_state().loop.time() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
 
     def _get_loop_state(self) -> "_LoopState":
-        running = self._loop_state
-        if running is None:
+        loop_state = self._loop_state
+        if loop_state is None:
             forking.require_grpc()
             endpoints = Endpoints(self._addresses, self._credentials, self._traces)
             coalescer = Coalescer(
@@ -643,13 +654,13 @@ class AsyncClient(Posting):
                 queue_transfers_max=self._queue_max,
                 traces=self._traces,
             )
-            self._loop_state = running = _LoopState(endpoints, coalescer, self._timeout_s)
-        elif running.loop is not asyncio.get_running_loop():
+            self._loop_state = loop_state = _LoopState(endpoints, coalescer, self._timeout_s)
+        elif loop_state.loop is not asyncio.get_running_loop():
             raise RuntimeError(
                 "this AsyncClient belongs to the event loop that first used it: make one in each loop, or use Client,"
                 " which serves any thread"
             )
-        return running
+        return loop_state
 
 
 class _LoopState:

@@ -16,7 +16,7 @@ AMOUNT_MAX: Final = (1 << 128) - 1
 AMOUNT_ALL: Final = AMOUNT_MAX
 """As the amount of a COMMIT or REVERSE, this means the entire remaining amount."""
 _DIGITS_MAX: Final = 39
-"""2^128-1 has 39 digits."""
+"""Most decimal digits in an amount of minor units, because the largest amount, 2^128-1, has 39 digits."""
 _MASK_64: Final = (1 << 64) - 1
 _SIGN_BIT: Final = 1 << 127
 
@@ -27,17 +27,17 @@ def minor_units(amount: Amount, scale: int) -> int:
     Raises `InvalidItem`, which is also a ValueError, if the amount is negative, too large, has too many decimal places,
     or is not an int or `Decimal`.
     """
-    original = amount
+    original_amount = amount
     if isinstance(amount, Decimal):
         amount = _scale_exactly(amount, scale)
     if not isinstance(amount, int) or isinstance(amount, bool):
         raise wrong_type(f"an amount is an int of minor units or a Decimal, not a {type(amount).__name__}", "amount")
     if amount < 0:
         raise _invalid_amount(
-            f"{original} is out of range, below zero: to move money back, swap debit and credit account"
+            f"{original_amount} is out of range, below zero: to move money back, swap debit and credit account"
         )
     if amount > AMOUNT_MAX:
-        raise _invalid_amount(f"{original} is out of range: 0 to 2^128-1 minor units")
+        raise _invalid_amount(f"{original_amount} is out of range: 0 to 2^128-1 minor units")
     return amount
 
 

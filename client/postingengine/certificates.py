@@ -69,7 +69,9 @@ class Shown:
         the CA, certificate and key if they can be reloaded.
         """
         self.channel, self.tls, self.version = channel, tls, 0
-        """`version` increases each time the files are reloaded."""
+        """The gRPC credentials, the TLS context for plain sockets, and a version that increases each time the
+        certificate files are reloaded.
+        """
         self._files, self._loaded_fingerprints = files, _file_fingerprints(files)
 
     @property
@@ -78,16 +80,19 @@ class Shown:
         return bool(self._files)
 
     def look(self) -> None:
-        """Reload the files if they have changed. Invalid files are ignored, because they may be partly written."""
-        state = _file_fingerprints(self._files)
-        if state == self._loaded_fingerprints:
+        """Reload the certificate and key files if they have changed.
+
+        Invalid files are ignored, because they may be partly written.
+        """
+        fingerprints = _file_fingerprints(self._files)
+        if fingerprints == self._loaded_fingerprints:
             return
         try:
             channel, tls = credentials_of(*self._files), socket_context(*self._files)
         except ValueError:
             return
         if channel is not None:
-            self.channel, self.tls, self._loaded_fingerprints = channel, tls, state
+            self.channel, self.tls, self._loaded_fingerprints = channel, tls, fingerprints
             self.version += 1
 
     def why_hung_up(self) -> str:
@@ -205,13 +210,13 @@ def tried(ca: Path, cert: Path, key: Path, *, serves: bool = False) -> Mapping[s
     client_context = context_of(ssl.Purpose.SERVER_AUTH, ca, cert, key)
     client_context.check_hostname = False
     client_context.verify_mode = ssl.CERT_REQUIRED if serves else ssl.CERT_NONE
-    waiting = [client_context.wrap_bio(to_client, to_server), server]
-    while waiting:
-        side = waiting.pop(0)
+    pending_handshakes = [client_context.wrap_bio(to_client, to_server), server]
+    while pending_handshakes:
+        side = pending_handshakes.pop(0)
         try:
             side.do_handshake()
         except ssl.SSLWantReadError:
-            waiting.append(side)
+            pending_handshakes.append(side)
         except ssl.SSLError as error:
             raise ValueError(why(error, f"the certificate {cert}")) from error
     return server.getpeercert() or {}
@@ -232,15 +237,23 @@ def context_of(purpose: ssl.Purpose, ca: Path, cert: Path, key: Path) -> ssl.SSL
 
 
 def refused_by_grpc(details: str) -> str:
-    """Explain a failed gRPC TLS connection as the words after "the server", or return "" if no cause is known."""
-    distrusted = _explain_verify_error(details)
-    if not distrusted and _WRONG_VERSION in details:
-        distrusted = f"{_PROTOCOL_ERROR_TEXTS[_WRONG_VERSION]}: leave out the certificates"
-    return f"cannot be trusted: {distrusted}" if distrusted else HUNG_UP + _HANG_UP_ADVICE if _CLOSED in details else ""
+    """Explain a failed gRPC TLS connection in a phrase that completes the sentence "the server ...". Return "" if no
+    cause is known.
+    """
+    distrust_reason = _explain_verify_error(details)
+    if not distrust_reason and _WRONG_VERSION in details:
+        distrust_reason = f"{_PROTOCOL_ERROR_TEXTS[_WRONG_VERSION]}: leave out the certificates"
+    return (
+        f"cannot be trusted: {distrust_reason}"
+        if distrust_reason
+        else HUNG_UP + _HANG_UP_ADVICE
+        if _CLOSED in details
+        else ""
+    )
 
 
 def why_by_grpc(written: str) -> str:
-    """Explain a failed handshake from the line that gRPC logged for it, in the same form as `why`."""
+    """Explain a failed TLS handshake as a clause for an error message, given the line that gRPC logged for it."""
     reason = _REASON.search(written)
     return _explain_verify_error(written) or _explain_protocol_error("unknown reason" if reason is None else reason[1])
 
@@ -254,7 +267,10 @@ def _explain_protocol_error(reason: str) -> str:
 
 
 def why(error: ssl.SSLError, certificate: str = "its certificate") -> str:
-    """Explain a failed handshake as a clause for a message. `certificate` is the label for the peer's certificate."""
+    """Explain a failed TLS handshake as a clause for an error message.
+
+    `certificate` is the label for the peer's certificate.
+    """
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
             f"{certificate} {_VERIFY_ERROR_TEXTS.get(error.verify_code) or f'is not accepted ({error.verify_message})'}"

@@ -68,11 +68,16 @@ class Place(NamedTuple):
     position: int
     """Journal position of the next event."""
     time: int
-    """Booking time of the preceding record, which detects a restored or different journal."""
+    """Booking time of the journal record before `position`.
+
+    It lets the engine detect that the journal was restored or replaced.
+    """
 
     @property
     def was_away(self) -> bool:
-        """Whether the group was unavailable at the start, so that its events begin at `time` instead of a position."""
+        """Whether the group was unavailable when the event stream started, so that its events begin at `time` instead
+        of at a journal position.
+        """
         return not self.position and bool(self.time)
 
 
@@ -131,18 +136,24 @@ class Event(Extended, _Event):
     """
 
     before: Mapping[int, Place]
-    """For each group, the stream position before this event's batch. Not a tuple field."""
+    """For each group, the journal position that the event stream had reached before this event's batch.
+
+    Not a tuple field.
+    """
     debit_balance: int | None = None
     """The debit account's posted balance after the transfer, in minor units.
 
     None unless `balances` was requested and the account exists.
     """
     credit_balance: int | None = None
-    """Like `debit_balance`, but for the credit account."""
+    """The credit account's posted balance after the transfer, in minor units.
+
+    None unless `balances` was requested and the account exists.
+    """
     debit_limits: Limits | None = None
     """For an account event, the debit velocity limits that it sets, in minor units. `NO_LIMIT` removes a limit."""
     credit_limits: Limits | None = None
-    """Like `debit_limits`, but for money entering the account."""
+    """For an account event, the credit velocity limits that it sets, in minor units. `NO_LIMIT` removes a limit."""
 
     __repr__ = _Event.__repr__
 
@@ -194,7 +205,7 @@ class EventBatch:
             **before,
             **{position.group: Place(position.position, position.time) for position in answer.next},
         }
-        """For each group, the position from which to resume after this batch."""
+        """For each group, the journal position from which the event stream resumes after this batch."""
 
     def __len__(self) -> int:
         """Return the number of events."""
@@ -215,7 +226,9 @@ class EventBatch:
         return _unpack_numbers("Q", self._answer.positions)
 
     def parts(self, size: int) -> "Iterator[EventBatch]":
-        """Split the batch into batches of at most `size` events, so that per-event reads delay delivery less."""
+        """Split the batch into batches of at most `size` events, so that the first events can be delivered before the
+        balances for all events have been read.
+        """
         if len(self) <= size:
             yield self
             return
@@ -223,10 +236,10 @@ class EventBatch:
         for name in ("requested", "texts", "limits"):
             for extra in getattr(self._answer, name):
                 extras_by_part[extra.event // size].append((name, extra))
-        before = self.before
+        places_before = self.before
         for first in range(0, len(self), size):
             end = min(first + size, len(self))
-            part = SubscribeResponse(
+            part_response = SubscribeResponse(
                 group=self.group,
                 callers=self._answer.callers,
                 positions=self._answer.positions[8 * first : 8 * end],
@@ -234,14 +247,14 @@ class EventBatch:
                 as_of=self.as_of if end == len(self) else 0,
             )
             for name, extra in extras_by_part[first // size]:
-                added = getattr(part, name).add()
-                added.CopyFrom(extra)
-                added.event -= first
-            batch = EventBatch(part, self.packed[RECORD_BYTES * first : RECORD_BYTES * end], before)
-            *_, last = batch
-            batch.places = self.places if end == len(self) else places_of(last.cursor)
+                extra_copy = getattr(part_response, name).add()
+                extra_copy.CopyFrom(extra)
+                extra_copy.event -= first
+            batch = EventBatch(part_response, self.packed[RECORD_BYTES * first : RECORD_BYTES * end], places_before)
+            *_, last_event = batch
+            batch.places = self.places if end == len(self) else places_of(last_event.cursor)
             yield batch
-            before = batch.places
+            places_before = batch.places
 
     def __iter__(self) -> Iterator[Event]:
         """Decode and yield the events."""
@@ -308,15 +321,17 @@ def read_answer(data: bytes) -> tuple[SubscribeResponse, bytes]:
 
     Raises `google.protobuf.message.DecodeError`.
     """
-    first, size = _locate_first_field(data) if data.startswith(_PACKED_TAG) else (0, 0)
-    if not first or first + size > len(data):
+    packed_offset, size = _locate_first_field(data) if data.startswith(_PACKED_TAG) else (0, 0)
+    if not packed_offset or packed_offset + size > len(data):
         response = SubscribeResponse.FromString(data)
         return response, response.packed
-    return SubscribeResponse.FromString(data[first + size :]), data[first : first + size]
+    return SubscribeResponse.FromString(data[packed_offset + size :]), data[packed_offset : packed_offset + size]
 
 
 def _locate_first_field(data: bytes) -> tuple[int, int]:
-    """Return the offset and length of a message's first field, or zeros if the length is malformed."""
+    """Return the offset and length of a serialized protobuf message's first field, or zeros if the length is
+    malformed.
+    """
     size = 0
     for number, byte in enumerate(data[1 : 1 + _LENGTH_BYTES_MAX]):
         size |= (byte & 0x7F) << 7 * number
@@ -326,12 +341,12 @@ def _locate_first_field(data: bytes) -> tuple[int, int]:
 
 
 def cursor_of(places: Mapping[int, Place]) -> str:
-    """Format the positions of all groups as a cursor string."""
+    """Format the journal positions of all groups as a cursor string, from which an event stream can resume."""
     return ",".join(f"{group}:{place.position}:{place.time}" for group, place in sorted(places.items()))
 
 
 def places_of(cursor: str) -> dict[int, Place]:
-    """Parse a cursor string into a position per group. Raise ValueError if it is malformed."""
+    """Parse an event cursor string into a journal position per group. Raise ValueError if it is malformed."""
     if _CURSOR.fullmatch(cursor) is None:
         raise invalid(f"{cursor!r} is not a cursor: pass the cursor of an event, or a time", "begin")
     parts = [[int(number) for number in part.split(":")] for part in cursor.split(",")]

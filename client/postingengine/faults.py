@@ -102,11 +102,11 @@ class Fault(Exception):
     def _advice(self) -> str:
         if not self.outcome_unknown:
             return ""
-        named = ", ".join(map(str, self.ids[:IDS_IN_MESSAGE_MAX]))
-        more = (
+        id_list = ", ".join(map(str, self.ids[:IDS_IN_MESSAGE_MAX]))
+        suffix = (
             f" and {len(self.ids) - IDS_IN_MESSAGE_MAX} more, see `ids`" if len(self.ids) > IDS_IN_MESSAGE_MAX else ""
         )
-        return f"; the outcome is unknown: retry with the same id{'s' * (len(self.ids) > 1)} {named}{more}".rstrip()
+        return f"; the outcome is unknown: retry with the same id{'s' * (len(self.ids) > 1)} {id_list}{suffix}".rstrip()
 
 
 def _made_again(kind: type[Fault], told: "Told", outcome_unknown: bool, attempts: int, ids: Iterable[bytes]) -> Fault:
@@ -175,7 +175,9 @@ class Told(NamedTuple):
 
     @property
     def is_caused_by_content(self) -> bool:
-        """Whether the request failed because of its size or an invalid part, so that other parts may succeed alone."""
+        """Whether the request failed because it was too large or contained an invalid item, so that its other items may
+        succeed if they are sent separately.
+        """
         if self.is_transient:
             return False
         return self.code is grpc.StatusCode.INVALID_ARGUMENT or self.reason in {TOO_LARGE.reason, MESSAGE_TOO_LARGE}
@@ -194,7 +196,10 @@ _FAULT_CLASSES: Final[dict[grpc.StatusCode, type[Fault]]] = {
 
 
 def fault_of(told: Told, *, outcome_unknown: bool, attempts: int = 1, ids: Iterable[bytes] = ()) -> Fault:
-    """Build the exception for a status. Each caller needs a new instance, because it collects a traceback."""
+    """Build the `Fault` for a failed call's status.
+
+    Each caller needs a new instance, because an exception collects a traceback.
+    """
     if told.code is grpc.StatusCode.INVALID_ARGUMENT and not told.may_be_logged:
         outcome_unknown = False  # Every earlier attempt was equally invalid.
     fault_class = _FAULT_CLASSES.get(told.code, Fault)
@@ -218,7 +223,10 @@ def wrong_type(words: str, field: str = "") -> WrongType:
 
 
 def each(make: Callable[[A, B], C], items: Iterable[A], minors: Iterable[B]) -> list[C]:
-    """Call `make` for each item and its amount. If it raises `InvalidItem`, add the item's index to the fault."""
+    """Encode each item of a batch by calling `make` with the item and its amount in minor units.
+
+    If `make` raises `InvalidItem`, add the item's index to that error.
+    """
     results = list[C]()
     try:
         for item, minor in zip(items, minors, strict=True):
@@ -263,11 +271,16 @@ MESSAGE_TOO_LARGE: Final = "MESSAGE_TOO_LARGE"
 _OVER_SIZE_LIMIT: Final = re.compile(r"message (after decompression )?larger than max|message exceeds maximum size")
 """Matches the text with which the gRPC libraries for C, Go and Java report a message above their size limit."""
 _REQUEST_OVER_SIZE_LIMIT: Final = re.compile(r"CLIENT: Sent message|SERVER: Received message")
-"""Matches if the message was the request. Otherwise the message may be the response to a request that took effect."""
+"""Matches gRPC's size-limit error if the oversized message was the request.
+
+Without a match, the oversized message may be the response to a request that took effect.
+"""
 
 
 def _message_too_large(details: str) -> Told:
-    """Return a permanent failure for gRPC's size limit, which gRPC reports with the same code as overload."""
+    """Build a non-retryable status for a message above gRPC's size limit, which gRPC reports with the same code as
+    overload.
+    """
     message = f"a message is too large for gRPC ({details}): send or request fewer items per call"
     if _REQUEST_OVER_SIZE_LIMIT.search(details):
         return Told(grpc.StatusCode.OUT_OF_RANGE, message, MESSAGE_TOO_LARGE, "no")

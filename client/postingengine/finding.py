@@ -59,7 +59,10 @@ class AccountSearch(TypedDict, total=False):
 
 
 class TransferPage(Listed[StoredTransfer]):
-    """One page of transfer search results, with the read point of each group in `read_at`."""
+    """One page of transfer search results.
+
+    `read_at` says how far each group's log had been applied when it was read.
+    """
 
 
 def accounts_request(search: AccountSearch, ledger: int) -> ListAccountsRequest:
@@ -108,7 +111,10 @@ def _reference_filter(reference: Reference | None) -> bytes:
 
 
 def _reference_text(reference: Reference | None) -> str:
-    """Return the text of a text reference, which lets the server also match its other Unicode normal forms."""
+    """Return the original string of a reference that was given as text, or "" for an id.
+
+    The string lets the server also match its other Unicode normal forms.
+    """
     return reference if isinstance(reference, str) else getattr(reference, "text", "")
 
 

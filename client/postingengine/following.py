@@ -31,18 +31,20 @@ LOG: Final = logging.getLogger(__name__)
 STREAM_IDLE_S_MAX: Final = 5.0
 """A server that sends nothing for this long is abandoned, because servers report progress every second or two."""
 STREAM_START_S_MAX: Final = 40.0
-"""Longest timeout for a stream's first responses.
+"""Longest timeout for the first responses of an event stream.
 
 The timeout doubles after every server has timed out, because the groups may be slow.
 """
 STALL_WARNING_S: Final = 10.0
-"""Time without any response after which the client logs one warning."""
+"""Time without any response on an event stream after which the client logs one warning."""
 _GROUP_UNAVAILABLE_WARNING: Final = "group %s does not answer: its events are missing until it does"
 GROUP_MAX: Final = 1023
 BALANCE_READS_MAX: Final = 32
-"""Most concurrent balance reads."""
+"""Most balance reads that run concurrently while account balances are added to a batch of events."""
 WITH_BALANCES_MAX: Final = 64
-"""Most events whose balances are read before any of them is delivered."""
+"""Most events per delivered batch if balances are requested, because all of a batch's balances are read before it is
+delivered.
+"""
 TRANSFER_EVENT_KINDS: Final = frozenset(
     (EventKind.POST, EventKind.RESERVE, EventKind.COMMIT, EventKind.RELEASE, EventKind.REVERSE, EventKind.EXPIRE)
 )
@@ -58,7 +60,10 @@ class Wanted(TypedDict, total=False):
     """Keyword arguments of `events`. An event must pass every filter, and each filter takes at most 1024 items."""
 
     groups: Iterable[int]
-    """Groups to subscribe to; all by default. By default, groups that a cursor omits start at their first event."""
+    """The groups whose events to receive.
+
+    The default is all groups, and a group that the cursor omits then starts at its first event.
+    """
     ledgers: Iterable[LedgerName]
     accounts: Iterable[Id]
     """Only events with one of these accounts on either side."""
@@ -109,9 +114,9 @@ class EventStreams:
             wait_s = wanted.get("wait_s", math.inf)
             async with aclosing(self._batches(request_of(begin, wanted), wait_s)) as batches:
                 async for batch in batches:
-                    for part in _split_for_balances(batch, wanted):
-                        await self._add_balances(part, wanted)
-                        yield part
+                    for sub_batch in _split_for_balances(batch, wanted):
+                        await self._add_balances(sub_batch, wanted)
+                        yield sub_batch
             return
         for turn in itertools.count():
             try:
@@ -149,20 +154,21 @@ class EventStreams:
                 async with aclosing(self._batches(request, wait_s, was_answered=True)) as batches:
                     async for batch in batches:
                         await subscription.begin(batch.places)
-                        for part in _split_for_balances(batch, wanted):
-                            await self._add_balances(part, wanted)
+                        for sub_batch in _split_for_balances(batch, wanted):
+                            await self._add_balances(sub_batch, wanted)
                             subscription.require_held()
-                            part.worked_on = subscription.worked_on
-                            yield part
-                            subscription.worked_on(part)
+                            sub_batch.worked_on = subscription.worked_on
+                            yield sub_batch
+                            subscription.worked_on(sub_batch)
             finally:
                 self._subscriptions.discard(subscription)
 
     async def _resume_cursor(self, stored: Mapping[int, Place], begin: Begin, wanted: Wanted) -> str:
-        """Return the cursor from which a named subscription resumes, given the positions that the engine stored.
+        """Return the cursor from which a named subscription resumes, given the journal positions that the engine stored
+        for it.
 
-        A group has no stored position if the first instance stopped before saving to every group. That group starts at
-        `begin`, or else at the time that the other groups have reached. Starting it now would skip events.
+        A group has no stored position if the first subscriber stopped before saving to every group. That group starts
+        at `begin`, or else at the time that the other groups have reached. Starting it now would skip events.
         """
         request = request_of(None, wanted)
         _add_places(request, {group: place for group, place in stored.items() if group in (request.groups or stored)})
@@ -176,14 +182,14 @@ class EventStreams:
         return cursor_of({**places, **stored})
 
     async def _start_positions(self, request: SubscribeRequest, wanted: Wanted) -> Mapping[int, Place]:
-        """Return the position at which each group's events would start for this request."""
+        """Return the journal position at which each group's events would start for this subscribe request."""
         async with aclosing(self._batches(request, wanted.get("wait_s", math.inf), was_answered=True)) as batches:
             return (await anext(batches)).places
 
     async def _add_balances(self, batch: EventBatch, wanted: Wanted) -> None:
-        """Read the balances after each transfer, if requested.
+        """Add to an event batch both accounts' balances after each transfer, if the caller requested balances.
 
-        They are historical, so redelivery gives the same values.
+        The balances are historical, so redelivery gives the same values.
         """
         if not (batch and wanted.get("balances")):
             return
@@ -192,10 +198,10 @@ class EventStreams:
         lookups = [
             *{(account_id, event.timestamp) for event in transfers for account_id in (event.debit, event.credit)}
         ]
-        waiting, balances = iter(lookups), dict[tuple[bytes, int], int]()
+        remaining_lookups, balances = iter(lookups), dict[tuple[bytes, int], int]()
 
         async def read() -> None:
-            for account, time in waiting:
+            for account, time in remaining_lookups:
                 balance = await self._read_balance(account, time, until_s)
                 if balance is not None:
                     balances[account, time] = balance
@@ -233,13 +239,13 @@ class EventStreams:
     async def _batches(
         self, request: SubscribeRequest, wait_s: float, *, was_answered: bool = False
     ) -> AsyncGenerator[EventBatch, None]:
-        """Yield batches, reconnecting after failures.
+        """Yield event batches from a server, reconnecting after failures.
 
         If `was_answered` is set, a server is known to exist, so `wait_s` also applies to the first connection.
         """
         places: Mapping[int, Place] = {}
         failures, until_s = 0, self._now_s() + max(self._timeout_s, wait_s if was_answered else 0.0)
-        last_response_s, has_warned, silences = self._now_s(), False, _GroupStallMonitor()
+        last_response_s, has_warned, stall_monitor = self._now_s(), False, _GroupStallMonitor()
         start_timeout_s = STREAM_IDLE_S_MAX
         while True:
             endpoint = self._endpoints.current
@@ -258,12 +264,12 @@ class EventStreams:
                         if not places:
                             self._warn_unavailable_groups(batch.places)
                         places = batch.places
-                        silences.record_batch(batch, self._now_s() - requested_s)
+                        stall_monitor.record_batch(batch, self._now_s() - requested_s)
                         yield batch
                         requested_s = self._now_s()
                         until_s, last_response_s = requested_s + wait_s, requested_s if is_progress else last_response_s
-            except AttemptFailed as failed:
-                status = failed.status
+            except AttemptFailed as error:
+                status = error.status
             failures += 1
             if status is _STREAM_TIMED_OUT and failures >= len(self._endpoints):
                 start_timeout_s = max(start_timeout_s, min(2 * start_timeout_s, STREAM_START_S_MAX))
@@ -283,10 +289,10 @@ class EventStreams:
             await asyncio.sleep(pause)
 
     def _warn_unavailable_groups(self, places: Mapping[int, Place]) -> None:
-        away = frozenset(group for group, place in places.items() if place.was_away)
-        if not away <= self._reported_unavailable:
-            LOG.warning(_GROUP_UNAVAILABLE_WARNING, ", ".join(map(str, sorted(away))))
-        self._reported_unavailable = away
+        unavailable_groups = frozenset(group for group, place in places.items() if place.was_away)
+        if not unavailable_groups <= self._reported_unavailable:
+            LOG.warning(_GROUP_UNAVAILABLE_WARNING, ", ".join(map(str, sorted(unavailable_groups))))
+        self._reported_unavailable = unavailable_groups
 
 
 class _GroupStallMonitor:
@@ -373,7 +379,7 @@ def request_of(begin: Begin, wanted: Wanted) -> SubscribeRequest:
 
 
 def _resume_at(request: SubscribeRequest, places: Mapping[int, Place]) -> None:
-    """Make the request resume at `places`, and subscribe to those groups only."""
+    """Make a subscribe request resume at the journal positions in `places`, and limit it to the groups listed there."""
     request.groups[:] = places
     _add_places(request, places)
 
@@ -385,7 +391,10 @@ def _add_places(request: SubscribeRequest, places: Mapping[int, Place]) -> None:
 
 
 def _filter_items(wanted: Wanted, name: Literal["groups", "ledgers", "accounts", "kinds", "codes"]) -> Iterable[Any]:
-    """Return the items of a filter. Raise `WrongType` for a bare item, because an id would be iterated as bytes."""
+    """Return the values of the event filter `name`.
+
+    Raise `WrongType` for a single value outside a list, because an id would be iterated as bytes.
+    """
     items = wanted.get(name, ())
     if isinstance(items, str | bytes) or not isinstance(items, Iterable):
         raise wrong_type(f"{name} is {items!r}; it must be a list, such as {name}=[{items!r}]", name)

@@ -1,4 +1,6 @@
-"""Types for the audit trail of a transfer: each group's steps, the callers, and its dependent transfers."""
+"""Types for the audit trail of a transfer: what each group did to process it, who requested it, and its commits,
+releases and reversals.
+"""
 
 from enum import IntEnum
 from typing import NamedTuple
@@ -36,24 +38,26 @@ class Step(IntEnum):
 
 
 class TransferEvent(NamedTuple):
-    """One group's step for a transfer, or for one of its commits, releases or reversals."""
+    """One entry in a transfer's audit trail: a processing step that one group performed for the transfer, or for one of
+    its commits, releases or reversals.
+    """
 
     transfer_id: IdBytes
-    """Id of the transfer, commit, release or reversal that the step belongs to."""
+    """Id of the transfer, commit, release or reversal that this audit trail entry describes."""
     kind: EventKind
-    """The operation that the step belongs to."""
+    """The operation that this audit trail entry describes, such as POST or COMMIT."""
     step: Step
-    """The step that the group performed."""
+    """The processing step that the group performed for the transfer, such as preparing or committing it."""
     outcome: Outcome | None
-    """The outcome, or None if this step did not produce one."""
+    """The transfer's outcome, or None if this processing step did not produce one."""
     amount: int
     """Minor units moved, reserved or released. For a refusal, the requested amount."""
     timestamp: int
-    """Time of the step in nanoseconds since the Unix epoch."""
+    """Time of this processing step, in nanoseconds since the Unix epoch."""
     group: int
-    """The group that performed the step."""
+    """The group that performed this processing step of the transfer."""
     position: int
-    """Position of the record in that group's journal."""
+    """Position of this audit trail entry in the journal of `group`."""
     asked_by: str
     """Name of the caller. Empty if the engine acted itself or the caller is unknown."""
     asked_at: int
@@ -61,13 +65,13 @@ class TransferEvent(NamedTuple):
     attempt: int
     """The caller's attempt number, from 1; 0 if unknown."""
     debit_balance: int | None
-    """The debit account's posted balance after the step, if this group owns the account."""
+    """The debit account's posted balance after this processing step, or None unless `group` owns the account."""
     credit_balance: int | None
-    """The credit account's posted balance after the step, if this group owns the account."""
+    """The credit account's posted balance after this processing step, or None unless `group` owns the account."""
     log_index: int
-    """Index of the log record that contains the step."""
+    """Index of the Raft log record that contains this processing step."""
     block_hash: bytes
-    """Hash of the journal block that contains the step, for use with `posting-engine verify`."""
+    """Hash of the journal block that contains this audit trail entry, for use with `posting-engine verify`."""
     description: str = ""
     """The description of the transfer `transfer_id`."""
 
@@ -78,11 +82,11 @@ class TransferHistory(NamedTuple):
     transfer: StoredTransfer
     """The transfer's current state."""
     events: tuple[TransferEvent, ...]
-    """The steps of the transfer and of its dependent transfers, in time order."""
+    """The processing steps of the transfer and of its commits, releases and reversals, in time order."""
     waits_for: tuple[int, ...]
-    """Groups whose decision other groups are still waiting for."""
+    """Groups whose decision on a cross-group transfer other groups are still waiting for."""
     missing: tuple[int, ...]
-    """Groups that did not respond, so their steps are missing."""
+    """Groups that did not respond, so their entries are missing from the audit trail."""
 
 
 def history_of(found: history_pb2.GetTransferHistoryResponse) -> TransferHistory:

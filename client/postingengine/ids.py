@@ -138,8 +138,8 @@ def id_of_name(name: str) -> uuid.UUID:
 
 
 def custom(digest: bytes) -> bytes:
-    """Return the first 16 bytes of a digest, with the version and variant bits of a version 8 UUID."""
-    marked = bytearray(digest[:ID_BYTES])
-    marked[6] = (marked[6] & 0x0F) | (UUID_VERSION_CUSTOM << 4)
-    marked[8] = (marked[8] & 0x3F) | 0x80
-    return bytes(marked)
+    """Turn a hash into an id: its first 16 bytes, with the version and variant bits of a version 8 UUID."""
+    uuid_bytes = bytearray(digest[:ID_BYTES])
+    uuid_bytes[6] = (uuid_bytes[6] & 0x0F) | (UUID_VERSION_CUSTOM << 4)
+    uuid_bytes[8] = (uuid_bytes[8] & 0x3F) | 0x80
+    return bytes(uuid_bytes)

@@ -129,7 +129,10 @@ def account_answers(
     results: Iterable[account_pb2.AccountResult],
     log_indexes: Iterable[types_pb2.GroupLogIndex],
 ) -> AttemptResults:
-    """Convert the results of an account call to packed form. Raise ValueError unless each request has a result."""
+    """Convert the results of creating or updating accounts to the packed 24-byte results that transfers use.
+
+    Raise ValueError unless each request has a result.
+    """
     packed, statuses = bytearray(), dict[int, Told]()
     for index, (request, result) in enumerate(zip(asked, results, strict=True)):
         if result.WhichOneof("answer") != "outcome":
@@ -175,7 +178,7 @@ def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, s
         scale,
         read_point(point),
     )
-    decoded = AccountState(
+    decoded_account = AccountState(
         IdBytes(account.id),
         account.ledger,
         account.code,
@@ -186,23 +189,27 @@ def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, s
         state.created_at,
         balance,
     )
-    decoded.description, decoded.name, decoded.kept_by = account.description, account.name, account.kept_by
+    decoded_account.description, decoded_account.name, decoded_account.kept_by = (
+        account.description,
+        account.name,
+        account.kept_by,
+    )
     if account.limits_time_zone:
-        decoded.limits_time_zone = account.limits_time_zone
+        decoded_account.limits_time_zone = account.limits_time_zone
     if account.HasField("debit_limits"):
-        decoded.debit_limits, balance.debit_allowance = (
+        decoded_account.debit_limits, balance.debit_allowance = (
             limits_of(account.debit_limits),
             _decode_allowance(totals.debit_allowance),
         )
     if account.HasField("credit_limits"):
-        decoded.credit_limits = limits_of(account.credit_limits)
+        decoded_account.credit_limits = limits_of(account.credit_limits)
         balance.credit_allowance = _decode_allowance(totals.credit_allowance)
-    return decoded
+    return decoded_account
 
 
 def entry_of(entry: statement_pb2.Entry, scale: int) -> Entry:
     """Decode a statement entry."""
-    decoded = Entry(
+    decoded_entry = Entry(
         IdBytes(entry.transfer_id),
         Kind(entry.kind),
         Side(entry.side),
@@ -219,17 +226,17 @@ def entry_of(entry: statement_pb2.Entry, scale: int) -> Entry:
         entry.position,
         scale,
     )
-    decoded.description = entry.description
-    return decoded
+    decoded_entry.description = entry.description
+    return decoded_entry
 
 
 def posted_balance(response: posting_service_pb2.GetBalanceAtResponse, scale: int) -> PostedBalance:
     """Decode a historical balance."""
-    posted = response.balance
+    totals = response.balance
     return PostedBalance(
-        unsigned(posted.debits_posted),
-        unsigned(posted.credits_posted),
-        signed(posted.balance),
+        unsigned(totals.debits_posted),
+        unsigned(totals.credits_posted),
+        signed(totals.balance),
         read_point(response.read_at),
         scale,
     )
@@ -257,7 +264,7 @@ def transfer_of(message: transfer_pb2.Transfer) -> Transfer:
 def stored_transfer(
     stored: transfer_pb2.StoredTransfer, duplicates: Iterable[transfer_pb2.StoredTransfer] = ()
 ) -> StoredTransfer:
-    """Decode a stored transfer and any duplicates of its id."""
+    """Decode a stored transfer, together with any other transfers that took effect under the same id."""
     is_reservation = stored.reservation_state != transfer_pb2.RESERVATION_STATE_UNSPECIFIED
     return StoredTransfer(
         transfer_of(stored.transfer),
@@ -298,6 +305,8 @@ def _empty_if_zero(value: bytes) -> bytes:
 
 def require_known(given: Iterable[str], known: type, what: str) -> None:
     """Raise `WrongType` for a keyword that the TypedDict `known` does not define, so that typos are not ignored."""
-    unknown = next((name for name in given if name not in known.__annotations__), None)
-    if unknown is not None:
-        raise wrong_type(f"{what} has no option {unknown!r}; the options are {', '.join(known.__annotations__)}")
+    unknown_keyword = next((name for name in given if name not in known.__annotations__), None)
+    if unknown_keyword is not None:
+        raise wrong_type(
+            f"{what} has no option {unknown_keyword!r}; the options are {', '.join(known.__annotations__)}"
+        )

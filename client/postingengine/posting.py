@@ -218,30 +218,33 @@ class Posting(ABC):
     async def _resolve_items(
         self, items: Iterable[RequestItem], deadline_s: float
     ) -> tuple[list[RequestItem], list[int]]:
-        """Resolve the ledger numbers of transfers, accounts or updates, and return them with their minor-unit
-        amounts.
+        """Return transfers, accounts or account updates with ledger codes replaced by numbers, and a list of their
+        amounts or overdraft limits in minor units.
         """
-        resolved_items, minors = list[RequestItem](), list[int]()
+        resolved_items, minor_amounts = list[RequestItem](), list[int]()
         try:
             for item in items:
                 amount = item.amount if isinstance(item, Transfer) else item.overdraft_limit
                 minor, ledger = await self._resolve_amount(amount, item.ledger, deadline_s)
-                resolved = item if ledger is item.ledger else replace(item, ledger=ledger)
-                if not isinstance(resolved, Transfer) and (resolved.debit_limits, resolved.credit_limits) != (
+                resolved_item = item if ledger is item.ledger else replace(item, ledger=ledger)
+                if not isinstance(resolved_item, Transfer) and (
+                    resolved_item.debit_limits,
+                    resolved_item.credit_limits,
+                ) != (
                     None,
                     None,
                 ):
-                    resolved = replace(
-                        resolved,
-                        debit_limits=await self._resolve_limits(resolved.debit_limits, ledger, deadline_s),
-                        credit_limits=await self._resolve_limits(resolved.credit_limits, ledger, deadline_s),
+                    resolved_item = replace(
+                        resolved_item,
+                        debit_limits=await self._resolve_limits(resolved_item.debit_limits, ledger, deadline_s),
+                        credit_limits=await self._resolve_limits(resolved_item.credit_limits, ledger, deadline_s),
                     )
-                resolved_items.append(resolved)
-                minors.append(minor)
+                resolved_items.append(resolved_item)
+                minor_amounts.append(minor)
         except InvalidItem as fault:
             fault.of_item(len(resolved_items))
             raise
-        return resolved_items, minors
+        return resolved_items, minor_amounts
 
     async def _resolve_limits(self, limits: Limits | None, ledger: int, deadline_s: float) -> Limits | None:
         if limits is None:

@@ -32,9 +32,14 @@ PAGE_ENTRIES: Final = 1000
 CONCURRENT_READS_MAX: Final = 128
 """Most concurrent reads per RPC method. Further reads wait in the client, where they cannot delay payments."""
 SLOT_HELD_S_MAX: Final = 2.0
-"""A read that takes longer than this, for example from an unresponsive group, gives up its concurrency slot."""
+"""A read that takes longer than this, for example from an unresponsive group, stops counting towards the limit on
+concurrent reads.
+"""
 SLOT_WAIT_SHARE_MAX: Final = 0.8
-"""Share of its timeout that a read may spend waiting for a slot. Sent any later, it would probably time out."""
+"""Fraction of its timeout that a read may spend waiting under the limit on concurrent reads.
+
+If it were sent any later, it would probably time out.
+"""
 _NO_READ_SLOT: Final = Told(
     grpc.StatusCode.DEADLINE_EXCEEDED,
     "too many concurrent reads on this client, and this read timed out waiting for its turn: make fewer "
@@ -60,17 +65,20 @@ Freshness = Consistency | Mapping[int, int]
 
 @asynccontextmanager
 async def _read_slot(slots: asyncio.Semaphore, attempts: Attempts) -> AsyncIterator[None]:
-    """Hold a concurrency slot during the block. Raise `DeadlineExceeded` if none becomes free in time."""
+    """Hold one of the limited permits for concurrent reads during the `with` block.
+
+    Raise `DeadlineExceeded` if no permit becomes free in time.
+    """
     try:
         async with asyncio.timeout(attempts.left_s() * SLOT_WAIT_SHARE_MAX if slots.locked() else None):
             await slots.acquire()
     except TimeoutError:
         raise fault_of(_NO_READ_SLOT, outcome_unknown=False, attempts=attempts.count) from None
-    held = [slots]
+    held_semaphores = [slots]
 
     def leave() -> None:
-        if held:
-            held.pop().release()
+        if held_semaphores:
+            held_semaphores.pop().release()
 
     timer = asyncio.get_running_loop().call_later(SLOT_HELD_S_MAX, leave)
     try:
@@ -90,12 +98,15 @@ class ClientReader:
         self._slots_by_method = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(CONCURRENT_READS_MAX))
 
     async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
-        """Call a read method, retrying while an item has a transient fault. Raise any item fault except NOT_FOUND."""
-        attempts, serialized = Attempts(self._endpoints, deadline_s, changes=False), request.SerializeToString()
+        """Call a read RPC, and retry it while any requested account or transfer comes back with a transient error.
+
+        Raise `Fault` for other per-item errors, except NOT_FOUND.
+        """
+        attempts, serialized_request = Attempts(self._endpoints, deadline_s, changes=False), request.SerializeToString()
         rounds = 0
         while True:
             async with _read_slot(self._slots_by_method[path], attempts):
-                response = kind.FromString(await attempts.call(path, serialized))
+                response = kind.FromString(await attempts.call(path, serialized_request))
             status = next(
                 (
                     item_status
@@ -124,7 +135,10 @@ class ClientReader:
                 return
 
     async def decode_accounts(self, answers: Sequence[AccountAnswer], deadline_s: float) -> list[AccountState | None]:
-        """Decode the accounts of a response with their ledgers' scales. A missing account becomes None."""
+        """Decode the accounts of a response, looking up the decimal places of each account's ledger.
+
+        A missing account becomes None.
+        """
         items = [(item.state, item.read_at) for item in answers]
         scales = await self.scales({state.account.ledger for state, _ in items if state.account.id}, deadline_s)
         return [
@@ -158,20 +172,20 @@ class ClientReader:
 
     async def resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
         """Return the amount in minor units and the ledger number. Raise `InvalidItem` if either is invalid."""
-        converted = measured(amount, ledger, self.known_ledgers)
-        if converted is None:
+        amount_and_ledger = measured(amount, ledger, self.known_ledgers)
+        if amount_and_ledger is None:
             await self.ledgers(deadline_s)
-            converted = measured(amount, ledger, self.known_ledgers)
-        if converted is None:
+            amount_and_ledger = measured(amount, ledger, self.known_ledgers)
+        if amount_and_ledger is None:
             raise no_ledger(ledger, self.known_ledgers)
-        return converted
+        return amount_and_ledger
 
     async def scales(self, ledgers: set[int], deadline_s: float) -> dict[int, int]:
-        """Return the scale of each ledger. Raise `InvalidItem` if a ledger does not exist."""
+        """Return the number of decimal places of each ledger. Raise `InvalidItem` if a ledger does not exist."""
         if not ledgers <= self.known_ledgers.keys():
             await self.ledgers(deadline_s)
-        for missing in ledgers - self.known_ledgers.keys():
-            raise no_ledger(missing, self.known_ledgers)
+        for missing_ledger in ledgers - self.known_ledgers.keys():
+            raise no_ledger(missing_ledger, self.known_ledgers)
         return {ledger: self.known_ledgers[ledger].scale for ledger in ledgers}
 
     def consistency(self, freshness: Freshness) -> types_pb2.Consistency:
@@ -184,7 +198,7 @@ class ClientReader:
 
 
 def _item_faults(response: Message) -> Iterable[Status]:
-    """Return the per-item faults in a read response."""
+    """Return the error statuses of the individual accounts or transfers that a read response could not provide."""
     if isinstance(response, messages.GetAccountsResponse | ListAccountsResponse):
         return (item.fault for item in response.accounts if item.WhichOneof("answer") != "state")
     if isinstance(response, messages.GetTransfersResponse):

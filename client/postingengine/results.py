@@ -38,9 +38,9 @@ class Result(NamedTuple):
     group: int
     """The group that stored the outcome."""
     journal_position: int
-    """Position in that group's journal, or 2^64-1 if nothing was stored. Prefer `position`."""
+    """Position of the outcome in the journal of `group`, or 2^64-1 if nothing was stored. Prefer `position`."""
     result_flags: int
-    """The bits behind `replayed` (1) and `in_flight` (2)."""
+    """Bit flags from which the properties `replayed` (1) and `in_flight` (2) are read."""
 
     @property
     def posted(self) -> bool:
@@ -54,9 +54,9 @@ class Result(NamedTuple):
 
     @property
     def refused(self) -> bool:
-        """Whether the request had no effect.
+        """Whether the request was refused and had no effect.
 
-        `outcome` gives the reason, and a retry with this id gives the same one.
+        `outcome` gives the reason, and a retry with this id gives the same reason.
         """
         return not self.posted
 
@@ -110,12 +110,14 @@ def result_of(id: bytes, position: int, timestamp: int, outcome: int, flags: int
 
 
 def require_answers(packed: bytes, faults: int) -> None:
-    """Raise ValueError if an item has neither an outcome nor a fault, because its caller would never be resolved."""
-    missing = packed[_OUTCOME_OFFSET :: PACKED_RESULT.size].count(0)
-    if missing > faults:
-        missing = sum(not outcome for _, _, outcome, _, _ in PACKED_RESULT.iter_unpack(packed))
-    if missing > faults:
-        raise ValueError(f"{missing - faults} items were answered with neither an outcome nor a fault")
+    """Raise ValueError if an item of a batch response has neither an outcome nor an error, because its caller would
+    never get a result.
+    """
+    missing_count = packed[_OUTCOME_OFFSET :: PACKED_RESULT.size].count(0)
+    if missing_count > faults:
+        missing_count = sum(not outcome for _, _, outcome, _, _ in PACKED_RESULT.iter_unpack(packed))
+    if missing_count > faults:
+        raise ValueError(f"{missing_count - faults} items were answered with neither an outcome nor a fault")
 
 
 class BatchResults(Sequence[Result | Fault]):
@@ -163,10 +165,10 @@ class BatchResults(Sequence[Result | Fault]):
         retried.
         """
         faults = [self.faults[index] for index in sorted(self.faults)]
-        unknown = [fault for fault in faults if fault.outcome_unknown]
-        if unknown:
-            first, ids = unknown[0], [id for fault in unknown for id in fault.ids]
-            raise type(first)(first.told, outcome_unknown=True, attempts=first.attempts, ids=ids)
+        unknown_outcome_faults = [fault for fault in faults if fault.outcome_unknown]
+        if unknown_outcome_faults:
+            first_fault, ids = unknown_outcome_faults[0], [id for fault in unknown_outcome_faults for id in fault.ids]
+            raise type(first_fault)(first_fault.told, outcome_unknown=True, attempts=first_fault.attempts, ids=ids)
         if faults:
             raise faults[0]
         return [self._result(index) for index in range(len(self))]
@@ -204,11 +206,14 @@ class PackedIds(Sequence[bytes]):
 
 
 def results_of_chain(answers: Sequence[Result | BaseException]) -> list[Result]:
-    """Return the results of a chain's legs, or raise a fault, preferring one that names an invalid field."""
+    """Return the results of a chain of linked transfers.
+
+    If any of them failed with an error, raise an error instead, preferring one that names an invalid field.
+    """
     faults = [answer for answer in answers if isinstance(answer, BaseException)]
     if faults:
-        first = next((fault for fault in faults if isinstance(fault, Fault) and fault.field), faults[0])
-        if isinstance(first, Fault):
-            first.ids = tuple(id for fault in faults if isinstance(fault, Fault) for id in fault.ids)
-        raise first
+        first_fault = next((fault for fault in faults if isinstance(fault, Fault) and fault.field), faults[0])
+        if isinstance(first_fault, Fault):
+            first_fault.ids = tuple(id for fault in faults if isinstance(fault, Fault) for id in fault.ids)
+        raise first_fault
     return [answer for answer in answers if isinstance(answer, Result)]

@@ -30,7 +30,7 @@ class IdBytes(bytes):
     __module__ = "postingengine.ids"  # Older clients look for the class in this module when they load a pickle.
 
     text: str = ""
-    """The original text if this id is a text reference, and otherwise empty."""
+    """The original string if these 16 bytes are the hash of a reference that was given as text, and otherwise empty."""
 
     @property
     def uuid(self) -> uuid.UUID:
@@ -100,9 +100,9 @@ class Extended:
     def _replace(self, **changes: Any) -> Self:
         """Return a copy with the given tuple fields and extra attributes replaced."""
         attributes = {name: changes.pop(name) for name in type(self).__annotations__ if name in changes}
-        updated: Self = super()._replace(**changes)  # type: ignore[misc]
-        updated.__dict__.update(self.__dict__, **attributes)
-        return updated
+        updated_copy: Self = super()._replace(**changes)  # type: ignore[misc]
+        updated_copy.__dict__.update(self.__dict__, **attributes)
+        return updated_copy
 
     def __repr__(self) -> str:
         """Show the tuple fields followed by the extra attributes."""

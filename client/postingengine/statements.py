@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Basis(IntEnum):
-    """The time that orders a statement or selects a past balance."""
+    """Whether a statement or a past balance is based on booking time or on value date."""
 
     BOOKED = 1
     """Use the booking time, `timestamp`."""
@@ -74,7 +74,10 @@ class _Entry(NamedTuple):
     amount: int
     """The amount in minor units, never negative."""
     running_balance: int
-    """Posted credits minus debits after this entry, in the order of the statement's basis, in minor units."""
+    """The account's posted credits minus debits after this entry, in minor units.
+
+    Entries count in the statement's order, by booking time or by value date.
+    """
     counter_account: IdBytes
     """Id of the transfer's other account."""
     ledger: int
@@ -92,7 +95,7 @@ class _Entry(NamedTuple):
     group: int
     """The group that recorded the entry."""
     position: int
-    """Position of the record in that group's journal."""
+    """Position of the entry's record in the journal of `group`."""
     scale: int
     """Number of decimal places of the ledger, such as 2 for EUR."""
 
@@ -164,7 +167,7 @@ class _StoredTransfer(NamedTuple):
     group: int
     """The group from whose journal the transfer was read."""
     position: int
-    """Position of the record in that group's journal."""
+    """Position of the transfer's record in the journal of `group`."""
     leg: int
     """Zero-based index of the transfer within its chain, or 0 for an unlinked transfer."""
     chain_state: ChainState
@@ -176,12 +179,15 @@ class _StoredTransfer(NamedTuple):
 
 
 class Listed(list[T]):
-    """A list of read results, together with the read point of each group."""
+    """A list of read results, with `read_at` saying how far each group's log had been applied when it was read."""
 
     def __init__(self, found: Iterable[T], read_at: tuple[ReadPoint, ...]) -> None:
         super().__init__(found)
         self.read_at = read_at
-        """The read point of each group that responded. A group that is missing here did not respond."""
+        """For each group that responded, the point in its log that the read reflects.
+
+        A group that is missing here did not respond.
+        """
 
 
 class StoredTransfer(Extended, _StoredTransfer):

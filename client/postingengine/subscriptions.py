@@ -23,9 +23,15 @@ LOG: Final = logging.getLogger(__name__)
 RENEW_INTERVAL_S: Final = 1.0
 """Interval at which the cursor is saved and the lease is renewed."""
 CALL_S: Final = 8.0
-"""Timeout for one lease call. It is shorter than the 10 s after which servers revoke the lease."""
+"""Timeout for one call that acquires, renews or releases a subscription's lease.
+
+It is shorter than the 10 s after which servers revoke the lease.
+"""
 CALL_S_MAX: Final = 16.0
-"""Timeout for a lease call if the client allows more time for slow groups. Attempts stay under 10 s apart."""
+"""Longest timeout for a call that acquires or renews a subscription's lease.
+
+It applies if the client's own timeout was raised for slow groups. Attempts stay under 10 s apart.
+"""
 ACQUIRE_INTERVAL_S: Final = 1.0
 """Interval between attempts to acquire a subscription that another instance holds."""
 TAKEN: Final = "SUBSCRIPTION_TAKEN"
@@ -37,7 +43,10 @@ _LEAVE: Final = SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE
 
 
 class Subscription:
-    """One instance's lease on a named subscription. Waits for the lease, and then saves the cursor periodically."""
+    """One subscriber's exclusive lease on a named event subscription.
+
+    It waits for the lease, and then saves the cursor periodically.
+    """
 
     def __init__(
         self,
@@ -61,7 +70,7 @@ class Subscription:
         self._instance = new_id_bytes()
         self._last_processed: Event | EventBatch | None = None
         self.places: Mapping[int, Place] = {}
-        """The positions that the engine has stored."""
+        """For each group, the journal position that the engine has stored for this subscription."""
         self._renewal_task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> "Subscription":
@@ -85,12 +94,16 @@ class Subscription:
         self._last_processed = done
 
     async def begin(self, places: Mapping[int, Place]) -> None:
-        """Save the starting position of any new group before events are processed. May raise `Fault`."""
+        """Save the starting journal position of any group that is new to this subscription, before its events are
+        processed.
+
+        May raise `Fault`.
+        """
         if not places.keys() <= self.places.keys():
             self.places = {**self.places, **await self._call_until_granted(_KEEP, places)}
 
     def require_held(self) -> None:
-        """Raise `Fault` if another instance has taken over."""
+        """Raise `Fault` if another subscriber has taken over the subscription's lease."""
         if self._renewal_task is not None and self._renewal_task.done():
             self._renewal_task.result()
 
@@ -99,44 +112,51 @@ class Subscription:
         while True:
             await asyncio.sleep(RENEW_INTERVAL_S)
             try:
-                changed = await self._positions_to_save()
-                stored = await self._call_keep_place(_KEEP, changed)
+                changed_places = await self._positions_to_save()
+                stored_places = await self._call_keep_place(_KEEP, changed_places)
                 # The first group always responds. If it has no position, the subscription was deleted in all groups.
-                self.places = {**self.places, **changed} if stored.keys() >= {*sorted(self.places)[:1]} else stored
+                self.places = (
+                    {**self.places, **changed_places}
+                    if stored_places.keys() >= {*sorted(self.places)[:1]}
+                    else stored_places
+                )
             except Fault as fault:
                 if fault.reason == TAKEN or fault.code is grpc.StatusCode.INVALID_ARGUMENT:
                     raise
 
     async def _positions_to_save(self) -> dict[int, Place]:
-        """Return the positions that need saving. May raise `Fault`.
+        """Return, by group, the journal positions that the engine must store for this subscription. May raise `Fault`.
 
-        If the subscription was deleted, all positions need saving. The first group reveals a deletion only in a call
-        that sends it no position, so such a call is made first.
+        If the subscription was deleted, all positions need saving. The lowest-numbered group reveals a deletion only in
+        a call that sends it no position, so such a call is made first.
         """
-        moved = self._changed_positions()
-        if moved.keys() & {*sorted(self.places)[:1]} and not await self._call_keep_place(_KEEP, {}):
+        changed_places = self._changed_positions()
+        if changed_places.keys() & {*sorted(self.places)[:1]} and not await self._call_keep_place(_KEEP, {}):
             self.places = {}
             return self._changed_positions()
-        return moved
+        return changed_places
 
     def _changed_positions(self) -> dict[int, Place]:
-        """Return the processed positions that differ from the stored positions."""
-        done = self._last_processed
-        if done is None:
+        """Return, by group, the journal position up to which events were processed, if it differs from the position
+        that the engine has stored.
+        """
+        last_processed = self._last_processed
+        if last_processed is None:
             return {}
-        places = places_of(done.cursor)
+        places = places_of(last_processed.cursor)
         return {group: place for group, place in places.items() if self.places.get(group) != place}
 
     async def _call_until_granted(self, action: SubscriptionAction, places: Mapping[int, Place]) -> dict[int, Place]:
-        """Retry a lease call until it succeeds, logging each reason for waiting once.
+        """Retry a call that acquires or renews the subscription's lease until it succeeds, logging each reason for
+        waiting once.
 
-        Raise `Fault` when the wait ends.
+        Raise `Fault` if the error is not retryable, `wait_s` has passed or the client is closed.
         """
         now_s, logged_reasons = asyncio.get_running_loop().time, set[bool]()
         until_s = now_s() + self._wait_s
         while True:
             try:
-                stored = await self._call_keep_place(action, places)
+                stored_places = await self._call_keep_place(action, places)
             except Fault as fault:
                 is_taken = fault.reason == TAKEN
                 self._was_answered |= is_taken
@@ -148,7 +168,7 @@ class Subscription:
                     LOG.warning(*((_STANDBY_WARNING, self._name) if is_taken else (STALL_WARNING, fault.told.message)))
             else:
                 self._was_answered = True
-                return stored
+                return stored_places
             await asyncio.sleep(ACQUIRE_INTERVAL_S)
             if self._is_closed():
                 raise Unavailable(CLOSED, outcome_unknown=False)
@@ -166,4 +186,4 @@ class Subscription:
         call_s = CALL_S if action == _LEAVE else self._call_s
         attempts = Attempts(self._endpoints, asyncio.get_running_loop().time() + call_s, changes=False)
         response = KeepPlaceResponse.FromString(await attempts.call(wire.KEEP_PLACE, request))
-        return {stored.group: Place(stored.position, stored.time) for stored in response.places}
+        return {stored_place.group: Place(stored_place.position, stored_place.time) for stored_place in response.places}

@@ -59,11 +59,11 @@ def _run_in_caller_thread(
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
-        posting = method(_BlockingPosting(self), *args, **kwargs)
+        coroutine = method(_BlockingPosting(self), *args, **kwargs)
         try:
-            posting.send(None)
-        except StopIteration as ended:
-            result: Value = ended.value
+            coroutine.send(None)
+        except StopIteration as stop_iteration:
+            result: Value = stop_iteration.value
             return result
         raise RuntimeError("a blocking call waited for an event loop")
 
@@ -121,7 +121,10 @@ async def _next_batch(batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
 
 
 async def _close_iterator(batches: AsyncGenerator[EventBatch, None]) -> None:
-    """Close an event iterator, first waiting for a cancelled step that may still be releasing its subscription."""
+    """Close an event iterator.
+
+    First wait for any cancelled read of its next batch, which may still be releasing the subscription.
+    """
     while getattr(batches, "ag_running", False):
         await asyncio.sleep(CLOSE_POLL_INTERVAL_S)
     await batches.aclose()
@@ -237,11 +240,14 @@ class Client:
 
     def _cancel_pending_calls(self) -> None:
         """Cancel all pending calls, so that no thread waits on a stopped loop."""
-        for pending in tuple(self._pending_calls):
-            pending.cancel()
+        for pending_call in tuple(self._pending_calls):
+            pending_call.cancel()
 
     def _fail_inbox(self) -> None:
-        """Fail the posts submitted while the loop was stopping. Clearing `_is_woken` makes later posts fail too."""
+        """Fail the posts that were submitted while the background event loop was stopping.
+
+        Clearing `_is_woken` makes later posts fail too.
+        """
         self._is_woken = False
         with suppress(IndexError):
             while True:
@@ -256,13 +262,16 @@ class Client:
         self._before_fork(self._client.let_go, until_s)
 
     def leave_grpc(self, until_s: float) -> None:
-        """Wait until the background thread has left gRPC before a fork. The fork hook calls this."""
+        """Wait until the background thread has no gRPC call left, so that the process can fork safely.
+
+        The fork hook calls this.
+        """
         self._before_fork(forking.wait_for_calls_to_end, until_s)
 
     def _before_fork(self, step: Callable[[], Coroutine[Any, Any, None]], until_s: float) -> None:
         if self._running_loop is not None and not self._running_loop.is_closed():
-            done = asyncio.run_coroutine_threadsafe(step(), self._running_loop)
-            futures.wait([done], max(until_s - time.monotonic(), 0))
+            step_future = asyncio.run_coroutine_threadsafe(step(), self._running_loop)
+            futures.wait([step_future], max(until_s - time.monotonic(), 0))
 
     def go_on(self) -> None:
         """Allow new connections in the parent process after a fork. The fork hook calls this."""
@@ -278,10 +287,11 @@ class Client:
         if self._running_loop is not None:
             forking.retain_inherited_loop(self._running_loop)
         self._direct.disconnect()
-        seen = self._client.seen_log_indexes, self._direct.log_indexes
+        seen_log_indexes = self._client.seen_log_indexes, self._direct.log_indexes
         self._reset_state()
         self._direct.log_indexes = {
-            group: max(log_indexes.get(group, 0) for log_indexes in seen) for group in {*seen[0], *seen[1]}
+            group: max(log_indexes.get(group, 0) for log_indexes in seen_log_indexes)
+            for group in {*seen_log_indexes[0], *seen_log_indexes[1]}
         }
 
     post = _run_in_caller_thread(Posting.post)
@@ -367,19 +377,19 @@ class Client:
 
     def _measure(self, amount: Amount, ledger: LedgerName, until_s: float) -> tuple[int, int]:
         """Return the amount in minor units and the ledger number, loading the ledgers by `until_s` if necessary."""
-        converted = measured(amount, ledger, self._ledgers)
-        if converted is None:
+        amount_and_ledger = measured(amount, ledger, self._ledgers)
+        if amount_and_ledger is None:
             self._ledgers = by_name(self.ledgers(timeout_s=until_s - time.monotonic()).values())
-            converted = measured(amount, ledger, self._ledgers)
-        if converted is None:
+            amount_and_ledger = measured(amount, ledger, self._ledgers)
+        if amount_and_ledger is None:
             raise no_ledger(ledger, self._ledgers)
-        return converted
+        return amount_and_ledger
 
     def _until_s(self, timeout_s: float | None) -> float:
         return time.monotonic() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
 
     def _post_and_wait(self, records: Sequence[bytes], until_s: float) -> list[Result]:
-        """Post the records of one chain and wait for the results, at the latest until the deadline."""
+        """Post one transfer or chain of linked transfers, and block until the results arrive or the deadline passes."""
         if self._is_closed:
             raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
         limit_s = max(until_s - time.monotonic(), 0.0)
@@ -392,16 +402,16 @@ class Client:
             attempt = self._direct.post(records, limit_s)
             if isinstance(attempt, list):
                 return attempt
-            submitted = self._submit(records, max(until_s - time.monotonic(), 0.0), attempt)
+            submission = self._submit(records, max(until_s - time.monotonic(), 0.0), attempt)
         finally:
             self._direct.release()
-        return self._wait(submitted, limit_s)
+        return self._wait(submission, limit_s)
 
     def _submit(self, records: Sequence[bytes], timeout_s: float, tried: IncompleteAttempt | None) -> Submission:
-        """Hand records to the background thread for posting."""
+        """Hand packed transfers to the background thread for posting."""
         context = None if self._traces is None else copy_context()
-        submitted = Submission(records, [Future() for _ in records], timeout_s, tried, context)
-        self._inbox.append(submitted)
+        submission = Submission(records, [Future() for _ in records], timeout_s, tried, context)
+        self._inbox.append(submission)
         # Wake the loop once for all posts submitted before it drains the inbox, because a system call per post would
         # dominate the cost. The loop clears the flag before draining, so no post is left behind.
         if not self._is_woken:
@@ -410,7 +420,7 @@ class Client:
                 self._loop.call_soon_threadsafe(self._drain_inbox)
             except RuntimeError:  # The loop was closed concurrently.
                 self._fail_inbox()
-        return submitted
+        return submission
 
     def _wait(self, submitted: Submission, limit_s: float) -> list[Result]:
         try:
@@ -421,7 +431,7 @@ class Client:
         return results_of_chain(answers)
 
     def _drain_inbox(self) -> None:
-        """Pass all posts in the inbox to the asyncio client. Runs on the background thread."""
+        """Pass all posts that caller threads have queued to the asyncio client. Runs on the background thread."""
         self._is_woken = False
         while self._inbox:
             submission = self._inbox.popleft()
@@ -452,8 +462,8 @@ class Client:
         if self._is_closed:
             coroutine.close()
             raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
-        if seen := self._direct.log_indexes:  # OWN_WRITES reads must also include direct posts.
-            self._loop.call_soon_threadsafe(self._client.saw, dict(seen))
+        if direct_log_indexes := self._direct.log_indexes:  # OWN_WRITES reads must also include direct posts.
+            self._loop.call_soon_threadsafe(self._client.saw, dict(direct_log_indexes))
         return self._run(coroutine, limit_s)
 
     def _run(self, coroutine: Coroutine[Any, Any, Value], limit_s: float) -> Value:

@@ -27,7 +27,10 @@ LEDGERS: Final = ("EUR:2", "USD:2")
 START_S_MAX: Final = 120.0
 """Longest time that a starting engine may print nothing. It reports slow steps, such as compiling on first use."""
 STOP_S_MAX: Final = 60.0
-"""Timeout for stopping the engine. It exceeds the time that `up` allows its routers and nodes to drain."""
+"""Timeout for stopping the engine.
+
+It exceeds the time that `posting-engine up` allows its routers and nodes to drain.
+"""
 LOOK_S: Final = 0.02
 LOG_TAIL_CHARACTERS: Final = 2000
 
@@ -127,9 +130,9 @@ class Engine:
         return codes.index(code) + 1
 
     def _launch(self, folder: Path) -> None:
-        ready, log = folder / "ready.json", folder / "log.txt"
+        ready_file, log = folder / "ready.json", folder / "log.txt"
         options = [option for ledger in self._ledgers for option in ("--ledger", ledger)]
-        path_options = ["--folder", str(folder / "cluster"), "--ready-file", str(ready)]
+        path_options = ["--folder", str(folder / "cluster"), "--ready-file", str(ready_file)]
         size = ["--groups", str(self._groups), "--replicas", str(self._replicas)]
         if self._secure:
             options.append("--secure")
@@ -143,23 +146,23 @@ class Engine:
                 stdout=subprocess.DEVNULL,
                 stderr=output,
             )
-        self._wait_until_ready(ready, log)
-        state = json.loads(ready.read_text())
+        self._wait_until_ready(ready_file, log)
+        state = json.loads(ready_file.read_text())
         self.address = str(state["router"])
         self.node_process_ids = tuple(int(node["pid"]) for node in state["nodes"])
 
     def _wait_until_ready(self, ready: Path, log: Path) -> None:
         """Wait until the ready file exists, copying the engine's output to standard error."""
-        deadline_s, copied = time.monotonic() + START_S_MAX, 0
+        deadline_s, copied_characters = time.monotonic() + START_S_MAX, 0
         while not ready.exists():
-            ended = self._process is None or self._process.poll() is not None
+            has_exited = self._process is None or self._process.poll() is not None
             output = log.read_text()
-            if ended or time.monotonic() > deadline_s:
+            if has_exited or time.monotonic() > deadline_s:
                 reason = output[-LOG_TAIL_CHARACTERS:] or f"it printed nothing for {START_S_MAX:.0f} s"
                 raise EngineNotStarted(f"the engine did not start: {reason}")
-            if len(output) > copied:
-                print(output[copied:], end="", file=sys.stderr, flush=True)
-                deadline_s, copied = time.monotonic() + START_S_MAX, len(output)
+            if len(output) > copied_characters:
+                print(output[copied_characters:], end="", file=sys.stderr, flush=True)
+                deadline_s, copied_characters = time.monotonic() + START_S_MAX, len(output)
             time.sleep(LOOK_S)
 
 

@@ -26,21 +26,28 @@ _REFERENCE_HASH_PREFIX: Final = b"posting-engine reference\0"
 _DESCRIPTION_HASH_PREFIX: Final = b"posting-engine description\0"
 _ELLIPSIS: Final = "…"
 _FORBIDDEN_CATEGORIES: Final = frozenset(("Cc", "Zl", "Zp"))
-"""Unicode categories of control characters and line separators, which texts must not contain."""
+"""Unicode categories of control characters and line separators, which descriptions, names and references must not
+contain.
+"""
 
 
 def reference_of(text: str) -> bytes:
-    """Return the 16-byte digest that represents a text reference."""
+    """Return the 16-byte hash that stands in for a reference that was given as text, such as an invoice number."""
     return custom(hashlib.sha256(_REFERENCE_HASH_PREFIX + text.encode()).digest())
 
 
 def described(reference: bytes, description: str) -> bytes:
-    """Return the 16-byte digest that represents a description and its reference, which is all zeros if absent."""
+    """Return the 16-byte hash that stands in for a transfer's description and reference together.
+
+    Pass all zeros as `reference` if there is none.
+    """
     return custom(hashlib.sha256(_DESCRIPTION_HASH_PREFIX + reference + description.encode()).digest())
 
 
 def fault_in(text: str, field: str, bytes_max: int) -> str | None:
-    """Return an error message if a text is too long or has invalid characters, or None if it is valid."""
+    """Return an error message if a description, name or reference is too long or has invalid characters, or None if it
+    is valid.
+    """
     try:
         size = len(text.encode())
     except UnicodeEncodeError as error:
@@ -59,7 +66,9 @@ def fault_in(text: str, field: str, bytes_max: int) -> str | None:
 
 
 def fitted(text: str, bytes_max: int = DESCRIPTION_BYTES_MAX) -> str:
-    """Make an external text valid by collapsing it to one line and truncating it to `bytes_max`."""
+    """Make a string from an external source valid as a description or name, by collapsing it to one line and truncating
+    it to `bytes_max`.
+    """
     line = " ".join(
         "".join(
             " " if unicodedata.category(character) in _FORBIDDEN_CATEGORIES else character for character in text
@@ -72,7 +81,10 @@ def fitted(text: str, bytes_max: int = DESCRIPTION_BYTES_MAX) -> str:
 
 
 def checked(text: str, field: str, bytes_max: int) -> str:
-    """Return the text if it is valid. Otherwise raise `InvalidItem` that names the field."""
+    """Return a description, name or reference unchanged if it is valid.
+
+    Otherwise raise `InvalidItem` that names the field.
+    """
     if not isinstance(text, str):
         raise wrong_type(f"{field} is a {type(text).__name__}; it must be a str", field)
     fault = fault_in(text, field, bytes_max)
@@ -82,10 +94,10 @@ def checked(text: str, field: str, bytes_max: int) -> str:
 
 
 class TextReference(IdBytes):
-    """The 16-byte digest of a text reference, with the original text in `text`."""
+    """The 16-byte hash of a reference that was given as text, with the original string in `text`."""
 
     def __new__(cls, reference: bytes, text: str) -> "TextReference":
-        """Combine the digest and the text from a response."""
+        """Combine a reference's 16-byte hash with its original string, both taken from a response."""
         instance = super().__new__(cls, reference)
         instance.text = text
         return instance
@@ -96,13 +108,17 @@ class TextReference(IdBytes):
 
 
 class Record(bytes):
-    """One or more packed 128-byte records, together with the texts that they refer to."""
+    """One or more packed 128-byte transfer records, together with their descriptions and text references, which do not
+    fit in a record.
+    """
 
     texts: bytes
-    """The texts as serialized `PostTransfersRequest` fields, ready to append to a request."""
+    """The descriptions and text references as serialized `PostTransfersRequest` fields, ready to append to a
+    request.
+    """
 
     def __new__(cls, record: bytes, texts: bytes) -> "Record":
-        """Attach serialized texts to packed records."""
+        """Attach serialized descriptions and text references to packed transfer records."""
         instance = super().__new__(cls, record)
         instance.texts = texts
         return instance
@@ -113,7 +129,9 @@ class Record(bytes):
 
 
 def is_text(reference: Reference) -> bool:
-    """Return whether a reference is a text, or a text reference read from the engine."""
+    """Return whether a reference is text rather than an id: either a string, or a `TextReference` read from the
+    engine.
+    """
     return isinstance(reference, str | TextReference)
 
 
@@ -135,7 +153,8 @@ def reference_fields(reference: Reference) -> tuple[bytes, str]:
 
 
 def with_texts(reference: Reference, description: str) -> tuple[bytes, bytes]:
-    """Return the 16 bytes for a record's reference field, and the serialized texts that they represent.
+    """Return the 16 bytes for a transfer record's reference field, and the serialized description and text reference
+    that those bytes stand in for.
 
     Raises `InvalidItem` if the reference or description is invalid.
     """
@@ -146,10 +165,12 @@ def with_texts(reference: Reference, description: str) -> tuple[bytes, bytes]:
         key = described(key, description)
     if key in (id_bytes, NO_ID):
         return key, b""
-    packed = PackedText(key=key, reference=id_bytes, reference_text=text, description=description)
-    return key, PostTransfersRequest(texts=[packed]).SerializeToString()
+    packed_text = PackedText(key=key, reference=id_bytes, reference_text=text, description=description)
+    return key, PostTransfersRequest(texts=[packed_text]).SerializeToString()
 
 
 def texts_of(records: Iterable[bytes | bytearray]) -> dict[bytes, None]:
-    """Return the distinct serialized texts of the records, in order."""
+    """Return the serialized descriptions and text references that are attached to packed transfers, in order and
+    without duplicates.
+    """
     return dict.fromkeys(record.texts for record in records if isinstance(record, Record))

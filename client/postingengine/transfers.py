@@ -29,10 +29,16 @@ BATCH_TRANSFERS_MAX: Final = 8190
 _MASK_64: Final = (1 << 64) - 1
 _TIME_NS_MAX: Final = (1 << 63) - 1
 _SECONDS_MIN: Final = 10**8
-"""Smallest value that looks like Unix seconds (1973)."""
+"""Smallest timestamp that is suspected to be in Unix seconds instead of nanoseconds.
+
+As seconds, it is a date in 1973.
+"""
 _MILLISECONDS_MIN: Final = 10**11
 _MILLISECONDS_MAX: Final = 10**13
-"""Largest value that looks like Unix milliseconds (2286)."""
+"""Upper bound on timestamps that are suspected to be in Unix milliseconds instead of nanoseconds.
+
+As milliseconds, it is a date in 2286.
+"""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 
@@ -78,7 +84,7 @@ class Flag(IntFlag):
 
 
 _LINKED: Final = int(Flag.LINKED)
-"""A plain int, because arithmetic on an `IntFlag` is too slow for every post."""
+"""The LINKED flag as a plain int, because arithmetic on an `IntFlag` is too slow for every post."""
 
 
 @accept_older_pickles
@@ -174,7 +180,10 @@ def follower(
 
 
 def pack_transfer(transfer: Transfer, minor: int) -> bytes:
-    """Encode a transfer with the amount `minor` as a record. Raise `InvalidItem` for an invalid field."""
+    """Encode a transfer as a 128-byte record, with `minor` as its amount in minor units.
+
+    Raise `InvalidItem` for an invalid field.
+    """
     return pack(
         transfer.kind,
         transfer.id,
@@ -239,8 +248,8 @@ def chain_records(legs: Sequence[Transfer], minors: Sequence[int]) -> list[bytes
     """Encode the legs of a chain with the given minor-unit amounts, setting LINKED on all but the last."""
     if not 1 <= len(legs) <= BATCH_TRANSFERS_MAX:
         raise invalid(f"a chain has 1 to {BATCH_TRANSFERS_MAX} legs, not {len(legs)}", reason="CHAIN_TOO_LONG")
-    linked = [*(leg.linked() for leg in legs[:-1]), legs[-1]]
-    return each(pack_transfer, linked, minors)
+    linked_legs = [*(leg.linked() for leg in legs[:-1]), legs[-1]]
+    return each(pack_transfer, linked_legs, minors)
 
 
 def require_chain_end(record: bytes, item: int) -> None:
@@ -261,7 +270,9 @@ def require_chain_end(record: bytes, item: int) -> None:
 
 
 def chain_of(packed: bytes | bytearray, row: int) -> range:
-    """Return the rows of the chain that contains `row` in a buffer of packed records."""
+    """Return the indexes of all transfers that are linked into one chain with the transfer at index `row` in a buffer
+    of packed records.
+    """
     first, last, rows = row, row, len(packed) // RECORD_BYTES
     while first > 0 and _is_linked(packed, first - 1):
         first -= 1

@@ -56,18 +56,18 @@ _INDEX_TAG: Final = 0x10
 _BYTE_VARINT_MAX: Final = 0x7F
 
 SingleResult: TypeAlias = tuple[tuple[int, int, int, int, int], int, int]
-"""The fields of a single packed result, with the group and log index at which it was applied."""
+"""The fields of one transfer's packed result, with the group and log index at which the transfer was applied."""
 
 
 def packed_request(
     packed: bytes | bytearray, attempt: int, *, is_shared: bool = False, texts: Iterable[bytes] = ()
 ) -> bytes:
-    """Serialize a `PostTransfersRequest` for packed records, with one copy instead of protobuf's two.
+    """Serialize a `PostTransfersRequest` for packed transfers, copying them once instead of twice as protobuf does.
 
-    `texts` holds serialized texts, as in `postingengine.texts.Record`.
+    `texts` holds their serialized descriptions and text references, as in `postingengine.texts.Record`.
     """
-    shared = _SHARED if is_shared else b""
-    return b"".join((_PACKED_TAG, varint(len(packed)), packed, _ATTEMPT_TAG, varint(attempt), shared, *texts))
+    shared_field = _SHARED if is_shared else b""
+    return b"".join((_PACKED_TAG, varint(len(packed)), packed, _ATTEMPT_TAG, varint(attempt), shared_field, *texts))
 
 
 def numbered_request(

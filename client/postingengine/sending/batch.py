@@ -1,4 +1,4 @@
-"""A batch of packed records that is sent in one call, with the future that awaits each result."""
+"""A batch of packed transfers that is sent in one call, with the future that awaits each transfer's result."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
@@ -26,11 +26,14 @@ class Waiter(Protocol):
         """Resolve the future with a result."""
 
     def set_exception(self, fault: Fault, /) -> None:
-        """Fail the future, because the record has no outcome."""
+        """Fail the future with an error, because its transfer has no outcome."""
 
 
 class Batch:
-    """Packed records with a future and a deadline per row. A chain is never split across batches."""
+    """Packed 128-byte transfer records that are sent in one call, each with a future and a deadline.
+
+    A chain of linked transfers is never split across batches.
+    """
 
     __slots__ = (
         *("above", "attempts", "deadlines_s", "first_deadline_s"),
@@ -40,24 +43,28 @@ class Batch:
     def __init__(self) -> None:
         self.packed = bytearray()
         self.texts: dict[bytes, bytes] = {}
-        """Serialized texts, keyed by the reference field of the records that use them."""
+        """Serialized descriptions and text references, keyed by the 16-byte reference field of the transfers that use
+        them.
+        """
         self.waiters: list[Waiter] = []
         self.deadlines_s: list[float] = []
         self.first_deadline_s = NO_DEADLINE_S
         self.attempts = 0
         self.may_be_logged = False
-        """Whether any attempt so far may have been logged."""
+        """Whether any attempt to send this batch may have reached the engine's log, so that its transfers may take
+        effect.
+        """
         self.told: Told | None = None
         """Status of the last failed attempt."""
         self.above: list[SpanContext] = []
         """Span contexts of the callers that are traced."""
 
     def __len__(self) -> int:
-        """Return the number of rows."""
+        """Return the number of transfers in the batch."""
         return len(self.waiters)
 
     def add(self, record: bytes | bytearray, waiter: Waiter, deadline_s: float) -> None:
-        """Append one row."""
+        """Append one packed transfer, with its deadline and the future that awaits its result."""
         self.packed += record
         if isinstance(record, Record):
             self.texts[_reference_field(record)] = record.texts
@@ -66,7 +73,9 @@ class Batch:
         self.first_deadline_s = min(self.first_deadline_s, deadline_s)
 
     def extend(self, other: "Batch", rows: Iterable[int]) -> None:
-        """Append rows of another batch, and merge its attempt count, last status and trace links."""
+        """Append the transfers at the indexes `rows` of another batch, and merge that batch's attempt count, last
+        status and trace links.
+        """
         for row in rows:
             record = other.packed[row * RECORD_BYTES : (row + 1) * RECORD_BYTES]
             self.add(record, other.waiters[row], other.deadlines_s[row])
@@ -80,33 +89,45 @@ class Batch:
         self.told = other.told
 
     def without_finished_chains(self) -> "Batch":
-        """Return this batch without the chains whose futures are all done."""
+        """Return this batch without the transfers that no caller is waiting for.
+
+        A chain of linked transfers is dropped only if all of its futures are done.
+        """
         for waiter in self.waiters:
             if waiter.done():
                 break
         else:
             return self
-        remaining = Batch()
-        remaining.extend(self, self.waiting_rows())
-        return remaining
+        remaining_batch = Batch()
+        remaining_batch.extend(self, self.waiting_rows())
+        return remaining_batch
 
     def split_in_half(self) -> "list[Batch]":
-        """Split the batch into two at a chain boundary, or return an empty list if it is a single chain."""
+        """Split the batch in two without separating linked transfers.
+
+        Return an empty list if the batch is a single transfer or chain.
+        """
         chains = list(self.chains(range(len(self))))
         if len(chains) == 1:
             return []
-        first, second, middle = Batch(), Batch(), chains[len(chains) // 2].start
-        first.extend(self, range(middle))
-        second.extend(self, range(middle, len(self)))
-        return [first, second]
+        first_half, second_half, middle = Batch(), Batch(), chains[len(chains) // 2].start
+        first_half.extend(self, range(middle))
+        second_half.extend(self, range(middle, len(self)))
+        return [first_half, second_half]
 
     def waiting_rows(self) -> list[int]:
-        """Return the rows of every chain that still has a pending future."""
+        """Return the indexes of the transfers whose futures are still pending, together with all transfers linked to
+        them.
+        """
         chains = self.chains(range(len(self)))
         return [row for chain in chains if any(not self.waiters[leg].done() for leg in chain) for row in chain]
 
     def chains(self, rows: Sequence[int]) -> Iterator[range]:
-        """Yield each chain that contains one of `rows`, once. `rows` must be in ascending order."""
+        """Yield the index range of each chain of linked transfers that contains one of the indexes `rows`, once per
+        chain.
+
+        `rows` must be in ascending order.
+        """
         end = 0
         for row in rows:
             if row >= end:
@@ -115,7 +136,7 @@ class Batch:
                 end = chain.stop
 
     def expire(self, now_s: float, status: Told, *, outcome_unknown: bool) -> None:
-        """Fail every row whose deadline has passed with the given status."""
+        """Fail every transfer whose deadline has passed, using the given error status."""
         earliest_s = NO_DEADLINE_S
         for row, deadline_s in enumerate(self.deadlines_s):
             if deadline_s <= now_s:
@@ -125,7 +146,7 @@ class Batch:
         self.first_deadline_s = earliest_s
 
     def fail(self, row: int, status: Told, *, outcome_unknown: bool) -> None:
-        """Fail one row with the given status, unless its future is already done."""
+        """Fail the transfer at index `row` with the given error status, unless its future is already done."""
         waiter = self.waiters[row]
         if not waiter.done():
             id = bytes(self.packed[row * RECORD_BYTES : row * RECORD_BYTES + ID_BYTES])

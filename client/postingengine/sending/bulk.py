@@ -1,4 +1,6 @@
-"""Sends an application's explicit batch, and retries individual items until the deadline."""
+"""Sends a batch of transfers or accounts that the application assembled itself, and retries individual items until the
+deadline.
+"""
 
 import asyncio
 from collections.abc import Iterable, Sequence
@@ -17,7 +19,7 @@ RESULT_BYTES: Final = PACKED_RESULT.size
 
 
 class AttemptResults(NamedTuple):
-    """The results and faults of one attempt, in the order of the items sent."""
+    """The results and errors from one attempt to send a batch, in the order of the items sent."""
 
     packed: bytes
     """24 bytes per item, as in `PostTransfersResponse.packed_results`."""
@@ -28,7 +30,7 @@ class AttemptResults(NamedTuple):
 
 
 class BatchItems(Protocol):
-    """The items of a batch call, each with an id that makes retries safe."""
+    """The transfers, accounts or account updates of a batch call, each with an id that makes retries safe."""
 
     ids: Sequence[bytes]
     """The id of each item."""
@@ -92,9 +94,9 @@ class BatchCall:
     async def _attempt(
         self, endpoint: Endpoint, pending: Sequence[int], attempt: int, timeout_s: float
     ) -> AttemptResults:
-        """Make one attempt.
+        """Send the pending items of the batch to one server, once, and return their results.
 
-        A malformed response also raises `AttemptFailed`, because the items may have been posted.
+        A malformed response raises `AttemptFailed` just as a failed call does, because the items may have been posted.
         """
         try:
             results = await self._items.send(endpoint, pending, attempt, timeout_s)
@@ -114,10 +116,10 @@ class BatchCall:
             self._packed[item * RESULT_BYTES : (item + 1) * RESULT_BYTES] = result
 
     def _retryable_items(self) -> list[int]:
-        """Return the sorted indexes of the items to retry, in complete chains."""
+        """Return the sorted indexes of the batch items to retry. Linked transfers are only retried together."""
         chains = {self._items.chain_of(item) for item, status in self._statuses.items() if status.is_transient}
-        retryable = (chain for chain in chains if self._all_transient(chain))
-        return sorted(item for chain in retryable for item in chain)
+        retryable_chains = (chain for chain in chains if self._all_transient(chain))
+        return sorted(item for chain in retryable_chains for item in chain)
 
     def _all_transient(self, chain: Iterable[int]) -> bool:
         return all(self._statuses[item].is_transient for item in chain if item in self._statuses)

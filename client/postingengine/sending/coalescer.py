@@ -41,7 +41,9 @@ CLOSED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the client is closed", "CLIEN
 
 
 class Coalescer:
-    """Packs submitted records into a bounded number of calls, and retries each until it has a result or times out."""
+    """Packs individually submitted transfers into a bounded number of concurrent calls, and retries each transfer until
+    it has a result or times out.
+    """
 
     def __init__(
         self,
@@ -57,10 +59,13 @@ class Coalescer:
         self._filling = Batch()
         self._ready: deque[Batch] = deque()
         self._retry_batch = Batch()
-        """Rows that got a transient fault and are waiting together for their next attempt."""
+        """Transfers that got a transient error and are waiting together for their next attempt."""
         self._sending: dict[Batch, asyncio.Task[None]] = {}
         self._sender: asyncio.Task[None]
-        """The newest send task. It takes the next batch while `_send_is_due`, and then moves to `_sending`."""
+        """The most recently created task for sending a batch.
+
+        While `_send_is_due` is set, it has not started yet. After it picks up a batch, it is listed in `_sending`.
+        """
         self._waiting_for_room: deque[asyncio.Future[None]] = deque()
         self._send_is_due = self._resume_is_due = self._sweep_is_due = self._retry_is_due = False
         self._closed = False
@@ -76,39 +81,46 @@ class Coalescer:
 
     @property
     def is_empty(self) -> bool:
-        """Whether every submitted record has finished."""
+        """Whether no submitted transfer is still queued or in flight."""
         return not self._rows
 
     def submit(self, record: bytes, waiter: Waiter, deadline_s: float) -> None:
-        """Queue one record. `deadline_s` uses the event loop's clock. Raise `Unavailable` if the client is closed."""
+        """Queue one packed transfer for sending.
+
+        `deadline_s` uses the event loop's clock. Raise `Unavailable` if the client is closed.
+        """
         if self._closed:
             raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
-        filling = self._filling
-        if len(filling.waiters) >= BATCH_TRANSFERS_MAX:
-            filling = self._seal()
-        filling.add(record, waiter, deadline_s)
+        open_batch = self._filling
+        if len(open_batch.waiters) >= BATCH_TRANSFERS_MAX:
+            open_batch = self._seal()
+        open_batch.add(record, waiter, deadline_s)
         if self._traces is not None and (span := self._traces.current()) is not None:
-            filling.above.append(span)
+            open_batch.above.append(span)
         self._rows += 1
         if not self._send_is_due:
             self._send_soon()
 
     def submit_chain(self, records: Sequence[bytes], waiters: Sequence[Waiter], deadline_s: float) -> None:
-        """Queue the records of one chain, at most `BATCH_TRANSFERS_MAX`, so that they are sent in the same batch."""
+        """Queue one chain of at most `BATCH_TRANSFERS_MAX` linked transfers, so that they are sent in the same
+        batch.
+        """
         if self._closed:
             raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
-        filling = self._filling
-        if len(filling) + len(records) > BATCH_TRANSFERS_MAX:
-            filling = self._seal()
+        open_batch = self._filling
+        if len(open_batch) + len(records) > BATCH_TRANSFERS_MAX:
+            open_batch = self._seal()
         for record, waiter in zip(records, waiters, strict=True):
-            filling.add(record, waiter, deadline_s)
+            open_batch.add(record, waiter, deadline_s)
         if self._traces is not None and (span := self._traces.current()) is not None:
-            filling.above.append(span)
+            open_batch.above.append(span)
         self._rows += len(records)
         self._send_soon()
 
     def take_over(self, batch: Batch, address: str, response: PostTransfersResponse | Told) -> None:
-        """Continue a batch whose first attempt was sent directly, given that attempt's response or failure status."""
+        """Finish a batch whose first attempt the blocking client sent from the caller's thread, given that attempt's
+        response or failure status.
+        """
         self._rows += len(batch)
         batch.attempts = 1
         try:
@@ -128,13 +140,13 @@ class Coalescer:
     async def wait_for_room(self, deadline_s: float) -> None:
         """Wait until the queue has room or the client is closed. Raise `NotAdmitted` at the deadline."""
         while self.is_full and not self._closed:
-            waiting = self._loop.create_future()
-            self._waiting_for_room.append(waiting)
+            room_future = self._loop.create_future()
+            self._waiting_for_room.append(room_future)
             try:
                 async with asyncio.timeout_at(deadline_s):
-                    await waiting
+                    await room_future
             except (TimeoutError, asyncio.CancelledError) as error:
-                if not waiting.cancelled():  # This waiter was granted room, so pass it on.
+                if not room_future.cancelled():  # This waiter was granted room, so pass it on.
                     self._admit_waiters(1)
                 if isinstance(error, TimeoutError):
                     raise NotAdmitted(_QUEUE_FULL, outcome_unknown=False, attempts=0) from None
@@ -153,8 +165,8 @@ class Coalescer:
             not waiter.done() for batch in (*self._waiting_batches(), *self._sending) for waiter in batch.waiters
         ):
             await asyncio.sleep(SWEEP_INTERVAL_S / 2)
-        for sending in self._sending.values():
-            sending.cancel()  # No caller is waiting for this call any more.
+        for send_task in self._sending.values():
+            send_task.cancel()  # No caller is waiting for this call any more.
         while self._sending or self._send_is_due:
             await asyncio.wait({self._sender, *self._sending.values()})
 
@@ -193,17 +205,20 @@ class Coalescer:
         self._send_if_queued()
 
     def _next_batch(self) -> Batch | None:
-        """Return the next batch that has a pending future, dropping finished chains."""
+        """Return the next queued batch to send, or None if there is none.
+
+        Transfers that no caller is waiting for any more are dropped, unless they are linked to a pending transfer.
+        """
         while self._ready or self._filling.waiters:
             if not self._ready:
                 self._seal()
             batch = self._ready.popleft()
-            remaining = batch.without_finished_chains()
-            if remaining is batch:
+            remaining_batch = batch.without_finished_chains()
+            if remaining_batch is batch:
                 return batch
-            self._release_rows(len(batch) - len(remaining))
-            if remaining:
-                return remaining
+            self._release_rows(len(batch) - len(remaining_batch))
+            if remaining_batch:
+                return remaining_batch
         return None
 
     async def _send(self) -> None:
@@ -220,8 +235,8 @@ class Coalescer:
         try:
             attempt = min(batch.attempts, ATTEMPT_MAX)
             request = packed_request(batch.packed, attempt, is_shared=self._rows > 1, texts=batch.texts.values())
-            take_part = partial(self._take_results, batch) if len(batch) > 1 else None
-            self._handle_response(batch, await endpoint.post(request, timeout_s, batch.above, take_part))
+            on_partial_results = partial(self._take_results, batch) if len(batch) > 1 else None
+            self._handle_response(batch, await endpoint.post(request, timeout_s, batch.above, on_partial_results))
         except AttemptFailed as failed:
             self._handle_call_failure(batch, endpoint, failed.status)
         except Exception as error:
@@ -233,7 +248,7 @@ class Coalescer:
             self._send_if_queued()
 
     def _handle_response(self, batch: Batch, response: PostTransfersResponse) -> None:
-        """Process a complete response. Raise ValueError if a row has neither a result nor a fault."""
+        """Process the final response to a batch. Raise ValueError if a transfer has neither a result nor an error."""
         self._take_results(batch, response)
         require_answers(response.packed_results, len(response.faults))
         self._failures, rows = 0, len(batch)
@@ -242,7 +257,7 @@ class Coalescer:
         self._release_rows(rows)
 
     def _take_results(self, batch: Batch, response: PostTransfersResponse) -> None:
-        """Resolve the futures of the rows that have an outcome.
+        """Resolve the futures of the batch's transfers that have an outcome in this response.
 
         Raise ValueError if the response has the wrong length.
         """
@@ -259,36 +274,40 @@ class Coalescer:
         self.record_log_indexes([(entry.group, entry.log_index) for entry in response.log_indexes])
 
     def _handle_item_faults(self, batch: Batch, statuses: dict[int, Told]) -> int:
-        """Queue chains with only transient faults for a retry, and fail the others.
+        """Handle the transfers of a batch that came back with errors, and return the number of transfers queued for a
+        retry.
 
-        Return the number of rows queued.
+        A transfer or chain is retried if all of its errors are transient. Otherwise the errors are passed to its
+        caller.
         """
-        retried = 0
+        retried_count = 0
         for chain in batch.chains(sorted(statuses)):
             chain_statuses = {row: statuses[row] for row in chain if row in statuses}
             batch.told = chain_statuses[min(chain_statuses)]._replace(item=None)
             if all(status.is_transient for status in chain_statuses.values()):
                 self._schedule_retry(batch, chain, chain_statuses)
-                retried += len(chain)
+                retried_count += len(chain)
                 continue
             for row, status in chain_statuses.items():
-                unknown = status.may_be_logged or batch.may_be_logged
+                is_outcome_unknown = status.may_be_logged or batch.may_be_logged
                 leg_status = status._replace(item=row - chain.start)
-                batch.fail(row, leg_status, outcome_unknown=unknown)
-        return retried
+                batch.fail(row, leg_status, outcome_unknown=is_outcome_unknown)
+        return retried_count
 
     def _schedule_retry(self, batch: Batch, chain: range, statuses: dict[int, Told]) -> None:
         if len(self._retry_batch) + len(chain) > BATCH_TRANSFERS_MAX:
             self._enqueue_retry_batch()
-        retry_batch, first = self._retry_batch, statuses[min(statuses)]._replace(item=None)
+        retry_batch, first_status = self._retry_batch, statuses[min(statuses)]._replace(item=None)
         retry_batch.extend(batch, chain)
         retry_batch.may_be_logged |= any(status.may_be_logged for status in statuses.values())
         if not self._retry_is_due:
             self._retry_is_due = True
-            self._retry_at_s = self._loop.time() + pause_s(first, batch.attempts, 1)
+            self._retry_at_s = self._loop.time() + pause_s(first_status, batch.attempts, 1)
             self._loop.call_at(self._retry_at_s, self._start_retry)
         if retry_batch.first_deadline_s <= self._retry_at_s + ATTEMPT_S_MIN:
-            retry_batch.expire(self._retry_at_s + ATTEMPT_S_MIN, first, outcome_unknown=retry_batch.may_be_logged)
+            retry_batch.expire(
+                self._retry_at_s + ATTEMPT_S_MIN, first_status, outcome_unknown=retry_batch.may_be_logged
+            )
 
     def _start_retry(self) -> None:
         if 2 * sum(batch.attempts > 1 for batch in self._sending) >= max(self._calls_max, 2):
@@ -325,19 +344,21 @@ class Coalescer:
         self._ready.appendleft(batch)
 
     def _release_rows(self, rows: int) -> None:
-        """Remove finished rows from the queue count, and admit as many waiting submissions."""
+        """Subtract `rows` finished transfers from the queue's size, and wake up to that many callers that are waiting
+        for room.
+        """
         self._rows -= rows
         self._admit_waiters(rows)
 
     def _admit_waiters(self, rows: int) -> None:
         while rows > 0 and self._waiting_for_room:
-            waiting = self._waiting_for_room.popleft()
-            if not waiting.done():
-                waiting.set_result(None)
+            room_future = self._waiting_for_room.popleft()
+            if not room_future.done():
+                room_future.set_result(None)
                 rows -= 1
 
     def _sweep(self) -> None:
-        """Fail the rows whose deadline has passed."""
+        """Fail the queued and in-flight transfers whose deadline has passed."""
         now_s = self._loop.time()
         for batch in self._waiting_batches():
             if batch.first_deadline_s <= now_s:

@@ -56,7 +56,10 @@ from postingengine.wire import (
 )
 
 RECORDS_MAX: Final = MESSAGE_BYTES_MAX // RECORD_BYTES - 1
-"""Most records in one direct post. Longer chains use the coalescer."""
+"""Most transfers in one post that is sent from the caller's own thread.
+
+Longer chains go through the background batcher (`Coalescer`).
+"""
 IDLE_S_MAX: Final = 10.0
 """A connection that was idle for this long is replaced, because no keepalive pings were exchanged on it."""
 POLL_AFTER_IDLE_S: Final = 0.01
@@ -77,7 +80,7 @@ class DirectTarget(NamedTuple):
 
 
 class IncompleteAttempt(NamedTuple):
-    """A direct attempt that left at least one record without an outcome."""
+    """An attempt to post from the caller's own thread that left at least one transfer without an outcome."""
 
     address: str
     response: PostTransfersResponse | Told
@@ -85,7 +88,9 @@ class IncompleteAttempt(NamedTuple):
 
 
 class _NoStream(Exception):
-    """The peer is alive but offers no usable stream at present, so the coalescer must send the post."""
+    """Raised if the server is alive but offers no usable stream at present, so that the background batcher
+    (`Coalescer`) must send the post.
+    """
 
 
 class DirectSender:
@@ -95,25 +100,33 @@ class DirectSender:
         """Create the sender without connecting. If there are no servers, `try_acquire` always fails."""
         self._targets, self._target_index, self._traces = places, 0, traces
         self._lock, self._thread = threading.Lock(), 0
-        """`_thread` is the id of the thread that holds the lock, or 0."""
+        """The lock that lets one thread post at a time, and the id of the thread that holds it, or 0."""
         self._call: StreamCall | BinaryConnection | None = None
         self._pending: StreamCall | None = None
-        """A stream without response headers so far. Posts use the coalescer until the headers arrive."""
+        """A newly opened stream whose response headers have not arrived yet.
+
+        Until they do, posts go through the background batcher (`Coalescer`).
+        """
         self._headers_were_late = False
-        """If set, no post waits for the headers of the next stream."""
+        """Whether the last stream's response headers failed to arrive in time.
+
+        If so, no post waits for the headers of the next stream.
+        """
         self._upgrader = TransportUpgrader(takes_leaders=traces is None)  # Traced posts must pass a router.
         self._batch_number = self._failures = 0
         self._last_response_s = self._resume_s = 0.0
-        """Monotonic times of the last response, and until which posts must use the coalescer."""
+        """Monotonic time of the last response, and the time until which posts must go through the background batcher
+        (`Coalescer`).
+        """
         self.log_indexes: dict[int, int] = {}
-        """For each group, the highest log index of an outcome received on this path."""
+        """For each group, the highest log index of an outcome that this sender has received."""
 
     def __del__(self) -> None:
         """Disconnect if the client was never closed."""
         self.disconnect()
 
     def try_acquire(self) -> bool:
-        """Acquire the direct path for the calling thread without blocking, and return whether that succeeded."""
+        """Try to reserve this sender for the calling thread without blocking, and return whether that succeeded."""
         if not self._targets or self._resume_s > time.monotonic():
             return False
         if not self._lock.acquire(blocking=False):
@@ -122,7 +135,7 @@ class DirectSender:
         return True
 
     def release(self) -> None:
-        """Release the direct path for the next thread."""
+        """Release this sender after `try_acquire`, so that another thread can use it."""
         self._thread = 0
         self._lock.release()
 
@@ -147,9 +160,11 @@ class DirectSender:
                 call.close()
 
     def post(self, records: Sequence[bytes], timeout_s: float) -> list[Result] | IncompleteAttempt | None:
-        """Make one attempt to post a transfer or chain of at most `RECORDS_MAX` records.
+        """Make one attempt to post a transfer, or a chain of at most `RECORDS_MAX` linked transfers, from the calling
+        thread.
 
-        Returns the results, an `IncompleteAttempt` for the coalescer to continue, or None if nothing could be sent.
+        Returns the results, an `IncompleteAttempt` that the background batcher (`Coalescer`) must finish, or None if
+        nothing could be sent.
         """
         if self._traces is None or (parent_span := self._traces.current()) is None:
             return self._post(records, timeout_s)
@@ -202,7 +217,7 @@ class DirectSender:
         return self._results(records, response.results) or IncompleteAttempt(address, response.results)
 
     def _results(self, records: Sequence[bytes], response: PostTransfersResponse) -> list[Result] | None:
-        """Return the results, or None unless every record has an outcome."""
+        """Decode the results of the posted transfers from a response. Return None if any transfer has no outcome."""
         packed = response.packed_results
         if response.faults or len(packed) != len(records) * PACKED_RESULT.size:
             return None
@@ -214,15 +229,17 @@ class DirectSender:
         return [result_of(record[:ID_BYTES], *fields) for record, fields in zip(records, results, strict=True)]
 
     def _upgrade_transport(self, call: StreamCall | BinaryConnection) -> None:
-        """Switch to a binary transport connection once a faster one is ready."""
+        """Switch to a faster connection, which uses the binary TCP transport to a router or leader, as soon as one is
+        ready.
+        """
         target = self._targets[self._target_index]
 
         def dial(host: str, port: int, timeout_s: float) -> socket.socket:
             return _open_socket(target._replace(host=host or target.host, port=port), timeout_s)
 
-        link = self._upgrader.record_post(dial, is_linked=isinstance(call, BinaryConnection))
-        if link is not None:
-            self._call = link
+        faster_connection = self._upgrader.record_post(dial, is_linked=isinstance(call, BinaryConnection))
+        if faster_connection is not None:
+            self._call = faster_connection
             call.close()
 
     def _get_connection(self, now_s: float, until_s: float) -> StreamCall | BinaryConnection:
@@ -257,7 +274,10 @@ class DirectSender:
         return call
 
     def _poll_pending(self, call: StreamCall, now_s: float) -> None:
-        """Activate the pending stream if its headers have arrived, without waiting. Raises as `_activate`."""
+        """Start using a newly opened stream if its response headers have arrived, without waiting for them.
+
+        Raises `_NoStream` otherwise.
+        """
         try:
             call.look()
         except (OSError, CallEnded):
@@ -267,7 +287,10 @@ class DirectSender:
         self._activate(call)
 
     def _activate(self, call: StreamCall) -> None:
-        """Use the pending stream for posts. Raises `_NoStream` if that is not possible."""
+        """Make a newly opened stream the connection for posts.
+
+        Raises `_NoStream` if its response headers are missing or do not announce per-batch timeouts.
+        """
         self._headers_were_late = not call.has_headers
         if not call.has_headers:
             raise _NoStream
@@ -278,7 +301,7 @@ class DirectSender:
         self._upgrader.begin(bytes(call.headers))
 
     def _abandon_stream(self) -> NoReturn:
-        """Disconnect, leave posts to the coalescer for a while, and raise `_NoStream`."""
+        """Disconnect, leave posts to the background batcher (`Coalescer`) for a while, and raise `_NoStream`."""
         self.disconnect()
         self._resume_s = time.monotonic() + STREAM_PAUSE_S_MAX
         raise _NoStream
@@ -337,7 +360,10 @@ class DirectSender:
 
 
 def parse_direct_targets(addresses: Sequence[str], shown: Shown | None = None) -> tuple[DirectTarget, ...]:
-    """Parse the addresses for direct connections. Return none if a proxy or any address requires gRPC's resolver."""
+    """Parse server addresses into hosts and ports for plain socket connections.
+
+    Return an empty tuple if a gRPC proxy is configured, or if any address needs gRPC's name resolver.
+    """
     targets = [
         DirectTarget(address, *parts, shown) for address in addresses if (parts := host_and_port(address)) is not None
     ]
@@ -376,13 +402,15 @@ Submit = Callable[[Sequence[bytes], Sequence[Waiter], float], bool]
 
 
 class Submission(NamedTuple):
-    """The records of one transfer or chain, queued for the background thread."""
+    """One transfer or chain of linked transfers that a blocking caller has queued for the client's background
+    thread.
+    """
 
     records: Sequence[bytes]
     futures: list[Future[Result]]
     timeout_s: float
     first_attempt: IncompleteAttempt | None
-    """The result of a direct first attempt, if there was one."""
+    """The result of the first attempt, if the caller's own thread already tried to send these transfers."""
     context: Context | None = None
     """The caller's context variables, if tracing is enabled."""
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 QUIET_S_MAX: Final = 0.3
 """Time without any response to pending calls after which the client sends a health check."""
 HEALTH_CHECK_S_MAX: Final = 0.4
-"""Timeout for that health check."""
+"""Timeout for the health check that the client sends to a server that has stopped responding to pending calls."""
 
 
 class LivenessMonitor:
@@ -153,7 +153,7 @@ class Endpoint:
         """Event loop time of the server's last response."""
         self.may_connect = asyncio.Event()
         self.may_connect.set()
-        """Cleared while this process forks."""
+        """Event that calls wait for before they connect. It is cleared while this process forks."""
         self._retiring: set[asyncio.Task[None]] = set()
         """Tasks that are closing replaced connections."""
         self._channel: grpc.aio.Channel | None = None
@@ -182,8 +182,8 @@ class Endpoint:
         span = traces.begin(path, caller_spans)
         try:
             yield span
-        except AttemptFailed as failed:
-            span.failed(failed.status)
+        except AttemptFailed as error:
+            span.failed(error.status)
             raise
         finally:
             span.end()
@@ -221,14 +221,15 @@ class Endpoint:
         caller_spans: "Sequence[SpanContext] | None" = None,
         take_part: PartialResultsCallback | None = None,
     ) -> PostTransfersResponse:
-        """Send a serialized `PostTransfersRequest`, on the stream if one is ready. Raise `AttemptFailed` if it fails.
+        """Send a serialized `PostTransfersRequest`, on the long-lived posting stream if one is ready. Raise
+        `AttemptFailed` if it fails.
 
-        `caller_spans` holds the spans of the traced callers, or None to use the current span. For `take_part`, see
-        `PostingStream.post`.
+        `caller_spans` holds the spans of the traced callers, or None to use the current span. `take_part` receives
+        partial results, as in `PostingStream.post`.
         """
         if caller_spans is None:
-            current = None if self._traces is None else self._traces.current()
-            caller_spans = () if current is None else (current,)
+            current_span = None if self._traces is None else self._traces.current()
+            caller_spans = () if current_span is None else (current_span,)
         if self._traces is None or not caller_spans:
             return await self._post(request, timeout_s, take_part=take_part)
         with self._traced(self._traces, POST_TRANSFERS, caller_spans) as span:
@@ -240,36 +241,36 @@ class Endpoint:
         stream, started_s = self.stream, self._loop.time()
         is_large = len(request) > REQUEST_BYTES_MAX
         if stream is None or is_large:
-            serialized = await self._call(POST_TRANSFERS, request, timeout_s, traceparent)
+            serialized_response = await self._call(POST_TRANSFERS, request, timeout_s, traceparent)
             if not is_large:
                 self._open_stream()
-            return PostTransfersResponse.FromString(serialized)
+            return PostTransfersResponse.FromString(serialized_response)
         try:
             with self._monitored():
                 response = await stream.post(request, timeout_s, traceparent, take_part)
-        except AttemptFailed as failed:
-            raise self._handle_failure(failed.status, started_s) from None
+        except AttemptFailed as error:
+            raise self._handle_failure(error.status, started_s) from None
         self._last_response_s = self._loop.time()
         return response
 
     @property
     def stream(self) -> PostingStream | None:
-        """The posting stream, or None if none is ready."""
+        """The long-lived stream on which transfers are posted to this server, or None if none is ready."""
         return self._stream if self._stream is not None and self._stream.is_ready else None
 
     def _open_stream(self) -> None:
         """Open the posting stream in the background, backing off if the previous stream has ended."""
         if self._channel is None:
             return  # The endpoint is closed.
-        previous, now_s = self._stream, self._loop.time()
-        if previous is not None and previous.ended_s is None:
+        previous_stream, now_s = self._stream, self._loop.time()
+        if previous_stream is not None and previous_stream.ended_s is None:
             return
-        if previous is not None and previous.ended_s is not None:
+        if previous_stream is not None and previous_stream.ended_s is not None:
             self._stream = None
-            self._streams_failed = 0 if previous.has_responded else self._streams_failed + 1
+            self._streams_failed = 0 if previous_stream.has_responded else self._streams_failed + 1
             doublings = min(self._streams_failed, STREAM_DOUBLINGS_MAX)
             pause_s = min(STREAM_PAUSE_FIRST_S * 2.0**doublings, STREAM_PAUSE_S_MAX) * random.uniform(0.5, 1.0)
-            self._reopen_s = previous.ended_s + pause_s
+            self._reopen_s = previous_stream.ended_s + pause_s
         if now_s >= self._reopen_s:
             self._stream = PostingStream(self._channel.stream_stream(STREAM_TRANSFERS)(), self._host())
 
@@ -335,10 +336,11 @@ class Endpoint:
         return AttemptFailed(status)
 
     def _unsent_status(self, error: grpc.aio.AioRpcError, channel: grpc.aio.Channel) -> Told | None:
-        """Return a "not logged" status if gRPC failed to connect, or None if the call may have been sent.
+        """If gRPC failed to connect, return a status which says that the request cannot have taken effect. Return None
+        if the request may have been sent.
 
-        A proxy can return the same text about its own upstream connections. That case is recognized because the channel
-        to the proxy is ready.
+        A proxy can return the same error text about its own upstream connections. That case is recognized because the
+        channel to the proxy is ready.
         """
         error_text = error.details() or ""
         is_open = channel is self._channel
@@ -377,9 +379,9 @@ class Endpoint:
         """Replace the channel, giving its calls in flight `grace_s` seconds to finish."""
         self._cancel_certificate_check()
         if self._channel is not None:
-            retired = self._loop.create_task(_retire(self._channel, self._stream, grace_s))
-            self._retiring.add(retired)
-            retired.add_done_callback(self._retiring.discard)
+            closing_task = self._loop.create_task(_retire(self._channel, self._stream, grace_s))
+            self._retiring.add(closing_task)
+            closing_task.add_done_callback(self._retiring.discard)
             self._channel = self._stream = None
             self._methods.clear()
 
@@ -409,8 +411,8 @@ class Endpoint:
             await stream.close()
         if channel is not None:
             await channel.close()
-        for retired in self._retiring:
-            retired.cancel()
+        for closing_task in self._retiring:
+            closing_task.cancel()
         if self._retiring:
             await asyncio.wait(self._retiring)
 
@@ -475,12 +477,12 @@ def parse_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
     """Parse "host:port" addresses from a comma-separated string or a sequence. Raise ValueError if one is malformed."""
     if isinstance(addresses, str):
         addresses = addresses.split(",")
-    parsed = tuple(address.strip() for address in addresses if address.strip())
-    for address in parsed:
+    parsed_addresses = tuple(address.strip() for address in addresses if address.strip())
+    for address in parsed_addresses:
         if _WITH_PORT.fullmatch(address) is None and not address.startswith(_NAMED_BY_SCHEME):
             # gRPC would otherwise use port 443, or keep resolving the name until the deadline.
             raise ValueError(f"{address!r} is not an address: write host:port, such as 127.0.0.1:7000")
-    return parsed
+    return parsed_addresses
 
 
 def host_and_port(address: str) -> tuple[str, int] | None:

@@ -47,7 +47,8 @@ class Forkable(Protocol):
         """Close all connections by the monotonic time `until_s`, and open none before `go_on`."""
 
     def leave_grpc(self, until_s: float) -> None:
-        """Wait until the client's thread has left gRPC. Called after every client has disconnected.
+        """Wait until the client's background thread has no gRPC call left. Called before a fork, after every client has
+        disconnected.
 
         gRPC shuts down when the last channel is released. A lock that it held during the fork would stay locked in the
         child.
@@ -68,9 +69,9 @@ class _ForkHooks:
         self.is_grpc_unusable = False
         self._is_polling = False
         self._idle_channel: grpc.Channel | None = None
-        """A channel that never connects.
+        """A gRPC channel that never connects, and exists only to keep gRPC initialized.
 
-        It keeps gRPC initialized, because its fork handlers do nothing during shutdown.
+        This is necessary because gRPC's fork handlers do nothing while gRPC is shutting down.
         """
         self._fork_lock = threading.RLock()
         self._paused_clients: list[Forkable] = []
@@ -95,14 +96,14 @@ class _ForkHooks:
             self._is_polling = _is_polling()
 
     def after_in_parent(self) -> None:
-        held, self._paused_clients = self._paused_clients, []
-        for client in held:
+        paused_clients, self._paused_clients = self._paused_clients, []
+        for client in paused_clients:
             client.go_on()
         self._fork_lock.release()
 
     def after_in_child(self) -> None:
-        held, self._paused_clients = self._paused_clients, []
-        for client in held:
+        paused_clients, self._paused_clients = self._paused_clients, []
+        for client in paused_clients:
             client.begin_anew()
         self.is_grpc_unusable |= self._is_polling
         self._fork_lock = threading.RLock()

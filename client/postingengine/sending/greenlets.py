@@ -100,7 +100,10 @@ class _SharedLoop:
         self._select, selector.select = selector.select, self._wait
         self.loop, self._pid, self._is_started = asyncio.SelectorEventLoop(selector), pid, False
         self._outer_loop: asyncio.AbstractEventLoop | None = None
-        """The running loop of the other greenlets, restored whenever this loop waits."""
+        """The event loop that asyncio reports as running to the other greenlets.
+
+        It is restored whenever the shared loop waits for I/O.
+        """
 
     def start(self) -> None:
         if not self._is_started:
@@ -126,14 +129,18 @@ _shared_loop_by_pid: Final = cache(_SharedLoop)
 
 
 class _TokenDispatcher:
-    """Runs token functions in greenlets of the application's thread.
+    """Runs the functions that supply bearer tokens in greenlets of the application's thread.
 
     gRPC starts a `threading.Thread` for each token from one of its own native threads. After monkey patching, that
-    creates a greenlet in a thread that never runs its hub again, so a token function that waits never resumes.
+    creates a greenlet in a thread that never runs its greenlet scheduler again, so a token function that waits never
+    resumes.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, fallback: Callable[[Any, Any], None]) -> None:
-        """`fallback` starts the credential plugins of other libraries, whose behavior must not change."""
+        """Create a dispatcher for the shared event loop.
+
+        `fallback` starts the gRPC credential plugins of other libraries, whose behavior must not change.
+        """
         self._loop, self.fallback = loop, fallback
 
     def __call__(self, plugin: Any, arguments: tuple[Any, ...]) -> None:
@@ -150,13 +157,16 @@ class _TokenDispatcher:
 
 
 def dispatch_tokens_to_greenlets() -> None:
-    """Make gRPC run token functions in greenlets. Does nothing unless gevent or eventlet has patched `threading`."""
+    """Make gRPC run the functions that supply bearer tokens in greenlets.
+
+    Does nothing unless gevent or eventlet has patched `threading`.
+    """
     loop = shared_loop()
     if loop is None:
         return
     cygrpc: Any = importlib.import_module("grpc._cython.cygrpc")
-    current = cygrpc.async_callback_func
-    fallback = current.fallback if isinstance(current, _TokenDispatcher) else current
+    current_callback = cygrpc.async_callback_func
+    fallback = current_callback.fallback if isinstance(current_callback, _TokenDispatcher) else current_callback
     cygrpc.set_async_callback_func(_TokenDispatcher(loop, fallback))
 
 

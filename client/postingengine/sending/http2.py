@@ -17,7 +17,7 @@ from typing import Final
 from postingengine.wire import varint
 
 MESSAGE_BYTES_MAX: Final = 15 << 10
-"""Keeps every DATA frame below the 16 KiB that all receivers accept."""
+"""Largest gRPC message that this client sends. It keeps every DATA frame below the 16 KiB that all receivers accept."""
 RESPONSE_BYTES_MAX: Final = 1 << 20
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -83,7 +83,9 @@ class StreamCall:
         self.headers = bytearray()
         """The response headers, still in HPACK encoding."""
         self.has_headers = self.is_leaving = self.is_leaders = False
-        """Whether the response headers arrived, whether the server sent GOAWAY, and whether the peer is a leader."""
+        """Whether the response headers arrived, whether the server sent GOAWAY, and whether the connection goes
+        directly to a Raft leader.
+        """
         self._has_settings = False
         self._server_initial_window = self._call_window = self._connection_window = _WINDOW_BYTES
         self._unacknowledged_bytes = 0
@@ -98,8 +100,10 @@ class StreamCall:
             + _encode_header(":authority", authority)
         )
         headers += _encode_header("te", "trailers") + _encode_header("content-type", "application/grpc")
-        begin = _encode_frame(_SETTINGS, 0, 0, settings) + _encode_frame(_HEADERS, _END_HEADERS, _STREAM, headers)
-        connection.sendall(_PREFACE + begin)
+        opening_frames = _encode_frame(_SETTINGS, 0, 0, settings) + _encode_frame(
+            _HEADERS, _END_HEADERS, _STREAM, headers
+        )
+        connection.sendall(_PREFACE + opening_frames)
 
     def wait_for_settings(self, until_s: float) -> None:
         """Wait for the first SETTINGS frame, which shows that the peer is alive. Raises as `wait_for_headers`."""
@@ -120,17 +124,17 @@ class StreamCall:
         The message is split to fit the flow-control window, because a peer may keep its window smaller than a message
         (RFC 9113, section 6.9). A timeout after the first byte ends the call, because the message is then incomplete.
         """
-        unsent, has_started = _MESSAGE_HEAD.pack(0, len(message)) + message, False
+        unsent_bytes, has_started = _MESSAGE_HEAD.pack(0, len(message)) + message, False
         try:
-            while unsent:
-                while (size := min(len(unsent), self._call_window, self._connection_window)) <= 0:
+            while unsent_bytes:
+                while (size := min(len(unsent_bytes), self._call_window, self._connection_window)) <= 0:
                     self._receive(until_s)
                 self._socket.settimeout(left_s(until_s))
                 has_started = True
                 self._call_window -= size
                 self._connection_window -= size
-                self._socket.sendall(_FRAME_HEADER.pack(0, size, _DATA, 0, _STREAM) + unsent[:size])
-                unsent = unsent[size:]
+                self._socket.sendall(_FRAME_HEADER.pack(0, size, _DATA, 0, _STREAM) + unsent_bytes[:size])
+                unsent_bytes = unsent_bytes[size:]
         except TimeoutError:
             if has_started:
                 raise CallEnded("the server did not accept the complete request in time") from None
@@ -208,9 +212,9 @@ class StreamCall:
         if kind == _DATA:
             self._unacknowledged_bytes += len(body)
             if self._unacknowledged_bytes >= _WINDOW_UPDATE_THRESHOLD_BYTES:
-                more = _UINT32.pack(self._unacknowledged_bytes)
-                self._replies += _encode_frame(_WINDOW_UPDATE, 0, 0, more) + _encode_frame(
-                    _WINDOW_UPDATE, 0, _STREAM, more
+                window_increment = _UINT32.pack(self._unacknowledged_bytes)
+                self._replies += _encode_frame(_WINDOW_UPDATE, 0, 0, window_increment) + _encode_frame(
+                    _WINDOW_UPDATE, 0, _STREAM, window_increment
                 )
                 self._unacknowledged_bytes = 0
             self._data += body[1 : len(body) - body[0]] if flags & _PADDED else body

@@ -50,7 +50,9 @@ class PackedTransfers:
         self.ids: Sequence[bytes] = PackedIds(packed, RECORD_BYTES)
 
     async def send(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> AttemptResults:
-        """Post the records with these indexes, over the fastest available connection if the batch is small."""
+        """Post the transfers at these indexes of the batch, over the fastest available connection if the batch is
+        small.
+        """
         packed = self._packed
         if len(items) != len(self.ids):
             packed = b"".join(packed[item * RECORD_BYTES : (item + 1) * RECORD_BYTES] for item in items)
@@ -58,7 +60,7 @@ class PackedTransfers:
         return post_answers(await endpoint.post(request, timeout_s))
 
     def chain_of(self, item: int) -> range:
-        """Return the indexes of all legs of the item's chain."""
+        """Return the indexes of all transfers that are linked into one chain with the transfer at index `item`."""
         return chain_of(self._packed, item)
 
 
@@ -73,13 +75,15 @@ class AccountItems:
     async def send(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> AttemptResults:
         """Send the accounts or updates with these indexes."""
         path, field, request_type, response_type = self._method
-        selected = [self._items[item] for item in items]
-        request = request_type(**{field: selected}, attempt=attempt).SerializeToString()
+        selected_items = [self._items[item] for item in items]
+        request = request_type(**{field: selected_items}, attempt=attempt).SerializeToString()
         response = response_type.FromString(await endpoint.call(path, request, timeout_s))
-        return account_answers(selected, response.results, response.log_indexes)
+        return account_answers(selected_items, response.results, response.log_indexes)
 
     def chain_of(self, item: int) -> range:
-        """Return only the item itself, because account requests are never linked."""
+        """Return a range that holds only the index `item`, because account requests are never linked into atomic
+        chains.
+        """
         return range(item, item + 1)
 
 

@@ -24,7 +24,7 @@ PORT_KEY: Final = "postingengine-link"
 LEADERS_KEY: Final = "postingengine-leaders"
 """Metadata key for the comma-separated host:port addresses at which replicas accept posts while they lead."""
 POSTS_BEFORE_UPGRADE: Final = 16
-"""Number of posts on a stream after which the client tries a faster transport."""
+"""Number of posts on a gRPC stream after which the client tries the faster binary TCP transport."""
 CONNECT_S_MAX: Final = 2.0
 ROUTER_RETRY_PAUSE_S: Final = 60.0
 """How long posts use the gRPC stream after the router's binary transport fails."""
@@ -47,7 +47,9 @@ _LENGTH_IN_BYTE_MAX: Final = 126
 
 
 class TransportOffer(NamedTuple):
-    """A server's announcement of its binary transport."""
+    """A server's announcement that it also accepts posts over the binary TCP transport, with the port and greeting to
+    use.
+    """
 
     port: int
     greeting: bytes
@@ -154,17 +156,22 @@ class TransportUpgrader:
     """
 
     def __init__(self, *, takes_leaders: bool = True) -> None:
-        """Start without an offer. `allows_leaders` says whether connections directly to a leader are allowed."""
+        """Start with no known binary transport.
+
+        `takes_leaders` says whether connections that bypass the router and go directly to a leader are allowed.
+        """
         self._takes_leaders = takes_leaders
         self._offer: TransportOffer | None = None
         self._posts = 0
         self._pending_offer = TransportOffer(0, b"")
-        """The offer for which a connection is being made."""
+        """The announced router port and leader addresses to which a connection is currently being opened."""
         self._pending_connection: Future[BinaryConnection] | None = None
         self._resume_s, self._leaders_pause = 0.0, LeaderBackoff()
 
     def begin(self, headers: bytes) -> None:
-        """Start over for a new stream, reading the offer from its HPACK-encoded initial metadata."""
+        """Start over for a new gRPC stream, and read the server's binary transport announcement from the stream's
+        HPACK-encoded initial metadata.
+        """
         self.end()
         self._offer, self._posts = parse_offer_headers(headers), 0
 
@@ -182,20 +189,26 @@ class TransportUpgrader:
         return None
 
     def record_loss(self, call: BinaryConnection) -> None:
-        """Back off from this kind of connection, either to a leader or to a router."""
+        """Record that a binary transport connection was lost, and delay the next connection to the same kind of server
+        (leader or router).
+        """
         if call.is_leaders:
             self._leaders_pause.record_failure(time.monotonic())
         else:
             self._resume_s = time.monotonic() + ROUTER_RETRY_PAUSE_S
 
     def end(self) -> None:
-        """Forget the offer and discard any pending connection, because the stream has ended."""
-        pending, self._pending_connection, self._offer = self._pending_connection, None, None
-        if pending is not None:
-            pending.add_done_callback(close_abandoned)
+        """Forget the server's binary transport announcement and discard any connection being opened, because the gRPC
+        stream has ended.
+        """
+        pending_connection, self._pending_connection, self._offer = self._pending_connection, None, None
+        if pending_connection is not None:
+            pending_connection.add_done_callback(close_abandoned)
 
     def _select_upgrade(self, offer: TransportOffer, is_linked: bool) -> TransportOffer | None:
-        """Return the parts of the offer that would improve on the current connection, or None."""
+        """Return the announced router port and leader addresses that would be faster than the current connection and
+        are due to be tried, or None if there are none.
+        """
         now_s = time.monotonic()
         port = 0 if is_linked or now_s < self._resume_s else offer.port
         leaders = offer.leaders if self._takes_leaders and self._leaders_pause.is_over(now_s) else ()
@@ -214,12 +227,18 @@ class TransportUpgrader:
 
 
 def parse_offer_headers(headers: bytes) -> TransportOffer | None:
-    """Parse the offer from HPACK-encoded initial metadata. Return None if it is absent or a proxy compressed it."""
+    """Parse a server's binary transport announcement from HPACK-encoded initial metadata.
+
+    Return None if it is absent or a proxy compressed it.
+    """
     return parse_offer(_find_header(headers, PORT_KEY), _find_header(headers, LEADERS_KEY))
 
 
 def parse_offer(announcement: bytes, leaders: bytes = b"") -> TransportOffer | None:
-    """Parse the metadata values of `PORT_KEY` and `LEADERS_KEY`. Return None if no port is offered."""
+    """Parse a server's binary transport announcement from the metadata values of `PORT_KEY` and `LEADERS_KEY`.
+
+    Return None if no port is announced.
+    """
     port, _, cluster = announcement.partition(b" ")
     if not port.isdigit():
         return None
@@ -263,7 +282,10 @@ def close_abandoned(future: "Future[ConnectionType]") -> None:
 
 
 def _connect_fastest(offer: TransportOffer, dial: Dial) -> BinaryConnection:
-    """Try each replica, of which only a leader sends the greeting, and then fall back to the router."""
+    """Open a binary transport connection to the Raft leader, or to the router if no leader is found.
+
+    Replicas are tried in turn, and only a leader completes the greeting.
+    """
     until_s = time.monotonic() + LEADERS_CONNECT_S_MAX
     for address in offer.leaders:
         host, _, port = address.rpartition(":")

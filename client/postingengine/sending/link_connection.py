@@ -1,4 +1,7 @@
-"""An asyncio connection for the binary transport, with the interface of a gRPC call so that `Stream` can use it."""
+"""An asyncio connection for the binary TCP transport.
+
+It has the interface of a gRPC call, so that `PostingStream` can use either.
+"""
 
 import asyncio
 import ssl
@@ -147,9 +150,9 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
 
     def _flush(self) -> None:
         """Write the messages that were queued in this loop iteration."""
-        unsent, self._unsent = self._unsent, []
-        if unsent and self._transport is not None:
-            self._transport.writelines(unsent)
+        unsent_chunks, self._unsent = self._unsent, []
+        if unsent_chunks and self._transport is not None:
+            self._transport.writelines(unsent_chunks)
 
     def _split_messages(self) -> None:
         offset = 0

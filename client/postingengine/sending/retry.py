@@ -51,7 +51,10 @@ class Attempts:
     """Runs and counts the attempts of one call. `deadline_s` uses the event loop's clock."""
 
     def __init__(self, endpoints: Endpoints, deadline_s: float, *, changes: bool) -> None:
-        """`changes` says whether the call is a write. A read never has an unknown outcome."""
+        """Prepare the retries of one call.
+
+        `changes` says whether the call is a write, because only a write can have an unknown outcome.
+        """
         self._endpoints, self._deadline_s, self._is_write = endpoints, deadline_s, changes
         self._loop = asyncio.get_running_loop()
         self.count, self.may_be_logged = 0, False
@@ -74,8 +77,8 @@ class Attempts:
             started_s = self._loop.time()
             try:
                 return await attempt(endpoint, min(self.count, ATTEMPT_MAX), limit_s)
-            except AttemptFailed as failed:
-                status = failed.status
+            except AttemptFailed as error:
+                status = error.status
             failures += 1
             if self._loop.time() - started_s > limit_s / 2:
                 attempt_s_max *= 2  # A large batch may need more time and would otherwise never finish.

@@ -53,7 +53,10 @@ class AttemptFailed(Exception):
 
 
 class PostingStream:
-    """One posting stream, over gRPC or the binary transport. Use it only on its event loop."""
+    """A long-lived stream on which batches of transfers are posted, over gRPC or the binary TCP transport.
+
+    Use it only on its event loop.
+    """
 
     def __init__(
         self, call: StreamCall, host: TransportHost | None = None, *, stall_timeout_s: float | None = None
@@ -85,7 +88,7 @@ class PostingStream:
         """The task that writes the messages. Callers do not write, because cancelling a write would end the call."""
         self._batch_number = 0
         self._waiting_since_s: float | None = None
-        """Time of the first post since the last response."""
+        """Event loop time of the first post since the server's last response, or None if nothing was posted since."""
         self._running = self._loop.create_task(self._run())
 
     async def post(
@@ -211,11 +214,11 @@ class PostingStream:
             return self.end("it did not respond in time")
         for number in [number for number, until_s in self._deadlines_s.items() if until_s <= now_s]:
             self._time_out_batch(number)
-        later = [until_s for until_s in self._deadlines_s.values() if until_s > now_s]
-        if later and self._stall_timeout_s is not None:
-            later.append((since_s or now_s) + self._stall_timeout_s)
-        if later:
-            self._schedule_deadline_check(min(later))
+        future_deadlines_s = [until_s for until_s in self._deadlines_s.values() if until_s > now_s]
+        if future_deadlines_s and self._stall_timeout_s is not None:
+            future_deadlines_s.append((since_s or now_s) + self._stall_timeout_s)
+        if future_deadlines_s:
+            self._schedule_deadline_check(min(future_deadlines_s))
         return None
 
     def _time_out_batch(self, number: int) -> None:
@@ -259,7 +262,7 @@ class FasterTransports:
         self._loop = asyncio.get_running_loop()
         self._active: PostingStream | None = None
         self._is_leaders = False
-        """Whether the active connection goes directly to a replica."""
+        """Whether the active connection bypasses the router and goes directly to the leader replica."""
         self._candidate: PostingStream | None = None
         """A connection that is being opened to a possible leader."""
         self._replicas_tried = 0
@@ -269,7 +272,10 @@ class FasterTransports:
         self._closing: set[asyncio.Task[None]] = set()
 
     def choose_stream(self, posts: int) -> PostingStream | None:
-        """Return a faster stream for the next post, or None. `posts` counts the posts on the gRPC stream so far."""
+        """Return a binary transport stream for the next post, or None to stay on the gRPC stream.
+
+        `posts` counts the posts on the gRPC stream so far.
+        """
         now_s = self._loop.time()
         if self._active is None:
             if posts >= POSTS_BEFORE_UPGRADE and now_s >= self._no_link_until_s:
@@ -319,7 +325,10 @@ class FasterTransports:
             self._no_link_until_s = now_s + ROUTER_RETRY_PAUSE_S
 
     def _advance_leader_search(self, now_s: float) -> None:
-        """Advance the search for a leader, trying one replica at a time. Only a leader sends the greeting."""
+        """Advance the search for a direct connection to the Raft leader, trying one replica at a time.
+
+        Only a leader completes the connection's greeting.
+        """
         candidate = self._candidate
         if candidate is None:
             if self._leaders_pause.is_over(now_s):
@@ -327,9 +336,9 @@ class FasterTransports:
                 self._candidate = self._open(self._host._replace(name=name.strip("[]")), int(port), is_leaders=True)
         elif candidate.is_ready:
             if self._active is not None:
-                closing = self._loop.create_task(self._active.close())
-                self._closing.add(closing)
-                closing.add_done_callback(self._closing.discard)
+                closing_task = self._loop.create_task(self._active.close())
+                self._closing.add(closing_task)
+                closing_task.add_done_callback(self._closing.discard)
             self._active, self._is_leaders, self._candidate, self._replicas_tried = candidate, True, None, 0
             self._leaders_pause.record_success(now_s)
         elif candidate.ended_s is not None:
