@@ -37,17 +37,19 @@ SKIPPED_LINE_BYTES_MAX: Final = 60
 POST: Final = "post"
 BALANCES: Final = "balances"
 OWN: Final = "own"
-"""The operation that reads balances which include at least the writes made through the same client."""
+"""Name of the recorded operation that reads balances with read-your-writes consistency, so that they include the writes
+made through the same client.
+"""
 STALE: Final = "stale"
-"""The operation that reads possibly stale balances from any replica."""
+"""Name of the recorded operation that reads possibly stale balances from any replica."""
 PAST: Final = "past"
 HOLDS: Final = "holds"
 STATEMENT: Final = "statement"
 EVENTS: Final = "events"
 REMARK: Final = ""
-"""The kind of a note that adds details to a fault."""
+"""The `kind` of a history note that only adds details about an injected fault."""
 UNREPAIRED: Final = "unmended"
-"""The kind of a note that reports a fault that could not be injected or repaired."""
+"""The `kind` of a history note that reports a fault that could not be injected or repaired."""
 
 
 class RecordedLeg(NamedTuple):
@@ -68,7 +70,7 @@ class RecordedLeg(NamedTuple):
 
 
 class LegResult(NamedTuple):
-    """The cluster's response to one leg of a post."""
+    """The cluster's response to one transfer of a posted payment."""
 
     outcome: str
     timestamp: int
@@ -102,7 +104,7 @@ class HistoricalBalance(NamedTuple):
     debits: int
     credits: int
     as_of: int
-    """The time up to which the response is complete, in nanoseconds since 1970."""
+    """The time up to which this historical balance includes all transfers, in nanoseconds since 1970."""
 
 
 class ObservedReservation(NamedTuple):
@@ -125,7 +127,7 @@ class RecordedStatementLine(NamedTuple):
     timestamp: int
     group: int
     position: int
-    """The position in the journal of the account's group, which gives the order of the account's changes."""
+    """The transfer's position in the journal of the account's group, which gives the order of the account's changes."""
 
 
 class RecordedEvent(NamedTuple):
@@ -165,7 +167,10 @@ class RecordedCall:
     time: int = 0
     responded_ns: int | None = None
     result: Any = None
-    """The result, or None if there was none. It has one item per leg, name, statement line or event."""
+    """The call's result, or None if there was none.
+
+    It has one item per posted transfer, requested account or reservation, statement line or event.
+    """
     fault: str = ""
     unknown: bool = True
     pages: list[Any] = field(default_factory=list)
@@ -201,7 +206,9 @@ class History:
     ledger: int = 0
     notes: list[HistoryNote] = field(default_factory=list)
     load_ended_ns: int | None = None
-    """When the load ended, or None if the run was interrupted before that."""
+    """When the run stopped generating load, in nanoseconds since its start, or None if the run was interrupted before
+    that.
+    """
     was_interrupted: bool = True
     """Whether the run was interrupted, so that the history may be missing requests that were sent."""
     missing_calls: list[range] = field(default_factory=list)
@@ -316,7 +323,7 @@ class HistoryWriter:
         self._write({"at": at_ns, "note": text} | ({} if kind is None else {"kind": kind}))
 
     def write_load_end(self, at_ns: int, *, is_cut: bool = False) -> None:
-        """Record the end of the load. `was_interrupted` marks a run that was interrupted."""
+        """Record that the run has stopped generating load. `is_cut` marks a run that was interrupted."""
         self._write({"at": at_ns, "over": True} | ({"cut": True} if is_cut else {}))
 
     def write_page(self, number: int, page: object) -> None:
@@ -331,9 +338,9 @@ class HistoryWriter:
         if self._torn_at is not None:
             os.ftruncate(self._file, self._torn_at)
             self._torn_at = None
-        remaining = memoryview(json.dumps(line, separators=(",", ":")).encode() + b"\n")
-        while remaining:
-            remaining = remaining[os.write(self._file, remaining) :]
+        unwritten_bytes = memoryview(json.dumps(line, separators=(",", ":")).encode() + b"\n")
+        while unwritten_bytes:
+            unwritten_bytes = unwritten_bytes[os.write(self._file, unwritten_bytes) :]
 
 
 def _encode_account(account: RunAccount) -> dict[str, Any]:
@@ -343,14 +350,16 @@ def _encode_account(account: RunAccount) -> dict[str, Any]:
 
 def read_history(path: Path) -> History:
     """Parse a history file, ignoring an incomplete last line. Raises `InvalidHistory` or OSError."""
-    strays: list[SkippedLine] = []
-    lines = _iter_lines(path, strays)
+    skipped_lines: list[SkippedLine] = []
+    lines = _iter_lines(path, skipped_lines)
     header = next(lines, (0, b"", {}))[2]
     if header.get("chaos") != HISTORY_FORMAT_VERSION:
         raise InvalidHistory(f"{path} is not a chaos history that this release can read: its header is invalid")
     try:
         accounts = {name: RunAccount(**fields) for name, fields in header["accounts"].items()}
-        history = History(header["run"], accounts, [], header["began_at"], header["ledger"], skipped_lines=strays)
+        history = History(
+            header["run"], accounts, [], header["began_at"], header["ledger"], skipped_lines=skipped_lines
+        )
     except (AttributeError, KeyError, TypeError) as error:
         raise InvalidHistory(f"{path}, line 1: a field is missing or wrong: {error!r}") from error
     calls: dict[int, RecordedCall] = {}
@@ -369,7 +378,7 @@ def read_history(path: Path) -> History:
             elif not call:
                 raise ValueError("it says of nothing")
         except (AttributeError, KeyError, TypeError, ValueError):
-            strays.append(_build_skipped_line(number, text))
+            skipped_lines.append(_build_skipped_line(number, text))
         else:
             last_ns, highest_call = at_ns, max(highest_call, call)
     history.calls += calls.values()
@@ -379,7 +388,7 @@ def read_history(path: Path) -> History:
 
 
 def _encode_leg(leg: RecordedLeg) -> dict[str, Any]:
-    """Encode a leg, omitting empty fields other than the amount."""
+    """Encode a transfer for the history file, omitting empty fields other than the amount."""
     return {name: value for name, value in leg._asdict().items() if value or name == "amount"}
 
 
@@ -390,11 +399,11 @@ def _iter_lines(path: Path, strays: list[SkippedLine]) -> Iterator[tuple[int, by
             if not line.endswith(b"\n"):
                 return
             try:
-                parsed = json.loads(line)
+                parsed_line = json.loads(line)
             except ValueError:
-                parsed = None
-            if isinstance(parsed, dict):
-                yield number, line, parsed
+                parsed_line = None
+            if isinstance(parsed_line, dict):
+                yield number, line, parsed_line
             else:
                 strays.append(_build_skipped_line(number, line))
 

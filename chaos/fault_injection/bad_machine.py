@@ -20,7 +20,10 @@ from chaos.fault_injection.processes import FAULT_DURATIONS_S, get_fault_scope
 SOURCE: Final = Path(__file__).with_suffix(".c")
 COMPILE_S_MAX: Final = 60.0
 CLOCK_SKEWS_S: Final = (0.5, 5.0, 60.0, 3600.0)
-"""The offsets, in either direction, by which a clock is skewed. Groups follow a skew of up to ten seconds."""
+"""The offsets in seconds, forward or back, by which the clock fault shifts a machine's clock.
+
+A group's timestamps follow a skew of up to ten seconds.
+"""
 SYNC_DELAYS_MS: Final = (5, 50, 500)
 NS_PER_S: Final = 10**9
 _CONTROL_FILE_LAYOUT: Final = struct.Struct("<qqii")
@@ -41,7 +44,11 @@ class FaultyMachine:
     """Controls the simulated disk and clock faults of one machine, which starts out healthy."""
 
     def __init__(self, library: Path, control_file: Path) -> None:
-        """`library` is the result of `compile_fault_library`, and `control_file` is the file shared with it."""
+        """Set up a healthy machine.
+
+        `library` is the preload library from `compile_fault_library`, and `control_file` is the file from which that
+        library reads the current faults.
+        """
         self._library, self._control_file = library.resolve(), control_file.resolve()
         self.set_faults(MachineFaults())
 
@@ -104,10 +111,10 @@ def _build_machine_action(
     machine: FaultyMachine, troubles: Callable[[], MachineFaults], rng: random.Random
 ) -> FaultAction:
     async def trouble(hurt: FaultContext) -> str:
-        chosen = troubles()
-        machine.set_faults(chosen)
-        if words := _describe_faults(chosen):
-            hurt.remark(words)
+        chosen_faults = troubles()
+        machine.set_faults(chosen_faults)
+        if description := _describe_faults(chosen_faults):
+            hurt.remark(description)
         try:
             await hurt.sleep(rng.choice(FAULT_DURATIONS_S))
         finally:

@@ -19,7 +19,9 @@ POLL_INTERVAL_S: Final = 0.25
 
 
 class FaultContext(NamedTuple):
-    """The services that the injector provides to a running fault."""
+    """The callbacks that the fault injector gives to a running fault, for sleeping and for writing remarks to the run's
+    history file.
+    """
 
     sleep: Callable[[float], Awaitable[None]]
     """Sleeps for the given number of seconds, but returns early when fault injection ends."""
@@ -38,7 +40,10 @@ class InjectableFault(NamedTuple):
     """The name of the fault type, such as "kill", by which reports group faults."""
     target: str
     scope: str
-    """The scope in which only one fault may be active at a time: a group, the routers or `CLUSTER_SCOPE`."""
+    """The part of the cluster that the fault affects: a group, the routers, or `CLUSTER_SCOPE` for everything.
+
+    Only one fault may be active in each part at a time.
+    """
     action: FaultAction
 
     def __str__(self) -> str:
@@ -49,7 +54,10 @@ class InjectableFault(NamedTuple):
 NoteCallback = Callable[[str, str], None]
 """Callback that records a note's text and kind in the history (see `chaos.history.HistoryNote`)."""
 HealthCheck = Callable[[str], Awaitable[str]]
-"""Returns the reason why a scope has not recovered, or an empty string if it is healthy."""
+"""Checks a part of the cluster, such as one group or the routers.
+
+Returns the reason why it has not recovered from a fault, or an empty string if it is healthy.
+"""
 
 
 async def _assume_healthy(_: str) -> str:
@@ -66,11 +74,15 @@ class FaultInjector:
         rng: random.Random,
         check_health: HealthCheck = _assume_healthy,
     ) -> None:
-        """`every_s` is the mean interval between faults. `check_health` must pass before a scope gets another fault."""
+        """Set up the injector.
+
+        `every_s` is the mean interval between faults. `check_health` must pass before a group, or the routers, get
+        another fault.
+        """
         self._faults, self._every_s, self._rng, self._check_health = faults, every_s, rng, check_health
         self._ended = asyncio.Event()
         self._active_faults: dict[asyncio.Task[None], str] = {}
-        """The running fault tasks, each with its scope."""
+        """The running fault tasks, each with the part of the cluster that it affects, such as one group."""
 
     def end(self) -> None:
         """Stop starting new faults, and make the active ones undo themselves."""
@@ -98,7 +110,9 @@ class FaultInjector:
             await asyncio.gather(*self._active_faults, return_exceptions=True)
 
     async def _start_fault(self, kind: str, note: NoteCallback) -> None:
-        """Start a fault of this kind as soon as one of its scopes is free."""
+        """Start a fault of this kind as soon as a part of the cluster that it can affect, such as one group, has no
+        active fault.
+        """
         faults = [fault for fault in self._faults if fault.kind == kind]
         await self._wait_until(lambda: self._ended.is_set() or any(self._is_free(fault.scope) for fault in faults))
         if not self._ended.is_set():
@@ -108,8 +122,10 @@ class FaultInjector:
             task.add_done_callback(self._active_faults.pop)
 
     def _is_free(self, place: str) -> bool:
-        busy = self._active_faults.values()
-        return not busy if place == CLUSTER_SCOPE else place not in busy and CLUSTER_SCOPE not in busy
+        busy_scopes = self._active_faults.values()
+        return (
+            not busy_scopes if place == CLUSTER_SCOPE else place not in busy_scopes and CLUSTER_SCOPE not in busy_scopes
+        )
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not condition():
@@ -134,7 +150,10 @@ class FaultInjector:
             note(f"{fault}: {RECOVERY_S_MAX:g} s later {problem}", UNREPAIRED)
 
     async def _wait_for_recovery(self, place: str) -> str:
-        """Wait up to `RECOVERY_S_MAX` for a scope to recover. Return the remaining problem, or an empty string."""
+        """Wait up to `RECOVERY_S_MAX` for a part of the cluster, such as one group, to recover from a fault.
+
+        Return the remaining problem, or an empty string.
+        """
         end_s, problem = asyncio.get_running_loop().time() + RECOVERY_S_MAX, "?"
         while problem and asyncio.get_running_loop().time() < end_s:
             problem = await self._check_health(place)

@@ -51,20 +51,20 @@ class VirtualNetwork:
 
     def mute(self, name: str) -> None:
         """Drop a machine's outgoing traffic. It still receives traffic from the others."""
-        for other in self.names:
-            self._set_neighbour_mac(name, other, UNUSED_MAC_ADDRESS)
+        for other_name in self.names:
+            self._set_neighbour_mac(name, other_name, UNUSED_MAC_ADDRESS)
 
     def deafen(self, name: str) -> None:
         """Drop a machine's incoming traffic. The others still receive its traffic."""
-        for other in self.names:
-            self._set_neighbour_mac(other, name, UNUSED_MAC_ADDRESS)
+        for other_name in self.names:
+            self._set_neighbour_mac(other_name, name, UNUSED_MAC_ADDRESS)
 
     def reconnect(self, name: str) -> None:
         """Restore all traffic to and from a machine."""
         _run_ip("-n", self._switch, "link", "set", f"to-{name}", "up")
-        for other in self.names:
-            self._set_neighbour_mac(name, other, self._mac_addresses[other])
-            self._set_neighbour_mac(other, name, self._mac_addresses[name])
+        for other_name in self.names:
+            self._set_neighbour_mac(name, other_name, self._mac_addresses[other_name])
+            self._set_neighbour_mac(other_name, name, self._mac_addresses[name])
 
     def close(self) -> None:
         """Delete the namespaces. Processes that still run in them lose their network."""

@@ -19,11 +19,13 @@ TERMINATION_GRACE_S: Final = 5.0
 POLL_INTERVAL_S: Final = 0.05
 NOT_RUNNING_MESSAGE: Final = "it does not run, or belongs to another user"
 FAULT_DURATIONS_S: Final = (0.2, 1.0, 5.0)
-"""The possible durations of a fault: shorter than an election, about as long, and much longer."""
+"""The possible durations of a fault in seconds: shorter than a Raft leader election, about as long, and much longer."""
 
 
 def get_fault_scope(process: str) -> str:
-    """Return a process's fault scope, which is its group for a node and "routers" for a router."""
+    """Return the part of the cluster that a fault in this process affects: its group for a node, and "routers" for a
+    router.
+    """
     role, _, name = process.partition(" ")
     return f"group {name.partition('/')[0]}" if role == "node" else "routers"
 
@@ -78,15 +80,15 @@ def _build_command_action(command: str) -> FaultAction:
             command, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.DEVNULL, start_new_session=True
         )
         is_done = False
-        exited, load_ended = (
+        exit_task, load_end_task = (
             asyncio.ensure_future(process.wait()),
             asyncio.ensure_future(context.sleep(2 * COMMAND_S_MAX)),
         )
         try:
-            done, _ = await asyncio.wait(
-                (exited, load_ended), timeout=COMMAND_S_MAX, return_when=asyncio.FIRST_COMPLETED
+            done_tasks, _ = await asyncio.wait(
+                (exit_task, load_end_task), timeout=COMMAND_S_MAX, return_when=asyncio.FIRST_COMPLETED
             )
-            is_done = exited in done
+            is_done = exit_task in done_tasks
             if is_done:
                 return f"it ended with {process.returncode}" if process.returncode else ""
             _signal_process_group(process.pid, signal.SIGTERM)  # let the command undo its fault
@@ -95,11 +97,11 @@ def _build_command_action(command: str) -> FaultAction:
                     break
                 await asyncio.sleep(POLL_INTERVAL_S)
         finally:
-            load_ended.cancel()
+            load_end_task.cancel()
             if not is_done:
                 _signal_process_group(process.pid, signal.SIGKILL)
-            await exited
-        if load_ended in done:
+            await exit_task
+        if load_end_task in done_tasks:
             return "it still ran when the load ended and was stopped: check that it undid its fault"
         return f"it ran for more than {COMMAND_S_MAX:g} s, and was ended"
 

@@ -14,29 +14,34 @@ from chaos.judge.promises import CheckFindings, Promise
 
 def check_statements(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check every account's final statement against the payments, balance reads and historical reads."""
-    last = {call.names[0]: call for call in facts.answered_calls(STATEMENT)}
-    missing = sorted(facts.history.accounts.keys() - last.keys())
-    if missing:
-        findings.unverified.append(f"{len(missing)} accounts have no statement, {missing[0]} for example")
-    lines = {name: _Statement(name, call) for name, call in last.items()}
-    for statement in lines.values():
+    last_statement_calls = {call.names[0]: call for call in facts.answered_calls(STATEMENT)}
+    missing_accounts = sorted(facts.history.accounts.keys() - last_statement_calls.keys())
+    if missing_accounts:
+        findings.unverified.append(
+            f"{len(missing_accounts)} accounts have no statement, {missing_accounts[0]} for example"
+        )
+    statements = {name: _Statement(name, call) for name, call in last_statement_calls.items()}
+    for statement in statements.values():
         _check_lines(facts, statement, findings)
         _check_never_overdrawn(facts, statement, findings)
-    _check_balance_reads(facts, lines, findings)
-    moved = [
+    _check_balance_reads(facts, statements, findings)
+    posted_legs = [
         (payment, leg) for payment in facts.payments if payment.took_effect for leg in filter(moves_money, payment.legs)
     ]
-    for payment, leg in moved:
-        _check_leg_is_booked(payment, leg, lines, findings)
+    for payment, leg in posted_legs:
+        _check_leg_is_booked(payment, leg, statements, findings)
     late = [
         leg
-        for payment, leg in moved
-        if any(payment.first_response_ns >= lines[name].asked_ns for name in lines.keys() & {leg.debit, leg.credit})
+        for payment, leg in posted_legs
+        if any(
+            payment.first_response_ns >= statements[name].asked_ns
+            for name in statements.keys() & {leg.debit, leg.credit}
+        )
     ]
     if late:
         message = f"{len(late)} transfers were answered after the statements had been read, {late[0].id} for example"
         findings.unverified.append(f"{message}: whether they were kept could not be checked")
-    _check_historical_reads(facts, lines, findings)
+    _check_historical_reads(facts, statements, findings)
 
 
 class _Statement:
@@ -53,19 +58,21 @@ class _Statement:
         A statement is sorted by timestamp, but the account changed in journal order. The result is meaningless for an
         account whose lines come from several groups.
         """
-        ordered = sorted(self.lines, key=lambda line: line.position)
-        debits = accumulate((line.amount * (line.side == "DEBIT") for line in ordered), initial=0)
-        credits = accumulate((line.amount * (line.side == "CREDIT") for line in ordered), initial=0)
+        ordered_lines = sorted(self.lines, key=lambda line: line.position)
+        debits = accumulate((line.amount * (line.side == "DEBIT") for line in ordered_lines), initial=0)
+        credits = accumulate((line.amount * (line.side == "CREDIT") for line in ordered_lines), initial=0)
         return list(zip(debits, credits, strict=True))
 
 
 def _check_lines(facts: HistoryFacts, statement: _Statement, findings: CheckFindings) -> None:
-    """Check that each line is a unique transfer that may have taken effect, and that the running balance adds up."""
-    balance, seen = 0, set[str]()
+    """Check that each line of an account's statement is a unique transfer that may have taken effect, and that the
+    running balance adds up.
+    """
+    balance, seen_ids = 0, set[str]()
     for line in statement.lines:
-        if line.id in seen:
+        if line.id in seen_ids:
             findings.add(Promise.ONCE, f"{statement.name} has {line.id} twice in its statement", statement.answered_ns)
-        seen.add(line.id)
+        seen_ids.add(line.id)
         balance += line.amount if line.side == "CREDIT" else -line.amount
         if balance != line.balance:
             message = (
@@ -78,7 +85,9 @@ def _check_lines(facts: HistoryFacts, statement: _Statement, findings: CheckFind
 
 
 def _check_never_overdrawn(facts: HistoryFacts, statement: _Statement, findings: CheckFindings) -> None:
-    """Check that a limited account was never overdrawn, unless it was given an overdraft during the run."""
+    """Check that an account whose balance must not be negative was never overdrawn, unless it was given an overdraft
+    during the run.
+    """
     is_limited = (
         facts.history.accounts[statement.name].is_limited
         and statement.name not in facts.multi_group_accounts | facts.overdrafts
@@ -91,7 +100,9 @@ def _check_never_overdrawn(facts: HistoryFacts, statement: _Statement, findings:
 
 
 def _check_balance_reads(facts: HistoryFacts, lines: dict[str, _Statement], findings: CheckFindings) -> None:
-    """Check that every balance that was read is one that the account's statement passes through."""
+    """Check that every balance that was read during the run equals the account's totals at some point in its final
+    statement.
+    """
     valid_totals = {
         name: set(statement.running_totals())
         for name, statement in lines.items()
@@ -129,25 +140,27 @@ def _check_line_was_requested(
 
 
 def _line_matches_leg(leg: RecordedLeg, account: str, line: RecordedStatementLine) -> bool:
-    """Return whether a statement line of `account` could have been produced by `leg`."""
+    """Return whether a statement line of `account` could have been produced by the transfer `leg`."""
     return leg.id == line.id and moves_money(leg) and account == (leg.debit if line.side == "DEBIT" else leg.credit)
 
 
 def _check_leg_is_booked(
     payment: ObservedPayment, leg: RecordedLeg, lines: dict[str, _Statement], findings: CheckFindings
 ) -> None:
-    """Check that a posted leg is in both accounts' statements, with the right amount and the reported timestamp."""
+    """Check that a posted transfer is in both accounts' statements, with the right amount and the reported
+    timestamp.
+    """
     result = (payment.first_results or [])[payment.legs.index(leg)]
     statements = [(lines[name], side) for name, side in ((leg.debit, "DEBIT"), (leg.credit, "CREDIT")) if name in lines]
     statements = [(statement, side) for statement, side in statements if statement.asked_ns > payment.first_response_ns]
-    incomplete = [statement for statement, _ in statements if leg.id not in statement.by_id]
-    if incomplete:
-        promise = Promise.KEPT if len(incomplete) == len(statements) else Promise.WHOLE
-        names = " and ".join(statement.name for statement in incomplete)
+    incomplete_statements = [statement for statement, _ in statements if leg.id not in statement.by_id]
+    if incomplete_statements:
+        promise = Promise.KEPT if len(incomplete_statements) == len(statements) else Promise.WHOLE
+        names = " and ".join(statement.name for statement in incomplete_statements)
         findings.add(
             promise,
             f"{payment} was acknowledged, but {leg.id} is missing from the statement of {names}",
-            incomplete[0].answered_ns,
+            incomplete_statements[0].answered_ns,
         )
     for statement, side in statements:
         line = statement.by_id.get(leg.id)
@@ -178,7 +191,7 @@ def _check_historical_reads(facts: HistoryFacts, lines: dict[str, _Statement], f
 
 def _totals_by_time(lines: list[RecordedStatementLine]) -> tuple[list[int], list[int], list[int]]:
     """Return a statement's sorted timestamps, and its debit and credit totals before each line and at the end."""
-    ordered = sorted(lines, key=lambda line: line.timestamp)
-    debits = accumulate((line.amount * (line.side == "DEBIT") for line in ordered), initial=0)
-    credits = accumulate((line.amount * (line.side == "CREDIT") for line in ordered), initial=0)
-    return [line.timestamp for line in ordered], list(debits), list(credits)
+    ordered_lines = sorted(lines, key=lambda line: line.timestamp)
+    debits = accumulate((line.amount * (line.side == "DEBIT") for line in ordered_lines), initial=0)
+    credits = accumulate((line.amount * (line.side == "CREDIT") for line in ordered_lines), initial=0)
+    return [line.timestamp for line in ordered_lines], list(debits), list(credits)

@@ -10,7 +10,9 @@ from chaos.judge.promises import CheckFindings, Promise
 
 EXPIRE: Final = "EXPIRE"
 FIRST_ATTEMPTS_MIN: Final = 10
-"""Minimum number of first-attempt responses in a scenario before their `replayed` flags are evaluated."""
+"""Minimum number of responses to first attempts that a workload scenario needs before the checker tests whether too
+many were flagged as `replayed`.
+"""
 
 JournalLocation = tuple[int, int]
 """A (group, journal position) pair that identifies an event."""
@@ -24,14 +26,14 @@ def check_positions(facts: HistoryFacts, findings: CheckFindings) -> None:
         if result.position is None:
             continue
         answered_ns = call.responded_ns or 0
-        other = by_place.setdefault((result.group, result.position), leg.id)
-        if other != leg.id:
-            message = f"{other} and {leg.id} share position {result.position} in the journal of group {result.group}"
+        other_id = by_place.setdefault((result.group, result.position), leg.id)
+        if other_id != leg.id:
+            message = f"{other_id} and {leg.id} share position {result.position} in the journal of group {result.group}"
             findings.add(Promise.PLACE, message, answered_ns)
-        first = by_id.setdefault((leg.id, result.group), result.position)
-        if first != result.position and _is_permanent(result):
+        first_position = by_id.setdefault((leg.id, result.group), result.position)
+        if first_position != result.position and _is_permanent(result):
             message = (
-                f"{leg.id} was reported at both position {first} and {result.position} in the journal of "
+                f"{leg.id} was reported at both position {first_position} and {result.position} in the journal of "
                 f"group {result.group}"
             )
             findings.add(Promise.PLACE, message, answered_ns)
@@ -58,30 +60,34 @@ def check_replayed_flags(facts: HistoryFacts, findings: CheckFindings) -> None:
         elif not _is_replayed(call) and first_response_ns[call.legs] < call.sent_ns:
             message = f"{call.legs[0].id} was retried, but its outcome was reported as new instead of replayed"
             findings.add(Promise.MARK, message, call.responded_ns or 0)
-    for by, marks in first_attempts.items():
-        marked = [call for call, is_marked in marks if is_marked]
-        if len(marks) >= FIRST_ATTEMPTS_MIN and 2 * len(marked) > len(marks):
-            message = f"{len(marked)} of {len(marks)} {by} that had never been sent before were reported as replayed"
-            findings.add(Promise.MARK, f"{message}, {marked[0].legs[0].id} for example", marked[0].responded_ns or 0)
+    for name, marks in first_attempts.items():
+        replays = [call for call, is_marked in marks if is_marked]
+        if len(marks) >= FIRST_ATTEMPTS_MIN and 2 * len(replays) > len(marks):
+            message = f"{len(replays)} of {len(marks)} {name} that had never been sent before were reported as replayed"
+            findings.add(
+                Promise.MARK,
+                f"{message}, {replays[0].legs[0].id} for example",
+                replays[0].responded_ns or 0,
+            )
 
 
 def check_events(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check the event streams against each other and against the responses to posts."""
     by_position: dict[JournalLocation, RecordedEvent] = {}
     by_id: dict[str, RecordedEvent] = {}
-    last: dict[str, RecordedCall] = {}
+    last_calls: dict[str, RecordedCall] = {}
     for call in facts.history.calls:
         if call.operation == EVENTS:
-            last[call.scenario] = call
+            last_calls[call.scenario] = call
             _check_stream_order(call, findings)
-            for one in call.pages:
-                first = by_position.setdefault((one.group, one.position), one)
-                if first != one:
-                    message = f"event {one.position} of group {one.group} was delivered as {first}, and later as {one}"
+            for evt in call.pages:
+                prior = by_position.setdefault((evt.group, evt.position), evt)
+                if prior != evt:
+                    message = f"event {evt.position} of group {evt.group} was delivered as {prior}, and later as {evt}"
                     findings.add(Promise.PLACE, message, call.responded_ns or call.sent_ns)
-                if one.kind != EXPIRE:
-                    by_id.setdefault(one.id, one)
-    for call in last.values():
+                if evt.kind != EXPIRE:
+                    by_id.setdefault(evt.id, evt)
+    for call in last_calls.values():
         if call.fault and not call.unknown:
             message = f"a subscriber could not resume from the cursor that it had received: {call.fault}"
             findings.add(Promise.TOLD, message, call.responded_ns or 0)
@@ -97,37 +103,40 @@ def check_events(facts: HistoryFacts, findings: CheckFindings) -> None:
 
 
 def _check_stream_order(call: RecordedCall, findings: CheckFindings) -> None:
-    """Check that positions increase within each group, and that no transfer is delivered as posted twice."""
+    """Check that an event stream's journal positions increase within each group, and that no transfer is delivered as
+    posted twice.
+    """
     last_positions: dict[int, int] = {}
-    posted: set[str] = set()
+    posted_ids: set[str] = set()
     at_ns = call.responded_ns or call.sent_ns
     for event in call.pages:
-        previous = last_positions.get(event.group, -1)
-        if event.position <= previous:
-            message = f"event {event.position} of group {event.group} was delivered after {previous}"
+        previous_position = last_positions.get(event.group, -1)
+        if event.position <= previous_position:
+            message = f"event {event.position} of group {event.group} was delivered after {previous_position}"
             findings.add(Promise.TOLD, message, at_ns)
         last_positions[event.group] = event.position
         if event.outcome == POSTED and event.kind != EXPIRE:
-            if event.id in posted:
+            if event.id in posted_ids:
                 findings.add(Promise.TOLD, f"{event.id} was delivered to a subscriber twice as posted", at_ns)
-            posted.add(event.id)
+            posted_ids.add(event.id)
 
 
 def _check_stream_has_no_gaps(call: RecordedCall, places: set[JournalLocation], findings: CheckFindings) -> None:
-    """Check that a stream has every event that other streams received, up to its own last position.
+    """Check that an event stream has every event that other streams received, up to its own last journal position in
+    each group.
 
     All streams subscribe to the same accounts from the same start time.
     """
-    received = {(event.group, event.position) for event in call.pages}
-    ends = dict(sorted(received))
-    for group, position in sorted(places - received):
+    received_locations = {(event.group, event.position) for event in call.pages}
+    ends = dict(sorted(received_locations))
+    for group, position in sorted(places - received_locations):
         if position < ends.get(group, -1):
             message = f"a subscriber missed event {position} of group {group}, which others received"
             findings.add(Promise.TOLD, message, call.responded_ns or 0)
 
 
 def _check_stream_has_payments(facts: HistoryFacts, call: RecordedCall, findings: CheckFindings) -> None:
-    """Check that a stream contains every transfer that was answered before the stream ended."""
+    """Check that an event stream contains every transfer whose outcome was returned before the stream ended."""
     ids = {event.id for event in call.pages}
     for payment in facts.payments:
         if payment.first_results is None or payment.first_response_ns > (call.responded_ns or 0):

@@ -24,7 +24,7 @@ class ObservedPayment:
     legs: tuple[RecordedLeg, ...]
     first_sent_ns: int
     responses: list[tuple[int, list[LegResult]]] = field(default_factory=list)
-    """The (time, result per leg) of each response, in order of arrival."""
+    """The (arrival time, result per transfer) of each response to this payment, in order of arrival."""
     had_unknown_attempt: bool = False
     """Whether any attempt ended with an unknown outcome, so that the payment may have taken effect."""
 
@@ -57,14 +57,16 @@ class ObservedPayment:
 
     @property
     def outcome_text(self) -> str:
-        """The first reported outcome of a payment that did not take effect, worded for use in a finding."""
+        """The first reported outcome of a payment that did not take effect, worded for use in a violation message."""
         return self.responses[0][1][0].outcome if self.responses else "an error saying that nothing was logged"
 
     def __str__(self) -> str:
-        """Describe the payment by its first leg."""
-        first = self.legs[0]
-        more = f", the first of {len(self.legs)}" if len(self.legs) > 1 else ""
-        return f"{first.kind} {first.id} ({first.amount} from {first.debit} to {first.credit}{more})"
+        """Describe the payment by the kind, id, amount and accounts of its first transfer."""
+        first_leg = self.legs[0]
+        suffix = f", the first of {len(self.legs)}" if len(self.legs) > 1 else ""
+        return (
+            f"{first_leg.kind} {first_leg.id} ({first_leg.amount} from {first_leg.debit} to {first_leg.credit}{suffix})"
+        )
 
 
 class HistoryFacts:
@@ -83,7 +85,9 @@ class HistoryFacts:
         self.by_id: dict[str, list[ObservedPayment]] = {}
         """For each transfer id, all distinct payments that used it."""
         self.dependent_legs: dict[str, list[tuple[ObservedPayment, RecordedLeg]]] = {}
-        """For each reservation id, the legs that tried to commit or release it, with their payments."""
+        """For each reservation id, the transfers that tried to commit or release it, each with the payment that
+        contained it.
+        """
         for payment in self.payments:
             for leg in payment.legs:
                 self.by_id.setdefault(leg.id, []).append(payment)
@@ -101,12 +105,14 @@ class HistoryFacts:
             if balance.overdraft
         }
         """The accounts that were given an overdraft from outside the run."""
-        booked = (line.id for call in self.answered_calls(STATEMENT) for line in call.result)
-        self.unrecorded_ids = {id for id in booked if id not in self.by_id} if history.was_interrupted else set[str]()
+        booked_ids = (line.id for call in self.answered_calls(STATEMENT) for line in call.result)
+        self.unrecorded_ids = (
+            {id for id in booked_ids if id not in self.by_id} if history.was_interrupted else set[str]()
+        )
         """The transfer ids that appear in statements but are missing from an interrupted history."""
 
     def answered_calls(self, do: str) -> Iterable[RecordedCall]:
-        """Return the calls of one operation that received a response."""
+        """Return the recorded calls of the operation `do`, such as "post" or "balances", that received a response."""
         return (call for call in self.history.calls if call.operation == do and call.result is not None)
 
     def find_posted_payment(self, id: str) -> ObservedPayment | None:
@@ -114,7 +120,7 @@ class HistoryFacts:
         return next((payment for payment in self.by_id.get(id, ()) if payment.took_effect), None)
 
     def find_leg(self, id: str) -> RecordedLeg | None:
-        """Return the leg that first used a transfer id, or None if the id was never sent."""
+        """Return the recorded transfer that first used a transfer id, or None if the id was never sent."""
         payments = self.by_id.get(id)
         return next((leg for leg in payments[0].legs if leg.id == id), None) if payments else None
 
@@ -123,10 +129,10 @@ class RunningTotal:
     """A running total of timestamped amounts that can be queried at any time."""
 
     def __init__(self, dated: Iterable[tuple[int, int]]) -> None:
-        """`dated` yields (time in nanoseconds, amount) pairs in any order."""
-        ordered = sorted(dated)
-        self._times = [time for time, _ in ordered]
-        self._totals: Sequence[int] = [0, *accumulate(amount for _, amount in ordered)]
+        """Build the running total from (time in nanoseconds, amount) pairs, which `dated` may yield in any order."""
+        ordered_amounts = sorted(dated)
+        self._times = [time for time, _ in ordered_amounts]
+        self._totals: Sequence[int] = [0, *accumulate(amount for _, amount in ordered_amounts)]
 
     def before(self, time_ns: int) -> int:
         """Return the sum of the amounts whose time is before `time_ns`."""

@@ -22,40 +22,44 @@ DAY_NS: Final = 86_400 * 10**9
 
 def check_funds(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check refusals for insufficient funds or daily limits, and the reserved amounts in balance reads."""
-    refused = [(payment, account) for payment in facts.payments for account in _iter_underfunded_accounts(payment)]
-    sums, reserved, released = (
+    refusals = [(payment, account) for payment in facts.payments for account in _iter_underfunded_accounts(payment)]
+    sums, reserved_totals, released_totals = (
         compute_posted_bounds(facts),
         _sum_reservations(facts, "debit"),
         _sum_ended_reservations(facts),
     )
-    for payment, account in refused:
-        asked_ns, known_ns = payment.first_sent_ns, payment.first_response_ns
-        least = sums[account, "credit"].certain.before(asked_ns) - sums[account, "debit"].possible.before(known_ns)
-        least += released[account].before(asked_ns) - reserved[account].before(known_ns)
-        needed = sum(leg.amount for leg in payment.legs if leg.debit == account)
-        if least >= needed:
+    for payment, account in refusals:
+        sent_ns, responded_ns = payment.first_sent_ns, payment.first_response_ns
+        available_min = sums[account, "credit"].certain.before(sent_ns) - sums[account, "debit"].possible.before(
+            responded_ns
+        )
+        available_min += released_totals[account].before(sent_ns) - reserved_totals[account].before(responded_ns)
+        required_amount = sum(leg.amount for leg in payment.legs if leg.debit == account)
+        if available_min >= required_amount:
             message = (
-                f"{payment} was refused as {INSUFFICIENT_FUNDS}, and {account} had at least {least} "
+                f"{payment} was refused as {INSUFFICIENT_FUNDS}, and {account} had at least {available_min} "
                 "available all the time"
             )
-            findings.add(Promise.REFUSAL, message, known_ns)
+            findings.add(Promise.REFUSAL, message, responded_ns)
 
     for payment in facts.payments:
         leg_results = zip(payment.legs, payment.first_results or (), strict=False)
         for account in (leg.debit for leg, result in leg_results if is_day_limit_refusal(facts, leg, result)):
-            most = sums[account, "debit"].possible.before(payment.first_response_ns) + reserved[account].before(
-                payment.first_response_ns
-            )
-            most -= released[account].before(payment.first_sent_ns)
+            spent_max = sums[account, "debit"].possible.before(payment.first_response_ns) + reserved_totals[
+                account
+            ].before(payment.first_response_ns)
+            spent_max -= released_totals[account].before(payment.first_sent_ns)
             if (
-                most + sum(leg.amount for leg in payment.legs if leg.debit == account)
+                spent_max + sum(leg.amount for leg in payment.legs if leg.debit == account)
                 <= facts.history.accounts[account].day_max
             ):
-                message = f"{payment} was refused as {DAY_LIMIT_EXCEEDED}, and {account} had spent no more than {most}"
+                message = (
+                    f"{payment} was refused as {DAY_LIMIT_EXCEEDED}, and {account} had spent no more than {spent_max}"
+                )
                 findings.add(Promise.REFUSAL, message, payment.first_response_ns)
 
     _check_day_limits(facts, findings)
-    _check_reserved_upper_bound(facts, reserved, released, findings)
+    _check_reserved_upper_bound(facts, reserved_totals, released_totals, findings)
     _check_reserved_lower_bound(facts, findings)
     _check_reserved_credits(facts, findings)
 
@@ -74,31 +78,33 @@ def _check_day_limits(facts: HistoryFacts, findings: CheckFindings) -> None:
 
     Later days are skipped, because they can commit reservations that counted towards an earlier day.
     """
-    booked = sorted(
+    posted_payments = sorted(
         (candidate for candidate in facts.payments if candidate.took_effect), key=lambda candidate: candidate.booked_ns
     )
     spent = Counter[str]()
-    for payment in booked:
-        if payment.booked_ns // DAY_NS > booked[0].booked_ns // DAY_NS:
+    for payment in posted_payments:
+        if payment.booked_ns // DAY_NS > posted_payments[0].booked_ns // DAY_NS:
             return
         for leg in filter(moves_money, payment.legs):
             spent[leg.debit] += leg.amount
-            if 0 < (most := facts.history.accounts[leg.debit].day_max) < spent[leg.debit]:
-                message = f"with {payment}, {spent[leg.debit]} has left {leg.debit} in a day, but the limit is {most}"
+            if 0 < (limit := facts.history.accounts[leg.debit].day_max) < spent[leg.debit]:
+                message = f"with {payment}, {spent[leg.debit]} has left {leg.debit} in a day, but the limit is {limit}"
                 findings.add(Promise.LIMIT, message, payment.first_response_ns)
 
 
 def _check_reserved_upper_bound(
     facts: HistoryFacts, reserved: dict[str, RunningTotal], released: dict[str, RunningTotal], findings: CheckFindings
 ) -> None:
-    """Check that no read shows more reserved than the reservations that could still have been open."""
+    """Check that no balance read shows a larger reserved amount than the total of the reservations that could still
+    have been open.
+    """
     for call in facts.answered_calls(BALANCES):
         answered_ns = call.responded_ns or 0
         for name, balance in zip(call.names, call.result, strict=True):
-            most = reserved[name].before(answered_ns) - released[name].before(call.sent_ns)
-            if balance.debits_reserved > most and name not in facts.multi_group_accounts:
+            bound = reserved[name].before(answered_ns) - released[name].before(call.sent_ns)
+            if balance.debits_reserved > bound and name not in facts.multi_group_accounts:
                 message = (
-                    f"{name} had {balance.debits_reserved} reserved, but its open reservations totalled at most {most}"
+                    f"{name} had {balance.debits_reserved} reserved, but its open reservations totalled at most {bound}"
                 )
                 findings.add(Promise.HOLD, message, answered_ns)
 
@@ -107,9 +113,9 @@ def _check_reserved_lower_bound(facts: HistoryFacts, findings: CheckFindings) ->
     """Check that an amount that was later committed stayed reserved until then, so that it could not be spent."""
     starts: dict[str, list[tuple[int, int]]] = {name: [] for name in facts.history.accounts}
     ends: dict[str, list[tuple[int, int]]] = {name: [] for name in facts.history.accounts}
-    for id, followers in facts.dependent_legs.items():
+    for id, dependents in facts.dependent_legs.items():
         hold = facts.find_posted_payment(id)
-        for payment, leg in followers:
+        for payment, leg in dependents:
             if hold is not None and payment.took_effect and leg.kind == "COMMIT":
                 starts[leg.debit].append((hold.first_response_ns, leg.amount))
                 ends[leg.debit].append((payment.first_sent_ns, leg.amount))
@@ -118,10 +124,10 @@ def _check_reserved_lower_bound(facts: HistoryFacts, findings: CheckFindings) ->
         answered_ns = call.responded_ns or 0
         for name, balance in zip(call.names, call.result, strict=True):
             since, until = sums[name]
-            least = since.before(call.sent_ns) - until.before(answered_ns + 1)
-            if balance.debits_reserved < least and name not in facts.multi_group_accounts:
+            reserved_min = since.before(call.sent_ns) - until.before(answered_ns + 1)
+            if balance.debits_reserved < reserved_min and name not in facts.multi_group_accounts:
                 message = (
-                    f"{name} had {balance.debits_reserved} reserved, but {least} of its reservations was "
+                    f"{name} had {balance.debits_reserved} reserved, but {reserved_min} of its reservations was "
                     "committed later"
                 )
                 findings.add(Promise.HOLD, message, answered_ns)
@@ -132,15 +138,15 @@ def _check_reserved_credits(facts: HistoryFacts, findings: CheckFindings) -> Non
 
     Ended reservations still count, because the payee's group may learn of their end late.
     """
-    reserved = _sum_reservations(facts, "credit")
+    reserved_totals = _sum_reservations(facts, "credit")
     for call in facts.answered_calls(BALANCES):
         answered_ns = call.responded_ns or 0
         for name, balance in zip(call.names, call.result, strict=True):
-            most = reserved[name].before(answered_ns)
-            if not 0 <= balance.credits_reserved <= most and name not in facts.multi_group_accounts:
+            reserved_max = reserved_totals[name].before(answered_ns)
+            if not 0 <= balance.credits_reserved <= reserved_max and name not in facts.multi_group_accounts:
                 message = (
                     f"{name} had {balance.credits_reserved} reserved for it, but all reservations for it "
-                    f"totalled {most}"
+                    f"totalled {reserved_max}"
                 )
                 findings.add(Promise.SUMS, message, answered_ns)
 
@@ -152,7 +158,10 @@ def _iter_underfunded_accounts(payment: ObservedPayment) -> Iterator[str]:
 
 
 def _sum_reservations(facts: HistoryFacts, side: str) -> dict[str, RunningTotal]:
-    """Return, per account on the given side, the amounts that may have been reserved, timed by their request."""
+    """Return, per account, a running total of the amounts that may have been reserved on its debit or credit `side`.
+
+    Each amount counts from the time its request was sent.
+    """
     amounts: dict[str, list[tuple[int, int]]] = {name: [] for name in facts.history.accounts}
     for payment in facts.payments:
         for leg in payment.legs:
@@ -162,18 +171,21 @@ def _sum_reservations(facts: HistoryFacts, side: str) -> dict[str, RunningTotal]
 
 
 def _sum_ended_reservations(facts: HistoryFacts) -> dict[str, RunningTotal]:
-    """Return, per debit account, the amounts of reservations that certainly ended, timed by when that became known."""
-    ended: dict[str, int] = {}
+    """Return, per debit account, a running total of the reservations that certainly ended.
+
+    Each amount counts from the time the client learned of the end.
+    """
+    end_times_ns: dict[str, int] = {}
     for call in facts.answered_calls(HOLDS):
         for id, state in zip(call.names, call.result, strict=True):
             if state.state not in ("OPEN", "NONE"):
-                ended[id] = min(ended.get(id, NEVER), call.responded_ns or NEVER)
-    for id, followers in facts.dependent_legs.items():
-        for payment, leg in followers:
+                end_times_ns[id] = min(end_times_ns.get(id, NEVER), call.responded_ns or NEVER)
+    for id, dependents in facts.dependent_legs.items():
+        for payment, leg in dependents:
             if payment.took_effect and not leg.keep_rest:
-                ended[id] = min(ended.get(id, NEVER), payment.first_response_ns)
+                end_times_ns[id] = min(end_times_ns.get(id, NEVER), payment.first_response_ns)
     amounts: dict[str, list[tuple[int, int]]] = {name: [] for name in facts.history.accounts}
-    for id, since_ns in ended.items():
+    for id, since_ns in end_times_ns.items():
         hold = facts.find_leg(id)
         if hold is not None:
             amounts[hold.debit].append((since_ns, hold.amount))

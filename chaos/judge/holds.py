@@ -53,23 +53,27 @@ def check_reservations(facts: HistoryFacts, findings: CheckFindings) -> None:
 def _check_used_once(
     facts: HistoryFacts, id: str, effective: list[tuple[ObservedPayment, RecordedLeg]], findings: CheckFindings
 ) -> None:
-    """Check that no more was committed than was reserved, and that nothing succeeded after the reservation ended."""
+    """Check that a reservation's commits do not exceed its amount, and that no commit or release succeeded after the
+    reservation ended.
+    """
     payment = facts.find_posted_payment(id)
     hold = None if payment is None else next(leg for leg in payment.legs if leg.id == id)
     ends = sorted(
         ((dependent.first_response_ns, leg) for dependent, leg in effective if not leg.keep_rest),
         key=lambda end: end[0],
     )
-    committed = sum(leg.amount for _, leg in effective if leg.kind == "COMMIT")
-    if hold is not None and committed > hold.amount:
+    committed_amount = sum(leg.amount for _, leg in effective if leg.kind == "COMMIT")
+    if hold is not None and committed_amount > hold.amount:
         last_ns = max(dependent.first_response_ns for dependent, _ in effective)
-        findings.add(Promise.SUMS, f"hold {id} was for {hold.amount}, and {committed} of it was committed", last_ns)
-    later = [
+        findings.add(
+            Promise.SUMS, f"hold {id} was for {hold.amount}, and {committed_amount} of it was committed", last_ns
+        )
+    later_payments = [
         dependent
         for dependent, leg in effective
         if ends and leg is not ends[0][1] and dependent.first_sent_ns > ends[0][0]
     ]
-    if len(ends) > 1 or later:
+    if len(ends) > 1 or later_payments:
         last_ns = max(dependent.first_response_ns for dependent, _ in effective)
         findings.add(Promise.HOLD, f"hold {id} was used after {ends[0][1].kind} {ends[0][1].id} had ended it", last_ns)
 
@@ -81,16 +85,16 @@ def _check_remaining_amount(
     hold = facts.find_leg(id)
     if hold is None or len(facts.by_id[id]) > 1:  # a different payment reused this id
         return
-    least = most = 0
+    low = high = 0
     if state.state == "OPEN":
-        sent = [
+        sent_amounts = [
             leg.amount
             for dependent, leg in facts.dependent_legs.get(id, ())
             if dependent.may_have_posted and dependent.first_sent_ns < answered_ns
         ]
-        least, most = max(0, hold.amount - sum(sent)), hold.amount
-    if not least <= state.remaining <= most:
-        message = f"hold {id} was {state.state} with {state.remaining} left, which can have been {least} to {most}"
+        low, high = max(0, hold.amount - sum(sent_amounts)), hold.amount
+    if not low <= state.remaining <= high:
+        message = f"hold {id} was {state.state} with {state.remaining} left, which can have been {low} to {high}"
         findings.add(Promise.SUMS, message, answered_ns)
 
 
@@ -106,14 +110,14 @@ def _check_read_is_current(
     if state.state != "OPEN" or payment is None or sum(dependent.may_have_posted for dependent in facts.by_id[id]) > 1:
         return
     hold, answered_ns = next(leg for leg in payment.legs if leg.id == id), call.responded_ns or 0
-    acknowledged = [
+    acknowledged_legs = [
         leg
         for dependent, leg in facts.dependent_legs.get(id, ())
         if dependent.took_effect and dependent.first_response_ns < call.sent_ns
     ]
-    most = hold.amount - sum(leg.amount for leg in acknowledged if leg.kind == "COMMIT")
+    most = hold.amount - sum(leg.amount for leg in acknowledged_legs if leg.kind == "COMMIT")
     is_past = 0 < hold.expires_s * NS_PER_S <= answered_ns - payment.first_sent_ns
-    if any(would_end_reservation(hold, kind, acknowledged) for kind in ("COMMIT", "RELEASE")):
+    if any(would_end_reservation(hold, kind, acknowledged_legs) for kind in ("COMMIT", "RELEASE")):
         message = f"a read of hold {id} had it OPEN, although its end had already been acknowledged"
         findings.add(Promise.READ, message, answered_ns)
     elif state.remaining > most and not is_past:
@@ -132,45 +136,49 @@ def _check_end_state(
     if payment is None or state.state not in ENDED_BY:
         return
     hold = next(leg for leg in payment.legs if leg.id == id)
-    followers = facts.dependent_legs.get(id, ())
+    dependents = facts.dependent_legs.get(id, ())
     for end, kind in ENDED_BY.items():
         if end != state.state and would_end_reservation(
-            hold, kind, [leg for dependent, leg in followers if dependent.took_effect]
+            hold, kind, [leg for dependent, leg in dependents if dependent.took_effect]
         ):
             message = f"hold {id} was reported as {state.state}, but a {kind} that ended it was acknowledged"
             findings.add(Promise.SUMS, message, answered_ns)
             return
-    sent = [leg for dependent, leg in followers if dependent.may_have_posted and dependent.first_sent_ns < answered_ns]
+    sent_legs = [
+        leg for dependent, leg in dependents if dependent.may_have_posted and dependent.first_sent_ns < answered_ns
+    ]
     kind = ENDED_BY[state.state]
-    if not (would_end_reservation(hold, kind, sent) if kind else hold.expires_s):
+    if not (would_end_reservation(hold, kind, sent_legs) if kind else hold.expires_s):
         message = f"no {kind} can have ended it" if kind else "it had no expiry time"
         findings.add(Promise.SUMS, f"hold {id} was reported as {state.state}, but {message}", answered_ns)
 
 
 def would_end_reservation(hold: RecordedLeg, kind: str, followers: list[RecordedLeg]) -> bool:
-    """Return whether the dependent legs of the given kind would end the reservation if they all took effect."""
-    ending = [leg for leg in followers if leg.kind == kind]
-    return any(not leg.keep_rest for leg in ending) or 0 < hold.amount <= sum(leg.amount for leg in ending)
+    """Return whether the commits or releases of the given `kind` among `followers` would end the reservation if they
+    all took effect.
+    """
+    ending_legs = [leg for leg in followers if leg.kind == kind]
+    return any(not leg.keep_rest for leg in ending_legs) or 0 < hold.amount <= sum(leg.amount for leg in ending_legs)
 
 
 def _check_final_reads(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check the last read of each reservation: it must have ended, have no expiry, or have expired only recently."""
-    still_open = list[str]()
+    open_ids = list[str]()
     unseen = _find_unconfirmed_reservations(facts)
     if unseen:
         message = f"{len(unseen)} holds were never read after they had been acknowledged, {unseen[0]} for example"
         findings.unverified.append(message)
-    last = {
+    last_reads = {
         id: (call, state)
         for call in facts.answered_calls(HOLDS)
         for id, state in zip(call.names, call.result, strict=True)
     }
-    for id, (call, state) in last.items():
+    for id, (call, state) in last_reads.items():
         hold, payment = facts.find_leg(id), facts.find_posted_payment(id)
         if hold is None or payment is None:
-            denied = [attempt for attempt in facts.by_id.get(id, ()) if not attempt.may_have_posted]
-            if state.state != "NONE" and denied == facts.by_id.get(id):
-                message = f"{denied[0]} was answered with {denied[0].outcome_text}, but is {state.state}"
+            refusals = [attempt for attempt in facts.by_id.get(id, ()) if not attempt.may_have_posted]
+            if state.state != "NONE" and refusals == facts.by_id.get(id):
+                message = f"{refusals[0]} was answered with {refusals[0].outcome_text}, but is {state.state}"
                 findings.add(Promise.OUTCOME, message, call.responded_ns or 0)
             continue
         if state.state == "NONE":
@@ -181,19 +189,19 @@ def _check_final_reads(facts: HistoryFacts, findings: CheckFindings) -> None:
                 message = f"hold {id} is still open {late_s:.0f} s after it should have expired"
                 findings.add(Promise.HOLD, message, call.responded_ns or 0)
             else:
-                still_open.append(id)
-    if still_open:
-        message = f"holds still open when the run ended, {still_open[0]} for example; they may yet end in time"
-        findings.unverified.append(f"{len(still_open)} {message}")
+                open_ids.append(id)
+    if open_ids:
+        message = f"holds still open when the run ended, {open_ids[0]} for example; they may yet end in time"
+        findings.unverified.append(f"{len(open_ids)} {message}")
 
 
 def _find_unconfirmed_reservations(facts: HistoryFacts) -> list[str]:
     """Return the ids of acknowledged reservations whose existence no later read, commit or release confirmed."""
-    seen = {id: call.sent_ns for call in facts.answered_calls(HOLDS) for id in call.names}
+    last_read_ns = {id: call.sent_ns for call in facts.answered_calls(HOLDS) for id in call.names}
     return [
         leg.id
         for payment in facts.payments
         for leg in payment.legs
-        if leg.kind == "RESERVE" and payment.took_effect and seen.get(leg.id, -1) < payment.first_response_ns
+        if leg.kind == "RESERVE" and payment.took_effect and last_read_ns.get(leg.id, -1) < payment.first_response_ns
         if not any(follower.took_effect for follower, _ in facts.dependent_legs.get(leg.id, ()))
     ]

@@ -44,27 +44,33 @@ def check_responses_agree(facts: HistoryFacts, findings: CheckFindings) -> None:
     for payment in facts.payments:
         _check_payment_responses(payment, findings)
     for id, payments in facts.by_id.items():
-        posted = [candidate for candidate in payments if candidate.took_effect]
-        if len(posted) > 1:
-            sentence = f"{id} took effect twice: as {posted[0]} and as {posted[1]}"
-            findings.add(Promise.ONCE, sentence, max(candidate.first_response_ns for candidate in posted))
+        posted_payments = [candidate for candidate in payments if candidate.took_effect]
+        if len(posted_payments) > 1:
+            sentence = f"{id} took effect twice: as {posted_payments[0]} and as {posted_payments[1]}"
+            findings.add(Promise.ONCE, sentence, max(candidate.first_response_ns for candidate in posted_payments))
         elif len(payments) > 1:
             _check_id_reuse(facts, id, payments, findings)
 
 
 def _check_id_reuse(facts: HistoryFacts, id: str, payments: list[ObservedPayment], findings: CheckFindings) -> None:
     """Check that, after a payment was answered, any different payment under its id is refused as a reused id."""
-    first = min(payments, key=lambda payment: payment.first_response_ns)
-    if first.first_results is None or {ABORTED, ID_REUSED_PREFIX} & set(_comparable_outcomes(first.first_results)):
+    first_payment = min(payments, key=lambda payment: payment.first_response_ns)
+    if first_payment.first_results is None or {ABORTED, ID_REUSED_PREFIX} & set(
+        _comparable_outcomes(first_payment.first_results)
+    ):
         return
     for payment in payments:
-        if payment is first or payment.first_results is None or payment.first_sent_ns <= first.first_response_ns:
+        if (
+            payment is first_payment
+            or payment.first_results is None
+            or payment.first_sent_ns <= first_payment.first_response_ns
+        ):
             continue
         outcomes = _comparable_outcomes(payment.first_results)
         accounts = {name for leg in payment.legs for name in (leg.debit, leg.credit)}
         if outcomes != [ID_REUSED_PREFIX] and ABORTED not in outcomes and not accounts & facts.multi_group_accounts:
             message = (
-                f"{id} was answered with {_format_outcomes(first.first_results)} as {first}, and with "
+                f"{id} was answered with {_format_outcomes(first_payment.first_results)} as {first_payment}, and with "
                 f"{_format_outcomes(payment.first_results)} as {payment}"
             )
             findings.add(Promise.OUTCOME, message, payment.first_response_ns)
@@ -76,15 +82,18 @@ def _check_payment_responses(payment: ObservedPayment, findings: CheckFindings) 
         outcomes = [result.outcome for result in results]
         if POSTED in outcomes and set(outcomes) != {POSTED}:
             findings.add(Promise.WHOLE, f"{payment} took effect in part: {', '.join(outcomes)}", at_ns)
-    first, *others = payment.responses or [(0, [])]
-    for at_ns, results in others:
-        if _comparable_outcomes(results) != _comparable_outcomes(first[1]):
+    first_response, *later_responses = payment.responses or [(0, [])]
+    for at_ns, results in later_responses:
+        if _comparable_outcomes(results) != _comparable_outcomes(first_response[1]):
             sentence = (
-                f"{payment} was answered with {_format_outcomes(first[1])}, and its retry with "
+                f"{payment} was answered with {_format_outcomes(first_response[1])}, and its retry with "
                 f"{_format_outcomes(results)}"
             )
             findings.add(Promise.OUTCOME, sentence, at_ns)
-        elif _must_share_timestamp(first[1][0], results[0]) and results[0].timestamp != first[1][0].timestamp:
+        elif (
+            _must_share_timestamp(first_response[1][0], results[0])
+            and results[0].timestamp != first_response[1][0].timestamp
+        ):
             findings.add(Promise.TIME, f"{payment} was answered with two different timestamps", at_ns)
 
 
@@ -144,8 +153,8 @@ def _report_external_changes(facts: HistoryFacts, findings: CheckFindings) -> No
     for (account, outcome), times in refusal_counts.items():
         message = f"accounts were changed outside the run: {account} refused {times} payments as {outcome}"
         findings.unverified.append(f"{message}, and the history cannot show whether that was correct at the time")
-    if limited := sorted(name for name in facts.overdrafts if facts.history.accounts[name].is_limited):
-        message = f"accounts were changed outside the run: {limited[0]} may go below zero"
+    if limited_names := sorted(name for name in facts.overdrafts if facts.history.accounts[name].is_limited):
+        message = f"accounts were changed outside the run: {limited_names[0]} may go below zero"
         findings.unverified.append(f"{message}, and the history cannot show whether its earlier limit was respected")
 
 
@@ -178,7 +187,10 @@ RESERVATION_REFUSAL_CHECKS: Final[dict[str, Callable[[RecordedLeg, RecordedLeg, 
         leg.amount + sum(one.amount for one in others) > hold.amount
     ),
 }
-"""For each reservation refusal, a predicate over (reservation, refused leg, other legs that may have used it)."""
+"""For each outcome that refuses a commit or release, a function that says whether the refusal is plausible.
+
+Its arguments are the reservation, the refused transfer, and the other transfers that may have used the reservation.
+"""
 
 
 def _find_competing_legs(facts: HistoryFacts, payment: ObservedPayment, leg: RecordedLeg) -> list[RecordedLeg]:
@@ -202,13 +214,13 @@ def check_journal_order(facts: HistoryFacts, findings: CheckFindings) -> None:
     journals: dict[int, list[tuple[int, ObservedPayment]]] = {}
     for payment in facts.payments:
         if payment.took_effect and payment.first_results:
-            first = payment.first_results[0]
-            if first.position is not None and not first.replayed:
-                journals.setdefault(first.group, []).append((first.position, payment))
-    for group, booked in journals.items():
-        booked.sort(key=lambda entry: entry[0])
-        latest = booked[0][1]
-        for (_, previous), (_, current) in pairwise(booked):
+            first_result = payment.first_results[0]
+            if first_result.position is not None and not first_result.replayed:
+                journals.setdefault(first_result.group, []).append((first_result.position, payment))
+    for group, booked_payments in journals.items():
+        booked_payments.sort(key=lambda entry: entry[0])
+        latest = booked_payments[0][1]
+        for (_, previous), (_, current) in pairwise(booked_payments):
             if current.booked_ns < previous.booked_ns:
                 message = (
                     f"{current} comes after {previous} in the journal of group {group}, but has an earlier timestamp"

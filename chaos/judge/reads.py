@@ -20,34 +20,38 @@ class PostedBounds:
     """Lower (`certain`) and upper (`possible`) bounds over time for one account's debit or credit total."""
 
     def __init__(self, sent: Iterable[tuple[int, int, int]]) -> None:
-        """`sent` yields (time sent, time acknowledged, amount) for each transfer that may have been posted."""
-        dated = list(sent)
-        self.certain = RunningTotal((known_ns, amount) for _, known_ns, amount in dated if known_ns < NEVER)
-        self.possible = RunningTotal((asked_ns, amount) for asked_ns, _, amount in dated)
+        """Build the bounds from `sent`, which yields (time sent, time acknowledged, amount) for each transfer that may
+        have been posted.
+        """
+        sent_amounts = list(sent)
+        self.certain = RunningTotal((known_ns, amount) for _, known_ns, amount in sent_amounts if known_ns < NEVER)
+        self.possible = RunningTotal((asked_ns, amount) for asked_ns, _, amount in sent_amounts)
 
 
 def compute_posted_bounds(facts: HistoryFacts) -> dict[tuple[str, str], PostedBounds]:
-    """Return the bounds on the posted total for each (account, side)."""
-    sent: dict[tuple[str, str], list[tuple[int, int, int]]] = {
+    """Return lower and upper bounds over time on each account's posted debits and credits, keyed by (account, "debit"
+    or "credit").
+    """
+    sent_amounts: dict[tuple[str, str], list[tuple[int, int, int]]] = {
         (name, side): [] for name in facts.history.accounts for side in SIDES
     }
     for payment in facts.payments:
         if payment.may_have_posted:
             for leg in filter(moves_money, payment.legs):
                 entry = (payment.first_sent_ns, payment.first_response_ns, leg.amount)
-                sent[leg.debit, "debit"].append(entry)
-                sent[leg.credit, "credit"].append(entry)
-    return {account_side: PostedBounds(entries) for account_side, entries in sent.items()}
+                sent_amounts[leg.debit, "debit"].append(entry)
+                sent_amounts[leg.credit, "credit"].append(entry)
+    return {account_side: PostedBounds(entries) for account_side, entries in sent_amounts.items()}
 
 
 def check_reads(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check every balance read against the bounds that the payments imply."""
     sums = compute_posted_bounds(facts)
-    seen: dict[str, list[tuple[int, int, ObservedBalance]]] = {name: [] for name in facts.history.accounts}
+    reads_by_account: dict[str, list[tuple[int, int, ObservedBalance]]] = {name: [] for name in facts.history.accounts}
     for call in facts.answered_calls(BALANCES):
         answered_ns = call.responded_ns or 0
         for name, balance in zip(call.names, call.result, strict=True):
-            seen[name].append((call.sent_ns, answered_ns, balance))
+            reads_by_account[name].append((call.sent_ns, answered_ns, balance))
             if facts.history.accounts[name].is_limited and balance.available < 0:
                 findings.add(Promise.LIMIT, f"{name} had {balance.available} available", answered_ns)
             _check_available_amount(name, balance, answered_ns, findings)
@@ -62,7 +66,7 @@ def check_reads(facts: HistoryFacts, findings: CheckFindings) -> None:
                 elif total > most:
                     message = f"a read of {name} had {total} on its {side} side, but no more than {most} was ever sent"
                     findings.add(Promise.MONEY, message, answered_ns)
-    for name, reads in seen.items():
+    for name, reads in reads_by_account.items():
         _check_monotonic_reads(name, reads, findings)
     _check_weaker_reads(facts, sums, findings)
 
@@ -75,7 +79,7 @@ def _check_weaker_reads(
     An own-writes read must include the posts acknowledged to the same client. A stale read must include the credits
     that are older than its reported age. Debits are exempt from that, because another group may learn of them later.
     """
-    own = _sum_own_writes(facts)
+    own_totals = _sum_own_writes(facts)
     for call in (*facts.answered_calls(OWN), *facts.answered_calls(STALE)):
         answered_ns = call.responded_ns or 0
         for name, balance in zip(call.names, call.result, strict=True):
@@ -85,8 +89,8 @@ def _check_weaker_reads(
                 least = 0
                 if call.operation == OWN:
                     least = (
-                        own[call.server_number, name, side].before(call.sent_ns)
-                        if (call.server_number, name, side) in own
+                        own_totals[call.server_number, name, side].before(call.sent_ns)
+                        if (call.server_number, name, side) in own_totals
                         else 0
                     )
                 elif side == "credit" and balance.stale_ms is not None:
@@ -102,16 +106,18 @@ def _check_weaker_reads(
 
 
 def _sum_own_writes(facts: HistoryFacts) -> dict[tuple[int, str, str], RunningTotal]:
-    """Return the acknowledged totals for each (client number, account, side)."""
-    first: dict[tuple[int, tuple[RecordedLeg, ...]], RecordedCall] = {}
+    """Return running totals of the amounts that were acknowledged to each client, keyed by (client number, account,
+    "debit" or "credit").
+    """
+    first_calls: dict[tuple[int, tuple[RecordedLeg, ...]], RecordedCall] = {}
     for call in sorted(facts.answered_calls(POST), key=lambda call: call.responded_ns or 0):
         if call.result[0].outcome == POSTED:
-            first.setdefault((call.server_number, call.legs), call)
+            first_calls.setdefault((call.server_number, call.legs), call)
     amounts: dict[tuple[int, str, str], list[tuple[int, int]]] = {}
-    for (through, legs), call in first.items():
+    for (client_number, legs), call in first_calls.items():
         for leg in filter(moves_money, legs):
             for name, side in ((leg.debit, "debit"), (leg.credit, "credit")):
-                amounts.setdefault((through, name, side), []).append((call.responded_ns or 0, leg.amount))
+                amounts.setdefault((client_number, name, side), []).append((call.responded_ns or 0, leg.amount))
     return {key: RunningTotal(dated) for key, dated in amounts.items()}
 
 
@@ -127,12 +133,12 @@ def _check_available_amount(name: str, balance: ObservedBalance, answered_ns: in
 
 def _check_monotonic_reads(name: str, reads: list[tuple[int, int, ObservedBalance]], findings: CheckFindings) -> None:
     """Check that no read has lower totals than a read that returned before it was sent."""
-    ended = sorted(reads, key=lambda read: read[1])
+    reads_by_end = sorted(reads, key=lambda read: read[1])
     most, index = [0, 0], 0
     for asked_ns, answered_ns, balance in sorted(reads, key=lambda read: read[0]):
-        while ended[index][1] < asked_ns:
-            earlier = ended[index][2]
-            most = [max(most[0], earlier.debits), max(most[1], earlier.credits)]
+        while reads_by_end[index][1] < asked_ns:
+            earlier_balance = reads_by_end[index][2]
+            most = [max(most[0], earlier_balance.debits), max(most[1], earlier_balance.credits)]
             index += 1
         for side, total, least in zip(SIDES, balance[:2], most, strict=True):
             if total < least:

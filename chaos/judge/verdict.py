@@ -29,7 +29,7 @@ PROMISES_BY_CHECK: Final[dict[Check, tuple[Promise, ...]]] = {
     check_funds: (Promise.REFUSAL,),
     check_reservations: (Promise.HOLD,),
 }
-"""The promises that count as checked after each check has run."""
+"""For each check function, the ledger guarantees that the report counts as checked after that function has run."""
 
 OPERATIONS_BY_PROMISE: Final = {
     Promise.KEPT: (STATEMENT,),
@@ -41,7 +41,11 @@ OPERATIONS_BY_PROMISE: Final = {
     Promise.PAST: (PAST,),
     Promise.TOLD: (EVENTS,),
 }
-"""A promise counts as checked only if one of these operations was answered. The other promises need a post."""
+"""For each ledger guarantee, the read operations of which at least one must have a response for the guarantee to count
+as checked.
+
+Guarantees that are not listed need a response to a post.
+"""
 
 
 class Verdict(StrEnum):
@@ -64,10 +68,12 @@ class CheckResult(NamedTuple):
     """One sentence for each condition that could not be verified and therefore prevents a pass."""
     facts: HistoryFacts
     checked: set[Promise]
-    """The promises whose check ran and had responses to examine."""
+    """The ledger guarantees whose check ran and had responses to examine."""
 
     def promise_status(self, promise: Promise) -> str:
-        """Return a promise's status for the report. It is "kept" only if nothing in the run was left unverified."""
+        """Return a ledger guarantee's status for the report: "broken", "not checked", "partly checked" or "kept". It is
+        "kept" only if nothing in the run was left unverified.
+        """
         if promise in self.broken:
             return "broken"
         if promise not in self.checked:
@@ -96,26 +102,28 @@ def judge(history: History) -> CheckResult:
         checks += [check_reads, check_funds, check_reservations]
     for check in checks:
         check(facts, findings)
-    unknown = [payment for payment in facts.payments if payment.took_effect is None]
-    if unknown:
-        message = f"{len(unknown)} payments were never answered, {unknown[0]} for example"
+    unanswered_payments = [payment for payment in facts.payments if payment.took_effect is None]
+    if unanswered_payments:
+        message = f"{len(unanswered_payments)} payments were never answered, {unanswered_payments[0]} for example"
         findings.unverified.insert(0, message)
     if not any(payment.took_effect for payment in facts.payments):
         findings.unverified.append("no payment was ever acknowledged as posted, so nothing was tested")
     verdict = Verdict.BROKEN if findings.broken else Verdict.UNKNOWN if findings.unverified else Verdict.PASSED
     samples = sorted(findings.samples, key=lambda violation: violation.at_ns)
-    broken = {promise: findings.broken[promise] for promise in Promise if promise in findings.broken}
-    return CheckResult(verdict, broken, samples, findings.unverified, facts, _find_checked_promises(facts, checks))
+    violation_counts = {promise: findings.broken[promise] for promise in Promise if promise in findings.broken}
+    return CheckResult(
+        verdict, violation_counts, samples, findings.unverified, facts, _find_checked_promises(facts, checks)
+    )
 
 
 def _find_checked_promises(facts: HistoryFacts, checks: Iterable[Check]) -> set[Promise]:
-    """Return the promises that `checks` cover and for which the history contains evidence."""
-    answered = {call.operation for call in facts.history.calls if call.result is not None}
+    """Return the ledger guarantees that `checks` cover and for which the history contains responses to examine."""
+    answered_operations = {call.operation for call in facts.history.calls if call.result is not None}
     return {
         promise
         for check in checks
         for promise in PROMISES_BY_CHECK[check]
-        if answered.intersection(OPERATIONS_BY_PROMISE.get(promise, (POST,)))
+        if answered_operations.intersection(OPERATIONS_BY_PROMISE.get(promise, (POST,)))
     }
 
 
@@ -125,6 +133,6 @@ def _describe_missing_lines(history: History) -> Iterator[str]:
     if calls:
         first = f"call {history.missing_calls[0].start}"
         yield f"the history lacks {first if calls == 1 else f'{calls} calls, {first} for example'}"
-    damaged = [line.line for line in history.skipped_lines if line.is_of_run]
-    if damaged:
-        yield f"the history is damaged in {len(damaged)} lines, line {damaged[0]} for example"
+    damaged_lines = [line.line for line in history.skipped_lines if line.is_of_run]
+    if damaged_lines:
+        yield f"the history is damaged in {len(damaged_lines)} lines, line {damaged_lines[0]} for example"

@@ -99,23 +99,23 @@ def render_report_page(history: History, summary: RunSummary, judgement: CheckRe
 def _render_timeline(history: History, summary: RunSummary) -> list[str]:
     """Return two plots over time: responses per second, and the latency of the slowest response."""
     step_s = max(TIMELINE_BUCKET_S_MIN, summary.lasted_s / TIMELINE_BUCKETS_MAX)
-    answers, slowest, failed = Counter[int](), dict[int, float](), Counter[int]()
+    answers, slowest_s, failures = Counter[int](), dict[int, float](), Counter[int]()
     for call in history.calls:
         if call.operation == POST and call.responded_ns is not None:
             step = int(call.responded_ns / NS_PER_S / step_s)
             if call.result is None:
-                failed[step] += 1
+                failures[step] += 1
             else:
                 answers[step] += 1
-                slowest[step] = max(slowest.get(step, 0.0), (call.responded_ns - call.sent_ns) / NS_PER_S)
-    steps = range(max([*answers, *failed], default=0) + 1)
+                slowest_s[step] = max(slowest_s.get(step, 0.0), (call.responded_ns - call.sent_ns) / NS_PER_S)
+    steps = range(max([*answers, *failures], default=0) + 1)
     width_s = summary.lasted_s * FAULT_MARKER_WIDTH
     bands = [ShadedBand("", fault.at_s, fault.at_s + width_s) for fault in summary.faults]
     rates = [
         PlotSeries("answered", [(step * step_s, answers[step] / step_s) for step in steps]),
-        PlotSeries("without answer", [(step * step_s, failed[step] / step_s) for step in steps]),
+        PlotSeries("without answer", [(step * step_s, failures[step] / step_s) for step in steps]),
     ]
-    waits = [PlotSeries("slowest answer", [(step * step_s, slowest.get(step, 0.0)) for step in steps])]
+    waits = [PlotSeries("slowest answer", [(step * step_s, slowest_s.get(step, 0.0)) for step in steps])]
     return [
         plot(rates, Axes("seconds since the start", "posts a second", bands=bands)),
         plot(waits, Axes("seconds since the start", "seconds", bands=bands)),

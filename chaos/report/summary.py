@@ -20,7 +20,7 @@ SKIPPED_LINES_SHOWN_MAX: Final = 5
 
 @dataclass(frozen=True)
 class FaultImpact:
-    """One noted fault and its effect on the payments around it."""
+    """One injected or manually noted fault, and its effect on the payments around it."""
 
     at_s: float
     note: str
@@ -46,7 +46,10 @@ class FaultKindSummary:
     hit: int
     """The number of faults that occurred while payments were in flight."""
     median_wait_s: float
-    """The median of the faults' longest waits. A payment that never got a response counts as an infinite wait."""
+    """The median, over all faults of this kind, of the longest time that a payment waited after the fault.
+
+    A payment that never got a response counts as an infinite wait.
+    """
     worst_wait_s: float
 
 
@@ -65,7 +68,9 @@ class RunSummary:
     refusals: dict[str, int]
     """The number of refused payments per outcome, most frequent first."""
     not_logged: int
-    """The number of payments for which every attempt failed with an error saying that nothing was logged."""
+    """The number of payments that moved no money because every attempt was rejected before it reached the
+    engine's log.
+    """
     unanswered: int
     once_unknown: int
     """The number of payments for which at least one attempt ended with an unknown outcome."""
@@ -86,10 +91,10 @@ class RunSummary:
     @property
     def kinds(self) -> list[FaultKindSummary]:
         """The fault statistics per kind, most frequent kind first."""
-        counted = Counter(fault.kind for fault in self.faults)
+        kind_counts = Counter(fault.kind for fault in self.faults)
         return [
             _summarize_faults(kind, [noted for noted in self.faults if noted.kind == kind])
-            for kind, _ in counted.most_common()
+            for kind, _ in kind_counts.most_common()
         ]
 
 
@@ -97,10 +102,12 @@ def summarize_run(history: History, judgement: CheckResult) -> RunSummary:
     """Compute the statistics of a run from its history and check result."""
     payments = judgement.facts.payments
     ends = Counter(payment.took_effect if payment.responses else None for payment in payments)
-    unknown = [payment for payment in payments if payment.had_unknown_attempt]
-    never = sum(payment.took_effect is None for payment in payments)
-    answered = [payment for payment in payments if payment.responses]
-    waits = sorted((payment.first_response_ns - payment.first_sent_ns) / NS_PER_S for payment in answered) or [0.0]
+    once_unknown_payments = [payment for payment in payments if payment.had_unknown_attempt]
+    unanswered_count = sum(payment.took_effect is None for payment in payments)
+    answered_payments = [payment for payment in payments if payment.responses]
+    waits = sorted((payment.first_response_ns - payment.first_sent_ns) / NS_PER_S for payment in answered_payments) or [
+        0.0
+    ]
     gap_s, gap_at_s = _find_longest_gap(history)
     return RunSummary(
         run=history.run,
@@ -111,10 +118,10 @@ def summarize_run(history: History, judgement: CheckResult) -> RunSummary:
         posted=ends[True],
         refused=ends[False],
         refusals=_count_refusals(payments),
-        not_logged=ends[None] - never,
-        unanswered=never,
-        once_unknown=len(unknown),
-        once_unknown_posted=sum(payment.took_effect is True for payment in unknown),
+        not_logged=ends[None] - unanswered_count,
+        unanswered=unanswered_count,
+        once_unknown=len(once_unknown_payments),
+        once_unknown_posted=sum(payment.took_effect is True for payment in once_unknown_payments),
         median_s=round(statistics.median(waits), LATENCY_DIGITS),
         p99_s=round(waits[len(waits) * 99 // 100], LATENCY_DIGITS),
         worst_s=round(waits[-1], LATENCY_DIGITS),
@@ -227,20 +234,23 @@ def _format_waits(kind: FaultKindSummary) -> str:
 def _measure_fault_impact(note: HistoryNote, payments: list[ObservedPayment]) -> FaultImpact:
     # Ignore payments that were rejected without being logged, because they are not waiting for a response.
     soon_ns = note.at_ns + NS_PER_S
-    waited = [
+    waiting_payments = [
         payment
         for payment in payments
         if (payment.responses or payment.had_unknown_attempt) and payment.first_response_ns > note.at_ns
     ]
-    affected = [payment for payment in waited if payment.first_sent_ns < soon_ns]
-    under_way = sum(payment.first_sent_ns < note.at_ns for payment in waited)
+    affected_payments = [payment for payment in waiting_payments if payment.first_sent_ns < soon_ns]
+    under_way = sum(payment.first_sent_ns < note.at_ns for payment in waiting_payments)
     if note.kind is None:  # a note written by hand may be slightly early or late
-        under_way = max(under_way, sum(payment.first_response_ns > soon_ns for payment in affected))
+        under_way = max(under_way, sum(payment.first_response_ns > soon_ns for payment in affected_payments))
     longest_s = (
-        max((payment.first_response_ns - max(payment.first_sent_ns, note.at_ns) for payment in affected), default=0)
+        max(
+            (payment.first_response_ns - max(payment.first_sent_ns, note.at_ns) for payment in affected_payments),
+            default=0,
+        )
         / NS_PER_S
     )
-    all_answered = all(payment.first_response_ns < NEVER for payment in affected)
+    all_answered = all(payment.first_response_ns < NEVER for payment in affected_payments)
     at_s = round(note.at_ns / NS_PER_S, LATENCY_DIGITS)
     return FaultImpact(
         at_s, note.text, note.kind or note.text, under_way, round(longest_s, LATENCY_DIGITS) if all_answered else None
@@ -255,15 +265,15 @@ def _find_longest_gap(history: History) -> tuple[float, float]:
         moments.append((call.sent_ns, False))
         if call.result is not None and call.responded_ns is not None:
             moments.append((call.responded_ns, True))
-    longest = at_ns = 0
+    longest_ns = at_ns = 0
     since_ns: int | None = None
     for moment_ns, is_answer in sorted(entry for entry in moments if entry[0] <= over_ns):
         if is_answer:
-            if since_ns is not None and moment_ns - since_ns > longest:
-                longest, at_ns = moment_ns - since_ns, since_ns
+            if since_ns is not None and moment_ns - since_ns > longest_ns:
+                longest_ns, at_ns = moment_ns - since_ns, since_ns
             since_ns = None
         elif since_ns is None:
             since_ns = moment_ns
-    if since_ns is not None and over_ns - since_ns > longest:
-        longest, at_ns = over_ns - since_ns, since_ns
-    return longest / NS_PER_S, at_ns / NS_PER_S
+    if since_ns is not None and over_ns - since_ns > longest_ns:
+        longest_ns, at_ns = over_ns - since_ns, since_ns
+    return longest_ns / NS_PER_S, at_ns / NS_PER_S

@@ -26,7 +26,7 @@ PRICE_MAX: Final = 900
 DEFAULT_TIMEOUT_S: Final = 10.0
 SHORT_TIMEOUTS_S: Final = (0.03, 0.1, 0.5, 2.0)
 SHORT_TIMEOUT_FRACTION: Final = 0.2
-"""The fraction of posts that use one of `SHORT_TIMEOUTS_S`."""
+"""The fraction of posts that are sent with a deliberately short timeout from `SHORT_TIMEOUTS_S`."""
 READ_AFTER_WRITE_FRACTION: Final = 0.3
 """The fraction of payments that are followed immediately by a balance read."""
 RESERVATION_EXPIRY_S_MAX: Final = 4
@@ -57,7 +57,7 @@ def build_run_accounts(run: str, day_max: int = 0) -> dict[str, RunAccount]:
 def new_leg(
     kind: str, debit: str, credit: str, amount: int, of: str = "", expires_s: int = 0, keep: bool = False
 ) -> RecordedLeg:
-    """Return a leg with a newly generated transfer id."""
+    """Return a transfer in the history's format, with a newly generated id."""
     return RecordedLeg(new_id().hex, kind, debit, credit, amount, of, expires_s, keep)
 
 
@@ -71,12 +71,12 @@ class Scenarios:
         self._shops = [name for name in accounts if name.startswith("shop")]
         self._names = list(accounts)
         self.unanswered: deque[tuple[str, Sequence[RecordedLeg]]] = deque()
-        """The (scenario name, legs) of each payment with an unknown outcome that must be retried."""
+        """The (scenario name, transfers) of each payment with an unknown outcome that must be retried."""
         self.reservation_ids: list[str] = []
         """The ids of all reservations that were sent. Each of them has an expiry time."""
         self.answered = 0
         self._recent_payments: deque[tuple[int, Sequence[RecordedLeg], int]] = deque(maxlen=RECENT_PAYMENTS_MAX)
-        """Recent payments as (response time, legs, booking timestamp)."""
+        """Recent payments as (response time, transfers, booking timestamp)."""
         self.scenarios: dict[Scenario, float] = {
             self.pay: 30,
             self.pay_with_fee: 12,
@@ -101,8 +101,8 @@ class Scenarios:
 
     async def run_random_scenario(self) -> None:
         """Run one scenario, chosen at random by weight."""
-        (chosen,) = self._rng.choices(list(self.scenarios), list(self.scenarios.values()))
-        await chosen()
+        (scenario,) = self._rng.choices(list(self.scenarios), list(self.scenarios.values()))
+        await scenario()
 
     # Scenarios.
 
@@ -140,9 +140,9 @@ class Scenarios:
         choice = self._rng.random()
         await asyncio.sleep(self._rng.uniform(0, 0.5))
         if choice < 0.3 and amount > 1:
-            part = self._rng.randint(1, amount - 1)
-            await self._post("holds", [new_leg("COMMIT", payer, shop, part, reservation.id, keep=True)])
-            amount -= part
+            partial_amount = self._rng.randint(1, amount - 1)
+            await self._post("holds", [new_leg("COMMIT", payer, shop, partial_amount, reservation.id, keep=True)])
+            amount -= partial_amount
         if choice < 0.6:
             await self._post("holds", [new_leg("COMMIT", payer, shop, self._rng.randint(1, amount), reservation.id)])
         elif choice < 0.75:
@@ -182,9 +182,9 @@ class Scenarios:
     async def reuse_an_id(self) -> None:
         """Send a different amount under an id that is already used, which must be refused."""
         if self._recent_payments:
-            first, *others = self._rng.choice(self._recent_payments)[1]
-            if first.kind != "RELEASE":  # a release has no amount to change
-                await self._post("reused ids", [first._replace(amount=first.amount + 1), *others])
+            first_leg, *other_legs = self._rng.choice(self._recent_payments)[1]
+            if first_leg.kind != "RELEASE":  # a release has no amount to change
+                await self._post("reused ids", [first_leg._replace(amount=first_leg.amount + 1), *other_legs])
 
     # Posting and retrying.
 
@@ -192,13 +192,13 @@ class Scenarios:
         """Retry the oldest payment with an unknown outcome. Return True if it was answered or none was waiting."""
         if not self.unanswered:
             return True
-        by, legs = self.unanswered.popleft()
-        return not isinstance(await self._post(by, legs, timeout_s, was_unknown=True), Fault)
+        scenario_name, legs = self.unanswered.popleft()
+        return not isinstance(await self._post(scenario_name, legs, timeout_s, was_unknown=True), Fault)
 
     async def _post(
         self, by: str, legs: Sequence[RecordedLeg], timeout_s: float | None = None, *, was_unknown: bool = False
     ) -> list[LegResult] | Fault:
-        """Post the legs, and queue them for a retry if their outcome is unknown.
+        """Post a payment's transfers atomically, and queue them for a retry if their outcome is unknown.
 
         `was_unknown` means that an earlier attempt may have posted them, even if this attempt is rejected.
         """

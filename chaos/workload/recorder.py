@@ -54,9 +54,9 @@ class CallRecorder:
         ledger: int,
         after_ns: int = 0,
     ) -> None:
-        """`servers` are clients of one cluster that each prefer a different server.
+        """Set up the recorder. `servers` are clients of one cluster that each prefer a different server.
 
-        `after_ns` starts the run's clock.
+        `after_ns` is the initial value of the run's clock, in nanoseconds.
         """
         self.servers, self._writer, self._ledger = servers, writer, ledger
         self._ids = {name: bytes.fromhex(account.id) for name, account in accounts.items()}
@@ -74,7 +74,7 @@ class CallRecorder:
         self._writer.write_note(self.now_ns(), text, kind)
 
     def record_load_end(self) -> None:
-        """Record the end of the load."""
+        """Record in the history that the run has stopped generating load."""
         self._writer.write_load_end(self.now_ns())
 
     async def post(
@@ -204,7 +204,7 @@ class CallRecorder:
         return None
 
     def _has_caught_up(self, places: Mapping[int, Place]) -> bool:
-        """Return whether the stream has passed the last acknowledged payment in every group."""
+        """Return whether the event stream has passed the last acknowledged payment in every group."""
         return all(group in places and places[group].position > end for group, end in self.highest_positions.items())
 
     async def _read(
@@ -227,12 +227,12 @@ class CallRecorder:
 
     def _fail(self, number: int, fault: Fault) -> None:
         # A chain's fault lists the ids of all legs whose outcome is unknown.
-        unknown = fault.outcome_unknown or bool(fault.ids)
-        self._writer.write_failure(number, self.now_ns(), str(fault), unknown=unknown)
+        is_outcome_unknown = fault.outcome_unknown or bool(fault.ids)
+        self._writer.write_failure(number, self.now_ns(), str(fault), unknown=is_outcome_unknown)
 
     def _build_transfer(self, leg: RecordedLeg) -> Transfer:
         flags = Flag.KEEP_REST if leg.keep_rest else Flag.NONE
-        optional: dict[str, Any] = {"followed": bytes.fromhex(leg.of)} if leg.of else {}
+        optional_fields: dict[str, Any] = {"followed": bytes.fromhex(leg.of)} if leg.of else {}
         return Transfer(
             self._ids[leg.debit],
             self._ids[leg.credit],
@@ -242,7 +242,7 @@ class CallRecorder:
             bytes.fromhex(leg.id),
             flags,
             expires_after_s=leg.expires_s,
-            **optional,
+            **optional_fields,
         )
 
 

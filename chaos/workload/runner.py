@@ -30,10 +30,16 @@ RESERVATIONS_PER_READ: Final = 500
 CONCURRENT_STATEMENTS: Final = 16
 """Number of statements read concurrently. It is high enough that an unresponsive group does not block the others."""
 SETTLE_PHASE_FRACTION: Final = 0.25
-"""The fraction of the settle time allowed for running scenarios to finish, and also reserved for the final reads."""
+"""Fraction of the wind-down time after the load (`settle_s`) that running scenarios get to finish.
+
+The same fraction is reserved for the final reads.
+"""
 FINAL_READ_SCENARIO: Final = "last look"
 RUN_NAME_BYTES: Final = 4
-"""Random bytes in a run's name. They ignore the seed, so that a repeated run does not reuse earlier accounts."""
+"""Number of random bytes in a run's name.
+
+They do not depend on the seed, so that a repeated run does not reuse earlier accounts.
+"""
 
 
 class RunPlan(NamedTuple):
@@ -41,7 +47,7 @@ class RunPlan(NamedTuple):
 
     ledger: int
     rate: float
-    """Scenarios started per second. Each makes one to four calls."""
+    """Workload scenarios, such as a payment or a balance read, started per second. Each makes one to four calls."""
     seconds: float | None
     """The duration of the load, or None to run until stopped."""
     settle_s: float
@@ -117,10 +123,12 @@ async def settle(
         subscriber = _EventSubscriber(recorder, first_subscription.time) if first_subscription else None
         callers = Scenarios(recorder, history.accounts, random.Random())
         callers.unanswered.extend(
-            (FINAL_READ_SCENARIO, earlier.legs) for earlier in facts.payments if earlier.took_effect is None
+            (FINAL_READ_SCENARIO, earlier_payment.legs)
+            for earlier_payment in facts.payments
+            if earlier_payment.took_effect is None
         )
         callers.reservation_ids += [
-            leg.id for earlier in facts.payments for leg in earlier.legs if leg.kind == "RESERVE"
+            leg.id for earlier_payment in facts.payments for leg in earlier_payment.legs if leg.kind == "RESERVE"
         ]
         progress_task = asyncio.create_task(_report_progress(recorder, callers, report_progress))
         try:
@@ -142,7 +150,9 @@ class _EventSubscriber:
         self._live = asyncio.create_task(recorder.follow_events("events", begin_ns, self._over))
 
     async def end(self) -> None:
-        """Wait until both the live stream and a new stream from the start have passed every acknowledged payment."""
+        """Wait until both the live event stream and a new stream from the run's start have passed every acknowledged
+        payment.
+        """
         self._over.set()
         await asyncio.gather(self._live, self._recorder.follow_events(FINAL_READ_SCENARIO, self._begin_ns, self._over))
 
@@ -154,12 +164,12 @@ class _EventSubscriber:
 
 async def _open_accounts(server: AsyncClient, accounts: dict[str, RunAccount], ledger: int) -> int:
     """Create the run's accounts, and return the earliest creation time in nanoseconds since 1970."""
-    limited = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+    no_overdraft_flag = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     new_accounts = [
         NewAccount(
             bytes.fromhex(account.id),
             ledger,
-            flags=limited if account.is_limited else AccountFlag.NONE,
+            flags=no_overdraft_flag if account.is_limited else AccountFlag.NONE,
             debit_limits=Limits(day_max=account.day_max) if account.day_max else None,
         )
         for account in accounts.values()
@@ -169,28 +179,28 @@ async def _open_accounts(server: AsyncClient, accounts: dict[str, RunAccount], l
 
 
 async def _generate_load(recorder: CallRecorder, callers: Scenarios, plan: RunPlan, stopped: asyncio.Event) -> float:
-    """Start scenarios at the planned rate and retry unknown outcomes, until the load ends.
+    """Start workload scenarios at the planned rate and retry unknown outcomes, until the load ends.
 
-    Returns the deadline for settling, on the event loop's clock.
+    Returns the deadline for the remaining retries and the final reads, on the event loop's clock.
     """
-    loop, running = asyncio.get_running_loop(), set[asyncio.Task[None]]()
+    loop, scenario_tasks = asyncio.get_running_loop(), set[asyncio.Task[None]]()
     next_s = loop.time()
     end_s = math.inf if plan.seconds is None else next_s + plan.seconds
     async with asyncio.TaskGroup() as group:
         retry_tasks = [group.create_task(_retry_forever(callers)) for _ in range(RETRY_WORKERS)]
         while not stopped.is_set() and loop.time() < end_s:
-            if len(running) < SCENARIOS_MAX and len(callers.unanswered) < UNANSWERED_MAX:
+            if len(scenario_tasks) < SCENARIOS_MAX and len(callers.unanswered) < UNANSWERED_MAX:
                 task = group.create_task(callers.run_random_scenario())
-                running.add(task)
-                task.add_done_callback(running.discard)
+                scenario_tasks.add(task)
+                task.add_done_callback(scenario_tasks.discard)
             next_s = max(next_s + 1 / plan.rate, loop.time())
             await asyncio.sleep(next_s - loop.time())
         recorder.record_load_end()
         settled_s = loop.time() + plan.settle_s
-        if running:
-            await asyncio.wait(running, timeout=plan.settle_s * SETTLE_PHASE_FRACTION)
-        for pending in [*retry_tasks, *running]:
-            pending.cancel()
+        if scenario_tasks:
+            await asyncio.wait(scenario_tasks, timeout=plan.settle_s * SETTLE_PHASE_FRACTION)
+        for pending_task in [*retry_tasks, *scenario_tasks]:
+            pending_task.cancel()
     return settled_s
 
 
@@ -239,16 +249,16 @@ async def _resolve_outstanding(recorder: CallRecorder, callers: Scenarios) -> No
         return True
 
     await asyncio.gather(*(_retry_until_answered(answered) for _ in range(RETRY_WORKERS)))
-    left = list(callers.reservation_ids)
+    remaining_ids = list(callers.reservation_ids)
 
     async def ended() -> bool | None:
         """Return True if no reservation is still open, and otherwise None."""
-        for first in range(0, len(left), RESERVATIONS_PER_READ):
+        for first in range(0, len(remaining_ids), RESERVATIONS_PER_READ):
             states = await recorder.read_reservations(
-                FINAL_READ_SCENARIO, left[first : first + RESERVATIONS_PER_READ], 0, DEFAULT_TIMEOUT_S
+                FINAL_READ_SCENARIO, remaining_ids[first : first + RESERVATIONS_PER_READ], 0, DEFAULT_TIMEOUT_S
             )
             if states is None or any(state.state == "OPEN" for state in states):
-                del left[:first]
+                del remaining_ids[:first]
                 return None
         return True
 
