@@ -26,7 +26,10 @@ def time_ordered_ids(count: int, first: int, rng: np.random.Generator) -> npt.ND
 def uniform_batch(
     accounts: npt.NDArray[np.uint64], count: int, first: int, *, ledger: int, rng: np.random.Generator
 ) -> Words:
-    """Build `count` POSTs of 1 to 100 minor units between random distinct accounts, shape (count, 16)."""
+    """Build `count` packed POST transfers of 1 to 100 minor units between random distinct accounts.
+
+    Each transfer is a row of sixteen 64-bit words, so the shape is (count, 16).
+    """
     debit = rng.integers(0, len(accounts), count)
     credit = (debit + 1 + rng.integers(0, len(accounts) - 1, count)) % len(accounts)
     return batch_between(accounts, np.stack((debit, credit), axis=1), first, ledger=ledger, rng=rng)
@@ -40,7 +43,10 @@ def batch_between(
     ledger: int,
     rng: np.random.Generator,
 ) -> Words:
-    """Build a POST of 1 to 100 minor units per (debit, credit) pair of account indexes, shape (len(pairs), 16)."""
+    """Build a packed POST transfer of 1 to 100 minor units per (debit, credit) pair of account indexes.
+
+    Each transfer is a row of sixteen 64-bit words, so the shape is (len(pairs), 16).
+    """
     count = len(pairs)
     rows = np.zeros((count, RECORD_WORDS), np.uint64)
     rows[:, 0:2] = time_ordered_ids(count, first, rng)
@@ -62,8 +68,8 @@ def draw_account_pairs(
     """
     debit = rng.integers(0, len(groups), count)
     credit = (debit + 1 + rng.integers(0, len(groups) - 1, count)) % len(groups)
-    while (wrong := ((groups[debit] == groups[credit]) == crossing) | (debit == credit)).any():
-        credit[wrong] = (credit[wrong] + 1) % len(groups)
+    while (is_unsuitable := ((groups[debit] == groups[credit]) == crossing) | (debit == credit)).any():
+        credit[is_unsuitable] = (credit[is_unsuitable] + 1) % len(groups)
     return np.stack((debit, credit), axis=1)
 
 
@@ -75,7 +81,7 @@ _LEDGER_MASK: Final = np.uint64((1 << 32) - 1)
 
 
 def build_reserves(rows: Words) -> Words:
-    """Convert POST rows into RESERVE rows for the same accounts and amounts, shape (n, 16)."""
+    """Convert `n` packed POST transfers into RESERVE transfers for the same accounts and amounts, shape (n, 16)."""
     reserves = rows.copy()
     reserves[:, 14] |= np.uint64(RESERVATION_TIMEOUT_S) << _TIMEOUT_SHIFT
     reserves[:, 15] = np.uint64(1 | Kind.RESERVE << 16)
@@ -83,7 +89,10 @@ def build_reserves(rows: Words) -> Words:
 
 
 def build_commits(rows: Words, ids: npt.NDArray[np.uint64]) -> Words:
-    """Build the COMMIT row for each reservation in `rows`. `ids` holds the ids of the commits, shape (n, 2)."""
+    """Build a packed COMMIT transfer for each of the `n` packed reservations in `rows`.
+
+    `ids` holds the ids of the commits, shape (n, 2).
+    """
     commits = rows.copy()
     commits[:, 8:10] = rows[:, 0:2]
     commits[:, 0:2] = ids
@@ -96,17 +105,21 @@ def build_commits(rows: Words, ids: npt.NDArray[np.uint64]) -> Words:
 
 
 def expected_balances(batches: list[Words], ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-    """Return credits minus debits per account in minor units, shape (n,). `ids` lists the accounts, shape (n, 2)."""
+    """Return the balance (credits minus debits, in minor units) that these batches should leave on each of `n`
+    accounts, shape (n,).
+
+    `ids` lists the accounts, shape (n, 2).
+    """
     order = np.argsort(_as_sort_keys(ids))
-    ascending = _as_sort_keys(ids)[order]
+    sorted_keys = _as_sort_keys(ids)[order]
     total = np.zeros(len(ids), np.int64)
     for batch in batches:
         amounts = batch[:, 6].astype(np.int64)
-        np.subtract.at(total, order[np.searchsorted(ascending, _as_sort_keys(batch[:, 2:4]))], amounts)
-        np.add.at(total, order[np.searchsorted(ascending, _as_sort_keys(batch[:, 4:6]))], amounts)
+        np.subtract.at(total, order[np.searchsorted(sorted_keys, _as_sort_keys(batch[:, 2:4]))], amounts)
+        np.add.at(total, order[np.searchsorted(sorted_keys, _as_sort_keys(batch[:, 4:6]))], amounts)
     return total
 
 
 def _as_sort_keys(id_pairs: npt.NDArray[np.uint64]) -> npt.NDArray[np.void]:
-    """View each pair of uint64 as one sortable value, shape (n,)."""
+    """View each of `n` ids, given as a pair of uint64, as one sortable value. Shape (n,)."""
     return np.ascontiguousarray(id_pairs).view([("low", "<u8"), ("high", "<u8")]).ravel()

@@ -27,7 +27,7 @@ Stub: TypeAlias = "posting_service_pb2_grpc.PostingServiceAsyncStub"
 
 
 class BulkRun(NamedTuple):
-    """Transfer count, duration and call latencies of one bulk run."""
+    """Transfer count, duration and call latencies from posting one series of packed batches."""
 
     posted: int
     seconds: float
@@ -63,22 +63,22 @@ async def create_accounts(
 
 async def post_batches(stub: Stub, batches: Sequence[bytes], *, in_flight: int = CALLS_IN_FLIGHT) -> BulkRun:
     """Send packed batches with `in_flight` calls at a time; raise RuntimeError unless every transfer is POSTED."""
-    waiting = iter(batches)
+    remaining_batches = iter(batches)
     latencies: list[float] = []
-    posted = 0
+    posted_count = 0
 
     async def caller() -> None:
-        nonlocal posted
-        for packed in waiting:
-            sent = time.perf_counter()
+        nonlocal posted_count
+        for packed in remaining_batches:
+            sent_s = time.perf_counter()
             request = posting_service_pb2.PostTransfersRequest(packed=packed)
             response = await stub.PostTransfers(request, timeout=CALL_S_MAX)
-            latencies.append((time.perf_counter() - sent) * 1e3)
-            posted += _count_posted(response)
+            latencies.append((time.perf_counter() - sent_s) * 1e3)
+            posted_count += _count_posted(response)
 
-    started = time.perf_counter()
+    started_s = time.perf_counter()
     await asyncio.gather(*(caller() for _ in range(in_flight)))
-    return BulkRun(posted, time.perf_counter() - started, tuple(sorted(latencies)))
+    return BulkRun(posted_count, time.perf_counter() - started_s, tuple(sorted(latencies)))
 
 
 def _count_posted(response: posting_service_pb2.PostTransfersResponse) -> int:
@@ -106,7 +106,10 @@ class BulkLoad:
     """A reproducible stream of random batches, together with the balances that they should produce."""
 
     def __init__(self, seed: int, accounts: int = ACCOUNTS) -> None:
-        """Create the stream. The same seed and the same sequence of `take` calls produce the same batches."""
+        """Set up a reproducible source of random transfer batches.
+
+        The same seed and the same sequence of `take` calls produce the same batches.
+        """
         self.ids, self._seed = account_ids(accounts, seed), seed
         self.batches, self.expected = 0, np.zeros(accounts, np.int64)
 

@@ -50,7 +50,10 @@ def print_progress(message: str) -> None:
 
 READY_S_MAX: Final = 180
 STOP_S_MAX: Final = 60
-"""The start and stop timeouts are longer than those of `up`, so that `up` can report its own error first."""
+"""Timeout for stopping a benchmark's cluster.
+
+Like the start timeout, it is longer than that of `posting-engine up`, so that `up` can report its own error first.
+"""
 
 
 class BenchCluster(NamedTuple):
@@ -92,19 +95,19 @@ def running_cluster(folder: Path, *, replicas: int, groups: int = 1, secure: boo
     """Start `posting-engine up` and yield once it serves; stop it with SIGTERM at the end."""
     compile_with_progress()
     print_progress(f"starting {groups} group{'s' * (groups > 1)} of {replicas} replica{'s' * (replicas > 1)}")
-    ready = folder / "ready.json"
+    ready_file = folder / "ready.json"
     command = ["posting-engine", "up", "--folder", str(folder / "cluster"), "--replicas", str(replicas)]
     command += ["--groups", str(groups), *(["--secure"] if secure else [])]
     with (folder / "up.txt").open("wb") as output:
         process = subprocess.Popen(
-            [str(Path(sys.executable).parent / command[0]), *command[1:], "--ready-file", str(ready)],
+            [str(Path(sys.executable).parent / command[0]), *command[1:], "--ready-file", str(ready_file)],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
             env=dict(os.environ),
         )
     try:
-        yield _parse_ready_file(_wait_until_ready(process, ready, folder / "up.txt"), folder / "cluster")
+        yield _parse_ready_file(_wait_until_ready(process, ready_file, folder / "up.txt"), folder / "cluster")
     finally:
         stop(process)
 
@@ -150,16 +153,17 @@ WINDOW_S: Final = 1.0
 IDLE_CPU_SHARE_MAX: Final = 0.08
 """Highest share of one CPU that an idle replica uses. Timers and heartbeats take about a third of this."""
 IDLE_WRITTEN_BYTES_MAX: Final = 256 << 10
-"""Most bytes that all idle replicas together write per window.
+"""Most bytes that all replicas together may write during one sampling window (`WINDOW_S`) and still count as idle.
 
-An idle replica writes only an occasional log marker. A replica that is still merging after a bulk load uses little CPU,
-but it writes megabytes and its syncs delay posts.
+An idle replica writes only an occasional log marker. A replica that is still merging its index files after a bulk load
+uses little CPU, but it writes megabytes and its syncs delay posts.
 """
 REST_S_MAX: Final = 120.0
 
 
 async def wait_until_idle(cluster: BenchCluster) -> float:
-    """Wait until the replicas have finished merging and checkpointing, and return the seconds waited.
+    """Wait until the replicas have finished their background index merges and checkpoints, and return the seconds
+    waited.
 
     Raises RuntimeError if they are still busy after `REST_S_MAX`.
     """
@@ -170,8 +174,8 @@ async def wait_until_idle(cluster: BenchCluster) -> float:
         await asyncio.sleep(WINDOW_S)
         cpu_s_before, cpu_s = cpu_s, cluster.node_cpu_s()
         written_bytes_before, written_bytes = written_bytes, cluster.node_written_bytes()
-        share = (cpu_s - cpu_s_before) / (loop.time() - window_began_s) / len(cluster.node_pids)
-        if share < IDLE_CPU_SHARE_MAX and written_bytes - written_bytes_before < IDLE_WRITTEN_BYTES_MAX:
+        cpu_share = (cpu_s - cpu_s_before) / (loop.time() - window_began_s) / len(cluster.node_pids)
+        if cpu_share < IDLE_CPU_SHARE_MAX and written_bytes - written_bytes_before < IDLE_WRITTEN_BYTES_MAX:
             return loop.time() - began_s
     raise RuntimeError(f"the replicas are still busy after {REST_S_MAX:.0f} s, so idle latency cannot be measured")
 

@@ -55,7 +55,9 @@ class _TransferCosts(NamedTuple):
 
 
 async def measure_cross_group(cluster: BenchCluster, options: CrossOptions) -> dict[str, object]:
-    """Run the comparison on a fresh cluster of several groups and return its metrics."""
+    """Compare the cost of cross-group and local transfers on a fresh cluster of several groups, and return the
+    metrics.
+    """
     rng, ids = np.random.default_rng(options.seed), account_ids(ACCOUNTS, options.seed)
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
@@ -64,7 +66,7 @@ async def measure_cross_group(cluster: BenchCluster, options: CrossOptions) -> d
         local = await bench.measure(crossing=False)
         cross = await bench.measure(crossing=True)
         await bench.wait_until_settled()
-        actual = await read_balances(stub, ids)
+        actual_balances = await read_balances(stub, ids)
     expected = (
         expected_balances([*local.batches, *cross.batches], ids)
         + local.idle.balance_changes
@@ -83,7 +85,7 @@ async def measure_cross_group(cluster: BenchCluster, options: CrossOptions) -> d
         "cross_group_idle_post_ms_p50": round(idle_ms["cross"], 2),
         "cross_group_local_idle_post_ms_p50": round(idle_ms["local"], 2),
         "cross_group_idle_post_ratio": round(idle_ms["cross"] / idle_ms["local"], 2),
-        "cross_group_differences": int((actual != expected).sum()),
+        "cross_group_differences": int((actual_balances != expected).sum()),
     }
 
 
@@ -106,20 +108,23 @@ class _CrossGroupBenchmark:
         async with channel:
             await post_batches(stub, packed[:warm_up])
             await self.wait_until_settled()
-            before = self._cluster.node_cpu_s()
-            bulk = await post_batches(stub, packed[warm_up:])
+            cpu_before_s = self._cluster.node_cpu_s()
+            bulk_run = await post_batches(stub, packed[warm_up:])
             await self.wait_until_settled()
-            cpu_us = (self._cluster.node_cpu_s() - before) / bulk.posted * 1e6
+            cpu_us = (self._cluster.node_cpu_s() - cpu_before_s) / bulk_run.posted * 1e6
         pairs = draw_account_pairs(self._groups, WARM_UP_POSTS + options.idle_posts, crossing=crossing, rng=self._rng)
         await wait_until_idle(self._cluster)
-        warm = await post_one_by_one(
+        warm_up_run = await post_one_by_one(
             self._cluster.router, self._ids, pairs[:WARM_UP_POSTS], LEDGER, self._cluster.credentials
         )
-        idle = await post_one_by_one(
+        idle_run = await post_one_by_one(
             self._cluster.router, self._ids, pairs[WARM_UP_POSTS:], LEDGER, self._cluster.credentials
         )
         return _TransferCosts(
-            bulk, idle._replace(balance_changes=idle.balance_changes + warm.balance_changes), cpu_us, batches
+            bulk_run,
+            idle_run._replace(balance_changes=idle_run.balance_changes + warm_up_run.balance_changes),
+            cpu_us,
+            batches,
         )
 
     def _batch(self, crossing: bool) -> Words:
@@ -131,12 +136,12 @@ class _CrossGroupBenchmark:
         """Wait until no cross-group transaction is open, because commits finish after the caller gets its response."""
         channel, _ = open_stub(self._cluster.router, self._cluster.credentials)
         async with channel:
-            admin = admin_service_pb2_grpc.AdminServiceStub(channel)
+            admin_service = admin_service_pb2_grpc.AdminServiceStub(channel)
             loop = asyncio.get_running_loop()
             until_s = loop.time() + SETTLE_S_MAX
             # Pause first, because an audit reads every open transaction and there may be thousands.
             await asyncio.sleep(SETTLE_PAUSE_S)
-            while _count_open_transactions((await admin.Audit(admin_service_pb2.AuditRequest())).groups):
+            while _count_open_transactions((await admin_service.Audit(admin_service_pb2.AuditRequest())).groups):
                 if loop.time() > until_s:
                     raise RuntimeError(
                         "cross-group transactions are still open, so the results would omit the cost of their commits"

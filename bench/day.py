@@ -47,7 +47,10 @@ BATCH_TRANSFERS: Final = 8000
 BATCHES_PER_ROUND: Final = 32
 CALL_S_MAX: Final = 60.0
 BASELINE_S: Final = 5.0
-"""Duration of the baseline before a job starts, and of the bulk load before the first day is closed."""
+"""Seconds for which live posts are measured before a payroll job starts.
+
+The bulk load also runs this long before the first business day is closed.
+"""
 PAUSE_S: Final = 0.5
 EMPLOYER_NAME: Final = "employer"
 NAMED_ACCOUNTS: Final = (EMPLOYER_NAME, "expense", "accrued", "buyer", "shop")
@@ -94,7 +97,7 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
         async with live_posts(pay, options.live) as posts:
             print_progress("a payroll during live posts")
             await asyncio.sleep(BASELINE_S)
-            before = take_completed(posts)
+            posts_before = take_completed(posts)
             with_live_s = await _run_job(cluster, "payroll", *payroll, "--name", "another")
             during_payroll = take_completed(posts)
             print_progress(f"closing {options.days} days under full load")
@@ -107,19 +110,19 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
         interest_s = await _run_job(cluster, "interest", *terms, *rate_options)
         capitalised_s = await _run_job(cluster, "capitalise", *terms)
     is_closing = [any(begun_s <= post.due_s <= over_s for begun_s, over_s in closes) for post in under_bulk]
-    closing = [post for post, during_close in zip(under_bulk, is_closing, strict=True) if during_close]
-    others = [post for post, during_close in zip(under_bulk, is_closing, strict=True) if not during_close]
+    posts_during_close = [post for post, during_close in zip(under_bulk, is_closing, strict=True) if during_close]
+    other_posts = [post for post, during_close in zip(under_bulk, is_closing, strict=True) if not during_close]
     return {
         "employees": options.employees,
         "payroll_alone_s": round(alone_s, 2),
         "payroll_beside_live_s": round(with_live_s, 2),
         "live_posts_per_s": options.live,
-        **latency_metrics("live_ms_before", before),
+        **latency_metrics("live_ms_before", posts_before),
         **latency_metrics("live_ms_beside_payroll", during_payroll),
         "close_ms_p50": round(float(np.median([over_s - begun_s for begun_s, over_s in closes])) * 1e3, 1),
         "close_ms_worst": round(max(over_s - begun_s for begun_s, over_s in closes) * 1e3, 1),
-        **latency_metrics("live_ms_under_bulk", others),
-        **latency_metrics("live_ms_under_bulk_closing", closing),
+        **latency_metrics("live_ms_under_bulk", other_posts),
+        **latency_metrics("live_ms_under_bulk_closing", posts_during_close),
         "interest_s": round(interest_s, 2),
         "capitalised_s": round(capitalised_s, 2),
     }
@@ -143,8 +146,8 @@ async def _open_accounts(client: AsyncClient, employees: int, since: datetime) -
 
 
 def _write_payroll_file(file: Path, employees: int) -> str:
-    with file.open("w", newline="") as written:
-        table = csv.writer(written)
+    with file.open("w", newline="") as csv_file:
+        table = csv.writer(csv_file)
         table.writerow(("account", "amount"))
         table.writerows((f"name:employee-{number}", f"{2000 + number % 977}.50") for number in range(employees))
     return str(file)
@@ -191,7 +194,7 @@ async def _post_bulk(address: str) -> None:
 
 
 async def _close_days(address: str, days: Sequence[str]) -> list[tuple[float, float]]:
-    """Close each day after a short pause, and return the start and end time of each call."""
+    """Close each business day after a short pause, and return the start and end time of each call."""
     calls = []
     async with open_channel(address) as channel:
         stub: Any = AdminServiceStub(channel)

@@ -33,7 +33,7 @@ NEWEST_TRANSFERS: Final = 50
 ORDERED_BATCHES: Final = 8
 """Number of final batches that are sent one at a time, so that the newest transfers have a known order."""
 SAMPLE_ROW: Final = 7
-"""Index of the row in each batch that is later searched for by reference."""
+"""Index within each batch of the transfer that is later searched for by reference."""
 VERSION_4: Final = np.uint64(0x4 << 52)
 VERSION_BITS: Final = np.uint64(0xF << 52)
 
@@ -62,12 +62,12 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
     channel, stub = open_stub(cluster.router)
     async with channel, AsyncClient(cluster.router) as client:
         await create_accounts(stub, ids, ledger=LEDGER)
-        before = _views_bytes(cluster)
-        began_s, samples, busy = time.monotonic(), list[tuple[bytes, bytes]](), list[bytes]()
+        index_bytes_before = _views_bytes(cluster)
+        began_s, samples, busy_transfer_ids = time.monotonic(), list[tuple[bytes, bytes]](), list[bytes]()
         count = -(-options.millions * 1_000_000 // BATCH_TRANSFERS)
         for first in range(0, count, BATCHES_PER_ROUND):
             print_progress(f"{first * BATCH_TRANSFERS / 1e6:.0f} million transfers are posted")
-            await _post(stub, ids, range(first, min(first + BATCHES_PER_ROUND, count)), rng, samples, busy)
+            await _post(stub, ids, range(first, min(first + BATCHES_PER_ROUND, count)), rng, samples, busy_transfer_ids)
         posted_s = time.monotonic() - began_s
         print_progress("waiting for the indexes, then searching")
         await _find_newest(client, ids[0].tobytes())  # Returns after the indexes have caught up.
@@ -84,15 +84,17 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
 
         async def newest(_: int) -> None:
             found_ids = {match.transfer.id for match in await _find_newest(client, ids[0].tobytes())}
-            if found_ids != set(busy[-NEWEST_TRANSFERS:]):
+            if found_ids != set(busy_transfer_ids[-NEWEST_TRANSFERS:]):
                 raise RuntimeError("the newest transfers of the account are not the ones that were posted last")
 
         return {
             "transfers": count * BATCH_TRANSFERS,
-            "transfers_of_the_busy_account": len(busy),
+            "transfers_of_the_busy_account": len(busy_transfer_ids),
             "posted_s": round(posted_s, 1),
             "listed_after_s": round(listed_s, 1),
-            "index_bytes_per_transfer": round((_views_bytes(cluster) - before) / 3 / (count * BATCH_TRANSFERS), 1),
+            "index_bytes_per_transfer": round(
+                (_views_bytes(cluster) - index_bytes_before) / 3 / (count * BATCH_TRANSFERS), 1
+            ),
             **await _time_searches("by_reference_ms", by_reference, options.searches),
             **await _time_searches("newest_50_ms", newest, options.searches),
         }
@@ -106,7 +108,10 @@ async def _post(
     samples: list[tuple[bytes, bytes]],
     busy_transfer_ids: list[bytes],
 ) -> None:
-    """Post the numbered batches, and record sample references and the busy account's transfer ids."""
+    """Post the batches with the given sequence numbers.
+
+    Record one reference per batch to search for later, and the ids of the transfers that debit the busy account.
+    """
     batches = []
     for number in numbers:
         batch = uniform_batch(ids[1:], BATCH_TRANSFERS, 1 + number * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)

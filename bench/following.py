@@ -89,44 +89,47 @@ def _parse_options() -> argparse.Namespace:
 async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
     load = BulkLoad(options.seed)
     channel, stub = open_stub(cluster.router)
-    unsubscribed: list[BulkRound] = []
-    subscribed: list[BulkRound] = []
+    rounds_alone: list[BulkRound] = []
+    rounds_with_subscriber: list[BulkRound] = []
     reports: list[SubscriberReport] = []
     async with channel:
         await create_accounts(stub, load.ids, ledger=LEDGER)
         for turn in range(options.turns):
             print_progress(f"round {turn + 1} of {options.turns}")
             for has_subscriber in (turn % 2 == 0, turn % 2 == 1):  # Alternate which variant runs first.
-                warm_up, counted = load.take(options.before), load.take(options.batches)
+                warm_up, measured_batches = load.take(options.before), load.take(options.batches)
                 if not has_subscriber:
-                    unsubscribed.append(await _measure_bulk(cluster, stub, warm_up, counted))
+                    rounds_alone.append(await _measure_bulk(cluster, stub, warm_up, measured_batches))
                     continue
                 with _subscriber(cluster.router) as subscriber:
-                    subscribed.append(await _measure_bulk(cluster, stub, warm_up, counted, subscriber.pid))
-                    reports.append(await _wait_for_report(subscriber, len(warm_up) + len(counted)))
-        rate = statistics.median(result.per_s for result in unsubscribed) / 2
+                    rounds_with_subscriber.append(
+                        await _measure_bulk(cluster, stub, warm_up, measured_batches, subscriber.pid)
+                    )
+                    reports.append(await _wait_for_report(subscriber, len(warm_up) + len(measured_batches)))
+        rate = statistics.median(result.per_s for result in rounds_alone) / 2
         print_progress("at half load")
-        steady = load.take(options.half_batches)
+        steady_batches = load.take(options.half_batches)
         with _subscriber(cluster.router) as subscriber:
-            call_ms = await _post_at_rate(stub, steady, rate)
-            half = await _wait_for_report(subscriber, len(steady))
+            call_ms = await _post_at_rate(stub, steady_batches, rate)
+            half_load_report = await _wait_for_report(subscriber, len(steady_batches))
         differences = await load.count_wrong_balances(stub)
     return {
         "replicas": options.replicas,
-        "alone_transfers_per_s": round(statistics.median(result.per_s for result in unsubscribed)),
-        "followed_transfers_per_s": round(statistics.median(result.per_s for result in subscribed)),
+        "alone_transfers_per_s": round(statistics.median(result.per_s for result in rounds_alone)),
+        "followed_transfers_per_s": round(statistics.median(result.per_s for result in rounds_with_subscriber)),
         "cost_share": round(
-            1 - statistics.median(b.per_s / a.per_s for a, b in zip(unsubscribed, subscribed, strict=True)), 3
+            1 - statistics.median(b.per_s / a.per_s for a, b in zip(rounds_alone, rounds_with_subscriber, strict=True)),
+            3,
         ),
-        "alone_cpu_us": round(statistics.median(result.cpu_us for result in unsubscribed), 2),
-        "followed_cpu_us": round(statistics.median(result.cpu_us for result in subscribed), 2),
+        "alone_cpu_us": round(statistics.median(result.cpu_us for result in rounds_alone), 2),
+        "followed_cpu_us": round(statistics.median(result.cpu_us for result in rounds_with_subscriber), 2),
         "behind_s": round(statistics.median(report.catch_up_s for report in reports), 2),
         "subscriber_cpu_us_per_event": round(statistics.median(report.cpu_us for report in reports), 2),
         "half_load_transfers_per_s": round(rate),
         "half_load_call_ms_p50": round(call_ms[0]),
         "half_load_call_ms_p99": round(call_ms[1]),
-        "half_load_lag_ms_p50": round(half.lags_ms[0]),
-        "half_load_lag_ms_p99": round(half.lags_ms[1]),
+        "half_load_lag_ms_p50": round(half_load_report.lags_ms[0]),
+        "half_load_lag_ms_p99": round(half_load_report.lags_ms[1]),
         "differences": differences,
     }
 
@@ -138,7 +141,11 @@ async def _measure_bulk(
     counted: Sequence[bytes],
     subscriber: int | None = None,
 ) -> BulkRound:
-    """Post at full speed and measure the counted batches. `subscriber` is the subscriber's pid, if one is running."""
+    """Post the warm-up batches `before`, then measure throughput and CPU cost while posting the `counted` batches at
+    full speed.
+
+    `subscriber` is the subscriber's pid, if one is running.
+    """
 
     def cpu_s() -> float:
         usages = [*cluster.node_usage(), *cluster.router_usage(), *([read_usage(subscriber)] if subscriber else [])]
@@ -199,8 +206,8 @@ def _run_subscriber(address: str, pipe: Connection) -> None:
                 cpu_s = time.process_time()
                 pipe.send("follows")
             if batch:
-                booked = as_words(batch.packed)[:, TIMESTAMP].astype(np.int64)
-                lags.append((time.time_ns() - booked) / 1e6)
+                booked_ns = as_words(batch.packed)[:, TIMESTAMP].astype(np.int64)
+                lags.append((time.time_ns() - booked_ns) / 1e6)
                 events += len(batch)
             if target is None and pipe.poll():
                 target = pipe.recv()

@@ -32,12 +32,15 @@ class GrowthSample(NamedTuple):
     """Measurements taken after each million transfers."""
 
     million: int
-    """Number of millions posted so far."""
+    """Millions of transfers posted so far."""
     per_s: int
     own_mb: int
-    """Anonymous resident memory of the largest replica."""
+    """Anonymous resident memory of the replica that uses the most, in MB."""
     mapped_mb: int
-    """File-backed resident memory of that replica, which the kernel can reclaim."""
+    """File-backed resident memory, in MB, of the replica that uses the most anonymous memory.
+
+    The operating system can reclaim it.
+    """
     disk_mb: int
     """Disk space used by all replicas."""
 
@@ -67,8 +70,8 @@ async def grow(cluster: BenchCluster, expected_file: Path, options: argparse.Nam
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
         if expected_file.exists():
-            saved = np.load(expected_file)
-            load.expected, load.batches = saved[:-1], int(saved[-1])
+            saved_state = np.load(expected_file)
+            load.expected, load.batches = saved_state[:-1], int(saved_state[-1])
         else:
             await create_accounts(stub, load.ids, ledger=LEDGER)
             # From here on, an interrupted run can be continued.

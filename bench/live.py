@@ -10,7 +10,9 @@ import numpy as np
 
 
 class LivePost(NamedTuple):
-    """Scheduled start and latency of one live post."""
+    """Scheduled start and latency of one single payment that is posted at a steady rate alongside a benchmark's main
+    load.
+    """
 
     due_s: float
     latency_ms: float
@@ -43,9 +45,9 @@ async def live_posts(pay: Callable[[], Awaitable[object]], rate: int) -> AsyncIt
 
 def take_completed(posts: list[LivePost]) -> list[LivePost]:
     """Remove and return the posts that have completed since the previous call."""
-    completed = posts[:]
+    completed_posts = posts[:]
     posts.clear()
-    return completed
+    return completed_posts
 
 
 def latency_metrics(name: str, posts: Sequence[LivePost]) -> dict[str, float]:

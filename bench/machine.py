@@ -31,7 +31,7 @@ def read_cpu_ticks() -> CpuTicks:
 
 
 class MachineConditions:
-    """Tracks machine conditions from its creation until `figures` is called."""
+    """Tracks the machine's speed and load during a benchmark, from this object's creation until `figures` is called."""
 
     def __init__(self) -> None:
         self._load_before, self._fixed_loop_ms_before = os.getloadavg()[0], fixed_loop_ms()
@@ -49,7 +49,10 @@ class MachineConditions:
 
 
 def fixed_loop_ms() -> float:
-    """Return the median milliseconds of a calibration loop. On a shared host this can double within a second."""
+    """Return the median milliseconds that a fixed CPU-bound loop takes, as a measure of machine speed.
+
+    On a shared host this can double within a second.
+    """
     return round(statistics.median(_loop_s() for _ in range(LOOP_SAMPLES)) * 1e3, 1)
 
 

@@ -48,33 +48,35 @@ def main() -> None:
 def _match(address: str, file: Path, options: argparse.Namespace) -> dict[str, object]:
     command = [executable(), "match", str(file), "--account", "name:nostro", "--server", address, "--json"]
     began_s = time.monotonic()
-    done = subprocess.run([*command, "--limit", "0"], stdout=subprocess.PIPE, timeout=COMMAND_S_MAX, check=True)
+    process = subprocess.run([*command, "--limit", "0"], stdout=subprocess.PIPE, timeout=COMMAND_S_MAX, check=True)
     took_s = time.monotonic() - began_s
-    matched = json.loads(done.stdout)["states"]["matched"]
-    if set(matched.values()) != {min(options.lines, options.entries)}:
-        raise RuntimeError(f"expected every line to match, but the matched counts are {matched}")
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
+    matched_counts = json.loads(process.stdout)["states"]["matched"]
+    if set(matched_counts.values()) != {min(options.lines, options.entries)}:
+        raise RuntimeError(f"expected every line to match, but the matched counts are {matched_counts}")
+    child_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return {
         "lines": options.lines,
         "entries": options.entries,
         "match_s": round(took_s, 1),
-        "match_cpu_s": round(used.ru_utime + used.ru_stime, 1),
-        "match_memory_mb": round(used.ru_maxrss * 1024 / 1e6),
+        "match_cpu_s": round(child_usage.ru_utime + child_usage.ru_stime, 1),
+        "match_memory_mb": round(child_usage.ru_maxrss * 1024 / 1e6),
     }
 
 
 def _post(client: Client, count: int) -> list[tuple[str, int]]:
-    """Post entries; return the reference and the amount of each."""
-    ours, others = id_of_name("nostro"), id_of_name("customers")
-    client.create_accounts([Account(ours, 1), Account(others, 1)]).results()
-    posted = [(new_id(), 100 + number % DISTINCT_AMOUNTS) for number in range(count)]
+    """Post `count` transfers from the nostro account that will be reconciled, and return the reference and amount of
+    each.
+    """
+    nostro, customers = id_of_name("nostro"), id_of_name("customers")
+    client.create_accounts([Account(nostro, 1), Account(customers, 1)]).results()
+    payments = [(new_id(), 100 + number % DISTINCT_AMOUNTS) for number in range(count)]
     for start in range(0, count, BATCH_TRANSFERS):
         batch = b"".join(
-            pack(Kind.POST, new_id(), ours, others, amount, 1, bytes(16), reference, 0, Flag.NONE, 0, 0, "")
-            for reference, amount in posted[start : start + BATCH_TRANSFERS]
+            pack(Kind.POST, new_id(), nostro, customers, amount, 1, bytes(16), reference, 0, Flag.NONE, 0, 0, "")
+            for reference, amount in payments[start : start + BATCH_TRANSFERS]
         )
         client.post_batch(batch).results()
-    return [(reference.hex, amount) for reference, amount in posted]
+    return [(reference.hex, amount) for reference, amount in payments]
 
 
 def _generate_statement(booked: list[tuple[str, int]]) -> Iterator[str]:

@@ -74,11 +74,11 @@ def subset_type(noun: str, names: Collection[str]) -> Callable[[str], tuple[str,
     """Return an argparse type for a comma-separated selection from `names`."""
 
     def chosen(text: str) -> tuple[str, ...]:
-        selected = tuple(text.split(","))
-        unknown = sorted(set(selected) - set(names))
-        if unknown:
-            raise argparse.ArgumentTypeError(f"no {noun} {unknown[0]}; choose of {','.join(names)}")
-        return selected
+        selected_names = tuple(text.split(","))
+        unknown_names = sorted(set(selected_names) - set(names))
+        if unknown_names:
+            raise argparse.ArgumentTypeError(f"no {noun} {unknown_names[0]}; choose of {','.join(names)}")
+        return selected_names
 
     return chosen
 
@@ -97,9 +97,9 @@ def parse_positive_seconds(text: str) -> float:
 
 def resolve_program(path: Path) -> Path:
     """Return the absolute path of a program. Raise RuntimeError if the current user cannot run it."""
-    if (resolved := shutil.which(path)) is None:
+    if (program_path := shutil.which(path)) is None:
         raise RuntimeError(f"{path} does not exist or is not executable")
-    return Path(resolved).resolve()
+    return Path(program_path).resolve()
 
 
 def create_report_folder(path: str) -> Path:

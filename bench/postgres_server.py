@@ -14,8 +14,8 @@ def find_postgres_bin() -> Path | None:
     initdb = shutil.which("initdb")
     if initdb:
         return Path(initdb).resolve().parent
-    installed = sorted(DEBIAN_POSTGRES_FOLDER.glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
-    return installed[-1].parent if installed else None
+    initdb_paths = sorted(DEBIAN_POSTGRES_FOLDER.glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
+    return initdb_paths[-1].parent if initdb_paths else None
 
 
 def non_root_prefix(folder: Path) -> list[str]:

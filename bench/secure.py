@@ -33,7 +33,7 @@ PLAIN, SECURE = "plain", "secure"
 
 
 class ClusterUnderTest(NamedTuple):
-    """One of the two clusters, with the client settings used to call it."""
+    """One of the two compared clusters, with or without TLS, and the client settings used to call it."""
 
     cluster: BenchCluster
     credentials: Shown | None
@@ -85,15 +85,15 @@ async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Name
 async def _compare(sides: dict[str, ClusterUnderTest], options: argparse.Namespace) -> dict[str, object]:
     load = BulkLoad(options.seed, ACCOUNTS)
     ids, packed = load.ids, load.take((options.turns + 1) * options.batches)
-    moved = {name: np.zeros(ACCOUNTS, np.int64) for name in sides}
+    balance_changes = {name: np.zeros(ACCOUNTS, np.int64) for name in sides}
     for side in sides.values():
         await create_accounts(side.stub, ids, ledger=LEDGER)
 
     cpu_us: dict[str, list[float]] = defaultdict(list)
 
     async def bulk(name: str, turn: int) -> float:
-        part, before_s = packed[turn * options.batches : (turn + 1) * options.batches], _cpu_s(sides[name])
-        run = await post_batches(sides[name].stub, part)
+        round_batches, before_s = packed[turn * options.batches : (turn + 1) * options.batches], _cpu_s(sides[name])
+        run = await post_batches(sides[name].stub, round_batches)
         cpu_us[f"bulk_cpu_us_{name}"].append((_cpu_s(sides[name]) - before_s) / run.posted * 1e6)
         return run.posted / run.seconds
 
@@ -102,7 +102,7 @@ async def _compare(sides: dict[str, ClusterUnderTest], options: argparse.Namespa
         run = await post_singles(
             side.cluster.router, ids, pairs, LEDGER, in_flight=in_flight, credentials=side.credentials
         )
-        moved[name] += run.balance_changes
+        balance_changes[name] += run.balance_changes
         return run
 
     async def in_flight(name: str, _: int) -> float:
@@ -133,12 +133,16 @@ async def _compare(sides: dict[str, ClusterUnderTest], options: argparse.Namespa
         **{f"idle_post_ms_p50_{name}": round(statistics.median(values), 2) for name, values in latencies.items()},
         "idle_post_ms_more": round(statistics.median(map(float.__sub__, latencies[SECURE], latencies[PLAIN])), 2),
         **{metric: round(statistics.median(values), 2) for metric, values in cpu_us.items()},
-        "differences": sum([await load.count_wrong_balances(side.stub, moved[name]) for name, side in sides.items()]),
+        "differences": sum(
+            [await load.count_wrong_balances(side.stub, balance_changes[name]) for name, side in sides.items()]
+        ),
     }
 
 
 async def _measure_alternately(measure: Callable[[str, int], Awaitable[float]], turns: int) -> dict[str, list[float]]:
-    """Measure both clusters in alternating order, and return their results without the warm-up round."""
+    """Measure the plaintext and TLS clusters in alternating order, and return their results without the warm-up
+    round.
+    """
     results: dict[str, list[float]] = {PLAIN: [], SECURE: []}
     for turn in range(turns + 1):
         for name in (PLAIN, SECURE) if turn % 2 else (SECURE, PLAIN):

@@ -27,8 +27,8 @@ def round_robin_pairs(accounts: int, count: int) -> npt.NDArray[np.int64]:
     """Return about `count` (debit, credit) pairs of distinct account indexes in round-robin order, shape (n, 2)."""
     numbers = np.arange(count)
     pairs: npt.NDArray[np.int64] = np.stack((numbers % accounts, (numbers * 7 + 1) % accounts), axis=1)
-    different: npt.NDArray[np.int64] = pairs[pairs[:, 0] != pairs[:, 1]]
-    return different
+    distinct_pairs: npt.NDArray[np.int64] = pairs[pairs[:, 0] != pairs[:, 1]]
+    return distinct_pairs
 
 
 async def post_singles(
@@ -45,22 +45,22 @@ async def post_singles(
     Raises RuntimeError unless every transfer is POSTED.
     """
     accounts = [row.tobytes() for row in ids]
-    waiting = iter(pairs.tolist())
+    remaining_pairs = iter(pairs.tolist())
     latencies: list[float] = []
 
     async def caller(client: AsyncClient) -> None:
-        for debit_number, credit_number in waiting:
+        for debit_number, credit_number in remaining_pairs:
             debit, credit = accounts[debit_number], accounts[credit_number]
-            sent = time.perf_counter()
+            sent_s = time.perf_counter()
             result = await client.post(debit, credit, 1, ledger=ledger)
-            latencies.append((time.perf_counter() - sent) * 1e3)
+            latencies.append((time.perf_counter() - sent_s) * 1e3)
             if not result.posted:
                 raise RuntimeError(f"a single post ended as {result.outcome.name}")
 
     async with AsyncClient(address, credentials=credentials) as client:
-        started = time.perf_counter()
+        started_s = time.perf_counter()
         await asyncio.gather(*(caller(client) for _ in range(in_flight)))
-        seconds = time.perf_counter() - started
+        seconds = time.perf_counter() - started_s
     return SingleRun(len(latencies), seconds, tuple(sorted(latencies)), _balance_changes(len(ids), pairs))
 
 
@@ -76,7 +76,7 @@ async def post_one_by_one(
 
 
 def _balance_changes(accounts: int, pairs: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-    moved = np.zeros(accounts, np.int64)
-    np.subtract.at(moved, pairs[:, 0], 1)
-    np.add.at(moved, pairs[:, 1], 1)
-    return moved
+    changes = np.zeros(accounts, np.int64)
+    np.subtract.at(changes, pairs[:, 0], 1)
+    np.add.at(changes, pairs[:, 1], 1)
+    return changes

@@ -34,7 +34,9 @@ LOOP: Final = "loop"
 CAUSE_CPU_CONTENTION: Final = "other work on the processors"
 CAUSE_DISK: Final = "the disk, or the host"
 EXPLAINED_SHARE_MIN: Final = 1 / 3
-"""Share of a post's excess over the median latency that a cause must account for."""
+"""Fraction of a slow post's extra latency, above the median, that a candidate cause must explain to be blamed
+for it.
+"""
 
 Times = npt.NDArray[np.float64]
 
@@ -74,7 +76,7 @@ def _list_threads(cluster: BenchCluster) -> list[tuple[str, Path]]:
 def trace_posts(cluster: BenchCluster, accounts: Sequence[bytes], posts: int, slow_ms: float) -> dict[str, object]:
     """Post while sampling thread statistics, and return the metrics. Raise RuntimeError if a post is refused."""
     pairs = round_robin_pairs(len(accounts), WARM_UP_POSTS + posts).tolist()
-    with Client(cluster.router) as client, ExitStack() as opened:
+    with Client(cluster.router) as client, ExitStack() as exit_stack:
 
         def post_ms(debit: int, credit: int) -> float:
             began_s = time.perf_counter()
@@ -85,7 +87,7 @@ def trace_posts(cluster: BenchCluster, accounts: Sequence[bytes], posts: int, sl
         for pair in pairs[:WARM_UP_POSTS]:
             post_ms(*pair)
         names, tasks = zip(*_list_threads(cluster), strict=True)
-        files = [opened.enter_context((task / "schedstat").open("rb", buffering=0)).fileno() for task in tasks]
+        files = [exit_stack.enter_context((task / "schedstat").open("rb", buffering=0)).fileno() for task in tasks]
         latencies_ms, readings = [], [[_read_schedstat(file) for file in files]]
         for pair in pairs[WARM_UP_POSTS:]:
             latencies_ms.append(post_ms(*pair))

@@ -104,31 +104,31 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         await create_accounts(stub, ids, ledger=LEDGER, debit_limits=GENEROUS_LIMITS if options.limits else None)
         packed = [batch.tobytes() for batch in batches]
         await post_batches(stub, packed[:WARM_UP_BATCHES], in_flight=CALLS_IN_FLIGHT)
-        before, client_before, disk_before = cluster.node_usage(), time.process_time(), cluster.data_bytes()
+        nodes_before, client_before, disk_before = cluster.node_usage(), time.process_time(), cluster.data_bytes()
         router_before = cluster.router_usage()
         print_progress(f"bulk: {options.batches} batches of {BATCH_TRANSFERS} transfers")
         bulk = await post_batches(stub, packed[WARM_UP_BATCHES:], in_flight=CALLS_IN_FLIGHT)
-        after, client_after = cluster.node_usage(), time.process_time()
+        nodes_after, client_after = cluster.node_usage(), time.process_time()
         router_after = cluster.router_usage()
         disk = cluster.data_bytes()
         pairs = round_robin_pairs(ACCOUNTS, options.singles)
         print_progress(f"{options.singles} single posts, {SINGLES_IN_FLIGHT} in flight")
-        before_singles = _cpu_s(cluster)
+        cpu_before_singles_s = _cpu_s(cluster)
         singles = await post_singles(
             cluster.router, ids, pairs, LEDGER, in_flight=SINGLES_IN_FLIGHT, credentials=cluster.credentials
         )
-        singles_used = _cpu_us_per_post(before_singles, _cpu_s(cluster), singles.posted / 1e6)
+        singles_cpu_us = _cpu_us_per_post(cpu_before_singles_s, _cpu_s(cluster), singles.posted / 1e6)
         print_progress("waiting until the replicas are idle")
         idle_after_s = await wait_until_idle(cluster)
         print_progress(f"{options.idle_posts} posts, one at a time")
-        before_idle, processors_before = _cpu_s(cluster), read_cpu_ticks()
+        cpu_before_idle_s, processors_before = _cpu_s(cluster), read_cpu_ticks()
         idle_pairs = round_robin_pairs(ACCOUNTS, options.idle_posts)
         idle = await post_one_by_one(cluster.router, ids, idle_pairs, LEDGER, cluster.credentials)
-        idle_used = _cpu_us_per_post(before_idle, _cpu_s(cluster), idle.posted / 1e6)
-        idle_stolen = read_cpu_ticks().stolen_share_since(processors_before)
-        actual = await read_balances(stub, ids)
+        idle_cpu_us = _cpu_us_per_post(cpu_before_idle_s, _cpu_s(cluster), idle.posted / 1e6)
+        idle_stolen_share = read_cpu_ticks().stolen_share_since(processors_before)
+        actual_balances = await read_balances(stub, ids)
     expected = expected_balances(batches, ids) + singles.balance_changes + idle.balance_changes
-    cpu = [(b.cpu_s - a.cpu_s) / bulk.posted * 1e6 for a, b in zip(before, after, strict=True)]
+    cpu = [(b.cpu_s - a.cpu_s) / bulk.posted * 1e6 for a, b in zip(nodes_before, nodes_after, strict=True)]
     router_cpu = sum(b.cpu_s - a.cpu_s for a, b in zip(router_before, router_after, strict=True))
     return {
         "replicas": options.replicas,
@@ -136,15 +136,15 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         "router_cpu_us_per_transfer": round(router_cpu / bulk.posted * 1e6, 3),
         "client_cpu_us_per_transfer": round((client_after - client_before) / bulk.posted * 1e6, 3),
         **_single_metrics(singles, idle),
-        f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us": singles_used,
-        "idle_post_cpu_us": idle_used,
-        "idle_post_stolen_share": idle_stolen,
+        f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us": singles_cpu_us,
+        "idle_post_cpu_us": idle_cpu_us,
+        "idle_post_stolen_share": idle_stolen_share,
         "idle_after_s": round(idle_after_s, 1),
-        "rss_mb_per_replica": round(max(usage.rss_mb for usage in after)),
+        "rss_mb_per_replica": round(max(usage.rss_mb for usage in nodes_after)),
         "bytes_on_disk_per_transfer": round(disk / len(cluster.node_pids) / (count * BATCH_TRANSFERS)),
         "bytes_on_disk_growth_per_transfer": round((disk - disk_before) / len(cluster.node_pids) / bulk.posted),
         "transfers": count * BATCH_TRANSFERS + singles.posted + idle.posted,
-        "differences": int((actual != expected).sum()),
+        "differences": int((actual_balances != expected).sum()),
     }
 
 

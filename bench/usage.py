@@ -16,7 +16,7 @@ class ProcessUsage(NamedTuple):
     cpu_s: float
     """User and system time of all its threads, seconds."""
     rss_mb: float
-    """Resident memory now, MB (10^6 bytes)."""
+    """The process's current resident memory, in MB (10^6 bytes)."""
 
 
 def read_usage(pid: int) -> ProcessUsage:

@@ -82,15 +82,19 @@ def main() -> None:
 
 
 def _run_split_drain(options: argparse.Namespace) -> dict[str, object]:
-    """Drain a split account on a separate cluster that has one group per bucket."""
+    """Run the drain workload, in which many callers spend one account down to zero, on an account that is split into
+    buckets.
+
+    It uses a separate cluster with one group per bucket.
+    """
     with (
         tempfile.TemporaryDirectory(prefix="bench-drain-") as name,
         running_cluster(Path(name), replicas=1, groups=options.buckets) as cluster,
     ):
-        drained, check_result = asyncio.run(_drain_split(cluster, options))
+        drain_result, check_result = asyncio.run(_drain_split(cluster, options))
     if check_result.differences or not check_result.balanced:
         sys.exit("the balances after the drain do not match the posted transfers, so its results are invalid")
-    return {"drain_buckets": options.buckets, **drain_metrics(drained, without=False)}
+    return {"drain_buckets": options.buckets, **drain_metrics(drain_result, without=False)}
 
 
 async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> tuple[DrainResult, ConservationResult]:
@@ -99,18 +103,18 @@ async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> tu
     async with channel:
         await create_workload_accounts(stub, accounts)
     await split_accounts(cluster.router, [accounts.ids[DRAINED_ACCOUNT].tobytes()], options.buckets)
-    rng, sender, moved = (
+    rng, sender, expected_balances = (
         np.random.default_rng(options.seed),
         RetryingSender(cluster.router),
         ExpectedBalances(accounts.ids),
     )
     auditor = ClusterAuditor(cluster.router, options.buckets)
     mix = MixGenerator(accounts, MixShares(0.0, -1.0, 0.0, options.zipf_exponent), rng)
-    drained = await drain(sender, accounts, mix, moved, money=options.drain_money)
-    check_result = await check_conservation(cluster.router, auditor, moved)
+    drain_result = await drain(sender, accounts, mix, expected_balances, money=options.drain_money)
+    check_result = await check_conservation(cluster.router, auditor, expected_balances)
     await sender.close()
     await auditor.close()
-    return drained, check_result
+    return drain_result, check_result
 
 
 async def _run(
@@ -122,7 +126,7 @@ async def _run(
     async with channel:
         await create_workload_accounts(stub, accounts)
     shares = MixShares(options.cross_share, options.hot_cross_share, options.holds_share, options.zipf_exponent)
-    mix, moved, sender = (
+    mix, expected_balances, sender = (
         MixGenerator(accounts, shares, np.random.default_rng(options.seed)),
         ExpectedBalances(accounts.ids),
         RetryingSender(cluster.router),
@@ -132,26 +136,28 @@ async def _run(
     workloads, ratios, payroll, check_results = options.workloads, None, None, list[ConservationResult]()
     figures: dict[str, object] = {name: getattr(options, name) for name in ("groups", "replicas", "seed")}
     if set(workloads) & set(MIXES):
-        ratios = await RatioBenchmark(sender, auditor, journals, mix, moved, _ratio_options(options)).run()
+        ratios = await RatioBenchmark(sender, auditor, journals, mix, expected_balances, _ratio_options(options)).run()
         figures |= ratio_metrics(ratios)
-        check_results.append(await check_conservation(cluster.router, auditor, moved))
-    hot = tuple(name for name in HOT_MIXES if name in workloads)
-    if hot and options.groups > 1:
+        check_results.append(await check_conservation(cluster.router, auditor, expected_balances))
+    hot_mixes = tuple(name for name in HOT_MIXES if name in workloads)
+    if hot_mixes and options.groups > 1:
         await split_accounts(
             cluster.router, [accounts.ids[number].tobytes() for number in (FEES, PAYER)], options.groups
         )
-        hot_options = _ratio_options(options)._replace(mixes=hot)
-        split_ratios = await RatioBenchmark(sender, auditor, journals, mix, moved, hot_options).run()
+        hot_options = _ratio_options(options)._replace(mixes=hot_mixes)
+        split_ratios = await RatioBenchmark(sender, auditor, journals, mix, expected_balances, hot_options).run()
         figures |= ratio_metrics(split_ratios, without=False)
-        check_results.append(await check_conservation(cluster.router, auditor, moved))
+        check_results.append(await check_conservation(cluster.router, auditor, expected_balances))
     if "payroll" in workloads:
-        payroll = await PayrollRun(sender, accounts, mix, moved, _payroll_options(options), options.seed).run()
+        payroll = await PayrollRun(
+            sender, accounts, mix, expected_balances, _payroll_options(options), options.seed
+        ).run()
         figures |= payroll_metrics(payroll)
-        check_results.append(await check_conservation(cluster.router, auditor, moved))
+        check_results.append(await check_conservation(cluster.router, auditor, expected_balances))
     if "drain" in workloads:
         print_progress("the drain")
-        figures |= drain_metrics(await drain(sender, accounts, mix, moved, money=options.drain_money))
-        check_results.append(await check_conservation(cluster.router, auditor, moved))
+        figures |= drain_metrics(await drain(sender, accounts, mix, expected_balances, money=options.drain_money))
+        check_results.append(await check_conservation(cluster.router, auditor, expected_balances))
     await sender.close()
     await auditor.close()
     figures["differences"] = sum(result.differences for result in check_results)

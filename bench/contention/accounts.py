@@ -38,7 +38,9 @@ class WorkloadAccounts(NamedTuple):
     groups: npt.NDArray[np.uint16]
     """The group that owns each account, shape (n,)."""
     ordinary: range
-    """Indexes of the accounts without limits that the traffic mixes use."""
+    """Indexes of the ordinary accounts, which have no balance limit and are the payers and payees of the generated
+    traffic.
+    """
     merchants: range
     employees: range
     """Indexes of the employee accounts, which cannot be overdrawn."""
@@ -69,20 +71,22 @@ async def create_workload_accounts(
     stub: "posting_service_pb2_grpc.PostingServiceAsyncStub", cast: WorkloadAccounts
 ) -> None:
     """Create all accounts. Raise RuntimeError if any account is not created."""
-    limited = np.zeros(len(cast.ids), bool)
-    limited[list(LIMITED_ACCOUNTS)] = True
-    limited[cast.employees.start : cast.employees.stop] = True
-    await _create_with_retries(stub, cast.ids[~limited])
-    await _create_with_retries(stub, cast.ids[limited], AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS)
+    is_limited = np.zeros(len(cast.ids), bool)
+    is_limited[list(LIMITED_ACCOUNTS)] = True
+    is_limited[cast.employees.start : cast.employees.stop] = True
+    await _create_with_retries(stub, cast.ids[~is_limited])
+    await _create_with_retries(stub, cast.ids[is_limited], AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS)
 
 
 async def split_accounts(address: str, accounts: Sequence[bytes], groups: int) -> None:
-    """Split accounts through a router; raises `grpc.aio.AioRpcError`."""
+    """Split each account into one bucket per group, through a router. Raises `grpc.aio.AioRpcError`."""
     channel, _ = open_stub(address)
     async with channel:
-        admin = admin_service_pb2_grpc.AdminServiceStub(channel)
+        admin_service = admin_service_pb2_grpc.AdminServiceStub(channel)
         for account in accounts:
-            await admin.SplitAccount(SplitAccountRequest(account=account, buckets=groups), timeout=CREATED_S_MAX)
+            await admin_service.SplitAccount(
+                SplitAccountRequest(account=account, buckets=groups), timeout=CREATED_S_MAX
+            )
 
 
 async def _create_with_retries(
@@ -90,11 +94,11 @@ async def _create_with_retries(
 ) -> None:
     """Create accounts in chunks, retrying a chunk after a transient error."""
     until_s = time.monotonic() + CREATED_S_MAX
-    parts = [ids[start : start + ACCOUNTS_PER_CALL] for start in range(0, len(ids), ACCOUNTS_PER_CALL)]
-    while parts:
+    id_chunks = [ids[start : start + ACCOUNTS_PER_CALL] for start in range(0, len(ids), ACCOUNTS_PER_CALL)]
+    while id_chunks:
         try:
-            await create_accounts(stub, parts[-1], ledger=LEDGER, flags=flags)
-            parts.pop()
+            await create_accounts(stub, id_chunks[-1], ledger=LEDGER, flags=flags)
+            id_chunks.pop()
         except grpc.aio.AioRpcError as error:
             if error.code() not in RETRYABLE_CODES or time.monotonic() > until_s:
                 raise

@@ -52,7 +52,10 @@ class ClusterAuditor:
                 await asyncio.sleep(SETTLE_PAUSE_S)
 
     async def _has_open_transactions(self, group: int) -> bool:
-        """Check for open transactions by listing only the oldest, because a full audit would stall the group."""
+        """Return whether a group has any open cross-group transaction.
+
+        It lists only the oldest, because a full audit would stall the group.
+        """
         page = await self._admin.ListOpen(ListOpenRequest(groups=[group], page_size=1), timeout=CALL_S_MAX)
         return bool(page.chains)
 
@@ -73,13 +76,13 @@ class ExpectedBalances:
         self.refused = 0
 
     def add(self, batches: Iterable[Words], outcomes: Iterable[Outcomes]) -> None:
-        """Add batches with the outcomes of their rows."""
+        """Update the expected balances from batches of packed transfers, given the outcome of each transfer."""
         for batch, row_outcomes in zip(batches, outcomes, strict=True):
             took_effect = row_outcomes == Outcome.POSTED
-            moves = np.isin(extract_kinds(batch[:, 15]), MONEY_MOVING_KINDS)
-            moving = batch[took_effect & moves]
-            np.subtract.at(self.change, self._find_indexes(moving[:, 2]), moving[:, 6].astype(np.int64))
-            np.add.at(self.change, self._find_indexes(moving[:, 4]), moving[:, 6].astype(np.int64))
+            moves_money = np.isin(extract_kinds(batch[:, 15]), MONEY_MOVING_KINDS)
+            posted_rows = batch[took_effect & moves_money]
+            np.subtract.at(self.change, self._find_indexes(posted_rows[:, 2]), posted_rows[:, 6].astype(np.int64))
+            np.add.at(self.change, self._find_indexes(posted_rows[:, 4]), posted_rows[:, 6].astype(np.int64))
             self.refused += int((~took_effect).sum())
 
     def _find_indexes(self, first_words: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
@@ -88,7 +91,7 @@ class ExpectedBalances:
 
 
 class ConservationResult(NamedTuple):
-    """Result of the conservation check, which decides whether a run is valid."""
+    """Result of checking that no money was created or lost, which decides whether a benchmark run is valid."""
 
     differences: int
     """Number of accounts whose balance differs from the expected balance."""
@@ -103,8 +106,8 @@ class ConservationResult(NamedTuple):
 
 async def check_conservation(address: str, books: ClusterAuditor, moved: ExpectedBalances) -> ConservationResult:
     """Audit every group while it is idle, and compare every balance using linearizable reads."""
-    balanced = await books.is_balanced()
+    is_balanced = await books.is_balanced()
     channel, stub = open_stub(address)
     async with channel:
-        actual = await read_balances(stub, moved.ids)
-    return ConservationResult(int((actual != moved.change).sum()), balanced)
+        actual_balances = await read_balances(stub, moved.ids)
+    return ConservationResult(int((actual_balances != moved.change).sum()), is_balanced)

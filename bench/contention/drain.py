@@ -23,7 +23,7 @@ REFUSALS_PER_CALLER: Final = 3
 
 
 class DrainResult(NamedTuple):
-    """Counts and duration of one drain."""
+    """Transfer counts and duration of one drain workload, in which many callers spend one account down to zero."""
 
     posted: int
     refused: int
@@ -38,9 +38,12 @@ class DrainResult(NamedTuple):
 async def drain(
     sender: RetryingSender, cast: WorkloadAccounts, mix: MixGenerator, moved: ExpectedBalances, *, money: int
 ) -> DrainResult:
-    """Fund the account and spend it. Raise RuntimeError on any outcome but POSTED or INSUFFICIENT_FUNDS."""
-    fund = mix.build_posts(np.array([[BANK, DRAINED_ACCOUNT]]), np.array([money]))
-    moved.add([fund], [await sender.post(fund.tobytes())])
+    """Fund one account with `money` minor units, and let many concurrent callers spend it down to zero.
+
+    Raise RuntimeError on any outcome but POSTED or INSUFFICIENT_FUNDS.
+    """
+    funding_row = mix.build_posts(np.array([[BANK, DRAINED_ACCOUNT]]), np.array([money]))
+    moved.add([funding_row], [await sender.post(funding_row.tobytes())])
     refused_s: list[float] = []
     posted_s: list[float] = []
     shops = np.resize(np.array(cast.ordinary), CALLERS)
@@ -60,10 +63,17 @@ async def drain(
             else:
                 raise RuntimeError(f"a transfer of the drain ended as outcome {outcomes[0]}")
 
-    started = time.perf_counter()
+    started_s = time.perf_counter()
     await asyncio.gather(*(caller(int(shop)) for shop in shops))
     last_sent_s = max(posted_s, default=0.0)
     false_refusals = sum(answered_s < last_sent_s for answered_s in refused_s)
-    posted = len(posted_s)
-    seconds = time.perf_counter() - started
-    return DrainResult(posted, len(refused_s), false_refusals, max(0, posted - money), max(0, money - posted), seconds)
+    posted_count = len(posted_s)
+    seconds = time.perf_counter() - started_s
+    return DrainResult(
+        posted_count,
+        len(refused_s),
+        false_refusals,
+        max(0, posted_count - money),
+        max(0, money - posted_count),
+        seconds,
+    )

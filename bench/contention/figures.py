@@ -14,7 +14,9 @@ DIGITS: Final = 3
 
 
 def ratio_metrics(ratios: MixRates, *, without: bool = True) -> dict[str, object]:
-    """Return each mix's median rate, and the median, lowest and highest ratio to the uniform rate."""
+    """Return each traffic mix's median transfer rate, and the median, lowest and highest ratio of that rate to the rate
+    of uniform traffic.
+    """
     figures: dict[str, object] = {}
     hot_suffix = UNSPLIT_SUFFIX if without else ""
     for mix, per_s in ratios.per_s.items():
@@ -33,8 +35,8 @@ def ratio_metrics(ratios: MixRates, *, without: bool = True) -> dict[str, object
         ]
         figures[f"{name}_cross_share{suffix}"] = round(ratios.crossing[mix], DIGITS)
     if ratios.last_stretch is not None and ratios.last_uniform is not None:
-        last = ratios.last_stretch.per_s / ratios.last_uniform.per_s
-        figures[f"hot_debit_limited_last_stretch_vs_uniform{hot_suffix}"] = round(last, DIGITS)
+        last_ratio = ratios.last_stretch.per_s / ratios.last_uniform.per_s
+        figures[f"hot_debit_limited_last_stretch_vs_uniform{hot_suffix}"] = round(last_ratio, DIGITS)
         figures[f"hot_debit_limited_last_stretch_refused{hot_suffix}"] = ratios.refused
         figures[f"hot_debit_limited_last_stretch_left{hot_suffix}"] = ratios.left
     return figures
@@ -55,7 +57,7 @@ def payroll_metrics(payroll: PayrollResult) -> dict[str, object]:
 
 
 def drain_metrics(drained: DrainResult, *, without: bool = True) -> dict[str, object]:
-    """Return the metrics of a drain."""
+    """Return the JSON metrics of the drain workload, in which many callers spend one account down to zero."""
     suffix = UNSPLIT_SUFFIX if without else ""
     return {
         f"drain_false_refusals{suffix}": drained.false_refusals,

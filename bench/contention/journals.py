@@ -37,19 +37,25 @@ class JournalRows(NamedTuple):
 
 
 class JournalRowCounter:
-    """Reads journal row counts from the replicas' metrics endpoints, given as host:port."""
+    """Reads the numbers of local and cross-group transfers from the replicas' metrics endpoints, given as host:port."""
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self._addresses = addresses
 
     async def rows(self) -> JournalRows:
-        """Return the total rows that all group leaders have applied since they started. May raise OSError."""
+        """Return the numbers of local and cross-group transfers that all group leaders have applied since they started.
+
+        May raise OSError.
+        """
         texts = await asyncio.gather(*(asyncio.to_thread(_fetch_metrics, address) for address in self._addresses))
         return sum((parse_journal_rows(text) for text in texts), JournalRows())
 
 
 def parse_journal_rows(text: str) -> JournalRows:
-    """Parse one replica's metrics. A follower counts as zero, because its leader has counted the same rows."""
+    """Parse the numbers of local and cross-group transfers from one replica's metrics.
+
+    A follower counts as zero, because its leader has counted the same transfers.
+    """
     metrics = ScrapedMetrics(0, text)
     if not metrics.total("is_leader"):
         return JournalRows()

@@ -29,7 +29,7 @@ class MixShares(NamedTuple):
     """Tunable proportions of a traffic mix."""
 
     crossing: float
-    """Share of transfers between ordinary accounts that cross groups.
+    """Fraction of the transfers between ordinary accounts whose two accounts are in different groups.
 
     A negative value leaves it to chance. It has no effect with a single group.
     """
@@ -53,13 +53,16 @@ class MixGenerator:
         self._account_by_rank = rng.permutation(len(cast.ordinary))
 
     def batch(self, name: str, count: int) -> Words:
-        """Build the next batch of the named mix, with at most `count` rows, shape (n, 16)."""
+        """Build the next batch of the named traffic mix, with at most `count` packed transfers.
+
+        Each of the `n` transfers is sixteen 64-bit words, so the shape is (n, 16).
+        """
         transfers = int(count / (1 + self._shares.holds))
         pairs = PAIR_GENERATORS[name](self, transfers)
         rows = self.build_posts(pairs, self._rng.integers(1, AMOUNT_MAX + 1, transfers))
-        local = self._cast.groups[pairs[:, 0]] == self._cast.groups[pairs[:, 1]]
-        reserved = local & (self._rng.random(transfers) < self._shares.holds)
-        return self._insert_reservations(rows, reserved & (np.cumsum(reserved) <= count - transfers))
+        is_local = self._cast.groups[pairs[:, 0]] == self._cast.groups[pairs[:, 1]]
+        is_reserved = is_local & (self._rng.random(transfers) < self._shares.holds)
+        return self._insert_reservations(rows, is_reserved & (np.cumsum(is_reserved) <= count - transfers))
 
     def build_posts(self, pairs: IntArray, amounts: IntArray) -> Words:
         """Build a POST for each (debit, credit) pair of account indexes. `pairs` has shape (n, 2)."""
@@ -75,7 +78,7 @@ class MixGenerator:
         return rows
 
     def _insert_reservations(self, rows: Words, reserved: npt.NDArray[np.bool_]) -> Words:
-        """Replace each selected transfer with a RESERVE row followed by its COMMIT row."""
+        """Replace each transfer selected by `reserved` with a RESERVE transfer followed by its COMMIT."""
         if not reserved.any():
             return rows
         commits = self.build_commits(rows[reserved])
@@ -83,7 +86,9 @@ class MixGenerator:
         return np.insert(rows, np.flatnonzero(reserved) + 1, commits, axis=0)
 
     def build_commits(self, rows: Words) -> Words:
-        """Build the COMMIT row for each reservation, shape (n, 16)."""
+        """Build a packed COMMIT transfer with a new id for each of the `n` packed reservations in `rows`, shape (n,
+        16).
+        """
         ids = time_ordered_ids(len(rows), 1 + 2 * self._id_count, self._rng)
         self._id_count += len(rows)
         return build_commits(rows, ids)
@@ -97,8 +102,8 @@ class MixGenerator:
     def zipf(self, count: int) -> IntArray:
         """Draw account pairs whose payers follow a Zipf distribution."""
         ranks = np.arange(ZIPF_RANK_MIN, len(self._groups) + ZIPF_RANK_MIN) ** -self._shares.zipf_exponent
-        drawn = np.searchsorted(np.cumsum(ranks / ranks.sum()), self._rng.random(count))
-        return self._choose_payees(self._account_by_rank[drawn.clip(0, len(self._groups) - 1)])
+        drawn_ranks = np.searchsorted(np.cumsum(ranks / ranks.sum()), self._rng.random(count))
+        return self._choose_payees(self._account_by_rank[drawn_ranks.clip(0, len(self._groups) - 1)])
 
     def hot_credit(self, count: int) -> IntArray:
         """Draw account pairs that all credit the fee account."""
@@ -113,9 +118,9 @@ class MixGenerator:
         crossing = self._draw_crossing(len(debit), self._shares.crossing)
         credit = (debit + 1 + self._rng.integers(0, len(self._groups) - 1, len(debit))) % len(self._groups)
         for _ in self._bounded_attempts():
-            if not (wrong := self._is_wrong(debit, credit, crossing)).any():
+            if not (is_unsuitable := self._is_wrong(debit, credit, crossing)).any():
                 break
-            credit[wrong] = (credit[wrong] + 1) % len(self._groups)
+            credit[is_unsuitable] = (credit[is_unsuitable] + 1) % len(self._groups)
         return np.stack((debit, credit), axis=1) + self._cast.ordinary.start
 
     def _is_wrong(self, debit: IntArray, credit: IntArray, crossing: IntArray) -> npt.NDArray[np.bool_]:
@@ -125,26 +130,32 @@ class MixGenerator:
 
     def _draw_counterparties(self, hot: int, count: int) -> IntArray:
         """Draw `count` ordinary accounts as counterparties of the hot account."""
-        drawn = self._rng.integers(0, len(self._groups), count)
+        counterparties = self._rng.integers(0, len(self._groups), count)
         crossing = self._draw_crossing(count, self._shares.hot_crossing)
-        home = self._cast.groups[hot]
+        hot_group = self._cast.groups[hot]
         for _ in self._bounded_attempts():
-            if not (wrong := (crossing != _ANY) & ((self._groups[drawn] != home) != crossing)).any():
+            if not (
+                is_unsuitable := (crossing != _ANY) & ((self._groups[counterparties] != hot_group) != crossing)
+            ).any():
                 break
-            drawn[wrong] = (drawn[wrong] + 1) % len(self._groups)
-        return drawn + self._cast.ordinary.start
+            counterparties[is_unsuitable] = (counterparties[is_unsuitable] + 1) % len(self._groups)
+        return counterparties + self._cast.ordinary.start
 
     def _bounded_attempts(self) -> Iterator[None]:
-        """Yield once per candidate account, and then raise RuntimeError because no candidate was suitable."""
+        """Bound a search for a suitable counterparty: yield once per candidate account, and then raise RuntimeError
+        because none was suitable.
+        """
         yield from itertools.repeat(None, len(self._groups) + 1)
         raise RuntimeError(NO_PARTNER)
 
     def _draw_crossing(self, count: int, share: float) -> IntArray:
-        """Draw whether each transfer crosses groups: 1, 0 or `_ANY`."""
+        """Randomly decide for each of `count` transfers whether it must cross groups (1), must stay within one group
+        (0), or may do either (`_ANY`).
+        """
         if share < 0:
             return np.full(count, _ANY)
-        possible = len(set(self._cast.groups.tolist())) > 1
-        return ((self._rng.random(count) < share) & possible).astype(np.int64)
+        has_many_groups = len(set(self._cast.groups.tolist())) > 1
+        return ((self._rng.random(count) < share) & has_many_groups).astype(np.int64)
 
 
 PAIR_GENERATORS: Final[dict[str, Callable[[MixGenerator, int], IntArray]]] = {

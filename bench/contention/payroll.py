@@ -53,10 +53,12 @@ class PayrollOptions(NamedTuple):
 
 
 class LatencySample(NamedTuple):
-    """Scheduled start and latency of one live payment."""
+    """Scheduled start and latency of one live payment, which is a single customer payment that runs alongside the
+    payroll.
+    """
 
     due_s: float
-    """Scheduled start, relative to the start of the "before" phase."""
+    """The payment's scheduled start, in seconds since measurement began with the phase before the payrolls."""
     latency_ms: float
 
 
@@ -64,7 +66,7 @@ class PayrollResult(NamedTuple):
     """Measurements of one payroll workload."""
 
     samples: dict[str, list[LatencySample]]
-    """Samples per phase, ordered by scheduled start."""
+    """Latency samples for each phase (before, during and after the payrolls), ordered by scheduled start."""
     bounds_s: tuple[float, float]
     """Start and end of the payroll phase."""
     paid: SliceResult
@@ -92,7 +94,10 @@ class _ScheduledPayment(NamedTuple):
     """The packed transfer, shape (1, 16)."""
     number: int
     after: int | None
-    """Number of the reservation that this payment captures, if any."""
+    """If this payment is a card capture, the sequence number of the scheduled payment that made its reservation.
+
+    Otherwise None.
+    """
 
 
 class PayrollRun:
@@ -116,29 +121,33 @@ class PayrollRun:
         self._outcomes: list[Outcomes] = []
 
     async def run(self) -> PayrollResult:
-        """Fund the accounts, warm up, and measure all three phases. Raise RuntimeError if a payment is refused."""
+        """Fund the accounts, warm up, and measure payment latency before, during and after the payrolls.
+
+        Raise RuntimeError if a payment is refused.
+        """
         options = self._options
         wages = self._build_wages()
         await self._fund(wages)
         starts_s, ends_s = options.phase_s, options.phase_s + options.during_s
         print_progress(f"live payments for {ends_s + options.phase_s:.0f} s, with payrolls after {starts_s:.0f} s")
-        live = self._schedule_live_payments(WARM_UP_S + ends_s + options.phase_s)
+        live_payments = self._schedule_live_payments(WARM_UP_S + ends_s + options.phase_s)
         sent_again = self._sender.sent_again
-        started = time.perf_counter() + WARM_UP_S
-        _, (paid, late_s) = await asyncio.gather(
-            self._send_live_payments(live, started), self._pay(wages, started + starts_s)
+        started_s = time.perf_counter() + WARM_UP_S
+        _, (wages_result, late_s) = await asyncio.gather(
+            self._send_live_payments(live_payments, started_s), self._pay(wages, started_s + starts_s)
         )
         self._moved.add([np.concatenate(self._rows)], [np.concatenate(self._outcomes)])
-        ordered = sorted(self._samples)
+        ordered_samples = sorted(self._samples)
         bounds = {"before": (0.0, starts_s), "during": (starts_s, ends_s), "after": (ends_s, ends_s + options.phase_s)}
         samples = {
-            name: [sample for sample in ordered if begin <= sample.due_s < end] for name, (begin, end) in bounds.items()
+            name: [sample for sample in ordered_samples if begin <= sample.due_s < end]
+            for name, (begin, end) in bounds.items()
         }
-        if empty := [name for name, phase_samples in samples.items() if not phase_samples]:
-            raise RuntimeError(f"no live payment was due {empty[0]} the payrolls: choose a higher --live-rate")
-        payroll_count = paid.rows / len(self._cast.employees)
+        if empty_phases := [name for name, phase_samples in samples.items() if not phase_samples]:
+            raise RuntimeError(f"no live payment was due {empty_phases[0]} the payrolls: choose a higher --live-rate")
+        payroll_count = wages_result.rows / len(self._cast.employees)
         return PayrollResult(
-            samples, (starts_s, ends_s), paid, late_s, payroll_count, self._sender.sent_again - sent_again
+            samples, (starts_s, ends_s), wages_result, late_s, payroll_count, self._sender.sent_again - sent_again
         )
 
     async def _fund(self, wages: list[Words]) -> None:
@@ -146,14 +155,14 @@ class PayrollRun:
         employees = np.array(self._cast.employees)
         pairs = np.stack((np.full(len(employees), BANK), employees), axis=1)
         batches = [
-            self._mix.build_posts(part, np.full(len(part), EMPLOYEE_FUNDS))
-            for part in np.array_split(pairs, -(-len(pairs) // BATCH_ROWS))
+            self._mix.build_posts(pair_chunk, np.full(len(pair_chunk), EMPLOYEE_FUNDS))
+            for pair_chunk in np.array_split(pairs, -(-len(pairs) // BATCH_ROWS))
         ]
         money = sum(int(batch[:, 6].sum()) for batch in wages)
         batches.append(self._mix.build_posts(np.array([[BANK, EMPLOYER]]), np.array([money])))
-        done = await post_all(self._sender, batches, in_flight=self._options.in_flight)
-        require_posted(done.outcomes)
-        self._moved.add(batches, done.outcomes)
+        funding_result = await post_all(self._sender, batches, in_flight=self._options.in_flight)
+        require_posted(funding_result.outcomes)
+        self._moved.add(batches, funding_result.outcomes)
 
     def _build_wages(self) -> list[Words]:
         """Build enough wage batches to fill the payroll phase."""
@@ -161,18 +170,18 @@ class PayrollRun:
         employees = np.resize(np.array(self._cast.employees), count)
         pairs = np.stack((np.full(count, EMPLOYER), employees), axis=1)
         return [
-            self._mix.build_posts(part, self._rng.integers(1, WAGE_MAX + 1, len(part)))
-            for part in np.array_split(pairs, -(-count // BATCH_ROWS))
+            self._mix.build_posts(pair_chunk, self._rng.integers(1, WAGE_MAX + 1, len(pair_chunk)))
+            for pair_chunk in np.array_split(pairs, -(-count // BATCH_ROWS))
         ]
 
     async def _pay(self, wages: list[Words], start: float) -> tuple[SliceResult, float]:
         """Post the wage batches on schedule. Return the result and the delay of the last response."""
         await asyncio.sleep(start - time.perf_counter())
         rate = self._options.payroll_per_s
-        paid = await post_all(self._sender, wages, in_flight=BATCHES_IN_FLIGHT_MAX, rate=rate)
-        require_posted(paid.outcomes)
-        self._moved.add(wages, paid.outcomes)
-        return paid, paid.seconds - (paid.rows - len(wages[-1])) / rate
+        wages_result = await post_all(self._sender, wages, in_flight=BATCHES_IN_FLIGHT_MAX, rate=rate)
+        require_posted(wages_result.outcomes)
+        self._moved.add(wages, wages_result.outcomes)
+        return wages_result, wages_result.seconds - (wages_result.rows - len(wages[-1])) / rate
 
     # -- live payments
 
@@ -216,15 +225,15 @@ class PayrollRun:
         self._completions = {payment.number: loop.create_future() for payment in live}
         # Garbage collection can pause this process for over 50 ms, which would count as engine latency.
         gc.freeze()
-        running: set[asyncio.Task[None]] = set()
+        payment_tasks: set[asyncio.Task[None]] = set()
         for payment in live:
             wait_s = started + payment.at_s - time.perf_counter()
             if wait_s > 0:
                 await asyncio.sleep(wait_s)
             task = asyncio.create_task(self._send_payment(payment, started))
-            running.add(task)
-            task.add_done_callback(partial(self._discard_if_successful, running))
-        await asyncio.gather(*running)
+            payment_tasks.add(task)
+            task.add_done_callback(partial(self._discard_if_successful, payment_tasks))
+        await asyncio.gather(*payment_tasks)
 
     @staticmethod
     def _discard_if_successful(running: "set[asyncio.Task[None]]", task: "asyncio.Task[None]") -> None:
@@ -233,12 +242,12 @@ class PayrollRun:
             running.discard(task)
 
     async def _send_payment(self, payment: _ScheduledPayment, started: float) -> None:
-        due = started + payment.at_s
+        due_s = started + payment.at_s
         if payment.after is not None and not self._completions[payment.after].done():
             await self._completions[payment.after]
-            due = max(due, time.perf_counter())
+            due_s = max(due_s, time.perf_counter())
         outcomes = await self._sender.post(payment.row.tobytes())
-        self._samples.append(LatencySample(payment.at_s, (time.perf_counter() - due) * 1e3))
+        self._samples.append(LatencySample(payment.at_s, (time.perf_counter() - due_s) * 1e3))
         self._rows.append(payment.row)
         self._outcomes.append(outcomes)
         require_posted([outcomes])
@@ -248,6 +257,8 @@ class PayrollRun:
 def require_posted(outcomes: Iterable[Outcomes]) -> None:
     """Raise RuntimeError unless every transfer was posted."""
     for row_outcomes in outcomes:
-        wrong = row_outcomes[row_outcomes != Outcome.POSTED]
-        if len(wrong):
-            raise RuntimeError(f"{len(wrong)} transfers were not posted: outcomes {np.unique(wrong).tolist()}")
+        wrong_outcomes = row_outcomes[row_outcomes != Outcome.POSTED]
+        if len(wrong_outcomes):
+            raise RuntimeError(
+                f"{len(wrong_outcomes)} transfers were not posted: outcomes {np.unique(wrong_outcomes).tolist()}"
+            )

@@ -62,7 +62,7 @@ class RetryingSender:
 
 
 class SliceResult(NamedTuple):
-    """Row count, duration and outcomes of one series of batches."""
+    """Transfer count, duration and outcomes from posting one series of batches."""
 
     rows: int
     seconds: float
@@ -71,27 +71,29 @@ class SliceResult(NamedTuple):
 
     @property
     def per_s(self) -> float:
-        """Rows per second."""
+        """Transfers per second over this series of batches."""
         return self.rows / self.seconds
 
 
 async def post_all(
     sender: RetryingSender, batches: Sequence[Words], *, in_flight: int, rate: float = 0.0
 ) -> SliceResult:
-    """Send batches with `in_flight` concurrent calls, at `rate` rows per second or at full speed if `rate` is 0."""
+    """Send batches with `in_flight` concurrent calls, at `rate` transfers per second or at full speed if `rate`
+    is 0.
+    """
     packed = [batch.tobytes() for batch in batches]
     outcomes: list[Outcomes] = [np.empty(0, np.uint16)] * len(batches)
     due_s = _schedule_batches(batches, rate)
-    waiting = iter(range(len(batches)))
-    started = time.perf_counter()
+    remaining_numbers = iter(range(len(batches)))
+    started_s = time.perf_counter()
 
     async def caller() -> None:
-        for number in waiting:
-            await asyncio.sleep(max(0.0, due_s[number] - (time.perf_counter() - started)))
+        for number in remaining_numbers:
+            await asyncio.sleep(max(0.0, due_s[number] - (time.perf_counter() - started_s)))
             outcomes[number] = await sender.post(packed[number])
 
     await asyncio.gather(*(caller() for _ in range(in_flight)))
-    return SliceResult(sum(map(len, batches)), time.perf_counter() - started, outcomes)
+    return SliceResult(sum(map(len, batches)), time.perf_counter() - started_s, outcomes)
 
 
 def _schedule_batches(batches: Sequence[Words], rate: float) -> list[float]:

@@ -43,7 +43,7 @@ class _CallerReport(NamedTuple):
     steps: int
     ended_s: float
     latencies: bytes
-    """An encoded histogram."""
+    """The caller's call latencies, as an encoded HDR histogram of microseconds."""
     cpu_s: float
 
 
@@ -51,10 +51,10 @@ class _CallerProcess:
     """The benchmark's handle on one caller process."""
 
     def __init__(self, context: "multiprocessing.context.ForkServerContext", share: _CallerWork) -> None:
-        self._pipe, other = context.Pipe()
-        self._process = context.Process(target=_run_caller, args=(other, share), daemon=True)
+        self._pipe, child_pipe = context.Pipe()
+        self._process = context.Process(target=_run_caller, args=(child_pipe, share), daemon=True)
         self._process.start()
-        other.close()
+        child_pipe.close()
 
     def send(self, started_s: float) -> None:
         self._pipe.send(started_s)
@@ -85,10 +85,10 @@ def run_blocking_callers(peer: Peer, mix: PeerWorkload, words: Words, pace: Pace
     """
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(list(PRELOADED_MODULES))
-    shares = [words[number :: mix.callers] for number in range(mix.callers)]
+    rows_by_caller = [words[number :: mix.callers] for number in range(mix.callers)]
     callers = [
-        _CallerProcess(context, _CallerWork(peer, share, pace, number, mix.callers))
-        for number, share in enumerate(shares)
+        _CallerProcess(context, _CallerWork(peer, caller_rows, pace, number, mix.callers))
+        for number, caller_rows in enumerate(rows_by_caller)
     ]
     try:
         for caller in callers:

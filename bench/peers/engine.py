@@ -52,7 +52,9 @@ class EnginePeer:
         return None if self._certificates is None else credentials_of(*self._certificates)
 
     def prepare_call(self, words: Words) -> Call:
-        """Convert rows into packed records, or into a `SingleTransfer` if there is only one row."""
+        """Convert packed transfers into one request for the client: their bytes, or a `SingleTransfer` if there is only
+        one transfer.
+        """
         if len(words) > 1:
             return words.tobytes()
         row = words[0]
@@ -106,12 +108,12 @@ class StandardGrpcPeer(EnginePeer):
     def blocking_caller(self) -> Iterator[BlockingPoster]:
         """Open a channel and post by the generated stub."""
         credentials = self._credentials()
-        opened = (
+        new_channel = (
             grpc.insecure_channel(self._address)
             if credentials is None
             else grpc.secure_channel(self._address, credentials)
         )
-        with opened as channel:
+        with new_channel as channel:
             stub = posting_service_pb2_grpc.PostingServiceStub(channel)
 
             def post(call: SingleTransfer) -> None:
@@ -145,9 +147,9 @@ class EngineServers:
     def usage(self) -> Mapping[str, ProcessTreeUsage]:
         """Return the resource usage of each replica and router."""
         cluster = self._cluster
-        named = {f"replica {number}": pid for number, pid in enumerate(cluster.node_pids, 1)}
-        named |= {f"router {number}": pid for number, pid in enumerate(cluster.router_pids, 1)}
-        return {name: read_tree_usage(pid) for name, pid in named.items()}
+        pids_by_name = {f"replica {number}": pid for number, pid in enumerate(cluster.node_pids, 1)}
+        pids_by_name |= {f"router {number}": pid for number, pid in enumerate(cluster.router_pids, 1)}
+        return {name: read_tree_usage(pid) for name, pid in pids_by_name.items()}
 
     def data_bytes(self) -> int:
         """Return the disk space used by all replicas."""

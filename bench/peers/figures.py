@@ -10,7 +10,9 @@ ENGINE_NAME: Final = "posting-engine"
 DIGITS: Final = 3
 
 Runs: TypeAlias = Mapping[str, Mapping[str, Sequence[MeasurementResult]]]
-"""The run of each round, by mix and then by system."""
+"""The measurement from each benchmark round, keyed by workload name and then by the name of the compared ledger
+system.
+"""
 
 
 def build_metrics(runs: Runs) -> dict[str, object]:
@@ -34,9 +36,9 @@ def count_wrong_balances(runs: Runs) -> int:
 def _mix_metrics(runs_by_system: Mapping[str, Sequence[MeasurementResult]]) -> dict[str, object]:
     metrics: dict[str, object] = {name: system_metrics(runs) for name, runs in runs_by_system.items()}
     if ENGINE_NAME in runs_by_system:
-        ours = median(runs_by_system[ENGINE_NAME], lambda run: run.per_s)
+        engine_per_s = median(runs_by_system[ENGINE_NAME], lambda run: run.per_s)
         metrics["ratios"] = {
-            name: _round_significant(ours / median(runs, lambda run: run.per_s))
+            name: _round_significant(engine_per_s / median(runs, lambda run: run.per_s))
             for name, runs in runs_by_system.items()
             if name != ENGINE_NAME
         }
@@ -44,7 +46,7 @@ def _mix_metrics(runs_by_system: Mapping[str, Sequence[MeasurementResult]]) -> d
 
 
 def system_metrics(runs: Sequence[MeasurementResult]) -> dict[str, object]:
-    """Return the metrics of one mix on one system."""
+    """Return the throughput, latency and resource metrics of one workload on one of the compared ledger systems."""
     metrics: dict[str, object] = {
         "transfers_per_s": round(median(runs, lambda run: run.per_s)),
         "transfers_per_s_each": [round(run.per_s) for run in runs],
@@ -71,7 +73,9 @@ def has_usage(runs: Sequence[MeasurementResult]) -> bool:
 
 
 def sustained_per_s(ramp: Sequence[RampStep]) -> float:
-    """Return the highest rate of the ramp that the system sustained."""
+    """Return the highest target rate, in transfers per second, that the system sustained in a series of rising fixed
+    rates.
+    """
     return max((rung.target_per_s for rung in ramp if rung.is_sustained), default=0.0)
 
 

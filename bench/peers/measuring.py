@@ -21,7 +21,7 @@ WARM_UP_S: Final = 0.7
 HEADROOM_FACTOR: Final = 1.5
 """Safety factor on the number of transfers to generate, so that callers do not run out."""
 RAMP_FRACTIONS: Final = (0.25, 0.5, 0.7, 0.8, 0.9, 1.0, 1.1, 1.25)
-"""Rates of the ramp, as fractions of the full-speed rate."""
+"""The rising fixed rates at which latency is measured, as fractions of the system's full-speed rate."""
 SUSTAINED_SHARE_MIN: Final = 0.95
 """Share of the target rate that a system must reach for the rate to count as sustained."""
 
@@ -32,14 +32,17 @@ class MeasurementOptions(NamedTuple):
     accounts: int
     seconds: float
     rung_s: float
-    """Duration of each ramp step, or 0 to skip the ramp."""
+    """Seconds to spend at each of the rising fixed rates, or 0 to skip the fixed-rate phase."""
     seed: int
     rates: tuple[float, ...] = ()
-    """Ramp rates in transfers per second. If empty, fractions of the full-speed rate are used."""
+    """The rising fixed rates at which to measure latency, in transfers per second.
+
+    If empty, fractions of the full-speed rate are used.
+    """
 
 
 class RampStep(NamedTuple):
-    """Target rate, achieved rate and latencies of one ramp step."""
+    """Target rate, achieved rate and latencies at one of the rising fixed rates of a load test."""
 
     target_per_s: float
     per_s: float
@@ -53,7 +56,10 @@ class RampStep(NamedTuple):
 
 
 class MeasurementResult(NamedTuple):
-    """Results of one mix on one system. CPU and disk values cover only the full-speed phase."""
+    """Results of one workload on one of the compared ledger systems.
+
+    CPU and disk values cover only the full-speed phase.
+    """
 
     per_s: float
     latencies: HdrHistogram
@@ -71,7 +77,10 @@ class MeasurementResult(NamedTuple):
 
 
 def measure(system: System, mix: PeerWorkload, wanted: MeasurementOptions, folder: Path) -> MeasurementResult:
-    """Start the system's servers in an empty folder and measure the mix. Raise RuntimeError if anything fails."""
+    """Start a ledger system's servers in an empty folder and measure one workload on them.
+
+    Raise RuntimeError if anything fails.
+    """
     with system.running(folder) as servers:
         return _Measurement(servers, mix, wanted).run()
 
@@ -88,40 +97,43 @@ class _Measurement:
     def run(self) -> MeasurementResult:
         mix, options, servers = self._mix, self._options, self._servers
         asyncio.run(servers.peer.create_accounts(self._ids))
-        warm = self._send(Pace(WARM_UP_S), mix.warm_up_steps)
-        before, disk_before = servers.usage(), servers.data_bytes()
-        sent = self._send(Pace(options.seconds), self._estimate_steps(warm, options.seconds))
-        after, disk_after = servers.usage(), servers.data_bytes()
-        if not (transfers := _count_transfers(mix, sent)):
+        warm_up_result = self._send(Pace(WARM_UP_S), mix.warm_up_steps)
+        usage_before, disk_before = servers.usage(), servers.data_bytes()
+        load_result = self._send(Pace(options.seconds), self._estimate_steps(warm_up_result, options.seconds))
+        usage_after, disk_after = servers.usage(), servers.data_bytes()
+        if not (transfers := _count_transfers(mix, load_result)):
             raise RuntimeError(f"nothing was answered within {options.seconds:g} s: choose more --seconds")
-        ramp = self._ramp(sent)
-        actual = asyncio.run(servers.peer.balances(self._ids))
+        ramp = self._ramp(load_result)
+        actual_balances = asyncio.run(servers.peer.balances(self._ids))
         return MeasurementResult(
-            transfers / sent.seconds,
-            sent.latencies,
-            {"callers": sent.cpu_s / transfers * 1e6}
-            | {name: (after[name].cpu_s - usage.cpu_s) / transfers * 1e6 for name, usage in before.items()},
-            {name: usage.memory_mb for name, usage in after.items()},
-            {name: _bytes_written_between(before[name], usage) / transfers for name, usage in after.items()},
+            transfers / load_result.seconds,
+            load_result.latencies,
+            {"callers": load_result.cpu_s / transfers * 1e6}
+            | {name: (usage_after[name].cpu_s - usage.cpu_s) / transfers * 1e6 for name, usage in usage_before.items()},
+            {name: usage.memory_mb for name, usage in usage_after.items()},
+            {
+                name: _bytes_written_between(usage_before[name], usage) / transfers
+                for name, usage in usage_after.items()
+            },
             None if disk_before is None or disk_after is None else (disk_after - disk_before) / transfers,
             ramp,
-            int((actual != self._expected).sum()),
+            int((actual_balances != self._expected).sum()),
         )
 
     def _ramp(self, fastest: LoadResult) -> tuple[RampStep, ...]:
         """Raise the rate step by step until the system cannot sustain it."""
-        rungs: list[RampStep] = []
+        ramp_steps: list[RampStep] = []
         seconds, per_s = self._options.rung_s, _count_transfers(self._mix, fastest) / fastest.seconds
         for due_per_s in (self._options.rates or [share * per_s for share in RAMP_FRACTIONS]) if seconds else ():
             steps_per_s = due_per_s / self._mix.rows_per_step
             warm_up = self._mix.callers * WARM_UP_POSTS if self._mix.blocking else 0
-            sent = self._send(Pace(seconds, steps_per_s), int(steps_per_s * seconds) + 1 + warm_up)
+            load_result = self._send(Pace(seconds, steps_per_s), int(steps_per_s * seconds) + 1 + warm_up)
             # A caller that finishes early has run out of work, so count at least the planned duration.
-            achieved_per_s = _count_transfers(self._mix, sent) / max(sent.seconds, seconds)
-            rungs.append(RampStep(due_per_s, achieved_per_s, sent.latencies))
-            if not rungs[-1].is_sustained:
+            achieved_per_s = _count_transfers(self._mix, load_result) / max(load_result.seconds, seconds)
+            ramp_steps.append(RampStep(due_per_s, achieved_per_s, load_result.latencies))
+            if not ramp_steps[-1].is_sustained:
                 break
-        return tuple(rungs)
+        return tuple(ramp_steps)
 
     def _estimate_steps(self, before: LoadResult, seconds: float) -> int:
         per_s = _count_transfers(self._mix, before) / before.seconds / self._mix.rows_per_step
@@ -132,13 +144,13 @@ class _Measurement:
         mix = self._mix
         rows = mix.transfers(self._ids, steps, time.time_ns(), self._rng)
         if mix.blocking:
-            sent = run_blocking_callers(self._servers.peer, mix, rows, pace)
+            load_result = run_blocking_callers(self._servers.peer, mix, rows, pace)
         else:
-            sent = asyncio.run(run_async_callers(self._servers.peer, mix, rows, pace))
-        shares = [rows[number :: len(sent.steps)] for number in range(len(sent.steps))]
-        posted_rows = [share[: steps * mix.rows] for share, steps in zip(shares, sent.steps, strict=True)]
+            load_result = asyncio.run(run_async_callers(self._servers.peer, mix, rows, pace))
+        shares = [rows[number :: len(load_result.steps)] for number in range(len(load_result.steps))]
+        posted_rows = [share[: steps * mix.rows] for share, steps in zip(shares, load_result.steps, strict=True)]
         self._expected += expected_balances(posted_rows, self._ids)
-        return sent
+        return load_result
 
 
 def _count_transfers(mix: PeerWorkload, sent: LoadResult) -> int:

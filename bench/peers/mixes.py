@@ -23,7 +23,10 @@ class PeerWorkload(NamedTuple):
     callers: int
     """Number of concurrent callers, each with one call in flight."""
     warm_up_steps: int
-    """Total steps of the warm-up run, which is used to estimate how many steps the timed run needs."""
+    """Number of steps in the warm-up run, whose speed is used to estimate how many the timed run needs.
+
+    A step is one call, or a reserve call and its commit call.
+    """
     blocking: bool = False
     """Whether each caller is a separate process with a blocking client. Otherwise all share one event loop."""
     is_hot: bool = False
@@ -33,11 +36,16 @@ class PeerWorkload(NamedTuple):
 
     @property
     def rows_per_step(self) -> int:
-        """Number of transfers that a caller sends in one step."""
+        """Number of transfers that a caller sends in one step, which is one call, or a reserve call and its commit
+        call.
+        """
         return self.rows * (2 if self.holds else 1)
 
     def transfers(self, accounts: Ids, steps: int, first: int, rng: np.random.Generator) -> Words:
-        """Build the POSTs for `steps` steps, with ids counting from `first`, shape (steps * rows, 16)."""
+        """Build the packed POST transfers for `steps` batches of this workload, with ids counting from `first`.
+
+        Shape (steps * rows, 16).
+        """
         count = steps * self.rows
         debit = rng.integers(1 if self.is_hot else 0, len(accounts), count)
         credit = (debit + 1 + rng.integers(0, len(accounts) - 1, count)) % len(accounts)
@@ -49,7 +57,9 @@ class PeerWorkload(NamedTuple):
         return records
 
     def steps(self, words: Words) -> Iterator[tuple[Words, ...]]:
-        """Divide transfers into steps. A step is a sequence of calls that one caller sends in order."""
+        """Divide packed transfers into steps, which are the calls that one caller sends in order: one batch, or a batch
+        of reservations and then their commits.
+        """
         for start in range(0, len(words), self.rows):
             batch = words[start : start + self.rows]
             yield (build_reserves(batch), build_commits(batch, batch[:, 0:2] | _TOP_BIT)) if self.holds else (batch,)

@@ -23,7 +23,8 @@ class Pace(NamedTuple):
 
     seconds: float
     steps_per_s: float = 0.0
-    """Target rate of all callers together, or 0 to send each call as soon as the previous one completes.
+    """Target rate of all callers together in steps per second, or 0 to send each call as soon as the previous one
+    completes. A step is one call, or a reserve call and its commit call.
 
     Latency counts from each step's scheduled start, so a stalled server cannot hide the stall by slowing down the load.
     """
@@ -31,11 +32,11 @@ class Pace(NamedTuple):
     def schedule(
         self, started_s: float, work: Iterable[Work], first: int = 0, every: int = 1
     ) -> Iterator[ScheduledWork[Work]]:
-        """Yield each piece of work with its scheduled start, until time runs out. The caller must wait until that
-        start.
+        """Yield each request in `work` with its scheduled start time, until the load phase ends. The caller must wait
+        for that time before sending.
 
-        Times use `time.perf_counter`, which all processes share. This caller handles every `every`-th step of the
-        overall schedule, starting at step `first`.
+        Times use `time.perf_counter`, which all processes share. Several callers can share one schedule: this caller
+        takes every `every`-th start time, beginning with number `first`.
         """
         for index, item in enumerate(work):
             now_s = time.perf_counter()
@@ -49,7 +50,11 @@ class LoadResult(NamedTuple):
     """Measurements of the callers for one load phase."""
 
     steps: tuple[int, ...]
-    """Number of steps completed from the start of each share of the work."""
+    """For each caller process, or once for all asyncio callers, how many of its assigned steps were completed, counted
+    from the first.
+
+    A step is one call, or a reserve call and its commit call.
+    """
     seconds: float
     latencies: HdrHistogram
     """Call latencies in microseconds."""

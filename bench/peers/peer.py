@@ -28,12 +28,15 @@ class NotPosted(RuntimeError):
 
 
 class Peer(Protocol):
-    """The client side of a system. It holds addresses but no connections, because it is copied to child processes."""
+    """The client adapter for one of the compared ledger systems.
+
+    It holds addresses but no connections, because it is copied to child processes.
+    """
 
     def prepare_call(self, words: Words) -> Call:
-        """Build one request from rows of a single kind, shape (n, 16).
+        """Build one request for this system's client from `n` packed transfers of the same kind, shape (n, 16).
 
-        A single row uses the client's single-transfer API.
+        A single transfer uses the client's single-transfer API.
         """
 
     def callers(self, count: int) -> AbstractAsyncContextManager[Sequence[Poster]]:
@@ -50,7 +53,7 @@ class Peer(Protocol):
 
 
 class Servers(Protocol):
-    """A system's running servers."""
+    """The running servers of one of the compared ledger systems."""
 
     @property
     def peer(self) -> Peer:
@@ -64,7 +67,7 @@ class Servers(Protocol):
 
 
 class System(Protocol):
-    """A system that the benchmark can start."""
+    """A ledger system that the comparison benchmark can start, such as this engine or PostgreSQL."""
 
     def running(self, folder: Path) -> AbstractContextManager[Servers]:
         """Start new servers with their data below a folder; stop them at the end."""

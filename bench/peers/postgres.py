@@ -113,7 +113,7 @@ class PostgresPeer:
         self.conninfo = conninfo
 
     def prepare_call(self, words: Words) -> Call:
-        """Build the SQL call for these rows, with binary arguments."""
+        """Build the SQL call that posts, reserves or commits these packed transfers, with binary arguments."""
         kind = int(extract_kinds(words[:1, 15])[0])
         if kind == Kind.COMMIT:
             return Statement(COMMIT_BATCH, (_encode_uuids(words[:, 0:2]), _encode_uuids(words[:, 8:10])), len(words))
@@ -128,18 +128,18 @@ class PostgresPeer:
     @asynccontextmanager
     async def callers(self, count: int) -> AsyncIterator[Sequence[Poster]]:
         """Yield `count` callers that share a pool of at most `CONNECTIONS_MAX` connections."""
-        free = [await self._connect() for _ in range(min(count, CONNECTIONS_MAX))]
+        free_connections = [await self._connect() for _ in range(min(count, CONNECTIONS_MAX))]
         # The semaphore admits callers in arrival order.
-        connections, turn = tuple(free), asyncio.Semaphore(len(free))
+        connections, turn = tuple(free_connections), asyncio.Semaphore(len(free_connections))
 
         async def post(call: Statement) -> None:
             async with turn:
-                connection = free.pop()
+                connection = free_connections.pop()
                 try:
                     cursor = await connection.execute(call.query, call.values, prepare=True, binary=True)
                     _require_posted(await cursor.fetchone(), call.rows)
                 finally:
-                    free.append(connection)
+                    free_connections.append(connection)
 
         try:
             yield [post] * count
@@ -239,15 +239,15 @@ class _PostgresRunner:
 
     def run(self, program: str, *arguments: str) -> None:
         """Run a PostgreSQL program to completion. Raise RuntimeError with its output if it fails."""
-        done = subprocess.run(
+        process = subprocess.run(
             [*self._as_owner, self._programs / program, *arguments],
             cwd=self._folder,
             capture_output=True,
             check=False,
             timeout=DEADLINE_S,
         )
-        if done.returncode:
-            raise RuntimeError(f"{program} failed: {done.stderr.decode(errors='replace')[-2000:]}")
+        if process.returncode:
+            raise RuntimeError(f"{program} failed: {process.stderr.decode(errors='replace')[-2000:]}")
 
     def start(self, name: str, port: int, settings: Mapping[str, str]) -> int:
         """Start a server, wait until it accepts connections, and return its pid. The exit stack stops it."""

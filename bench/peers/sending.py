@@ -20,11 +20,11 @@ async def run_async_callers(peer: Peer, mix: PeerWorkload, words: Words, pace: P
         # Garbage collection can pause this process for over 50 ms, which would count as server latency.
         gc.freeze()
         cpu_s, started_s = time.process_time(), time.perf_counter()
-        waiting = pace.schedule(started_s, steps)
+        schedule = pace.schedule(started_s, steps)
 
         async def caller(post: Poster) -> None:
             nonlocal steps_started
-            for due_s, calls in waiting:
+            for due_s, calls in schedule:
                 steps_started += 1
                 if (wait_s := due_s - time.perf_counter()) > 0:
                     await asyncio.sleep(wait_s)

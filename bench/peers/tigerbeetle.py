@@ -29,9 +29,9 @@ CLUSTER: Final = 0
 REPLICAS: Final = 3
 CODE: Final = 1
 BATCH_CALLERS_MAX: Final = 32
-"""Most callers that get their own client, which has one request in flight.
+"""Most callers that each get their own TigerBeetle client. A client has only one request in flight.
 
-More callers share one client, which batches their requests.
+If there are more callers, they all share one client, which batches their requests.
 """
 ACCOUNTS_PER_CALL: Final = 4000
 RESULT: Final = np.dtype([("timestamp", "<u8"), ("status", "<u4"), ("reserved", "<u4")])
@@ -46,7 +46,8 @@ _HIGH_HALF: Final = np.uint64(0xFFFF_FFFF << 32)
 
 
 def to_tigerbeetle_records(words: Words) -> Words:
-    """Convert rows of a single kind to TigerBeetle's record layout, also shape (n, 16).
+    """Convert `n` packed transfers of the same kind to TigerBeetle's record layout. Both arrays hold 64-bit words and
+    have shape (n, 16).
 
     The id, accounts, amount and original transfer are at the same offsets. They are followed by three user-data words
     (the last has the timeout in its upper half), a word with ledger, code and flags, and the timestamp that the server
@@ -86,7 +87,9 @@ class TigerBeetlePeer:
         self._addresses = addresses
 
     def prepare_call(self, words: Words) -> Call:
-        """Convert rows into packed records, or into a `tb.Transfer` if there is only one row."""
+        """Convert the engine's packed transfers into TigerBeetle's packed records, or into a `tb.Transfer` if there is
+        only one transfer.
+        """
         records = to_tigerbeetle_records(words)
         if len(words) > 1:
             return records.tobytes()
@@ -125,9 +128,9 @@ class TigerBeetlePeer:
         accounts = [tb.Account(id=_id_as_int(row), ledger=LEDGER, code=CODE) for row in ids]
         async with asyncio.timeout(DEADLINE_S), tb.ClientAsync(CLUSTER, self._addresses) as client:
             for start in range(0, len(accounts), ACCOUNTS_PER_CALL):
-                created = await client.create_accounts(accounts[start : start + ACCOUNTS_PER_CALL])
-                if any(result.status != tb.CreateAccountStatus.CREATED for result in created):
-                    raise RuntimeError(f"an account was not created: {created[0]}")
+                results = await client.create_accounts(accounts[start : start + ACCOUNTS_PER_CALL])
+                if any(result.status != tb.CreateAccountStatus.CREATED for result in results):
+                    raise RuntimeError(f"an account was not created: {results[0]}")
 
     async def balances(self, ids: Ids) -> npt.NDArray[np.int64]:
         """Read the net balances in the order of `ids`."""
