@@ -142,15 +142,15 @@ LEADER_LOOKUP_FRACTION: Final = 0.4
 """Fraction of acknowledged transfers at which the demo looks up the leaders, shortly before the first kill."""
 FIRST_KILL_FRACTION: Final = 0.5
 KILL_INTERVAL_FRACTION: Final = 0.15
-"""Fraction of the transfers that is acknowledged between one kill and the next.
+"""Fraction of all transfers that is acknowledged between killing one leader and killing the next.
 
-`FIRST_KILL_FRACTION` times the first.
+The first kill happens at `FIRST_KILL_FRACTION`.
 """
 IN_FLIGHT_AT_KILL_MIN: Final = 2
 FIRST_IMPORT_PACE: Final = PostingPace(
     batch_transfers=8, in_flight_batches=16, transfers_per_s=2000, attempt_timeout_s=0.1
 )
-"""Pace of the first import.
+"""Batch size, rate and timeout for the demo's first import, during which leaders are killed.
 
 Batches are small so that several are in flight during a kill. An attempt is shorter than a restart so that some
 outcomes remain unknown and must be retried.
@@ -165,9 +165,9 @@ class LeaderKill(NamedTuple):
 
     group: int
     in_flight: int
-    """Number of batches in flight at the kill."""
+    """Number of batches in flight when the leader was killed."""
     acknowledged: int
-    """Number of transfers acknowledged before the kill."""
+    """Number of transfers acknowledged before the leader was killed."""
 
 
 class LeaderKiller:
@@ -181,7 +181,7 @@ class LeaderKiller:
     def __init__(self, leader_pids: Callable[[], list[int]], transfers: int) -> None:
         self.kills: list[LeaderKill] = []
         self.failovers_ms: list[int] = []
-        """Milliseconds from each kill to the first acknowledgement of a request sent after that kill."""
+        """Milliseconds from the kill of each leader to the first acknowledgement of a request sent after that kill."""
         self._leader_pids = leader_pids
         self._leader_lookup: asyncio.Task[list[int]] | None = None
         self._transfers = transfers
@@ -211,15 +211,15 @@ class LeaderKiller:
                 self.failovers_ms.append(int((time.monotonic() - self._killed_at_s) * 1000))
                 self._killed_at_s = None
         elif len(self.kills) < len(self._leader_lookup.result()):
-            share = FIRST_KILL_FRACTION + KILL_INTERVAL_FRACTION * len(self.kills)
-            if tally.acknowledged >= share * self._transfers and tally.in_flight >= IN_FLIGHT_AT_KILL_MIN:
+            kill_fraction = FIRST_KILL_FRACTION + KILL_INTERVAL_FRACTION * len(self.kills)
+            if tally.acknowledged >= kill_fraction * self._transfers and tally.in_flight >= IN_FLIGHT_AT_KILL_MIN:
                 os.kill(self._leader_lookup.result()[len(self.kills)], signal.SIGKILL)
                 self._killed_at_s = time.monotonic()
                 self.kills.append(LeaderKill(len(self.kills), tally.in_flight, tally.acknowledged))
 
 
 class DemoImportResult(NamedTuple):
-    """The reports of both imports and the engine's balances afterwards."""
+    """The reports from importing the demo's ledger twice, and the engine's balances afterwards."""
 
     first: ImportReport
     second: ImportReport
@@ -240,10 +240,10 @@ def run_demo(folder: Path, shape: ClusterShape, report_progress: ProgressReporte
     with DemoCluster(folder / "cluster", ledgers, shape, secure=secure) as cluster:
         size = f"{shape.groups} group(s) of {shape.replicas} replica(s), {len(ledgers)} ledgers"
         report_progress(f"a fresh cluster serves at {cluster.router}: {size}")
-        imported, killer = asyncio.run(_import_twice(cluster, source, ledger, report_progress))
-        differences = compare_balances(imported.balances, source.balances)
+        import_result, killer = asyncio.run(_import_twice(cluster, source, ledger, report_progress))
+        differences = compare_balances(import_result.balances, source.balances)
         require(not differences, ExitCode.CHECK_FAILED, f"{len(differences)} balances differ: {differences[:3]}")
-        report_progress(f"all {len(imported.balances)} accounts have the balances that Beancount computes")
+        report_progress(f"all {len(import_result.balances)} accounts have the balances that Beancount computes")
         with Server(cluster.router, REQUEST_TIMEOUT_S, cluster.credentials) as server:
             reader = build_cluster_reader(server)
             require_balanced(reader.read_audits())
@@ -256,7 +256,7 @@ def run_demo(folder: Path, shape: ClusterShape, report_progress: ProgressReporte
         require(cluster.stop() == ExitCode.OK, ExitCode.FAILED, "the cluster did not stop cleanly")
     _verify_replicas(cluster, report_progress)
     failover = f", failover {max(killer.failovers_ms)} ms" if shape.replicas > 1 else ""
-    counts = f"{imported.first.transfers} transfers, {imported.first.accounts} accounts"
+    counts = f"{import_result.first.transfers} transfers, {import_result.first.accounts} accounts"
     return f"DEMO OK: {counts}, {len(differences)} differences{failover}"
 
 
@@ -280,11 +280,11 @@ async def _import_twice(
     async with connect(cluster.router, cluster.credentials) as channel:
         importer = BeancountImport(source, ledger, channel, ledgers)
         killer = LeaderKiller(cluster.find_leader_pids, sum(map(len, importer.plan.chains)))
-        first = await importer.run(await importer.prepare(), FIRST_IMPORT_PACE, killer)
-        _check_first_import(first, killer, report_progress)
-        second = await importer.run(await importer.prepare(), SECOND_IMPORT_PACE, lambda _: None)
-        _check_second_import(second, report_progress)
-        return DemoImportResult(first, second, await importer.reader.read_balances()), killer
+        first_report = await importer.run(await importer.prepare(), FIRST_IMPORT_PACE, killer)
+        _check_first_import(first_report, killer, report_progress)
+        second_report = await importer.run(await importer.prepare(), SECOND_IMPORT_PACE, lambda _: None)
+        _check_second_import(second_report, report_progress)
+        return DemoImportResult(first_report, second_report, await importer.reader.read_balances()), killer
 
 
 def _check_first_import(report: ImportReport, killer: LeaderKiller, report_progress: ProgressReporter) -> None:
@@ -308,8 +308,10 @@ def _check_first_import(report: ImportReport, killer: LeaderKiller, report_progr
 
 def _check_second_import(report: ImportReport, report_progress: ProgressReporter) -> None:
     report.require_clean()
-    unchanged = report.posted == 0 and report.accounts_created == 0 and report.replayed == report.transfers
-    require(unchanged, ExitCode.CHECK_FAILED, f"the second import posted {report.posted} transfers; it must post none")
+    is_unchanged = report.posted == 0 and report.accounts_created == 0 and report.replayed == report.transfers
+    require(
+        is_unchanged, ExitCode.CHECK_FAILED, f"the second import posted {report.posted} transfers; it must post none"
+    )
     report_progress(f"second import: all {report.replayed} transfers REPLAYED, nothing posted")
 
 
@@ -318,8 +320,8 @@ def _verify_replicas(cluster: DemoCluster, report_progress: ProgressReporter) ->
     replicas = [(group.group, replica) for group in cluster.config.groups for replica in group.replicas]
     hashes: dict[int, dict[int, str]] = {}
     with ThreadPoolExecutor(os.cpu_count()) as pool:  # Each thread only waits for a `verify` subprocess.
-        verified = pool.map(_run_verify, [replica.folder for _, replica in replicas])
-        for (group, replica), result in zip(replicas, verified, strict=True):
+        verifications = pool.map(_run_verify, [replica.folder for _, replica in replicas])
+        for (group, replica), result in zip(replicas, verifications, strict=True):
             name = f"{group}-{replica.id}"
             require(not result.fault, ExitCode.CHECK_FAILED, f"verify of replica {name}: {result.fault}")
             hash_by_index = hashes.setdefault(group, {})

@@ -156,7 +156,8 @@ async def _run_import(
     pace: PostingPace | None,
     new_ledgers: list[LedgerInfo],
 ) -> ImportReport | Reversals:
-    """List the planned reversals and run the import. If `pace` is None, only return the reversals.
+    """Print the previously imported transfers that will be reversed, and run the Beancount import. If `pace` is None (a
+    dry run), only return those reversals.
 
     `new_ledgers` are the ledgers that a dry run would have added.
     """

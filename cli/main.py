@@ -87,7 +87,7 @@ COMMANDS_BY_TASK: Final = {
 COMMANDS: Final = {name: location for section in COMMANDS_BY_TASK.values() for name, location in section.items()}
 """Maps each command name to its module and attribute. Modules load on demand so that commands start quickly."""
 ALIASES: Final = {"reservations": "holds", "pending": "open", "set-voters": "replicas"}
-"""Maps a clearer name to each command whose original name misleads. Both names work."""
+"""Maps each command alias to the original command name. The aliases are clearer, and both names work."""
 INTERRUPTED_MESSAGE: Final = "Stopped."
 SIGNAL_EXIT_CODE_BASE: Final = 128
 """Shells and container runtimes report death by a signal as this number plus the signal's number."""

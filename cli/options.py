@@ -31,7 +31,7 @@ Value = TypeVar("Value")
 
 GROUPS_DEFAULT: Final = 2
 GROUPS_MAX: Final = 64
-"""Most groups that a generated single-machine cluster may have. Each replica needs two ports."""
+"""Maximum number of groups in a generated single-machine cluster. Each replica needs two ports."""
 REPLICAS_DEFAULT: Final = 3
 PORT_MAX: Final = 65_535
 FOLDER_DEFAULT: Final = "data"
@@ -80,14 +80,14 @@ def _get_typed_text(id: bytes) -> str:
 
 def format_typed_id(id: bytes) -> str:
     """Format an id for a message: `name:TEXT (UUID)` if the user typed a name, otherwise the UUID alone."""
-    typed = _get_typed_text(id)
-    return f"{typed} ({id_text(id)})" if typed.startswith(NAME_PREFIX) else id_text(id)
+    typed_text = _get_typed_text(id)
+    return f"{typed_text} ({id_text(id)})" if typed_text.startswith(NAME_PREFIX) else id_text(id)
 
 
 def get_typed_name(id: bytes) -> str:
     """Return TEXT if the user typed this id as `name:TEXT`, otherwise an empty string."""
-    typed = _get_typed_text(id)
-    return normalize("NFC", typed.removeprefix(NAME_PREFIX)) if typed.startswith(NAME_PREFIX) else ""
+    typed_text = _get_typed_text(id)
+    return normalize("NFC", typed_text.removeprefix(NAME_PREFIX)) if typed_text.startswith(NAME_PREFIX) else ""
 
 
 def _validate_ledger_spec(text: str) -> str:

@@ -69,7 +69,7 @@ ADDRESS_IN_USAGE_ERROR: Final = re.compile(r"password\s*=.*|[^\s(']*(?:@|://)\S*
 
 
 def address_argument(name: str) -> Callable[[Command], Command]:
-    """Return the argument for the address of a sink, which may contain a secret."""
+    """Return the click argument for the address of a relay's target system, which may contain a secret."""
     return click.argument(name, envvar="POSTING_ENGINE_RELAY_URL", callback=_hide_address)
 
 
@@ -79,10 +79,12 @@ def _hide_address(_context: click.Context, _argument: click.Parameter, address: 
 
 
 class RedactingGroup(click.Group):
-    """A command group whose usage errors do not repeat the secrets of a misplaced address."""
+    """A click command group that redacts passwords from usage errors, which would otherwise repeat a URL given in the
+    wrong place.
+    """
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the subcommand."""
+        """Run the subcommand, redacting any secrets in the message of a usage error."""
         try:
             return super().invoke(ctx)
         except click.UsageError as error:
@@ -183,7 +185,7 @@ def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool)
             "moving": len(comparison.changing_accounts),
         }
         row_counts = {"transfers": comparison.rows.transfers, "different_rows": comparison.rows.mismatch_count}
-        differing = {
+        difference_fields = {
             "differences": _differences_to_json("account", rows),
             "row_differences": _differences_to_json("of", row_differences),
         }
@@ -194,13 +196,13 @@ def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool)
             **row_counts,
             "as_of": format_timestamp(comparison.as_of),
         }
-        print_json({**summary, **differing})
+        print_json({**summary, **difference_fields})
     elif rows or row_differences or comparison.changing_accounts:
-        moving = [
+        changing_rows = [
             (id_text(account), "account", "not compared", "changed during every attempt")
             for account in comparison.changing_accounts
         ]
-        print_table(["account or transfer", "what", "PostgreSQL", "should be"], rows + row_differences + moving)
+        print_table(["account or transfer", "what", "PostgreSQL", "should be"], rows + row_differences + changing_rows)
     if comparison.differences or comparison.rows.mismatch_count:
         counts = [
             (len(comparison.differences), "accounts"),
@@ -232,14 +234,21 @@ def _differences_to_json(subject_key: str, rows: list[tuple[str, str, str, str]]
 
 
 def _format_account_differences(difference: Any) -> list[tuple[str, str, str, str]]:
-    """Return one table row for each field of an account that differs. Amounts are in minor units."""
+    """Return one table row for each field of an account that differs between the PostgreSQL mirror and the engine.
+
+    Amounts are in minor units.
+    """
     if difference.copy is None or difference.engine is None:
-        copied, engine = ("missing" if side is None else "there" for side in (difference.copy, difference.engine))
-        return [(id_text(difference.account), "account", copied, engine)]
+        mirror_value, engine_value = (
+            "missing" if side is None else "there" for side in (difference.copy, difference.engine)
+        )
+        return [(id_text(difference.account), "account", mirror_value, engine_value)]
     return [
-        (id_text(difference.account), name.replace("_", " "), _format_value(copied), _format_value(engine))
-        for name, copied, engine in zip(difference.copy._fields, difference.copy, difference.engine, strict=True)
-        if copied not in (engine, None)
+        (id_text(difference.account), name.replace("_", " "), _format_value(mirror_value), _format_value(engine_value))
+        for name, mirror_value, engine_value in zip(
+            difference.copy._fields, difference.copy, difference.engine, strict=True
+        )
+        if mirror_value not in (engine_value, None)
     ]
 
 
@@ -348,22 +357,24 @@ def retry(url: str, state: Path, secret: Path) -> None:
     _require_relay_module("webhook")
 
     receiver = _build_webhook_receiver(url, secret)
-    accepted = refused = 0
+    accepted_count = refused_count = 0
     with open_dead_letters(state) as database:
         for letter in read_dead_letters(database):
             try:
                 receiver.send(letter.id, letter.body)
             except EventRejected:
-                refused += 1
+                refused_count += 1
                 continue
             except SinkUnavailable as error:
-                raise EngineStopped(ExitCode.UNREACHABLE, f"{error}; {accepted} events were taken before") from error
+                raise EngineStopped(
+                    ExitCode.UNREACHABLE, f"{error}; {accepted_count} events were taken before"
+                ) from error
             with database:
                 database.execute("DELETE FROM dead WHERE number = ?", [letter.number])
-            accepted += 1
-    print_line(f"{accepted} events were taken, {refused} refused again.")
-    if refused:
-        message = f"{receiver.name} refuses {refused} events: `posting-engine relay dead` lists them"
+            accepted_count += 1
+    print_line(f"{accepted_count} events were taken, {refused_count} refused again.")
+    if refused_count:
+        message = f"{receiver.name} refuses {refused_count} events: `posting-engine relay dead` lists them"
         raise EngineStopped(ExitCode.REFUSED, message)
 
 
@@ -539,10 +550,11 @@ def _run_relay(
 
 
 def _fetch_cluster_id(server: Server, sink: Sink, subscription: str | None, begins_now: bool) -> str:
-    """Return the cluster's id, and warn about a starting point that the user may not expect.
+    """Return the cluster's id, and warn if the relay will start at a point in the event stream that the user may not
+    expect.
 
-    The warning appears if the subscription already exists, because it may have served another target, or if there is no
-    cursor and the relay `begins_now`. Raises `EngineStopped`.
+    One warning appears if the subscription already exists, because it may have served another target. Another appears
+    if there is no cursor and the relay starts with new events (`begins_now`). Raises `EngineStopped`.
     """
     description = server.call(server.admin.DescribeCluster, DescribeClusterRequest())
     if any(cursor.subscription == subscription for group in description.groups for cursor in group.subscriptions):

@@ -1,4 +1,7 @@
-"""Time series for the plots, with one point per poll. None marks a gap where a process was unresponsive."""
+"""Time series of cluster throughput and latency for plots, with one point per poll.
+
+None marks a gap where a process was unresponsive.
+"""
 
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -25,7 +28,10 @@ PLOT_LINES_MAX: Final = 8
 MS_PER_S: Final = 1000
 TRANSFER_KINDS: Final = ("post", "reserve", "commit", "release", "reverse")
 DECIDING_STEPS: Final = ("local", "decide")
-"""The journal steps in which a group decides a transfer. In other steps it acts as a participant."""
+"""The values of the journal metric's `step` label under which a group decides a transfer's outcome.
+
+Under other values, the group only participates in a transfer that another group decides.
+"""
 POSTING_METHODS: Final = ("PostTransfers", "StreamTransfers")
 
 MetricsPair = tuple[ScrapedMetrics, ScrapedMetrics]
@@ -52,10 +58,13 @@ class MetricsHistory:
         self._snapshots: deque[ClusterSnapshot] = deque(maxlen=LATENCY_WINDOW_POLLS)
         self._outcomes: deque[tuple[float, Counter[str]]] = deque()
         self.outcome_window_s: float = 0
-        """The time that `outcome_counts` covers. It is shorter than `OUTCOME_WINDOW_S` just after polling starts."""
+        """The number of seconds that `outcome_counts` covers.
+
+        It is less than `OUTCOME_WINDOW_S` just after polling starts.
+        """
 
     def add(self, now: ClusterSnapshot) -> PlotPoint:
-        """Record a new snapshot, and return its plot point."""
+        """Record a new snapshot of the cluster, and return the throughput and latency to plot for it."""
         before = self._snapshots[-1] if self._snapshots else None
         routers = list(_router_metric_pairs(before, now))
         self._outcomes.append((now.at_s, _count_outcomes(routers)))

@@ -48,7 +48,9 @@ class ScrapedMetrics:
 
 
 def are_comparable(before: ScrapedMetrics | None, now: ScrapedMetrics | None) -> bool:
-    """Return whether two scrapes come from the same run of a process, with `now` later than `before`."""
+    """Return whether two metrics scrapes come from the same process with no restart in between, and `now` is later than
+    `before`.
+    """
     if before is None or now is None or now.at_s <= before.at_s:
         return False
     return before.total(START_TIME_METRIC) == now.total(START_TIME_METRIC)

@@ -50,7 +50,9 @@ class GroupStatus(NamedTuple):
 
     @property
     def figures(self) -> ScrapedMetrics | None:
-        """The leader's metrics, which count the group's work, or None if they are unavailable."""
+        """The Prometheus metrics of the group's leader, which represent the entire group, or None if they are
+        unavailable.
+        """
         return next(
             (replica.figures for replica in self.replicas if self.leader and replica.name == self.leader_name), None
         )
@@ -67,7 +69,7 @@ class OpenList(NamedTuple):
     transactions: list[MergedTransaction]
     holds: list[MergedReservation]
     missing: tuple[int, ...]
-    """The groups whose open items could not be read."""
+    """The groups whose open transactions and reservations could not be read."""
     more_follow: bool
 
 
@@ -80,7 +82,7 @@ class ClusterSnapshot(NamedTuple):
     """The most recent description of the cluster."""
     groups: tuple[GroupStatus, ...]
     routers: tuple[ProcessStatus, ...]
-    """The routers in cluster.yml, or only the server that the user named."""
+    """The status of each router in cluster.yml. If the user named a server, only that server is listed."""
     heat: list[GroupHeat] | None = None
     """The hot accounts of the responding groups. None if they were not requested or could not be read."""
     opened: OpenList | None = None
@@ -95,7 +97,10 @@ class ClusterSnapshot(NamedTuple):
 
     @property
     def silent_alone(self) -> list[ProcessStatus]:
-        """The unresponsive processes, except replicas of unavailable groups, which the group's fault already names."""
+        """The unresponsive routers and replicas.
+
+        Replicas of an unavailable group are left out, because the group's own error message already names them.
+        """
         replicas = [replica for group in self.groups if not group.fault for replica in group.replicas]
         return [process for process in (*replicas, *self.routers) if process.fault]
 

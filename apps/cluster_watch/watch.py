@@ -73,7 +73,10 @@ class LastKnownState:
         self._group_counts: dict[int, GroupCounts] = {}
 
     def import_description(self, description: DescribeClusterResponse) -> None:
-        """Import the last known state from a server's description, which may date from before polling started."""
+        """Import the last known state of unresponsive replicas and groups from a server's cluster description.
+
+        That state may date from before polling started.
+        """
         now_s = time.monotonic()
         for unresponsive in (
             replica for group in description.groups for replica in group.replicas if replica.HasField("last")
@@ -311,7 +314,10 @@ class ClusterPoller:
         self._add_names(self._description)
         self._last_known, self._failed_scrapes = LastKnownState(), set[str]()
         self._is_first_poll = bool(self._description.groups and self._routers.metrics)
-        """Whether the next poll is the first, and should query a router for the state from before polling started."""
+        """Whether the next poll is the first.
+
+        The first poll also queries a router for the last known state of replicas that are already unresponsive.
+        """
         self._pool = ThreadPoolExecutor(REQUEST_THREADS, "watch")
 
     def close(self) -> None:
@@ -319,9 +325,10 @@ class ClusterPoller:
         self._pool.shutdown()
 
     def reader(self) -> ClusterReader:
-        """Return a reader for additional requests, preloaded with the last poll's description.
+        """Return a `ClusterReader` for requests outside the regular poll, preloaded with the last poll's cluster
+        description.
 
-        Any thread may use it.
+        Any thread may use the reader.
         """
         reader = ClusterReader(self._call_admin, REQUEST_TIMEOUT_S)
         if self._last_poll_description is not None:
@@ -387,8 +394,8 @@ class ClusterPoller:
         reader = ClusterReader(self._call_admin, REQUEST_TIMEOUT_S)
         try:
             self._description = self._last_poll_description = reader.description
-        except EngineStopped as stopped:
-            if stopped.code is not ExitCode.UNREACHABLE:
+        except EngineStopped as error:
+            if error.code is not ExitCode.UNREACHABLE:
                 raise
             self._last_poll_description = _mark_all_unresponsive(self._description)
             return self._last_poll_description, list(self._last_poll_description.unreachable)
@@ -396,7 +403,9 @@ class ClusterPoller:
         return self._description, [*self._description.unreachable, *reader.unknown_groups]
 
     def _read_router_description(self) -> DescribeClusterResponse:
-        """Request a router's description, which may include the last state of processes that are now unresponsive."""
+        """Request the cluster description from a router, which may remember the last state of processes that are now
+        unresponsive.
+        """
         with Server(next(iter(self._routers.metrics)), REQUEST_TIMEOUT_S, self._routers.credentials) as server:
             return server.call(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
 
@@ -497,7 +506,7 @@ def _build_topology(config: ClusterConfig, identity: Shown | None) -> Configured
 
 
 def _mark_all_unresponsive(description: DescribeClusterResponse) -> DescribeClusterResponse:
-    """Return a copy of a description with every replica marked unresponsive and every group unreachable."""
+    """Return a copy of a cluster description with every replica marked unresponsive and every group unreachable."""
     result = DescribeClusterResponse.FromString(description.SerializeToString())
     del result.unreachable[:]
     for group in result.groups:

@@ -15,7 +15,9 @@ VERBS_BY_SIDE: Final = {"debit": "leave", "credit": "reach"}
 
 
 def _limits(account: Account | AccountUpdate, side: str) -> dict[str, int]:
-    """Return the velocity limits of the debit or credit side, in minor units by field name."""
+    """Return an account's velocity limits (maximum per payment, day and month) for debits or for credits, in minor
+    units by field name.
+    """
     limits = getattr(account, f"{side}_limits")
     return {name: unsigned(getattr(limits, name)) for name in LIMIT_PERIODS if limits.HasField(name)}
 

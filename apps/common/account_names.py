@@ -19,7 +19,7 @@ KEY_VALUE_COLUMNS: Final = 2
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 UNKNOWN_ACCOUNT_PATTERN: Final = re.compile("there is no account|ACCOUNT_UNKNOWN")
 TYPED_IDS_KEY: Final = "posting-engine.typed"
-"""Key in the click context's `meta` for the text that the user typed for each id."""
+"""Key in the click context's `meta` under which the original command-line text of each id argument is stored."""
 _NAME_READER_KEY: Final = "posting-engine names"
 
 ReadNames = Callable[[Sequence[bytes]], Mapping[bytes, str]]
@@ -29,7 +29,8 @@ FindAccountsByName = Callable[[str], Sequence[bytes]]
 
 
 def build_rename_hint(typed: str, find: FindAccountsByName) -> str:
-    """Return a hint that lists the accounts now named as in `name:TEXT`, or "" if there are none.
+    """Return a hint for an id typed as `name:TEXT`, listing the accounts that are named TEXT but have a different id.
+    Returns "" if there are none.
 
     `name:TEXT` always means the id derived from the text, because otherwise renaming an account would redirect
     payments.

@@ -21,7 +21,10 @@ PORT_LAST: Final = 30_000
 PORT_TRIES_MAX: Final = 1000
 REPLICA_NAMES: Final = "abcdefghi"
 REPLICA_PORT_KEYS: Final = ("peer", "grpc", "link", "metrics")
-"""The port keys of each replica. Replicas of a single-group cluster also get a `callers` port."""
+"""The cluster.yml keys that hold a replica's network addresses.
+
+Replicas of a single-group cluster also get a `callers` address.
+"""
 DEFAULT_LEDGERS: Final = (Ledger(1, "EUR", 2), Ledger(2, "USD", 2))
 LEDGER_PATTERN: Final = re.compile(r"([^:]{1,32}):([0-9]{1,2})")
 
@@ -79,7 +82,7 @@ class ClusterShape(NamedTuple):
 
 
 class ExistingCluster(NamedTuple):
-    """The settings that a new cluster.yml must keep in order to match existing data."""
+    """The settings that a regenerated cluster.yml must keep in order to match a cluster's existing data."""
 
     cluster_id: str
     hash_seed: int
@@ -139,15 +142,17 @@ def parse_ledgers(texts: Sequence[str]) -> tuple[Ledger, ...]:
     """Parse `CODE:SCALE` arguments into ledgers numbered from 1. Raises ValueError for an invalid argument."""
     ledgers = []
     for number, text in enumerate(texts, 1):
-        matched = LEDGER_PATTERN.fullmatch(text)
-        if matched is None:
+        ledger_match = LEDGER_PATTERN.fullmatch(text)
+        if ledger_match is None:
             raise ValueError(f"{text!r} is not CODE:SCALE, such as EUR:2")
-        ledgers.append(Ledger(number, matched[1], int(matched[2])))
+        ledgers.append(Ledger(number, ledger_match[1], int(ledger_match[2])))
     return tuple(ledgers)
 
 
 PORT_OFFSET_MAX: Final = 100
-"""Maximum distance from a requested port to the start of the range for the other ports."""
+"""Maximum distance between the router port that the user requested and the first of the consecutive ports chosen for
+the rest of the cluster.
+"""
 
 
 def find_free_ports(count: int, taken: Collection[int] = (), after: int | None = None) -> list[int]:
@@ -195,8 +200,10 @@ def format_group_section(
 
     `splits` is the source group for resharding (see `GroupConfig`). `keys` names the ports of each replica.
     """
-    head = [f"  - group: {group}", *([] if splits is None else [f"    splits: {splits}"]), "    replicas:"]
-    return "\n".join([*head, *(_replica_line(group, name, keys, addresses) for name in REPLICA_NAMES[:replicas])])
+    header_lines = [f"  - group: {group}", *([] if splits is None else [f"    splits: {splits}"]), "    replicas:"]
+    return "\n".join(
+        [*header_lines, *(_replica_line(group, name, keys, addresses) for name in REPLICA_NAMES[:replicas])]
+    )
 
 
 def loopback_address(port: int) -> str:

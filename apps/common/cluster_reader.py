@@ -61,13 +61,16 @@ DECISIONS: Final = {
 
 
 class MergedReservation(NamedTuple):
-    """An open reservation, merged from the parts that its groups reported."""
+    """An open reservation of funds, merged from the entries that its participating groups reported."""
 
     parts: list[OpenReservation]
 
     @property
     def own(self) -> OpenReservation:
-        """The coordinator's part, which is the first to reflect a commit, or the first part if that is missing."""
+        """The reservation as reported by its coordinator group, which is the first to reflect a commit.
+
+        If that report is missing, the first group's report is used.
+        """
         return next((part for part in self.parts if part.group == part.decider), self.parts[0])
 
     @property
@@ -77,13 +80,18 @@ class MergedReservation(NamedTuple):
 
 
 class MergedTransaction(NamedTuple):
-    """An open cross-group transaction (one transfer or a chain), merged from the parts that its groups reported."""
+    """An open cross-group transaction (one transfer or a chain of linked transfers), merged from the entries that its
+    participating groups reported.
+    """
 
     parts: list[OpenChain]
 
     @property
     def own(self) -> OpenChain:
-        """The oldest reported part, which represents the transaction in listings."""
+        """The oldest of the entries that the groups reported for this transaction.
+
+        It represents the transaction in listings.
+        """
         return self.parts[0]
 
     @property
@@ -103,17 +111,21 @@ class MergedTransaction(NamedTuple):
 
 
 def merge_reservations(entries: Iterable[OpenReservation]) -> list[MergedReservation]:
-    """Merge the groups' parts into reservations, oldest first."""
+    """Merge the entries that different groups reported for the same reservation, and return the reservations oldest
+    first.
+    """
     return [MergedReservation(parts) for parts in _group_by_id(entries)]
 
 
 def merge_transactions(entries: Iterable[OpenChain]) -> list[MergedTransaction]:
-    """Merge the groups' parts into cross-group transactions, oldest first."""
+    """Merge the entries that different groups reported for the same cross-group transaction, and return the
+    transactions oldest first.
+    """
     return [MergedTransaction(parts) for parts in _group_by_id(entries)]
 
 
 def take_oldest(limit: int, entries: Iterable[Entry]) -> tuple[list[Entry], bool]:
-    """Return all parts of the oldest `limit` reservations or transactions, and whether more exist."""
+    """Return every group's entries for the oldest `limit` reservations or transactions, and whether more exist."""
     merged = _group_by_id(entries)
     return [part for parts in merged[:limit] for part in parts], len(merged) > limit
 
@@ -158,7 +170,9 @@ class OpenItems(NamedTuple):
 
 
 class _GroupOpenItems(NamedTuple):
-    """The open items of one group, and the placement epochs under which its pages were read."""
+    """The open transactions and reservations of one group, with the placement epochs (versions of the account-to-group
+    map) under which they were read.
+    """
 
     chains: list[OpenChain]
     reservations: list[OpenReservation]
@@ -182,7 +196,7 @@ class ClusterReader:
         self.missing: list[UnreachableGroup] = []
 
     def wait_for_slow_groups(self) -> "ClusterReader":
-        """Give unresponsive groups part of a long deadline to respond, and return this reader.
+        """Spend part of a long deadline waiting for unresponsive groups, and return this reader.
 
         If a slow group responds in that time, the server adapts its timeout and waits for the group in later requests.
         Raises `EngineStopped`.
@@ -192,8 +206,8 @@ class ClusterReader:
                 self._call_admin(
                     "DescribeCluster", DescribeClusterRequest(return_partial_success=True, patience_ms=timeout_ms)
                 )
-            except EngineStopped as stopped:
-                if not is_permission_denied(stopped):
+            except EngineStopped as error:
+                if not is_permission_denied(error):
                     raise
         return self
 
@@ -207,7 +221,10 @@ class ClusterReader:
 
     @property
     def groups(self) -> list[int]:
-        """The groups that the server can reach. A node knows only the slots of other groups, not their replicas."""
+        """The numbers of the groups that the server can reach.
+
+        A node reaches only its own group, because it does not know the replicas of other groups.
+        """
         return [group.group for group in self.description.groups if group.replicas]
 
     @property
@@ -224,14 +241,20 @@ class ClusterReader:
 
     @property
     def undescribed_groups(self) -> list[UnreachableGroup]:
-        """The groups that are missing from the description, because they are unavailable or unknown to the server."""
+        """The groups whose status is missing from the cluster description, because they are unavailable or unknown to
+        the server.
+        """
         return list({group.group: group for group in (*self.description.unreachable, *self.unknown_groups)}.values())
 
     def require_all_groups(self) -> None:
         """Raise `EngineStopped` if the server knows only some groups, because a partial result would look complete."""
         if self.unknown_groups:
-            own, others = (_format_groups(one) for one in (self.groups, [one.group for one in self.unknown_groups]))
-            message = f"a node of {own} was asked, which knows nothing of {others}: name a router by --server"
+            own_groups, other_groups = (
+                _format_groups(entry) for entry in (self.groups, [entry.group for entry in self.unknown_groups])
+            )
+            message = (
+                f"a node of {own_groups} was asked, which knows nothing of {other_groups}: name a router by --server"
+            )
             raise EngineStopped(ExitCode.REFUSED, message)
 
     def read_audits(self, groups: Collection[int] = ()) -> list[GroupAudit]:
@@ -251,10 +274,11 @@ class ClusterReader:
         return [report for report in response.groups if report.group not in unavailable]
 
     def list_open(self, limit: int, groups: Collection[int] = (), *, with_reservations: bool = True) -> OpenItems:
-        """Return the oldest open items of the given groups (default: all reachable groups), read concurrently.
+        """Return the oldest open cross-group transactions and reservations of the given groups (default: all reachable
+        groups), read concurrently.
 
-        The result has up to `limit` items, each with all its parts. Cross-group transactions come first, followed by
-        reservations if `grow_reservation_table` is set.
+        The result has up to `limit` items, each with the entries of all its participating groups. Cross-group
+        transactions come first, followed by reservations if `with_reservations` is set.
         """
         # The extra item shows if more follow.
         read = partial(self._list_open_in_group, limit=limit + 1, with_reservations=with_reservations)
@@ -262,15 +286,15 @@ class ClusterReader:
             with ThreadPoolExecutor(CONCURRENT_GROUPS_MAX) as pool:
                 results = list(pool.map(read, groups or self.groups))
             epochs = set() if groups else {self.description.placement_epoch}
-            if len(epochs.union(*(listed.epochs for listed, _ in results)) - {0}) < 2:
+            if len(epochs.union(*(group_items.epochs for group_items, _ in results)) - {0}) < 2:
                 break
             vars(self).pop("description", None)  # Resharding may have added a group.
         unavailable = [missing for _, group_missing in results for missing in group_missing]
         self._record_missing({}, [*unavailable, *([] if groups else self.unknown_groups)])
-        chains, more_chains = take_oldest(limit, (chain for listed, _ in results for chain in listed.chains))
+        chains, more_chains = take_oldest(limit, (chain for group_items, _ in results for chain in group_items.chains))
         remaining = limit - len({entry.id for entry in chains})
         reservations, more_reservations = take_oldest(
-            remaining, (entry for listed, _ in results for entry in listed.reservations)
+            remaining, (entry for group_items, _ in results for entry in group_items.reservations)
         )
         return OpenItems(chains, reservations, more_chains or more_reservations)
 
@@ -305,7 +329,8 @@ class ClusterReader:
     def _list_open_in_group(
         self, group: int, limit: int, *, with_reservations: bool
     ) -> tuple[_GroupOpenItems, list[UnreachableGroup]]:
-        """Read up to `limit` open items of one group, and return them with any groups reported as unreachable.
+        """Read up to `limit` open transactions and reservations of one group, and return them with any groups reported
+        as unreachable.
 
         Pages are as large as possible, because the group scans all its reservations, possibly millions, for each page.
         """
@@ -370,7 +395,7 @@ def build_cluster_reader(server: Server, routers: Mapping[str, bool] | None = No
 
 
 class AllGroupsServer(Server):
-    """A `Server` that checks on its first request that it can reach every group.
+    """A server connection that checks on its first request that the server can reach every group.
 
     A node that knows only its own group is rejected, because its accounts would look like all accounts.
     """
@@ -394,7 +419,10 @@ class AllGroupsServer(Server):
 AVAILABILITY_CHECK_DELAY_S: Final = 0.1
 """Time to wait for a response before checking whether a group is unavailable."""
 AVAILABILITY_CHECK_TIMEOUT_S: Final = 1.5
-"""Time to wait for the availability check. After this time, the check is abandoned if the response arrives first."""
+"""Time to wait for the check of whether a group is unavailable.
+
+After this time, the check is abandoned as soon as the original request completes.
+"""
 DEGRADED_TIMEOUT_S: Final = 0.7
 """Request timeout after a group is found to be unavailable. Available groups respond within this time."""
 
@@ -404,11 +432,11 @@ class _GroupUnavailable(Exception):
 
 
 class ReadOnlyServer(Server):
-    """A `Server` for read-only commands that falls back to stale reads if a group is unavailable."""
+    """A server connection for read-only commands that falls back to stale reads if a group is unavailable."""
 
     _missing: tuple[UnreachableGroup, ...] = ()
     _used_stale_read = False
-    """Whether a response was less current than the caller requested."""
+    """Whether any request fell back to a stale read although the caller had requested current data."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         """Connect with the same arguments as `Server`."""
@@ -433,7 +461,11 @@ class ReadOnlyServer(Server):
         return response
 
     def read_account_names(self, accounts: Sequence[bytes]) -> dict[bytes, str]:
-        """Return account names by id. A split account does not make this result partial, so it is not recorded."""
+        """Return account names by id.
+
+        Reading the name of an account that is split across groups does not mark the command's output as incomplete,
+        because every group has the entire name.
+        """
         is_split = self._is_split.copy()
         try:
             return super().read_account_names(accounts)
@@ -448,11 +480,11 @@ class ReadOnlyServer(Server):
         if (
             len(self._responding_groups) < 2
             and self._spans_groups()
-            and (elsewhere := build_cluster_reader(self).unknown_groups)
+            and (unknown_groups := build_cluster_reader(self).unknown_groups)
         ):
             message = "this is" if b"" in self._queried_accounts else "an account here is split, and this is"
             raise EngineStopped(
-                self.without_group, f"{message} one group's part: {_format_unreachable_groups(elsewhere)}"
+                self.without_group, f"{message} one group's part: {_format_unreachable_groups(unknown_groups)}"
             )
         if self._used_stale_read:
             message = "cross-group transfers in flight are not counted here"
@@ -478,7 +510,7 @@ class ReadOnlyServer(Server):
             self._queried_accounts.add(request.account)
 
     def _spans_groups(self) -> bool:
-        """Return whether the requests so far concern data in several groups."""
+        """Return whether any request so far searched all groups, or read an account that is split across groups."""
         if b"" not in self._queried_accounts and (unknown := self._queried_accounts - self._is_split.keys()):
             self.call(self.posting.GetAccounts, GetAccountsRequest(ids=unknown, consistency=STALE))
         return b"" in self._queried_accounts or any(self._is_split.values())
@@ -520,7 +552,7 @@ class ReadOnlyServer(Server):
         return unreachable if len(unavailable) < len(description.groups) else ()
 
     def build_item_error(self, subject: str, fault: Status) -> EngineStopped:
-        """Build the error for a requested item that has a fault.
+        """Build the error for a requested account or transfer that the server could not return.
 
         "Not found" is reported as inconclusive if a group is unavailable, because a replica without a majority may be
         missing acknowledged writes.
@@ -561,7 +593,10 @@ def groups_without_majority(description: DescribeClusterResponse) -> set[int]:
 
 
 def _with_stale_consistency(request: Request) -> Request:
-    """Return a copy of the request that allows a stale read, or the same request if that changes nothing."""
+    """Return a copy of the request that allows a stale read.
+
+    Returns the request itself if it already allows one or has no `consistency` field.
+    """
     if "consistency" not in request.DESCRIPTOR.fields_by_name:
         return request
     stale_request = type(request)()

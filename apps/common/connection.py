@@ -131,7 +131,7 @@ EXIT_CODES_BY_REASON: Final[dict[str, ExitCode]] = {
     Reason.MOMENT_UNKNOWN: ExitCode.UNREACHABLE,
     Reason.LEDGER_NOT_IN_USE: ExitCode.UNREACHABLE,
 }
-"""Exit codes for the reasons with which a running cluster returns UNAVAILABLE.
+"""The command's exit code for each fault reason that a running cluster can return with the gRPC status UNAVAILABLE.
 
 Brief conditions use `UNREACHABLE`, because scripts retry that exit code.
 """
@@ -252,7 +252,10 @@ class Server:
     def _route_to_leader(
         self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]"
     ) -> "grpc.UnaryUnaryMultiCallable[Request, Response]":
-        """Return the leader's version of `method` if a follower has named a leader, and otherwise `method` itself."""
+        """Return the same RPC method on the connection to the leader, if a follower has redirected requests there.
+
+        Otherwise return `method` itself.
+        """
         if self._leader is None:
             return method
         stubs = ((self.posting, self._leader.posting), (self.admin, self._leader.admin))
@@ -307,7 +310,10 @@ class Server:
         return self.ledgers[ledger].code if ledger in self.ledgers else str(ledger)
 
     def build_item_error(self, subject: str, fault: Status) -> EngineStopped:
-        """Build the error that ends a command because a requested item, described by `subject`, has a fault."""
+        """Build the error that ends a command because the server could not return a requested item, such as an account.
+
+        `subject` describes the item.
+        """
         code = self.without_group if is_group_unavailable(fault) else ExitCode.REFUSED
         return EngineStopped(code, f"{subject}: {format_fault(fault)}")
 
@@ -481,7 +487,8 @@ class LimitedListing(Generic[T]):
     def json_entries(
         self, to_json: Callable[[T], dict[str, object]], read_at: Iterable[ReadPoint] = ()
     ) -> Iterator[Any]:
-        """Yield the entries as JSON objects, with the markers of `mark_last_entry` on the last object.
+        """Yield the list's entries as JSON objects. The last object also reports whether the list was truncated or
+        stale.
 
         `read_at` is used only after all entries have been read, so the caller may fill it during iteration.
         """
@@ -494,7 +501,8 @@ class LimitedListing(Generic[T]):
 
 
 def record_stalest_read(points: dict[int, ReadPoint], point: ReadPoint) -> None:
-    """Record `point` in `points` if it is the stalest read point seen for its group.
+    """Keep the stalest read point of each group in `points`, replacing it if `point` is staler. A read point states how
+    current a group's response was.
 
     The point is copied, because a reference to a submessage keeps the entire response in memory.
     """
@@ -538,7 +546,9 @@ def print_staleness(read_at: Iterable[ReadPoint]) -> None:
 
 
 def staleness_ms(read_at: Iterable[ReadPoint]) -> int | None:
-    """Return the maximum age of a response that was read at these points, or None if it is not stale."""
+    """Return the maximum age of a response's data across the groups that served it, in milliseconds, or None if the
+    data is not stale.
+    """
     return max((point.stale_ms for point in read_at if point.HasField("stale_ms")), default=None)
 
 

@@ -34,7 +34,8 @@ RETRY_PAUSE_S: Final = 0.1
 
 
 class DirectNodeClient:
-    """Runs the router's cluster-wide admin requests in this process, on a private event loop.
+    """Serves cluster-wide admin requests without a router, by running the router's handlers in this process on a
+    private event loop.
 
     Use it in a `with` statement. Several threads may call it concurrently.
     """
@@ -74,9 +75,9 @@ class DirectNodeClient:
         self._run(self._use_config(config))
 
     async def _use_config(self, config: ClusterConfig) -> None:
-        retiring = self._loop.create_task(self._close_after_deadline(self._clients.values()))
-        self._closing_tasks.add(retiring)
-        retiring.add_done_callback(self._closing_tasks.discard)
+        close_task = self._loop.create_task(self._close_after_deadline(self._clients.values()))
+        self._closing_tasks.add(close_task)
+        close_task.add_done_callback(self._closing_tasks.discard)
         self._config = config
         await self._open()
 
@@ -90,18 +91,18 @@ class DirectNodeClient:
         self._clients = {section.group: self._build_group_client(section) for section in self._config.groups}
         replicas = ReplicaStatusCache()
         sources = {section.group: section.splits for section in self._config.groups}
-        survey = ClusterStatusReader(self._clients, replicas, source_of=sources.get)
-        settings = ClusterSettingsHandlers(survey, self._config, lambda: replicas.newest_placement)
+        status_reader = ClusterStatusReader(self._clients, replicas, source_of=sources.get)
+        settings = ClusterSettingsHandlers(status_reader, self._config, lambda: replicas.newest_placement)
         self._handlers: dict[str, Callable[[Any, CallerContext], Awaitable[Any]]] = {
-            "DescribeCluster": survey.describe,
-            "ListOpen": survey.list_open,
-            "Audit": survey.audit,
-            "ReportHeat": survey.report_heat,
+            "DescribeCluster": status_reader.describe,
+            "ListOpen": status_reader.list_open,
+            "Audit": status_reader.audit,
+            "ReportHeat": status_reader.report_heat,
             "AddLedger": settings.add_ledger,
             "RenameLedger": settings.rename_ledger,
             "ReadDays": settings.read_days,
-            "ReportDay": survey.report_day,
-            "SumEntries": survey.sum_entries,
+            "ReportDay": status_reader.report_day,
+            "SumEntries": status_reader.sum_entries,
             "CloseDay": settings.close_day,
             "ChangeCalendar": settings.change_calendar,
             "ReadSettings": settings.read,

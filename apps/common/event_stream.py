@@ -19,7 +19,7 @@ from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscriptionAction
 
 
 def merge_by_time(batches: Iterable[EventBatch], end: Mapping[int, int]) -> Iterator[Event]:
-    """Merge the groups' events in time order, up to each group's position in `end`.
+    """Merge the groups' events in time order, up to each group's journal position in `end`.
 
     An event is yielded as soon as no group can still deliver an earlier event. Each event's cursor resumes after that
     event in the merged order.
@@ -31,11 +31,13 @@ def merge_by_time(batches: Iterable[EventBatch], end: Mapping[int, int]) -> Iter
         if batch.group in groups:
             groups[batch.group].add_batch(batch)
         while True:
-            waiting = [buffer for buffer in groups.values() if buffer.next is not None]
-            first = min(waiting, key=lambda buffer: buffer.next_ns, default=None)
-            if first is None or any(buffer.may_deliver_before(first.next_ns) for buffer in groups.values()):
+            nonempty_buffers = [buffer for buffer in groups.values() if buffer.next is not None]
+            earliest_buffer = min(nonempty_buffers, key=lambda buffer: buffer.next_ns, default=None)
+            if earliest_buffer is None or any(
+                buffer.may_deliver_before(earliest_buffer.next_ns) for buffer in groups.values()
+            ):
                 break
-            event = first.pop()
+            event = earliest_buffer.pop()
             event.before = {group: buffer.cursor for group, buffer in groups.items()}
             yield event
         if all(buffer.is_complete for buffer in groups.values()):
@@ -57,7 +59,7 @@ class _GroupEventBuffer:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all events up to the end position have been received."""
+        """Whether all of the group's events have been received, up to the journal position at which reading ends."""
         return self._received_cursor.position >= self._end
 
     def may_deliver_before(self, time_ns: int) -> bool:
@@ -65,7 +67,7 @@ class _GroupEventBuffer:
         return self.next is None and not self.is_complete and self._until_ns < time_ns
 
     def add_batch(self, batch: EventBatch) -> None:
-        """Add a batch to the buffer."""
+        """Add a received batch of events to the buffer."""
         self._received_cursor, self._until_ns = batch.places[batch.group], max(self._until_ns, batch.as_of)
         self._batches.append(batch)
         if self.next is None:
@@ -122,8 +124,8 @@ def forget_subscription(server: Server, name: str) -> str:
     try:
         ask(SubscriptionAction.SUBSCRIPTION_ACTION_TAKE)
         ask(SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE)
-    except EngineStopped as stopped:
-        fault = underlying_fault(stopped)
+    except EngineStopped as error:
+        fault = underlying_fault(error)
         if fault is not None and fault.reason == TAKEN:
             warning = f"A consumer is using subscription {name}, or was a moment ago, and will recreate it"
             return f"{warning}: stop the consumer, then forget the subscription again."
@@ -138,24 +140,26 @@ def build_event_client(server: Server) -> Client:
 def read_batches_until(
     batches: Iterable[EventBatch], end: Mapping[int, int], timeout_s: float, error_prefix: str
 ) -> Iterator[EventBatch]:
-    """Yield batches until every group has reached its position in `end`.
+    """Yield event batches until every group has reached its journal position in `end`.
 
     Raises `EngineStopped`, with a message that starts with `error_prefix`, if the remaining groups make no progress for
     `timeout_s`.
     """
-    waited_s, previous, requested_s = 0.0, dict[int, int](), monotonic()
+    waited_s, previous_positions, requested_s = 0.0, dict[int, int](), monotonic()
     for batch in batches:
         waited_s += monotonic() - requested_s
-        unfinished = {
+        unfinished_positions = {
             group: cursor.position for group, cursor in batch.places.items() if cursor.position < end.get(group, 0)
         }
-        if unfinished != previous:
-            waited_s, previous = 0.0, unfinished
+        if unfinished_positions != previous_positions:
+            waited_s, previous_positions = 0.0, unfinished_positions
         yield batch
-        if not unfinished:
+        if not unfinished_positions:
             return
         if waited_s > timeout_s:
-            raise EngineStopped(ExitCode.UNREACHABLE, f"{error_prefix}: group {min(unfinished)} stopped sending events")
+            raise EngineStopped(
+                ExitCode.UNREACHABLE, f"{error_prefix}: group {min(unfinished_positions)} stopped sending events"
+            )
         requested_s = monotonic()
 
 

@@ -161,15 +161,15 @@ def report_progress(label: str, total: int | None, unit: str = "transfers") -> I
 
     Yields a function to call with the number of newly completed items. `total` is None if it is unknown.
     """
-    done, reported_s = 0, time.monotonic()
+    done_count, reported_s = 0, time.monotonic()
 
     def advance(more: int) -> None:
-        nonlocal done, reported_s
-        done += more
+        nonlocal done_count, reported_s
+        done_count += more
         bar.advance(task, more)
         if bar.disable and time.monotonic() - reported_s >= PROGRESS_LINE_INTERVAL_S:
             reported_s = time.monotonic()
-            click.echo(f"{label}: {done}{'' if total is None else f' of {total}'} {unit}", err=True)
+            click.echo(f"{label}: {done_count}{'' if total is None else f' of {total}'} {unit}", err=True)
 
     with progress_bar(label, unit) as bar:
         task = bar.add_task("", total=total)
@@ -184,8 +184,8 @@ def read_member_docstrings(members: type[Enum]) -> dict[str, str]:
     (definition,) = ast.parse(inspect.getsource(members)).body
     body = definition.body if isinstance(definition, ast.ClassDef) else []
     docstrings = {}
-    for member, following in itertools.pairwise(body):
-        match member, following:
+    for member, next_statement in itertools.pairwise(body):
+        match member, next_statement:
             case ast.Assign(targets=[ast.Name(id=name)]), ast.Expr(value=ast.Constant(value=str(text))):
                 docstrings[name] = " ".join(text.split())
     return docstrings

@@ -18,24 +18,32 @@ MONEY_MOVING_KINDS = frozenset(
     {TransferKind.TRANSFER_KIND_POST, TransferKind.TRANSFER_KIND_COMMIT, TransferKind.TRANSFER_KIND_REVERSE}
 )
 SHARE_PREFIX: Final = b"\xff" * 8 + b"\x02\x00"
-"""Id prefix of share accounts, as defined in `engine.core.split.buckets`.
+"""Id prefix of share accounts, the internal accounts through which money moves between the buckets of a split account.
 
-The value is duplicated because importing that module loads the compiled kernels, which is slow.
+The value is duplicated from `engine.core.split.buckets`, because importing that module loads the compiled kernels,
+which is slow.
 """
 GroupPairKey = tuple[int, int, int]
-"""Key of a transit balance: (lower group, higher group, ledger)."""
+"""Identifies the transit balance between two groups in one ledger: (lower group number, higher group number,
+ledger).
+"""
 
 
 class GroupPairBalance(NamedTuple):
-    """The reconciliation of the transit balances of two groups in one ledger, in minor units."""
+    """The comparison of what two groups owe each other in one ledger, according to their transit accounts, in minor
+    units.
+    """
 
     groups: tuple[int, int]
     ledger: int
     lower: int | None
-    """The lower group's transit balance with the higher group (credits minus debits), or None if it did not respond."""
+    """The balance of the lower-numbered group's transit account for the other group (credits minus debits), or None if
+    the group did not respond.
+    """
     higher: int | None
     on_its_way: int | None
-    """The amount that posted but unfinished transactions will add to the two balances.
+    """The amount that cross-group transactions will still add to the two transit balances, because they are posted but
+    not finished in both groups.
 
     None if a group or a coordinator did not respond.
     """
@@ -52,14 +60,15 @@ class GroupPairBalance(NamedTuple):
     unknown: int = 0
     """Number of open transactions whose coordinator did not report a decision."""
     unexplained: int | None = 0
-    """The part of the difference that open transactions do not explain. Non-zero means lost or duplicated money.
+    """The mismatch between the two transit balances that open transactions do not explain. Non-zero means lost or
+    duplicated money.
 
     None if a balance or a decision is unknown.
     """
 
     @property
     def difference(self) -> int | None:
-        """The sum of the two transit balances, or None if either is unknown."""
+        """The sum of the two groups' transit balances, which is 0 if they agree, or None if either is unknown."""
         return None if self.lower is None or self.higher is None else records.to_signed(self.lower + self.higher)
 
 
@@ -128,7 +137,9 @@ def _is_share(account: bytes) -> bool:
 
 
 def _transit_changes(transaction: OpenChain) -> Mapping[GroupPairKey, int]:
-    """Return the amounts that an open transaction will add to the transit balances of the group that listed it."""
+    """Return how much an open cross-group transaction will add to the transit balances of the group that reported it,
+    by group pair and ledger.
+    """
     changes: dict[GroupPairKey, int] = defaultdict(int)
     for leg in transaction.legs:
         debited, credited = _direction(leg)
@@ -139,7 +150,10 @@ def _transit_changes(transaction: OpenChain) -> Mapping[GroupPairKey, int]:
 
 
 def _direction(leg: OpenLeg) -> tuple[int, int]:
-    """Return the debited group and the credited group. A REVERSE stores the accounts in its original's order."""
+    """Return the group that a transfer debits and the group that it credits.
+
+    They are swapped for a reversal, which stores its accounts in the original transfer's order.
+    """
     if leg.kind == TransferKind.TRANSFER_KIND_REVERSE:
         return leg.credit_group, leg.debit_group
     return leg.debit_group, leg.credit_group
@@ -150,7 +164,7 @@ def _pair_key(group: int, peer: int, ledger: int) -> GroupPairKey:
 
 
 ReusedIdPair = tuple[StoredTransfer, StoredTransfer]
-"""Two transfers that share an id, with the transfer of the lower group first."""
+"""Two different transfers that share an id, with the transfer from the lower-numbered group first."""
 
 
 def reused_ids(audits: Iterable[GroupAudit]) -> list[ReusedIdPair]:
@@ -186,16 +200,20 @@ class AuditSnapshot(NamedTuple):
     missing: dict[int, UnreachableGroup]
     """The groups that did not respond or that the server does not know."""
     at_rest: bool
-    """Whether no group logged anything during the read, and all open transactions were listed."""
+    """Whether the cluster was idle during the audit: no group logged anything, and all open transactions were
+    listed.
+    """
 
     @property
     def pairs(self) -> list[GroupPairBalance]:
-        """The reconciliation of each pair of groups for which a responding group reported cross-group activity."""
+        """The comparison of transit balances for each pair of groups between which a responding group reported
+        transfers.
+        """
         return reconcile_pairs(self.audits, self.chains, self.missing)
 
     @property
     def reused(self) -> list[ReusedIdPair]:
-        """The pairs of transfers that share an id but have no group in common."""
+        """The pairs of different transfers that have the same id, which can happen if they involve no common group."""
         return reused_ids(self.audits)
 
 
@@ -205,23 +223,24 @@ def find_accounting_problems(
     """Yield an error, with its exit code, for each accounting problem. The most serious problem comes first."""
     try:
         require_balanced(snapshot.audits)
-    except EngineStopped as unbalanced:
-        yield unbalanced
-    mismatched = [pair for pair in pairs if pair.unexplained]
-    if mismatched and not snapshot.at_rest:
+    except EngineStopped as error:
+        yield error
+    mismatched_pairs = [pair for pair in pairs if pair.unexplained]
+    if mismatched_pairs and not snapshot.at_rest:
         message = "transfers went on while the groups were read: compare them again when there is less traffic"
         yield EngineStopped(ExitCode.REFUSED, message)
-    elif mismatched:
-        first = mismatched[0]
-        location = f"groups {first.groups[0]} and {first.groups[1]}, ledger {cluster.code(first.ledger)}"
-        message = f"{location} differ by {first.unexplained}: stop posting, keep their data"
+    elif mismatched_pairs:
+        first_pair = mismatched_pairs[0]
+        location = f"groups {first_pair.groups[0]} and {first_pair.groups[1]}, ledger {cluster.code(first_pair.ledger)}"
+        message = f"{location} differ by {first_pair.unexplained}: stop posting, keep their data"
         yield EngineStopped(ExitCode.CHECK_FAILED, message)
     if snapshot.reused:
         yield EngineStopped(ExitCode.CHECK_FAILED, format_reused_ids(snapshot.reused))
 
 
 def read_consistent_audit(cluster: ClusterReader) -> AuditSnapshot:
-    """Audit the groups repeatedly until all differences are explained or the groups are idle.
+    """Audit the groups repeatedly until open transactions explain every mismatch between transit balances, or the
+    groups are idle.
 
     After the deadline or `AUDIT_ATTEMPTS_MAX` attempts, the last snapshot is returned as it is.
     """

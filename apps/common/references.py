@@ -1,4 +1,4 @@
-"""Parses and formats the references of transfers and accounts."""
+"""Parses and formats references, which are the business keys that callers attach to transfers and accounts."""
 
 from typing import Final, NamedTuple
 
@@ -18,7 +18,10 @@ class Reference(NamedTuple):
 
 
 def candidate_references(parsed: Reference, typed: str) -> tuple[Reference, ...]:
-    """Return the references to search for: the parsed reference, plus its text form if the input could be either."""
+    """Return the references (business keys) to search for.
+
+    Input that parses as an id is also searched as text, if it is valid reference text.
+    """
     is_text = not parsed.reference or fault_in(typed, "the reference", REFERENCE_BYTES_MAX)
     return (parsed,) if is_text else (parsed, Reference(reference_text=typed))
 

@@ -30,7 +30,9 @@ def kind_name(stored: StoredTransfer) -> str:
 
 
 def requests_remaining_amount(transfer: Transfer) -> bool:
-    """Return whether a transfer requests the entire remaining amount rather than a fixed amount."""
+    """Return whether a transfer requests the entire remaining amount of a reservation or original transfer, rather than
+    a fixed amount.
+    """
     return transfer.kind == TransferKind.TRANSFER_KIND_RELEASE or unsigned(transfer.amount) == AMOUNT_ALL
 
 
@@ -50,5 +52,7 @@ def reservation_state_name(stored: StoredTransfer) -> str:
 
 
 def chain_state_name(stored: StoredTransfer) -> str:
-    """Return the name of the state of a transfer's chain or cross-group transaction, or "" if it has neither."""
+    """Return the state name of the chain of linked transfers or cross-group transaction that contains a transfer, or ""
+    if there is none.
+    """
     return enum_value_name(ChainState, stored.chain_state)

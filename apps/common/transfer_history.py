@@ -67,13 +67,15 @@ def funds_at_refusal(
     chain had spent money, or if cross-group transactions had prepared the remainder.
     """
     transfer, outcome = stored.transfer, int(ClientOutcome.INSUFFICIENT_FUNDS)
-    refused = [event for event in history.events if event.transfer_id == transfer.id and int(event.outcome) == outcome]
-    if int(stored.outcome) != outcome or chain_state_name(stored) or not refused:
+    refusal_events = [
+        event for event in history.events if event.transfer_id == transfer.id and int(event.outcome) == outcome
+    ]
+    if int(stored.outcome) != outcome or chain_state_name(stored) or not refusal_events:
         return None
     is_reversal = transfer.kind == TransferKind.TRANSFER_KIND_REVERSE
     request = GetBalanceAtRequest(
         account=transfer.credit_account if is_reversal else transfer.debit_account,
-        time=min(refused, key=lambda event: event.step).timestamp,
+        time=min(refusal_events, key=lambda event: event.step).timestamp,
         with_reserved=True,
         consistency=consistency,
     )
@@ -82,5 +84,5 @@ def funds_at_refusal(
     except EngineStopped:  # The payer's group is unavailable.
         return None
     balance, reserved = signed(response.balance.balance), unsigned(response.balance.debits_reserved)
-    explains = response.balance.HasField("debits_reserved") and balance - reserved < unsigned(transfer.amount)
-    return PayerFunds(balance, reserved) if explains else None
+    explains_refusal = response.balance.HasField("debits_reserved") and balance - reserved < unsigned(transfer.amount)
+    return PayerFunds(balance, reserved) if explains_refusal else None

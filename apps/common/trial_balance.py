@@ -1,4 +1,4 @@
-"""Checks that each group's trial balance is even."""
+"""Checks that total debits equal total credits in each group."""
 
 from typing import Final
 
@@ -30,7 +30,10 @@ def require_balanced(groups: list[GroupAudit]) -> None:
 
 
 def _sums(trial_balance: LedgerTrialBalance) -> dict[str, int]:
-    """Return the totals by field name, including their carries, because a total may exceed 128 bits."""
+    """Return a trial balance's totals by field name.
+
+    Each total includes its overflow carry, because it may exceed 128 bits.
+    """
     return {
         name: unsigned(getattr(trial_balance, name)) + (getattr(trial_balance.carries, name) << 128)
         for name in TOTAL_FIELDS

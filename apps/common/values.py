@@ -131,7 +131,10 @@ TIME_NS_MAX: Final = (1 << 63) - 1
 
 
 def day_start_ns(day: date) -> int:
-    """Return a day's midnight UTC in nanoseconds since 1970. A date up to 1970-01-01 is encoded as its ordinal."""
+    """Return a day's midnight UTC in nanoseconds since 1970.
+
+    For a date up to 1970-01-01, return its `date.toordinal()` number instead.
+    """
     if day.toordinal() <= EARLY_DATE_ORDINAL_MAX:
         return day.toordinal()
     return (datetime(day.year, day.month, day.day, tzinfo=UTC) - EPOCH) // timedelta(microseconds=1) * NS_PER_US
@@ -157,7 +160,8 @@ def parse_time(text: str) -> int:
 
 
 def describe_restored_data(until_ns: int, *, beyond: bool) -> str:
-    """Describe the data in a cluster that was restored from an archive up to `until_ns`.
+    """Describe for the user how much data a cluster contains after a restore from its archive up to the time
+    `until_ns`.
 
     `beyond` means that later records were also restored if they depend on no lost record (see `archive.beyond`).
     """

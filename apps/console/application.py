@@ -119,7 +119,9 @@ class Console:
         return Route(path, self._with_error_pages(handler))
 
     def _with_error_pages(self, handler: RequestHandler) -> RequestHandler:
-        """Wrap a handler so that it requires a role, and renders its failures as error pages."""
+        """Wrap a request handler so that it rejects visitors without an access role, and renders its failures as error
+        pages.
+        """
 
         async def page(request: Request) -> Response:
             try:
@@ -166,7 +168,9 @@ class Console:
         return await self._render_page(request, name)
 
     async def _current_state(self, request: Request) -> Response:
-        """Return the plot history and the current live fragments to a page that has just loaded."""
+        """Return the plot history and the current HTML of the live-updating page sections, for a page that has just
+        loaded.
+        """
         result = await self._live.latest_result()
         fragments = self._render_fragments(result, _visitor(request))
         return JSONResponse({"parts": fragments, "points": [point._asdict() for point in self._live.history.points]})

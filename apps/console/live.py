@@ -25,7 +25,9 @@ PAUSE_S_MIN: Final = 0.2
 HOT_ACCOUNTS: Final = 10
 OPEN_ITEMS_MAX: Final = 100
 DETAILED_POLLING_S: Final = 15.0
-"""Polls include hot accounts and open items for this long after a page last requested them."""
+"""Time for which polls keep reading hot accounts, open transactions and open reservations after a page last requested
+them.
+"""
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -38,13 +40,13 @@ class PollResult(NamedTuple):
     snapshot: ClusterSnapshot
     point: PlotPoint
     is_detailed: bool
-    """Whether the poll included hot accounts and open items."""
+    """Whether the poll also read hot accounts, open transactions and open reservations."""
     accounts: Mapping[bytes, Account]
-    """The hot accounts and the parties of open transfers, by id, for their names."""
+    """The hot accounts and the payers and payees of open transfers, by id. Pages use them to show account names."""
 
 
 ReadAccounts = Callable[[ClusterSnapshot, Set[bytes]], Mapping[bytes, Account]]
-"""Returns those of the given accounts that can be read now. The call blocks."""
+"""A blocking function that reads accounts by id, and omits any that cannot be read now."""
 
 
 class LiveFeed:
@@ -81,7 +83,9 @@ class LiveFeed:
         return self.latest
 
     async def detailed_result(self) -> PollResult | None:
-        """Return a poll result that includes hot accounts and open items, if the cluster provides them in time."""
+        """Return a poll result that includes hot accounts, open transactions and open reservations, if the cluster
+        provides them in time.
+        """
         self._request_details()
         for _ in range(2):  # The poll in progress may have started without these details.
             if self._only_health or (self.latest is not None and self.latest.is_detailed):
@@ -129,14 +133,15 @@ class LiveFeed:
                 accounts,
             )
             self.poll_error = ""
-        except EngineStopped as stopped:
-            self.poll_error = str(stopped)
+        except EngineStopped as error:
+            self.poll_error = str(error)
         except Exception:
             LOG.exception("polling the cluster failed")
             self.poll_error = "polling the cluster failed: see the console's log for the cause"
 
     async def _read_mentioned_accounts(self, snapshot: ClusterSnapshot) -> dict[bytes, Account]:
-        """Return the accounts that a snapshot mentions.
+        """Read the hot accounts in a cluster snapshot, and the payers and payees of its open transfers, so that pages
+        can show their names.
 
         An account that cannot be read now keeps its last known name.
         """

@@ -51,9 +51,14 @@ from postingengine.v1.types_pb2 import Consistency
 STATEMENT_ENTRIES_MIN: Final = 50
 STATEMENT_PAGE_SIZE: Final = 1000
 LOOKBACK_PERIODS_S: Final = (1, 60, 3600, 86_400, 30 * 86_400)
-"""Successively longer periods to search for enough entries, before searching the entire history."""
+"""Successively longer lookback periods in which to search for an account's latest statement entries, before searching
+its entire history.
+"""
 SEARCH_RESOLUTION_NS: Final = 1000 * NS_PER_US
-"""Resolution of the search for a start time. All entries within this interval are read, however many there are."""
+"""Resolution of the binary search for the start time of a statement page.
+
+All entries within this interval are read, however many there are.
+"""
 
 
 StartListEntries = Callable[[str, ListEntriesRequest, ListEntriesResponse], Callable[[], ListEntriesResponse]]
@@ -139,14 +144,17 @@ class SearchQuery(NamedTuple):
     """The possible interpretations of a search box's text: an id, references and an account name."""
 
     id: bytes
-    """The text as an id, or empty if it is not a valid id."""
+    """The search text parsed as an id, or empty if it is not a valid id."""
     references: tuple[Reference, ...]
     name: str = ""
-    """The text as an account name."""
+    """The search text interpreted as an account name."""
 
     @classmethod
     def parse(cls, query: str) -> "SearchQuery":
-        """Parse a query into all its interpretations. Raises ValueError if it has none."""
+        """Parse search text as an id, as a reference and as an account name.
+
+        Raises ValueError if it can be none of them.
+        """
         text = query.removeprefix(TEXT_PREFIX)
         fault = fault_in(text, "what you look for", REFERENCE_BYTES_MAX)
         try:
@@ -197,11 +205,14 @@ class AccountDetails(NamedTuple):
     lines: list[Entry]
     """The statement entries that were read, oldest first."""
     are_lines_told: bool
-    """Whether the entries could be read. If this is False, an empty `lines` does not mean an empty statement."""
+    """Whether the account's statement entries could be read.
+
+    If this is False, an empty `lines` does not mean an empty statement.
+    """
     shown: list[Entry]
-    """The latest entries of `lines`, which the page displays."""
+    """The most recent of the statement entries that were read. The page displays only these."""
     earlier_ns: int
-    """End time of the page of earlier entries, or 0 if there are no earlier entries."""
+    """End time of the previous (older) statement page, or 0 if there are no earlier entries."""
     holds: list[StoredTransfer]
     more_holds: bool
     """Whether the account has more open reservations than `holds`, which lists the oldest."""
@@ -216,7 +227,9 @@ class TransferDetails(NamedTuple):
     stored: list[StoredTransfer]
     life: GetTransferHistoryResponse
     funds: list[PayerFunds | None]
-    """For each stored transfer, the payer's funds if they explain a refusal."""
+    """For each stored transfer, the payer's balance at the time if it explains a refusal for insufficient funds, and
+    otherwise None.
+    """
     accounts: dict[bytes, AccountMessage]
     """The payer and payee accounts that could be read, by id."""
     is_partial: bool
@@ -374,8 +387,8 @@ class _ConcurrentCalls:
             except TimeoutError:
                 self.is_partial = True
                 return fallback
-            except EngineStopped as stopped:
-                if stopped.code not in (ExitCode.INCOMPLETE, ExitCode.UNREACHABLE):
+            except EngineStopped as error:
+                if error.code not in (ExitCode.INCOMPLETE, ExitCode.UNREACHABLE):
                     raise
                 self.is_partial = True
                 return fallback
@@ -454,9 +467,11 @@ class AuditReport(NamedTuple):
         """Return a copy of the report that is restricted to the given ledgers."""
         audits = []
         for audit in self.audits:
-            part = GroupAudit(read_at=audit.read_at)
-            part.trial_balances.extend(balance for balance in audit.trial_balances if balance.ledger in ledgers)
-            audits.append(part)
+            restricted_audit = GroupAudit(read_at=audit.read_at)
+            restricted_audit.trial_balances.extend(
+                balance for balance in audit.trial_balances if balance.ledger in ledgers
+            )
+            audits.append(restricted_audit)
         return self._replace(
             findings=["Something is wrong: ask somebody who may audit all ledgers"] if self.findings else [],
             audits=audits,

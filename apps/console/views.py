@@ -1,4 +1,6 @@
-"""Builds the template variables for the live page fragments, from one poll result and for one visitor."""
+"""Builds the template variables for the live-updating sections (fragments) of console pages, from one poll result and
+for one visitor.
+"""
 
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
@@ -18,11 +20,16 @@ from postingengine.v1.types_pb2 import Ledger
 CURVE_ENTRIES_MIN: Final = 3
 HEALTH_FRAGMENTS: Final = ("strip", "groups", "now-transfers", "now-waited")
 ACCOUNT_FRAGMENTS: Final = ("now-refused", "load", "open", "subscriptions")
-"""The fragments that show accounts, amounts or subscriptions, which a health-only console omits."""
+"""The live-updating page sections that show accounts, amounts or subscriptions.
+
+A console that shows only cluster health omits them.
+"""
 
 
 def build_live_context(live: LiveFeed, result: PollResult | None, visitor: Visitor) -> dict[str, Any]:
-    """Return the template variables that all live fragments share, limited to data that the visitor may read."""
+    """Return the template variables that all live-updating page sections share, limited to data that the visitor may
+    read.
+    """
     if result is None:
         return {"trouble": live.poll_error, "seen": None, "point": None, "lines": [], "syncs": {}} | _account_context(
             None
@@ -40,7 +47,7 @@ def build_live_context(live: LiveFeed, result: PollResult | None, visitor: Visit
 
 
 def render_fragments(renderer: Renderer, context: dict[str, Any], names: Collection[str]) -> dict[str, str]:
-    """Render the named live fragments, and return their HTML by element id."""
+    """Render the named live-updating page sections, and return their HTML by element id."""
     return {name: renderer.render(f"live/{name}", **context) for name in names}
 
 
@@ -74,7 +81,10 @@ def _account_context(
 
 
 def _filter_open_items(items: OpenList, ledgers: Collection[int] | None) -> OpenList | None:
-    """Restrict open items to the given ledgers. None means all ledgers, and an empty collection hides the list."""
+    """Restrict open transactions and reservations to the given ledgers.
+
+    None means all ledgers, and an empty collection hides the list.
+    """
     if ledgers is None:
         return items
     if not ledgers:

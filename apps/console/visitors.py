@@ -109,8 +109,8 @@ class VisitorAuthenticator:
                 response = await asyncio.to_thread(reader().call, "ReadSettings", ReadSettingsRequest())
                 roles = parse_roles({setting.name: setting.value for setting in response.settings})
                 self._roles = roles if self._roles is None or roles != self._roles else self._roles
-            except EngineStopped as stopped:
-                LOG.warning("the roles of visitors cannot be read: %s", stopped)
+            except EngineStopped as error:
+                LOG.warning("the roles of visitors cannot be read: %s", error)
             except Exception:  # Keep reloading, or revoked roles would stay valid.
                 LOG.exception("the roles of visitors cannot be read")
             await asyncio.sleep(ROLE_RELOAD_INTERVAL_S)

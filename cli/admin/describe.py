@@ -114,8 +114,8 @@ def _print_description(description: DescribeClusterResponse, cluster: ClusterRea
         )
     for missing in description.unreachable:
         print_line(f"missing: {format_unreachable_group(missing)}")
-    for elsewhere in cluster.unknown_groups:
-        print_line(f"note: {elsewhere.fault.message}")
+    for unknown_group in cluster.unknown_groups:
+        print_line(f"note: {unknown_group.fault.message}")
     for group in description.groups:
         for replica in group.replicas:
             if replica.HasField("last") or (replica.HasField("fault") and _has_status(group)):
@@ -147,7 +147,7 @@ def _format_role(replica: ReplicaDescription) -> str:
 
 
 def _describe_standbys(group: GroupDescription) -> Iterator[str]:
-    """Yield notes on how much of the archive each standby replica has applied."""
+    """Yield a note for each standby replica on how much of the primary cluster's log archive it has applied."""
     for replica in (candidate for candidate in group.replicas if candidate.HasField("standby")):
         progress, replica_name = replica.standby, f"replica {replica.replica} of group {group.group}"
         if progress.has_until:

@@ -55,7 +55,9 @@ def _build_enum_rows(members: type[IntEnum]) -> list[ErrorTableRow]:
 
 
 def _build_fault_rows() -> list[ErrorTableRow]:
-    """Return a row for each reason that a fault's ErrorInfo can carry, starting with the field validation faults."""
+    """Return a table row for each fault reason that the API can report in a gRPC ErrorInfo, starting with the field
+    validation faults.
+    """
     field_faults: list[ErrorTableRow] = [
         {"reason": fault.name, "field": field, "meaning": message} for fault, (field, message) in FAULT_TEXTS.items()
     ]

@@ -46,8 +46,9 @@ from postingengine.v1.admin_service_pb2 import (
 # Analysis of which accounts cause cross-group transfers.
 
 PARTNERS_MAX: Final = 100
-"""An account with more counterparties than this should be split, because placing them all in its group would overload
-that group.
+"""Maximum number of counterparties for which it is advisable to place them all in an account's group.
+
+An account with more should be split across groups, because they would overload one group.
 """
 
 
@@ -58,13 +59,17 @@ class AccountCrossingStats(NamedTuple):
     transfers: int
     """Number of transfers that involve the account."""
     crossing: int
-    """Number of its cross-group transfers, excluding those already attributed to a higher-ranked account."""
+    """Number of the account's cross-group transfers, excluding those already attributed to a counterparty that ranks
+    higher in the report.
+    """
     partners: int
-    """Number of accounts in other groups that take part in those transfers."""
+    """Number of accounts in other groups that are counterparties in this account's cross-group transfers."""
 
     @property
     def is_split_better(self) -> bool:
-        """Whether splitting the account would help more than placing new counterparties in its group."""
+        """Whether splitting the account across groups would reduce cross-group traffic more than placing new
+        counterparties in its group.
+        """
         return self.partners > PARTNERS_MAX
 
 
@@ -80,20 +85,26 @@ class CrossingSummary(NamedTuple):
 def count_crossings(
     pairs: Iterable[tuple[bytes, bytes]], group_of: Callable[[bytes], int], accounts_max: int
 ) -> CrossingSummary:
-    """Count the cross-group transfers among (debit, credit) pairs, and rank up to `accounts_max` accounts by them."""
+    """Count the cross-group transfers among (debit account, credit account) pairs, and rank up to `accounts_max`
+    accounts by how many they cause.
+    """
     pair_counts = Counter(pairs)
     cross_group_counts = {
         pair: transfer_count for pair, transfer_count in pair_counts.items() if group_of(pair[0]) != group_of(pair[1])
     }
-    ranking, unattributed, totals = list[AccountCrossingStats](), dict(cross_group_counts), _sum_by_account(pair_counts)
-    while unattributed and len(ranking) < accounts_max:
-        crossings = _sum_by_account(unattributed)
+    ranking, unattributed_counts, totals = (
+        list[AccountCrossingStats](),
+        dict(cross_group_counts),
+        _sum_by_account(pair_counts),
+    )
+    while unattributed_counts and len(ranking) < accounts_max:
+        crossings = _sum_by_account(unattributed_counts)
         account, crossing = max(crossings.items(), key=lambda entry: (entry[1], totals[entry[0]], entry[0]))
-        account_pairs = [pair for pair in unattributed if account in pair]
+        account_pairs = [pair for pair in unattributed_counts if account in pair]
         partners = {member for pair in account_pairs for member in pair} - {account}
         ranking.append(AccountCrossingStats(account, totals[account], crossing, len(partners)))
         for pair in account_pairs:
-            del unattributed[pair]
+            del unattributed_counts[pair]
     return CrossingSummary(pair_counts.total(), sum(cross_group_counts.values()), ranking)
 
 
@@ -323,8 +334,11 @@ def _crossing_to_json(stats: AccountCrossingStats) -> dict[str, object]:
 
 
 def _choose_source_group(config: ClusterConfig, cluster: ClusterReader, requested_group: int | None) -> int:
-    """Return the source group for resharding. Raises `EngineStopped` if no group can be added now."""
-    described = {group.group: group for group in cluster.description.groups}
+    """Return the group from which a new group will take half of the accounts.
+
+    Raises `EngineStopped` if no group can be added now.
+    """
+    descriptions_by_group = {group.group: group for group in cluster.description.groups}
     if cluster.undescribed_groups:
         raise build_incomplete_error("no group is added", cluster.undescribed_groups)
     if cluster.description.cluster_id != config.cluster_id:
@@ -339,16 +353,20 @@ def _choose_source_group(config: ClusterConfig, cluster: ClusterReader, requeste
             ExitCode.REFUSED, "a standby has the groups of the cluster that it follows: promote it first"
         )
     empty_groups = [
-        group.group for group in config.groups if group.group not in described or not described[group.group].slots
+        group.group
+        for group in config.groups
+        if group.group not in descriptions_by_group or not descriptions_by_group[group.group].slots
     ]
     if empty_groups:
         message = f"group {empty_groups[0]} of cluster.yml has no accounts yet: wait until `groups list` shows some"
         raise EngineStopped(ExitCode.REFUSED, message)
-    if requested_group is not None and requested_group not in described:
-        group_list = ", ".join(map(str, described))
+    if requested_group is not None and requested_group not in descriptions_by_group:
+        group_list = ", ".join(map(str, descriptions_by_group))
         raise EngineStopped(ExitCode.USAGE, f"the cluster has no group {requested_group}; it has {group_list}")
     return (
-        max(described.values(), key=lambda group: group.accounts).group if requested_group is None else requested_group
+        max(descriptions_by_group.values(), key=lambda group: group.accounts).group
+        if requested_group is None
+        else requested_group
     )
 
 

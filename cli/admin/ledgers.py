@@ -124,14 +124,14 @@ def add(cluster: ClusterReader, ledger: tuple[str, ...], number: int | None, by:
     new_ledgers = parse_ledgers(ledger)
     if number is not None and len(new_ledgers) > 1:
         raise click.UsageError("--number is for one ledger")
-    added = []
+    added_ledgers = []
     for new_ledger in new_ledgers:
         response = cluster.call(
             "AddLedger", build_add_ledger_request(msgspec.structs.replace(new_ledger, ledger=number or 0), by)
         )
-        added.append(_response_to_json(response) | {"in_use": response.in_use})
-        if as_json and (len(added) == len(new_ledgers) or not response.in_use):
-            print_json(added)
+        added_ledgers.append(_response_to_json(response) | {"in_use": response.in_use})
+        if as_json and (len(added_ledgers) == len(new_ledgers) or not response.in_use):
+            print_json(added_ledgers)
         require_in_use(response)
         if not as_json:
             print_line(_describe_ledger(response.ledger))

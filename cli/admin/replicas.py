@@ -86,8 +86,10 @@ class ProgressWaiter:
         self._next_print_s = self.last_progress_s
 
     def wait_for_next_poll(self, waits_for: str) -> bool:
-        """Sleep until the next poll and return True, or return False if `waits_for` has not changed within the
-        deadline.
+        """Sleep until the next poll of the group's leader and return True, or return False if progress has stalled.
+
+        Progress has stalled if `waits_for`, the leader's description of what it is waiting for, has not changed within
+        the deadline.
         """
         now_s = time.monotonic()
         if waits_for != self._waits_for:
@@ -113,7 +115,7 @@ def _require_majority(server: Server, group: int) -> None:
 
 
 UNRESPONSIVE_SUFFIXES: Final = (" to be up", " to answer")
-"""Endings of `waits_for` that mean that the leader cannot reach the replica."""
+"""Endings of a leader's progress message (`waits_for`) that mean that the leader cannot reach the replica."""
 
 
 @click.command()
@@ -235,11 +237,13 @@ def _fetch_peer_statuses(config: ClusterConfig, group: int, replica: str) -> lis
 
 
 def _require_electable_majority(group: int, replica: str, others: list[ReplicaDescription]) -> None:
-    """Raise `EngineStopped` if the remaining replicas could never elect a leader to fill the successor."""
+    """Raise `EngineStopped` if the group's other replicas could never elect a leader, because the replacement replica
+    must copy its data from a leader.
+    """
     if any(other.role == ReplicaRole.REPLICA_ROLE_LEADER for other in others):
         return
-    voters, empty = assess_voters(others)
-    intact_voters = [voter for voter in voters if voter not in {replica, *empty}]
+    voters, empty_voters = assess_voters(others)
+    intact_voters = [voter for voter in voters if voter not in {replica, *empty_voters}]
     if voters and 2 * len(intact_voters) <= len(voters):
         problem = f"of {', '.join(voters)}, which vote in group {group}, no majority has its data without {replica}"
         remedy = "bring its folder back, or `restore` a backup"
@@ -276,7 +280,9 @@ def is_listening(address: str) -> bool:
 
 
 def _is_unused(folder: Path) -> bool:
-    """Return whether a folder holds only the leftovers of a refused start: no vote, no log record and no row."""
+    """Return whether a replica's data folder holds only the leftovers of a refused start: no Raft vote, no log record
+    and no ledger data.
+    """
     from engine.replication.inspection import is_unused
     from engine.service.group_log import LOG_FOLDER
     from engine.storage.folder import IDENTITY_FILE, open_existing
@@ -284,9 +290,9 @@ def _is_unused(folder: Path) -> bool:
 
     if not (folder / IDENTITY_FILE).is_file() or not (folder / LOG_FOLDER).is_dir():
         return False
-    with open_existing(folder) as opened:
-        if opened.store.is_dir():
-            store = Store(opened.store, readonly=True)
+    with open_existing(folder) as data_folder:
+        if data_folder.store.is_dir():
+            store = Store(data_folder.store, readonly=True)
             try:
                 if store.head().log_index:
                     return False

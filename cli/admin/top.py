@@ -121,11 +121,13 @@ class ClusterOverview(msgspec.Struct):
     more_open: bool
     """Whether there are more open transactions or reservations than those listed, which are the oldest."""
     not_told: list[str] = []
-    """Names of the lists that are incomplete, because a request timed out or the caller lacks the role."""
+    """Names of the sections of the `top` display that are incomplete, because a request timed out or the caller is
+    missing the required role.
+    """
 
 
 def build_overview(snapshot: ClusterSnapshot, history: MetricsHistory) -> ClusterOverview:
-    """Build the overview from the latest snapshot and the rates in `history`."""
+    """Build the cluster overview that `top` shows, from the latest snapshot and the transfer rates in `history`."""
     point = history.points[-1]
     rates = dict(zip((group.number for group in snapshot.groups), point.transfers, strict=False))
     known_rates = [rate for rate in rates.values() if rate is not None]
@@ -221,10 +223,10 @@ UNKNOWN: Final = "-"
 
 def render_overview(overview: ClusterOverview) -> RenderableType:
     """Render the overview for a terminal."""
-    head = Text.assemble(("posting-engine", "bold"), f"  cluster {overview.cluster_id[:8]}  {overview.time}")
+    header = Text.assemble(("posting-engine", "bold"), f"  cluster {overview.cluster_id[:8]}  {overview.time}")
     warnings = [Text(escape_for_terminal(sentence), style="bold red") for sentence in overview.silent]
     return RichGroup(
-        head,
+        header,
         *(warnings or [Text("Everything answers.", style="green")]),
         *([Text(f"Not known: {', '.join(overview.not_told)}.", style="yellow")] if overview.not_told else []),
         Text(),
@@ -280,7 +282,7 @@ def _render_rates(overview: ClusterOverview) -> RenderableType:
 
 
 def _format_replica_row(overview: ClusterOverview, replica: ReplicaOverview) -> Sequence[str]:
-    """Format a replica's row. Values of the whole group appear only in the row of its first replica."""
+    """Format a replica's table row. Values of the entire group appear only in the row of its first replica."""
     group = next(candidate for candidate in overview.groups if candidate.group == replica.group)
     is_first = next(candidate for candidate in overview.replicas if candidate.group == replica.group) is replica
     counts = ("" if count is None else str(count) for count in (group.accounts, group.open_reservations))

@@ -45,11 +45,13 @@ KEEP_DAYS_MAX: Final = 36_500
 FOLLOW_INTERVAL_S: Final = 2.0
 TLS_CHECK_INTERVAL_S: Final = 10.0
 REREAD_BYTES: Final = 16 << 20
-"""Bytes of existing archive files that `--follow` rechecks between two copies."""
+"""Bytes of existing archive files that `backup --follow` rechecks for damage between two rounds of copying."""
 RETRIED_EXIT_CODES: Final = frozenset({ExitCode.UNREACHABLE, ExitCode.REFUSED})
-"""Failures that `--follow` retries after its first successful copy, because replicas may come back."""
+"""Exit codes of the failures that `backup --follow` retries after its first successful copy, because replicas may come
+back.
+"""
 FALLBACK_EXIT_CODES: Final = frozenset({ExitCode.DISK_FULL, ExitCode.UNREACHABLE})
-"""Failures of a new archive after which the backup extends the previous archive instead.
+"""Exit codes of the failures to start a new archive after which the backup extends the previous archive instead.
 
 A new archive starts with complete journals, so it needs more disk space and more available replicas.
 """
@@ -161,7 +163,11 @@ def _load_credentials(target: ClusterTarget, certificate: Shown | None) -> grpc.
 async def _copy_continuously(
     copier: "JournalCopier", archive: "ArchiveWriter", describe: Callable[[], DescribeClusterResponse]
 ) -> "BackupResult":
-    """Copy new data in a loop. After the first success, only a failure that no replica can resolve ends the loop."""
+    """Copy the cluster's new journal data into the archive in a loop, for `backup --follow`.
+
+    After the first successful copy, failures that a returning replica could resolve are retried. Any other failure ends
+    the loop.
+    """
     last_status, damage = "", ""
     rereading: Iterator[int] = iter(())
     next_tls_check_s = 0.0
@@ -300,8 +306,8 @@ def _read_end_time_ns(archive: Path) -> int:
 
 
 def _wait_for_groups(describe: Callable[[], DescribeClusterResponse], timeout_s: float) -> DescribeClusterResponse:
-    """Describe the cluster, waiting until its groups have slots, because it may have started together with the
-    backup.
+    """Describe the cluster, waiting until accounts (hash slots) have been assigned to its groups, because it may have
+    started together with the backup.
     """
     description, deadline_s = describe(), time.monotonic() + timeout_s
     while not any(group.slots for group in description.groups) and time.monotonic() < deadline_s:

@@ -37,7 +37,10 @@ from postingengine.v1.admin_service_pb2 import (
 MARK_TIME: Final = "/postingengine.v1.AdminService/MarkTime"
 NOTE_BACKUP: Final = "/postingengine.v1.AdminService/NoteBackup"
 REPORT_TIMEOUT_S: Final = 1.0
-"""Timeout for reporting a backup to a replica. Replicas that are unavailable or too old simply miss the report."""
+"""Timeout for reporting a completed backup to a replica.
+
+Replicas that are unavailable or run an older version simply miss the report.
+"""
 READ_JOURNAL: Final = "/postingengine.v1.AdminService/ReadJournal"
 PAGE_TIMEOUT_S: Final = 5.0
 """Timeout for reading one page of a journal, after which the copier tries another replica."""
@@ -65,7 +68,7 @@ class _JournalPage(NamedTuple):
     """One page of a journal, as a replica returned it."""
 
     blocks: memoryview
-    """The journal's bytes. Empty if the replica has nothing after the requested offset yet."""
+    """The journal bytes in this page. Empty if the replica has nothing after the requested offset yet."""
     saved_log_index: int
     """The log index up to which the replica had saved its journal."""
 
@@ -110,44 +113,45 @@ class JournalCopier:
 
     async def copy(self, archive: ArchiveWriter) -> BackupResult:
         """Append everything that the groups have logged so far, and commit the archive. Raises `EngineStopped`."""
-        failed = await self._copy_groups(archive, self._groups)
-        while new_groups := archive.groups - {description.group for description in self._groups} - failed.keys():
+        failures = await self._copy_groups(archive, self._groups)
+        while new_groups := archive.groups - {description.group for description in self._groups} - failures.keys():
             await self._start_added_groups(archive)
-            located = await self._locate_added_groups(new_groups)
-            unreachable = new_groups - {description.group for description in located}
-            failed |= {
+            located_groups = await self._locate_added_groups(new_groups)
+            unreachable_groups = new_groups - {description.group for description in located_groups}
+            failures |= {
                 group: _build_unreachable_error(f"group {group} was added, and does not answer")
-                for group in unreachable
+                for group in unreachable_groups
             }
-            failed |= await self._copy_groups(archive, located)
+            failures |= await self._copy_groups(archive, located_groups)
         await self._start_added_groups(archive)
-        never_copied = [
+        uncopied_groups = [
             group
-            for group, failure in failed.items()
+            for group, failure in failures.items()
             if isinstance(failure, EngineStopped) and not archive.has_group(group)
         ]
-        for group in never_copied:
-            if not archive.manifest.groups and isinstance(failure := failed[group], EngineStopped):
+        for group in uncopied_groups:
+            if not archive.manifest.groups and isinstance(failure := failures[group], EngineStopped):
                 raise failure
             # This group was added after the archived journal of its source group ends, so the source group still has
             # its accounts in the archive.
             archive.discard_group(group)
-        tails: dict[int, list[TailRecord]] = {group: [] for group in failed}
+        tails: dict[int, list[TailRecord]] = {group: [] for group in failures}
         for description in self._groups:
-            if description.group in failed.keys() - never_copied:
+            if description.group in failures.keys() - uncopied_groups:
                 tails[description.group] = await self._fetch_best_log_tail(
                     description, archive.group_writer(description.group)
                 )
         manifest = await asyncio.to_thread(archive.commit, tails)
         await self._report_backup(manifest.last_consistent_time(manifest.last_ns))
-        return BackupResult(manifest, {group: str(failure) for group, failure in failed.items()})
+        return BackupResult(manifest, {group: str(failure) for group, failure in failures.items()})
 
     async def _copy_groups(
         self, archive: ArchiveWriter, groups: Sequence[GroupDescription]
     ) -> dict[int, str | EngineStopped]:
-        """Copy everything that these groups have logged so far, and return the groups that have no leader.
+        """Copy everything that these groups have logged so far into the archive, and return an error for each group
+        that has no leader.
 
-        Each value is the reason, or an `EngineStopped` if none of the group's replicas sent any data either.
+        Each error is a message, or an `EngineStopped` if none of the group's replicas sent any data either.
         """
         marks = await asyncio.gather(*(self._mark_time(group.group) for group in groups))
         results = await asyncio.gather(
@@ -162,13 +166,15 @@ class JournalCopier:
             ),
             return_exceptions=True,  # Ensures that no task is still writing when this returns.
         )
-        leaderless = {group.group: mark for group, mark in zip(groups, marks, strict=True) if isinstance(mark, str)}
-        failures = dict[int, str | EngineStopped](leaderless)
+        leaderless_errors = {
+            group.group: mark for group, mark in zip(groups, marks, strict=True) if isinstance(mark, str)
+        }
+        failures = dict[int, str | EngineStopped](leaderless_errors)
         for group, failure in zip(groups, results, strict=True):
             if (
                 isinstance(failure, EngineStopped)
                 and failure.code is ExitCode.UNREACHABLE
-                and group.group in leaderless
+                and group.group in leaderless_errors
             ):
                 failures[group.group] = failure  # Still commit the other groups' data.
             elif failure is not None:
@@ -184,8 +190,8 @@ class JournalCopier:
             pass
 
     async def _locate_added_groups(self, group_numbers: Collection[int]) -> list[GroupDescription]:
-        """Wait until the cluster describes these new groups, connect to them, and return those found before the
-        deadline.
+        """Wait until the cluster describes groups that resharding has just added, connect to them, and return those
+        found before the deadline.
         """
         deadline_s = time.monotonic() + self._deadline_s
         while True:
@@ -206,8 +212,8 @@ class JournalCopier:
             self._clients[group.group] = GroupClient(group.group, addresses, credentials=credentials)
 
     async def _fetch_best_log_tail(self, group: GroupDescription, writer: GroupArchiveWriter) -> list[TailRecord]:
-        """Return the log records after the archived journal, from the replica whose log is the most up to date by
-        Raft's rule.
+        """Return a group's Raft log records that are newer than its archived journal, from the replica whose log is the
+        most up to date.
         """
         tails = await asyncio.gather(
             *(self._fetch_log_tail(replica.address, group.group, writer) for replica in group.replicas)
@@ -215,7 +221,9 @@ class JournalCopier:
         return max(tails, key=log_progress, default=[])
 
     async def _fetch_log_tail(self, address: str, group: int, writer: GroupArchiveWriter) -> list[TailRecord]:
-        """Return one replica's log records after the archived journal, stopping early if it no longer responds."""
+        """Return one replica's Raft log records that are newer than the archived journal, stopping early if the replica
+        no longer responds.
+        """
         records: list[TailRecord] = []
         while True:
             request = ReadJournalRequest(
@@ -233,7 +241,7 @@ class JournalCopier:
             records += [TailRecord(record.log_index, record.term, record.record) for record in page]
 
     async def _mark_time(self, group: int) -> int | str:
-        """Ask a group's leader to log a time mark, after which no record has an earlier timestamp.
+        """Request that a group's leader log a time mark, a record after which no record has an earlier timestamp.
 
         Returns the mark's log index, or an error message if the group is unavailable.
         """
@@ -272,8 +280,8 @@ class JournalCopier:
                 f"group {group.group} is at log index {until}, its archive at {writer.cursor.log_index}"
             )
         addresses, last_progress_s, detail = _rank_replica_addresses(group), time.monotonic(), ""
-        rejected: dict[str, EngineStopped] = {}
-        """The error for each replica whose data does not continue the archive.
+        errors_by_address: dict[str, EngineStopped] = {}
+        """The error for each replica whose journal is damaged or does not match the archive.
 
         Another replica's journal may be intact.
         """
@@ -289,23 +297,23 @@ class JournalCopier:
                 except EngineStopped as mismatch:
                     if mismatch.code not in _BAD_JOURNAL_EXIT_CODES:
                         raise
-                    rejected[address] = mismatch
+                    errors_by_address[address] = mismatch
             if is_complete:
                 return
             if writer.cursor != previous_offset:
                 last_progress_s = time.monotonic()
             has_stalled = time.monotonic() - last_progress_s > stall_timeout_s
-            if rejected and (has_stalled or len(rejected) == len(addresses)):
-                raise next(iter(rejected.values()))
+            if errors_by_address and (has_stalled or len(errors_by_address) == len(addresses)):
+                raise next(iter(errors_by_address.values()))
             if has_stalled:
                 raise _build_unreachable_error(f"no replica of group {group.group} sends its journal{detail}")
             addresses = [*addresses[1:], addresses[0]]
             await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _copy_from(self, address: str, group: int, writer: GroupArchiveWriter, until: int) -> bool:
-        """Copy from one replica and return whether `until` was reached.
+        """Copy a group's journal from one replica into the archive, and return whether log index `until` was reached.
 
-        The next page is fetched while one is written.
+        The next page is fetched while the current page is written.
         """
         writer.discard_partial_block()
         page = await self._prefetch_page(address, group, writer, 0, until)
@@ -327,8 +335,9 @@ class JournalCopier:
     def _prefetch_page(
         self, address: str, group: int, writer: GroupArchiveWriter, pending_bytes: int, until: int
     ) -> "asyncio.Future[_JournalPage]":
-        """Start fetching the page that follows the writer's data and the `pending_bytes` that are about to be
-        written.
+        """Start fetching the next journal page from a replica.
+
+        The page begins `pending_bytes` after the end of the archive, because those bytes are about to be written.
         """
         offset = writer.cursor
         request = ReadJournalRequest(
@@ -342,7 +351,10 @@ class JournalCopier:
         return asyncio.ensure_future(self._fetch_page(address, group, request))
 
     async def _fetch_page(self, address: str, group: int, request: ReadJournalRequest) -> _JournalPage:
-        """Fetch a page and return a view of its blocks, because the generated protobuf class would copy megabytes."""
+        """Fetch one journal page from a replica.
+
+        Its bytes are returned as a memoryview, because the generated protobuf class would copy megabytes.
+        """
         payload = await self._call_read_journal(address, group, request)
         fields = read_fields(payload, _PAGE_TAGS)
         if fields is None:
@@ -360,12 +372,17 @@ def _build_unreachable_error(problem: str) -> EngineStopped:
 
 
 def _run_step_batch(steps: Iterator[int]) -> bool:
-    """Advance `steps` by up to `STEPS_PER_BATCH` items, and return whether any work was done."""
+    """Run up to `STEPS_PER_BATCH` increments of the work that starts a new group's archive, and return whether any work
+    was done.
+    """
     return sum(islice(steps, STEPS_PER_BATCH)) > 0
 
 
 def _get_groups_with_slots(description: DescribeClusterResponse) -> list[GroupDescription]:
-    """Return the groups that own slots. A group that is still being added has no data of its own to copy."""
+    """Return the groups that own hash slots, and therefore accounts.
+
+    A group that is still being added has no data of its own to copy.
+    """
     return [group for group in description.groups if group.slots]
 
 

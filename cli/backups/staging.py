@@ -100,7 +100,9 @@ def _commit(target: Path) -> None:
 
 
 def _list_uncommitted_entries(target: Path) -> list[Path]:
-    """Return the entries that a run moved into the target without committing them."""
+    """Return the files and folders that an interrupted restore moved into the target folder before it could move
+    cluster.yml there.
+    """
     staging = target / STAGING_FOLDER
     is_uncommitted = (staging / CLUSTER_FOLDER / FILE_NAME).exists() and not (target / FILE_NAME).exists()
     if not is_uncommitted or not (staging / MOVED_NAMES_FILE).exists():

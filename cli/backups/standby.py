@@ -116,8 +116,8 @@ def _add_groups(folder: Path, config: ClusterConfig, archive: Path, manifest: "A
     if manifest.cluster_id != config.cluster_id:
         message = f"{folder} is a standby of another cluster than {archive} is of"
         raise EngineStopped(ExitCode.CLUSTER_MISMATCH, f"{message}: name its own archive, or a new folder")
-    existing = {group.group for group in config.groups}
-    new_groups = [group for group in manifest.groups if group.group not in existing]
+    existing_groups = {group.group for group in config.groups}
+    new_groups = [group for group in manifest.groups if group.group not in existing_groups]
     message = f"{folder} is a standby already, with all groups that {archive} has: start it, or name a new folder"
     require(bool(new_groups), ExitCode.REFUSED, message)
     for group in sorted(new_groups, key=lambda group: group.group):
@@ -152,11 +152,16 @@ ARCHIVE_IDLE_S: Final = 5.0
 `backup --follow` writes more often than this.
 """
 DEGRADED_ARCHIVE_IDLE_S: Final = 60.0
-"""The longer wait that applies while a group is unresponsive, because each backup round then waits for that group."""
+"""Time without archive growth after which the primary cluster is presumed lost, if one of its groups is unresponsive.
+
+It is longer than usual because each backup round then waits for that group.
+"""
 
 
 class PromotionMarker(msgspec.Struct, frozen=True):
-    """The stored parameters of a promotion in progress, so that a rerun after an interruption uses the same ones."""
+    """The stored parameters of a standby's promotion in progress, so that a rerun after an interruption uses the same
+    ones.
+    """
 
     cluster_id: str
     until_ns: int
@@ -170,7 +175,7 @@ class PromotionResult(NamedTuple):
     has_later_writes: bool
     """Whether the new cluster also has some writes from after `until_ns`."""
     secure: bool
-    """Whether the primary cluster was secure."""
+    """Whether the primary cluster was secure, meaning that it required TLS certificates."""
 
 
 @click.command()
@@ -294,8 +299,10 @@ def _load_standby_archive(folder: Path, config: ClusterConfig) -> tuple[Path, "A
     message = f"{archive_root} holds no archive: bring it back, or, if that is lost too, add --without-archive"
     require(is_archive(archive), ExitCode.DATA_MISSING, message)
     manifest = read_manifest(archive)
-    if added := manifest.first_unknown_group({group.group for group in config.groups}):
-        message = f"group {added.group} was added to the cluster after this standby was made, which lacks its accounts"
+    if added_group := manifest.first_unknown_group({group.group for group in config.groups}):
+        message = (
+            f"group {added_group.group} was added to the cluster after this standby was made, which lacks its accounts"
+        )
         raise EngineStopped(
             ExitCode.REFUSED, f"{message}: run `posting-engine standby {archive_root} --to {folder}`, then this"
         )
@@ -350,7 +357,9 @@ def _promote_without_archive(folder: Path, config: ClusterConfig, *, plain: bool
 
 
 def _was_secure(archive: Path | None, config: ClusterConfig, group_states: Mapping[int, "StoreProgress"]) -> bool:
-    """Return whether the primary was secure, according to cluster.yml, the archive or the stored settings."""
+    """Return whether the primary cluster required TLS certificates, according to cluster.yml, the archive or the stored
+    settings.
+    """
     has_section = isinstance(config.security, SecurityConfig)
     return has_section or any(was_secure(archive, state.settings) for state in group_states.values())
 
@@ -373,10 +382,10 @@ def _begin_promotion(folder: Path, until_ns: int, group_states: Mapping[int, "St
     """
     path, cluster_id = folder / PROMOTING_FILE, secrets.token_hex(16)
     if path.exists():
-        previous = msgspec.json.decode(path.read_bytes(), type=PromotionMarker)
-        if any(state.settings.cluster_id == previous.cluster_id for state in group_states.values()):
-            return previous
-        cluster_id = previous.cluster_id
+        previous_marker = msgspec.json.decode(path.read_bytes(), type=PromotionMarker)
+        if any(state.settings.cluster_id == previous_marker.cluster_id for state in group_states.values()):
+            return previous_marker
+        cluster_id = previous_marker.cluster_id
     else:
         _require_current_archive(all(state.time_ns <= until_ns for state in group_states.values()))
     promotion = PromotionMarker(cluster_id, until_ns)

@@ -26,9 +26,10 @@ LOCK_FILE: Final = "lock"
 
 @contextlib.contextmanager
 def open_lockable_view(folder: Path) -> Iterator[Path]:
-    """Yield a lockable view of `folder`: the folder itself if it is writable, otherwise a temporary folder of symlinks.
+    """Yield a path through which a data folder can be locked and opened, even if the folder is read-only.
 
-    Raises `EngineStopped` if another process has the folder open. Error messages name the original folder.
+    The path is the folder itself if it is writable, and otherwise a temporary folder of symlinks. Raises
+    `EngineStopped` if another process has the folder open. Error messages name the original folder.
     """
     if not folder.is_dir() or _is_writable(folder):
         yield folder
@@ -107,16 +108,16 @@ def verify(folder: Path, head: str | None, outcomes: bool, as_json: bool) -> Non
             raise click.BadParameter(message)
         _verify_archive(folder, outcomes, as_json)
         return
-    with open_lockable_view(folder) as opened:
+    with open_lockable_view(folder) as lockable_folder:
         try:
-            report = verify_folder(opened, audited_head=expected_head, outcomes=outcomes)
+            report = verify_folder(lockable_folder, audited_head=expected_head, outcomes=outcomes)
         except EngineStopped as error:
             if expected_head is None or error.code != ExitCode.DATA_DAMAGED:
                 raise
             advice = "first check that --head has no typing error and was recorded for this replica's group"
             raise EngineStopped(error.code, f"{error}, but {advice}") from error
-        has_log = not (opened / STANDBY_FILE).exists()
-        log = inspect_log(opened / LOG_FOLDER, report.own_log_index) if has_log else None
+        has_log = not (lockable_folder / STANDBY_FILE).exists()
+        log = inspect_log(lockable_folder / LOG_FOLDER, report.own_log_index) if has_log else None
     if as_json:
         print_json(_report_to_json(report) | {"log": None if log is None else log._asdict()})
         return

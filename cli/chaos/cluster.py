@@ -59,7 +59,7 @@ class SupervisedCluster:
         return find_server_processes(self._supervisor)
 
     def build_restart_fault(self) -> InjectableFault:
-        """Return the fault that performs a rolling restart of all processes."""
+        """Return an injectable fault that performs a rolling restart of all the cluster's processes."""
 
         async def restart_all(_: FaultContext) -> str:
             requested_ns = time.monotonic_ns()
@@ -68,14 +68,17 @@ class SupervisedCluster:
                 await asyncio.to_thread(
                     wait_until_reloaded, self._logs, self._supervisor, requested_ns, RESTART_TIMEOUT_S
                 )
-            except EngineStopped as stopped:
-                return str(stopped)
+            except EngineStopped as error:
+                return str(error)
             return ""
 
         return InjectableFault("restart all", "", CLUSTER_SCOPE, restart_all)
 
     async def replace(self, node: str) -> str:
-        """Delete a node's folder and run `replace` for it. Return an error message, or an empty string on success."""
+        """Delete a node's data folder and run `posting-engine replace` for it.
+
+        Return an error message, or an empty string on success.
+        """
         if not await self._wait_until_down(node):
             return f"it does not stay down without its folder for {REPLACE_TIMEOUT_S:g} s"
         folder, (group, replica) = self.folders[node], node.removeprefix("node ").split("/")
@@ -112,13 +115,17 @@ class SupervisedCluster:
         )
 
     async def find_problem(self, place: str) -> str:
-        """Return the reason why a fault scope has not recovered, or an empty string if it is healthy."""
-        wanted = {f"router {number}" for number in range(len(self._config.routers))} | self.folders.keys()
-        missing = sorted(
-            name for name in wanted - self.processes().keys() if place in (CLUSTER_SCOPE, get_fault_scope(name))
+        """Return the reason why the target of an injected fault, such as one group or the entire cluster, has not
+        recovered.
+
+        Returns an empty string if it is healthy.
+        """
+        expected_names = {f"router {number}" for number in range(len(self._config.routers))} | self.folders.keys()
+        missing_names = sorted(
+            name for name in expected_names - self.processes().keys() if place in (CLUSTER_SCOPE, get_fault_scope(name))
         )
-        if missing:
-            return f"{missing[0]} does not run"
+        if missing_names:
+            return f"{missing_names[0]} does not run"
         return await asyncio.to_thread(self._query_group_problem, place)
 
     def _query_group_problem(self, place: str) -> str:
@@ -127,8 +134,8 @@ class SupervisedCluster:
                 with Server(router.grpc, REQUEST_TIMEOUT_S, self._credentials) as server:
                     request = DescribeClusterRequest(return_partial_success=True)
                     groups = server.call(server.admin.DescribeCluster, request).groups
-            except EngineStopped as stopped:
-                return str(stopped)
+            except EngineStopped as error:
+                return str(error)
             problems = (
                 _find_group_problem(group) for group in groups if place in (CLUSTER_SCOPE, f"group {group.group}")
             )

@@ -221,7 +221,9 @@ def _require_same_cluster(server: Server, other: Server) -> None:
 
 
 def _require_accounts(server: Server, accounts: Mapping[str, RunAccount]) -> None:
-    """Refuse a cluster that has none of the run's accounts, because its responses would look like violations."""
+    """Refuse a cluster that has none of the accounts that the chaos test created, because its responses would look like
+    violations.
+    """
     request = GetAccountsRequest(ids=[bytes.fromhex(account.id) for account in accounts.values()])
     responses = server.call(server.posting.GetAccounts, request).accounts
     has_account = any(response.WhichOneof("answer") == "state" for response in responses)
@@ -235,9 +237,9 @@ def _handle_interrupt(path: Path) -> Iterator[None]:
     """Exit with INCOMPLETE if Ctrl-C arrives before or after the workload runs."""
     try:
         yield
-    except KeyboardInterrupt as stop:
+    except KeyboardInterrupt as interrupt:
         message = f"`chaos judge {path}` judges what is there" if path.exists() else "no load had begun"
-        raise EngineStopped(ExitCode.INCOMPLETE, f"stopped: {message}") from stop
+        raise EngineStopped(ExitCode.INCOMPLETE, f"stopped: {message}") from interrupt
 
 
 def _list_routers(target: ClusterTarget) -> list[str]:
@@ -251,9 +253,9 @@ def _build_exists_error(path: Path) -> EngineStopped:
 
 def _ensure_ledger(server: Server, code: str) -> int:
     """Return the number of the ledger with this code, creating the ledger if it does not exist."""
-    existing = next((ledger.number for ledger in server.ledgers.values() if ledger.code == code), None)
-    if existing is not None:
-        return existing
+    existing_number = next((ledger.number for ledger in server.ledgers.values() if ledger.code == code), None)
+    if existing_number is not None:
+        return existing_number
     response = server.call(server.admin.AddLedger, build_add_ledger_request(Ledger(0, code, SCALE)))
     require_in_use(response)
     return int(response.ledger.ledger)
@@ -269,26 +271,29 @@ def _run_workload(server: Server, others: Sequence[str], path: Path, work: Workl
     except FileExistsError as error:
         raise _build_exists_error(path) from error
     except (OSError, ExceptionGroup) as error:
-        first = error
-        while isinstance(first, ExceptionGroup):
-            first = first.exceptions[0]
-        if not isinstance(first, OSError):
+        first_error = error
+        while isinstance(first_error, ExceptionGroup):
+            first_error = first_error.exceptions[0]
+        if not isinstance(first_error, OSError):
             raise
-        message = f"{path} cannot be written ({first.strerror}); `chaos settle` continues from the recorded part"
+        message = f"{path} cannot be written ({first_error.strerror}); `chaos settle` continues from the recorded part"
         raise EngineStopped(ExitCode.FAILED, message) from error
     except Fault as fault:
         raise EngineStopped(ExitCode.UNREACHABLE, f"the run could not begin: {fault}") from fault
 
 
 async def _run_until_stopped(addresses: Sequence[str], credentials: Shown | None, work: Workload) -> None:
-    """Run a workload until it finishes. The first Ctrl-C ends the load, and a second also ends the settling."""
-    stopped, loop = asyncio.Event(), asyncio.get_running_loop()
-    running = asyncio.current_task()
+    """Run a chaos workload until it finishes.
+
+    The first Ctrl-C ends the load, and a second also ends the final retries and reads.
+    """
+    stop_event, loop = asyncio.Event(), asyncio.get_running_loop()
+    workload_task = asyncio.current_task()
 
     def stop() -> None:
-        if stopped.is_set() and running is not None:
-            running.cancel()
-        stopped.set()
+        if stop_event.is_set() and workload_task is not None:
+            workload_task.cancel()
+        stop_event.set()
 
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(signal_number, stop)
@@ -300,7 +305,7 @@ async def _run_until_stopped(addresses: Sequence[str], credentials: Shown | None
             for index in range(len(addresses))
         ]
         try:
-            await work(clients, stopped)
+            await work(clients, stop_event)
         except asyncio.CancelledError:
             print_line("Stopped before all was answered.")
 
@@ -317,20 +322,22 @@ def _load_history(path: Path) -> History:
 
 
 def _report_path(path: Path, suffix: str) -> Path:
-    """Return the path of a report file next to the history, never equal to the history's own path."""
+    """Return the path of a report file next to the test's history file, never equal to the history file's own path."""
     report_path = path.with_suffix(suffix)
     return path.with_name(path.name + suffix) if report_path == path else report_path
 
 
 def _check_and_report(path: Path, as_json: bool) -> None:
-    """Check a history, write and print its reports, and raise `EngineStopped` unless it passed."""
+    """Check the recorded requests and responses of a chaos test, write and print the reports, and raise `EngineStopped`
+    unless the test passed.
+    """
     history = _load_history(path)
-    judgement: CheckResult = judge(history)
-    summary = summarize_run(history, judgement)
-    json_report = build_json_report(summary, judgement)
+    check_result: CheckResult = judge(history)
+    summary = summarize_run(history, check_result)
+    json_report = build_json_report(summary, check_result)
     page_path, written_page = _report_path(path, ".html"), None
     try:
-        page_path.write_text(render_report_page(history, summary, judgement))
+        page_path.write_text(render_report_page(history, summary, check_result))
         written_page = page_path
         _report_path(path, ".json").write_text(json.dumps(json_report, indent=2))
     except OSError as error:
@@ -338,7 +345,7 @@ def _check_and_report(path: Path, as_json: bool) -> None:
     if as_json:
         print_json(json_report)
     else:
-        for line in format_report_lines(summary, judgement, written_page):
+        for line in format_report_lines(summary, check_result, written_page):
             print_line(line)
-    if judgement.verdict in VERDICT_EXITS:
-        raise EngineStopped(*VERDICT_EXITS[judgement.verdict])
+    if check_result.verdict in VERDICT_EXITS:
+        raise EngineStopped(*VERDICT_EXITS[check_result.verdict])

@@ -34,7 +34,9 @@ SHAPE: Final = ClusterShape(groups=2, replicas=3, routers=2)
 CLIENT_MACHINE: Final = "callers"
 """The name of the simulated machine that runs the routers and this process."""
 NETWORK_STATE_VARIABLE: Final = "POSTING_ENGINE_CHAOS_NETWORK"
-"""Environment variable that holds "own" after re-executing in a private network, or else the reason for failure."""
+"""Environment variable that holds "own" after the command has re-executed itself in a private network namespace, or
+else the reason why it could not.
+"""
 PRIVATE_NETWORK: Final = "own"
 UNSHARE_COMMANDS: Final = (
     ("unshare", "--net", "--mount"),
@@ -81,7 +83,10 @@ class SandboxCluster(NamedTuple):
     """The name of each node's simulated machine, keyed by node name."""
     machines: VirtualNetwork | None
     faulty_machines: Mapping[str, FaultyMachine]
-    """The disk and clock controller of each node, or empty if the preload library could not be compiled."""
+    """The injector of disk and clock faults for each node.
+
+    Empty if the LD_PRELOAD library that simulates them could not be compiled.
+    """
 
     def faults(self, replace: ReplaceNode, rng: random.Random) -> Iterator[InjectableFault]:
         """Yield the network, disk and clock faults that are available on this host."""
@@ -115,7 +120,11 @@ def enter_private_network() -> None:
 
 @contextmanager
 def run_sandbox_cluster(folder: Path) -> Iterator[SandboxCluster]:
-    """Run a sandbox cluster in a new folder or one from an earlier `--start`, reporting any unavailable faults."""
+    """Run a cluster on simulated machines for `chaos --start`, and print which kinds of fault this host cannot
+    simulate.
+
+    `folder` must be new or come from an earlier `chaos --start`.
+    """
     logs = folder / LOGS_FOLDER
     if folder_contents(folder) and not (logs / HOSTS_FILE).exists():
         raise EngineStopped(
@@ -156,7 +165,10 @@ def _create_network(names: Sequence[str]) -> VirtualNetwork | None:
 
 
 def _create_faulty_machines(folder: Path, nodes: Iterable[str]) -> dict[str, FaultyMachine]:
-    """Create a disk and clock controller for each node, or print the reason and return none if that fails."""
+    """Create an injector of disk and clock faults for each node.
+
+    If that fails, print the reason and return an empty dictionary.
+    """
     try:
         library = compile_fault_library(folder)
     except (OSError, RuntimeError) as error:

@@ -56,7 +56,7 @@ FATAL_EXIT_CODES: Final = frozenset(
 
 
 class ProcessHandle(Protocol):
-    """The part of `asyncio.subprocess.ProcessHandle` that the supervisor uses.
+    """The part of `asyncio.subprocess.Process` that the supervisor uses.
 
     `returncode` is None while the process runs.
     """
@@ -84,7 +84,10 @@ CrashCallback = Callable[["SupervisedProcess", int], None]
 StartCallback = Callable[[], None]
 """Called after each start of a process, when it has a new `pid`."""
 RepairWaiter = Callable[["SupervisedProcess", ExitCode], Awaitable[bool]]
-"""Waits until the cause of a fatal exit is repaired. Returns False if a repair cannot be detected."""
+"""A callback that waits until an operator has repaired the cause of a process's fatal exit.
+
+Returns False if a repair cannot be detected.
+"""
 
 
 class SupervisedProcess:
@@ -128,8 +131,8 @@ class SupervisedProcess:
     @property
     def pid(self) -> int | None:
         """The process id, or None while the process is not running."""
-        running = self._process is not None and self._process.returncode is None
-        return self._process.pid if self._process is not None and running else None
+        is_running = self._process is not None and self._process.returncode is None
+        return self._process.pid if self._process is not None and is_running else None
 
     @property
     def is_frozen(self) -> bool:
@@ -149,7 +152,8 @@ class SupervisedProcess:
         self._task = asyncio.create_task(self._keep_running(fell, started), name=self.name)
 
     async def wait_for_successor(self, successor: "SupervisedProcess", deadline_s: float) -> bool:
-        """Wait until `successor` serves and has shut this process down, and return whether that happened.
+        """Wait until the replacement process `successor` serves and has shut this process down, and return whether that
+        happened.
 
         The wait ends early if the successor crashes or `deadline_s` passes. This process then keeps running.
         """
@@ -223,11 +227,11 @@ class SupervisedProcess:
         command, predecessor_pid, self._predecessor_pid = self.command, self._predecessor_pid, None
         if predecessor_pid is not None:
             command = [command[0], "--after", str(predecessor_pid), *command[1:]]
-        launching, stopping = asyncio.ensure_future(self._launch(command, self.log)), self._stopping.wait()
+        launch_task, stop_wait = asyncio.ensure_future(self._launch(command, self.log)), self._stopping.wait()
         try:
-            if not await _wait_unless_stopped(launching, stopping):
+            if not await _wait_unless_stopped(launch_task, stop_wait):
                 return int(ExitCode.OK)  # No process exists yet.
-            self._process = launching.result()
+            self._process = launch_task.result()
         except OSError as error:
             with contextlib.suppress(OSError), self.log.open("a") as log:  # The disk may be full.
                 log.write(f"{error}\n")
@@ -253,7 +257,9 @@ class SupervisedProcess:
 
 
 async def _wait_unless_stopped(work: "asyncio.Future[ProcessHandle]", stopping: Coroutine[None, None, bool]) -> bool:
-    """Wait for `work` and return True, or cancel it and return False if `stopping` completes first."""
+    """Wait for a process launch (`work`) and return True, or cancel it and return False if `stopping` completes
+    first.
+    """
     stop_task = asyncio.ensure_future(stopping)
     tasks: set[asyncio.Future[Any]] = {work, stop_task}
     try:

@@ -55,17 +55,22 @@ _IS_LOADED: Final = threading.Event()
 
 
 def compile_with_progress() -> None:
-    """Compile any missing kernels, and print the progress to standard error."""
+    """Compile any Numba kernels that are not cached yet, and print the progress to standard error."""
     compile_once(lambda message: click.echo(message, err=True))
 
 
 def pin_loaded_kernels() -> None:
-    """Make this process and its forks keep the kernels already loaded, even if a new version is installed meanwhile."""
+    """Make this process and its forks keep the compiled Numba kernels that are already loaded, even if a new version is
+    installed meanwhile.
+    """
     _IS_LOADED.set()
 
 
 def compile_once(announce: Announce) -> None:
-    """Compile any missing kernels, without a time limit. Returns immediately if the cache is complete."""
+    """Compile any Numba kernels that are not cached yet, without a time limit.
+
+    Returns immediately if the cache is complete.
+    """
     if _IS_LOADED.is_set():
         return
     # Child processes must use the same cache folder.
@@ -106,19 +111,21 @@ def _compile_all(announce: Announce) -> None:
         "Compiling the engine's kernels, once for this installation: no machine code for this Python, Numba and "
         "processor came with it. It takes a minute or two, more where processors are slow or busy."
     )
-    shares = [sum(_MODULES_BY_WORKER[first::workers], ()) for first in range(workers)]
+    module_lists = [sum(_MODULES_BY_WORKER[first::workers], ()) for first in range(workers)]
     # The workers are daemons, so stopping or killing this process does not wait for them.
-    running = [
-        multiprocessing.get_context("spawn").Process(target=_run_compile_worker, args=(os.getpid(), share), daemon=True)
-        for share in shares
+    running_workers = [
+        multiprocessing.get_context("spawn").Process(
+            target=_run_compile_worker, args=(os.getpid(), modules), daemon=True
+        )
+        for modules in module_lists
     ]
-    for worker in running:
+    for worker in running_workers:
         worker.start()
-    while running:
-        ended = wait([worker.sentinel for worker in running], PROGRESS_INTERVAL_S)
-        running = [worker for worker in running if worker.sentinel not in ended]
-        compiled = {path.name.rpartition("-")[0] for path in find_cache_root().rglob("*.nbi")}  # Drop the line number.
-        announce(f"{min(len(compiled), total)} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
+    while running_workers:
+        ended_sentinels = wait([worker.sentinel for worker in running_workers], PROGRESS_INTERVAL_S)
+        running_workers = [worker for worker in running_workers if worker.sentinel not in ended_sentinels]
+        names = {path.name.rpartition("-")[0] for path in find_cache_root().rglob("*.nbi")}  # Drop the line number.
+        announce(f"{min(len(names), total)} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
     _import_engine()  # Compiles the modules that no worker had.
     announce(f"{total} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
     (find_cache_root() / compute_marker_name()).touch()
@@ -148,12 +155,12 @@ def write_byte_code() -> None:
 
 def count_usable_cpus(quota: Path = _CPU_QUOTA_PATH) -> int:
     """Return the number of CPUs that this process may use, at least 1. A container's CPU quota is respected."""
-    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cpu_count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     try:
         time_us, period_us = quota.read_text().split()
-        return max(1, min(allowed, int(time_us) // int(period_us)))
+        return max(1, min(cpu_count, int(time_us) // int(period_us)))
     except (OSError, ValueError):  # There is no cgroup, or its quota is "max".
-        return allowed
+        return cpu_count
 
 
 def _run_compile_worker(parent: int, modules: Iterable[str]) -> None:

@@ -28,9 +28,9 @@ TLS_MIGRATION_STEPS: Final = {
     PlainTextMode.ACCEPTED: "`security: {plain: accepted}`",
     PlainTextMode.REFUSED: "`security: {}`",
 }
-"""The steps from plain text to TLS, in order, as written in cluster.yml.
+"""The stages of a cluster's migration from plain text to TLS, in order, as written in cluster.yml.
 
-Processes can connect only if at most one step apart.
+Two processes can connect only if they are at most one stage apart.
 """
 
 
@@ -69,7 +69,8 @@ def find_omitted_members(config: ClusterConfig, description: DescribeClusterResp
 async def wait_until_spare(
     group: int, replica: str, addresses: Collection[str], credentials: grpc.ChannelCredentials | None, timeout_s: float
 ) -> str:
-    """Wait up to `timeout_s` until the group can spare a replica. Return a problem if it cannot, otherwise "".
+    """Wait up to `timeout_s` until a replica can stop without costing its group the majority. Return an error message
+    on timeout, and otherwise "".
 
     The group's leader, which is among `addresses`, reports whether it would lose its majority without the replica.
     """
@@ -97,7 +98,9 @@ def list_router_addresses(config: ClusterConfig) -> set[str]:
 
 
 def get_tls_step(config: ClusterConfig) -> int:
-    """Return the configuration's step on the way to TLS, as an index into `TLS_MIGRATION_STEPS`."""
+    """Return a configuration's stage in the migration from plain text to TLS, as an index into
+    `TLS_MIGRATION_STEPS`.
+    """
     return list(TLS_MIGRATION_STEPS).index(
         config.security.plain if isinstance(config.security, SecurityConfig) else None
     )
@@ -111,13 +114,15 @@ def _check_address_changes(config: ClusterConfig, running: RunningCluster) -> It
     """
     for group in config.groups:
         pairs = running.pair_replicas(group)
-        moved = [
-            configured.id
-            for configured, current in pairs
-            if current.has_served and (configured.grpc, configured.peer) != (current.grpc, current.peer)
+        moved_replicas = [
+            replica_config.id
+            for replica_config, process in pairs
+            if process.has_served and (replica_config.grpc, replica_config.peer) != (process.grpc, process.peer)
         ]
-        if len(moved) > 1:
-            problem = f"replicas {' and '.join(moved)} of group {group.group} have other addresses in cluster.yml"
+        if len(moved_replicas) > 1:
+            problem = (
+                f"replicas {' and '.join(moved_replicas)} of group {group.group} have other addresses in cluster.yml"
+            )
             remedy = "change one replica's with each reload, or stop `up` and start it again"
             yield f"{problem}, and would not find each other meanwhile: {remedy}"
 
@@ -146,9 +151,10 @@ def _check_certificates(config: ClusterConfig) -> Iterator[str]:
 
 
 def _check_tls_steps(config: ClusterConfig, running: RunningCluster) -> Iterator[str]:
-    """Yield a problem for each process that is more than one TLS step away from the new configuration.
+    """Yield a problem for each running process that is more than one TLS migration stage away from the new
+    configuration, because the two could not connect.
 
-    Restarted processes are skipped, because they reread cluster.yml and their step is unknown.
+    Restarted processes are skipped, because they reread cluster.yml and their stage is unknown.
     """
     target_step, steps = get_tls_step(config), list(TLS_MIGRATION_STEPS.values())
     for process in running.processes:
@@ -163,9 +169,9 @@ def _check_tls_steps(config: ClusterConfig, running: RunningCluster) -> Iterator
 def _check_folders_and_ports(config: ClusterConfig, running: RunningCluster) -> Iterator[str]:
     """Yield a problem for each replica whose new folder has no data, and each new router address that is in use."""
     for group in config.groups if config.standby is None else ():
-        for configured, current in running.pair_replicas(group):
-            if has_data(Path(current.folder)) and not has_data(Path(configured.folder)):
-                problem = f"{current.name} has its data in {current.folder}, and none in {configured.folder}"
+        for replica_config, process in running.pair_replicas(group):
+            if has_data(Path(process.folder)) and not has_data(Path(replica_config.folder)):
+                problem = f"{process.name} has its data in {process.folder}, and none in {replica_config.folder}"
                 yield f"{problem}: correct its folder in cluster.yml"
     if running.router_addresses is not None:
         for address in sorted(list_router_addresses(config).difference(running.router_addresses)):

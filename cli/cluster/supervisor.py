@@ -83,7 +83,11 @@ class ReplicaLocator(NamedTuple):
 
 
 RepairProbe = Callable[[Path, ClusterConfig, ReplicaConfig], object]
-"""Returns a fingerprint of the state that an operator would repair, or None while the replica still cannot start."""
+"""A function that checks a failed replica for a repair.
+
+It returns a comparable summary of the relevant state, such as file modification times, or None while the replica still
+cannot start.
+"""
 
 
 def _probe_replacement(_: Path, __: ClusterConfig, replica: ReplicaConfig) -> object:
@@ -106,7 +110,9 @@ class RepairCheck(NamedTuple):
     description: str
     probe: RepairProbe
     requires_change: bool = True
-    """Whether the fingerprint must differ from its first value, which is the state in which the replica failed."""
+    """Whether the probed state must differ from the state in which the replica failed before the replica counts as
+    repaired.
+    """
 
 
 _FOLDER_REPLACED: Final = RepairCheck("its folder was replaced", _probe_replacement)
@@ -122,11 +128,18 @@ REPAIR_CHECKS: Final = {
     ExitCode.SYNC_FAILED: _FOLDER_REPLACED,
     ExitCode.HASH_DIVERGED: _FOLDER_REPLACED,
 }
-"""The repair check for each exit code. After any other fatal code, an operator must start the replica."""
+"""The way to detect an operator's repair, for each fatal exit code of a replica.
+
+After any other fatal code, an operator must start the replica.
+"""
 
 
 async def wait_until_repaired(locator: ReplicaLocator, code: ExitCode) -> str | None:
-    """Wait for a repair and return a short description of it. Returns None if this exit code has no repair check."""
+    """Wait until an operator has repaired the cause of a replica's fatal exit, and return a short description of the
+    repair.
+
+    Returns None if a repair cannot be detected for this exit code.
+    """
     check = REPAIR_CHECKS.get(code)
     if check is None:
         return None
@@ -140,7 +153,10 @@ async def wait_until_repaired(locator: ReplicaLocator, code: ExitCode) -> str | 
 
 
 def _run_probe(probe: RepairProbe, locator: ReplicaLocator) -> object:
-    """Run a repair probe against the current cluster.yml, because a lost replica may have been given another folder."""
+    """Probe a failed replica for signs of a repair.
+
+    The probe uses the current cluster.yml, because a lost replica may have been given another folder.
+    """
     try:
         config = load_config(locator.config_path)
         return probe(locator.config_path, config, replica_config(config, locator.group, locator.replica))
@@ -152,7 +168,9 @@ def _run_probe(probe: RepairProbe, locator: ReplicaLocator) -> object:
 # as an empty ledger, because it would post acknowledged transfers a second time.
 
 BOOTSTRAPPED_GROUPS_FILE: Final = "groups-begun.json"
-"""Name of the file in the cluster's folder that lists the bootstrapped groups."""
+"""Name of the file in the cluster's folder that lists the groups that have ever served with data, so that a total loss
+of their data can be detected.
+"""
 
 
 class BootstrappedGroups(msgspec.Struct, frozen=True):
@@ -164,30 +182,30 @@ class BootstrappedGroups(msgspec.Struct, frozen=True):
 
 def record_bootstrapped_groups(logs: Path, config: ClusterConfig, serving: Iterable[int]) -> None:
     """Record the serving groups whose data is on this machine. A failure to write the record is ignored."""
-    path, recorded = logs.parent / BOOTSTRAPPED_GROUPS_FILE, _read_bootstrapped_groups(logs, config)
+    path, recorded_groups = logs.parent / BOOTSTRAPPED_GROUPS_FILE, _read_bootstrapped_groups(logs, config)
     serving = set(serving)
     groups = [
         group.group
         for group in config.groups
-        if group.group in recorded or (group.group in serving and _has_data(group))
+        if group.group in recorded_groups or (group.group in serving and _has_data(group))
     ]
-    if set(groups) != recorded:
+    if set(groups) != recorded_groups:
         with contextlib.suppress(OSError, EngineStopped):
             write_durably(path, msgspec.json.encode(BootstrappedGroups(config.cluster_id, tuple(groups))))
 
 
 def detect_lost_data(logs: Path, config: ClusterConfig, group: int | None = None) -> EngineStopped | None:
-    """Return an error if a bootstrapped group has lost all of its data, otherwise None.
+    """Return an error if a group that has served before has lost all of its data, otherwise None.
 
     If `group` is given, only that group is checked. A standby is exempt, because it reloads its data from the archive.
     """
-    bootstrapped = set[int]() if config.standby is not None else _read_bootstrapped_groups(logs, config)
-    checked = bootstrapped if group is None else bootstrapped & {group}
-    lost = [section for section in config.groups if section.group in checked and not _has_data(section)]
-    if not lost:
+    bootstrapped_groups = set[int]() if config.standby is not None else _read_bootstrapped_groups(logs, config)
+    checked_groups = bootstrapped_groups if group is None else bootstrapped_groups & {group}
+    lost_groups = [section for section in config.groups if section.group in checked_groups and not _has_data(section)]
+    if not lost_groups:
         return None
-    numbers = " and ".join(str(section.group) for section in lost)
-    folders = ", ".join(replica.folder for section in lost for replica in section.replicas)
+    numbers = " and ".join(str(section.group) for section in lost_groups)
+    folders = ", ".join(replica.folder for section in lost_groups for replica in section.replicas)
     problem = f"all data of group {numbers} is gone, which was in {folders}"
     remedy = "mount the disk again, or restore a backup; for a new, empty cluster name another --folder"
     return EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}")
@@ -225,7 +243,7 @@ HEALTH_CHECK_TIMEOUT_S: Final = 5.0
 A process that does not know a new group by then is restarted, and one that does not respond counts as down.
 """
 SPARE_REPLICA_TIMEOUT_S: Final = 30.0
-"""How long a reload waits until a group can spare the next replica to restart."""
+"""How long a rolling restart waits until the next replica can stop without costing its group the majority."""
 PUBLISH_RETRY_S: Final = 2.0
 STOP_SLACK_S: Final = 10
 """Time that a process gets to stop, in addition to its drain timeout."""
@@ -260,7 +278,7 @@ class Supervisor:
         self._announce = announce
         self._config_path, self._logs = config_path, logs
         self._tls_steps = WeakKeyDictionary[SupervisedProcess, int]()
-        """The TLS migration step with which each process was first started."""
+        """The stage of the migration from plain text to TLS with which each process was first started."""
         self._router_addresses = set[str]()
         """Every address that any router has been configured to listen on."""
         self.nodes, self.routers = self._build_children(config)
@@ -300,36 +318,36 @@ class Supervisor:
         The wait skips processes that stay down or start slowly, because a group needs only a majority of its replicas
         and a cluster only one router. Raises `EngineStopped` if too few processes serve.
         """
-        serving = asyncio.create_task(self._wait_for_all())
+        serving_task = asyncio.create_task(self._wait_for_all())
         stop_task = asyncio.create_task(self._stop_requested.wait())
         deadline_s = time.monotonic() + START_S_MAX
         while True:
-            await asyncio.wait({serving, stop_task}, timeout=READY_S_MAX, return_when=asyncio.FIRST_COMPLETED)
-            ready = serving.done()
-            starting = ", ".join(child.name for child in self.unavailable_children if _is_still_loading(child))
+            await asyncio.wait({serving_task, stop_task}, timeout=READY_S_MAX, return_when=asyncio.FIRST_COMPLETED)
+            is_ready = serving_task.done()
+            loading_names = ", ".join(child.name for child in self.unavailable_children if _is_still_loading(child))
             if (
-                ready
+                is_ready
                 or self._stop_requested.is_set()
                 or self._has_quorum
-                or not starting
+                or not loading_names
                 or time.monotonic() > deadline_s
             ):
                 break
-            self._announce(f"still starting, as a large store takes minutes: {starting}")
-        serving.cancel()
+            self._announce(f"still starting, as a large store takes minutes: {loading_names}")
+        serving_task.cancel()
         stop_task.cancel()
-        if not ready and not self._stop_requested.is_set() and self._has_quorum:
+        if not is_ready and not self._stop_requested.is_set() and self._has_quorum:
             return True
-        if not ready and not self._stop_requested.is_set():
+        if not is_ready and not self._stop_requested.is_set():
             down_names = ", ".join(child.name for child in self.children if child.gave_up is not None)
             detail = f" ({down_names} stayed down, and a group needs a majority of its replicas)" if down_names else ""
             message = f"not every process serves after {READY_S_MAX} s{detail}: see {self.children[0].log.parent}"
             raise EngineStopped(ExitCode.UNREACHABLE, message)
-        return ready
+        return is_ready
 
     @property
     def unavailable_children(self) -> list[SupervisedProcess]:
-        """The processes that stay down or have never served."""
+        """The processes that have never served, or that are not being restarted because they failed fatally."""
         return [child for child in self.children if child.gave_up is not None or child not in self._serving]
 
     @property
@@ -360,16 +378,16 @@ class Supervisor:
 
         Without `timeout_s`, the wait is extended for as long as the node is still loading its store.
         """
-        settled, start_s = asyncio.ensure_future(wait_until_settled(child, self.credentials)), time.monotonic()
+        start_task, start_s = asyncio.ensure_future(wait_until_settled(child, self.credentials)), time.monotonic()
         try:
-            while not settled.done():
-                await asyncio.wait({settled}, timeout=READY_S_MAX if timeout_s is None else timeout_s)
+            while not start_task.done():
+                await asyncio.wait({start_task}, timeout=READY_S_MAX if timeout_s is None else timeout_s)
                 if timeout_s is not None or not _is_still_loading(child) or time.monotonic() - start_s > START_S_MAX:
                     break
-            if settled.done() and settled.result():
+            if start_task.done() and start_task.result():
                 self._serving.add(child)
         finally:
-            settled.cancel()
+            start_task.cancel()
 
     async def wait_until_stopped(self) -> None:
         """Wait until `request_stop` is called or the cluster has failed. A failure raises `EngineStopped`.
@@ -386,17 +404,17 @@ class Supervisor:
         if child.group is None or child not in self._serving:
             return
         peers = [node for node in self.nodes if node.group == child.group]
-        caught_up, start_s = (
+        catch_up_task, start_s = (
             asyncio.ensure_future(wait_until_serving(child.address, self.credentials, CAUGHT_UP)),
             time.monotonic(),
         )
         leader_seen_s = start_s
         self._update_reload_state(doing=f"{child.name} is catching up")
         try:
-            while not caught_up.done() and time.monotonic() < min(
+            while not catch_up_task.done() and time.monotonic() < min(
                 leader_seen_s + LEADERLESS_S_MAX, start_s + START_S_MAX
             ):
-                await asyncio.wait({caught_up}, timeout=POLL_INTERVAL_S)
+                await asyncio.wait({catch_up_task}, timeout=POLL_INTERVAL_S)
                 # Its peers may reject it only after it has started serving.
                 if child.gave_up is not None or (self._logs / HALT_FILE).exists():
                     return
@@ -405,7 +423,7 @@ class Supervisor:
                 ):
                     leader_seen_s = time.monotonic()
         finally:
-            caught_up.cancel()
+            catch_up_task.cancel()
 
     def request_stop(self) -> None:
         """Make `wait_until_stopped` return. Signal handlers may call this."""
@@ -441,12 +459,12 @@ class Supervisor:
     async def _try_apply_config(self, config: ClusterConfig) -> str:
         """Apply a configuration and return a description of what failed, or an empty string on success."""
         try:
-            failed = await self._apply_config(config)
-        except EngineStopped as halted:
-            return str(halted)
-        if failed is not None:
-            problem = f"{failed.name} does not serve with the current {self._config_path}"
-            return f"{problem}, so the remaining processes were not restarted: see {failed.log}"
+            failed_child = await self._apply_config(config)
+        except EngineStopped as error:
+            return str(error)
+        if failed_child is not None:
+            problem = f"{failed_child.name} does not serve with the current {self._config_path}"
+            return f"{problem}, so the remaining processes were not restarted: see {failed_child.log}"
         down_names = ", ".join(child.name for child in self.unavailable_children)
         return down_names and (
             f"all processes use {self._config_path} except {down_names}, which cannot serve: see {self._logs}"
@@ -495,55 +513,59 @@ class Supervisor:
         that served before and no longer does, because the others might fail in the same way, or one that is down and
         leaves its group unable to spare the next replica.
         """
-        informed = await self._announce_new_groups(config) if only_adds_groups(self.config, config) else set()
-        if not informed:  # Everything restarts, with the version installed now.
+        informed_names = await self._announce_new_groups(config) if only_adds_groups(self.config, config) else set()
+        if not informed_names:  # Everything restarts, with the version installed now.
             self._fork_servers.renew()
         nodes, routers = self._build_children(config)
         self.config, self._replicas = config, self._replicas | _map_replicas_by_name(config)
-        running = {child.name: child for child in self.children}
-        new = [child for child in (*routers, *nodes) if child.name not in running]
+        running_by_name = {child.name: child for child in self.children}
+        new_children = [child for child in (*routers, *nodes) if child.name not in running_by_name]
         # Routers go first, because starting new nodes would take CPU time from waiting callers.
-        for group, configured in ((self.routers, routers), (self.nodes, nodes)):
-            for child in (candidate for candidate in configured if candidate in new):
-                group.append(child)
+        for supervised_children, configured_children in ((self.routers, routers), (self.nodes, nodes)):
+            for child in (candidate for candidate in configured_children if candidate in new_children):
+                supervised_children.append(child)
                 child.start(self._handle_crash, self._publish_state)
                 await self._wait_for_start(child, START_PACE_S)
-            to_restart = [child for child in configured if child not in new and child.name not in informed]
+            to_restart = [
+                child for child in configured_children if child not in new_children and child.name not in informed_names
+            ]
             while to_restart:
-                child = await self._choose_next_restart(to_restart, running)
+                child = await self._choose_next_restart(to_restart, running_by_name)
                 retained_nodes = [
                     node
                     for node in self.nodes
-                    if node not in new and any(node.name == configured_node.name for configured_node in nodes)
+                    if node not in new_children and any(node.name == configured_node.name for configured_node in nodes)
                 ]
-                if (down_replica := await self._find_blocking_replica(running[child.name], retained_nodes)) is not None:
+                if (
+                    down_replica := await self._find_blocking_replica(running_by_name[child.name], retained_nodes)
+                ) is not None:
                     return down_replica
                 await self._begin_restart(child)
                 to_restart.remove(child)
-                old_child = running.pop(child.name)
+                old_child = running_by_name.pop(child.name)
                 has_served = old_child.pid is not None and old_child in self._serving
-                group[group.index(old_child)] = child
+                supervised_children[supervised_children.index(old_child)] = child
                 if not await self._replace(old_child, child):
-                    group[group.index(child)] = old_child
+                    supervised_children[supervised_children.index(child)] = old_child
                     self._publish_state()
                     return child
                 await self._wait_for_start(child)
                 await self._wait_until_caught_up(child)
                 if has_served and child in self.unavailable_children:
                     return child
-        for child in new:  # Their groups know them only after the restarts.
+        for child in new_children:  # Their groups know them only after the restarts.
             await self._wait_for_start(child)
-        for child in (leftover for name, leftover in running.items() if name not in informed):
+        for child in (leftover for name, leftover in running_by_name.items() if name not in informed_names):
             self._update_reload_state(doing=f"{child.name} is being stopped: cluster.yml no longer lists it")
             await child.stop(self._stop_timeout_s)
             (self.routers if child.group is None else self.nodes).remove(child)
-        if not informed:
+        if not informed_names:
             self._fork_servers.close_retired()
         self._publish_state()
         return None
 
     async def _begin_restart(self, child: SupervisedProcess) -> None:
-        """Wait until the group can spare `child`, and record its restart.
+        """Wait until `child` can stop without costing its group the majority, and record that its restart has begun.
 
         Raises `EngineStopped` if the reload must stop.
         """
@@ -560,13 +582,13 @@ class Supervisor:
         """Signal the serving processes to reread cluster.yml, and return the names of those that now know all its
         groups.
         """
-        signaled = [child for child in self.children if child in self._serving and child.pid is not None]
-        for child in signaled:
+        signaled_children = [child for child in self.children if child in self._serving and child.pid is not None]
+        for child in signaled_children:
             child.signal_config_reload()
         results = await asyncio.gather(
-            *(self._wait_for_health(child, groups_health_name(config)) for child in signaled)
+            *(self._wait_for_health(child, groups_health_name(config)) for child in signaled_children)
         )
-        return {child.name for child, knows_groups in zip(signaled, results, strict=True) if knows_groups}
+        return {child.name for child, knows_groups in zip(signaled_children, results, strict=True) if knows_groups}
 
     async def _choose_next_restart(
         self, candidates: Sequence[SupervisedProcess], running: Mapping[str, SupervisedProcess]
@@ -582,16 +604,16 @@ class Supervisor:
         followers = [
             candidate for candidate in candidates if not await self._check_health(running[candidate.name], LEADS)
         ]
-        lagging = [
+        lagging_followers = [
             candidate for candidate in followers if not await self._check_health(running[candidate.name], CAUGHT_UP)
         ]
-        return (lagging or followers or candidates)[0]
+        return (lagging_followers or followers or candidates)[0]
 
     async def _find_blocking_replica(
         self, child: SupervisedProcess, nodes: Iterable[SupervisedProcess]
     ) -> SupervisedProcess | None:
-        """If restarting `child` would cost its group the majority, return a replica that is down. Otherwise return
-        None.
+        """Return a replica that is down and therefore blocks the restart of `child`, because the group would lose its
+        majority. Returns None if the restart is safe.
 
         Groups of one or two replicas are exempt, because they can never spare a replica.
         """
@@ -599,8 +621,10 @@ class Supervisor:
         if len(peers) <= 2:
             return None
         results = await asyncio.gather(*map(self._wait_for_health, peers))
-        down = [node for node, serves in zip(peers, results, strict=True) if not serves]
-        return down[0] if child not in down and len(peers) - len(down) == len(peers) // 2 + 1 else None
+        down_nodes = [node for node, serves in zip(peers, results, strict=True) if not serves]
+        return (
+            down_nodes[0] if child not in down_nodes and len(peers) - len(down_nodes) == len(peers) // 2 + 1 else None
+        )
 
     async def _wait_for_health(self, child: SupervisedProcess, condition: str = "") -> bool:
         """Return whether a process passes a health check, retrying for a few seconds in case it is busy."""
@@ -613,7 +637,10 @@ class Supervisor:
         return False
 
     async def _check_health(self, child: SupervisedProcess, condition: str = "") -> bool:
-        """Run one health check of a process. The default `condition` is that it serves."""
+        """Run one gRPC health check of a process, and return whether it passed.
+
+        By default, the check is whether the process serves.
+        """
         return (
             child.pid is not None
             and not child.is_frozen
@@ -640,7 +667,9 @@ class Supervisor:
         return has_taken_over
 
     def init_reload_state(self) -> None:
-        """Write the initial state file, which shows `up --reload` that this supervisor reports its progress."""
+        """Write the initial reload state file, from which `up --reload` learns that this supervisor reports the
+        progress of reloads.
+        """
         clear_halt_marker(self._logs)
         self._update_reload_state()
 
@@ -662,12 +691,17 @@ class Supervisor:
         return all(clean)
 
     def start_publishing(self, publish: Callable[[str], None]) -> None:
-        """Call `publish` with the ready file's text now, and again whenever a process exits or starts."""
+        """Call `publish` with a JSON list of the cluster's addresses and process ids (the ready file) now, and again
+        whenever a process exits or starts.
+        """
         self._publish = publish
         self._publish_state()
 
     def _publish_state(self) -> None:
-        """Publish the current process state. If the write fails, for example on a full disk, it is retried later."""
+        """Publish the current addresses and process ids of the cluster's processes.
+
+        If the write fails, for example on a full disk, it is retried later.
+        """
         if self._publish is None:
             return
         self._update_reload_state()
@@ -683,7 +717,7 @@ class Supervisor:
                 self._announce(f"{problem}: the cluster runs on, and this is tried again")
 
     def format_ready_file(self) -> str:
-        """Return the ready file's JSON, which lists the address and process id of every process."""
+        """Return the JSON for `up --ready-file`, which lists the address and process id of every process."""
         return json.dumps(
             {
                 "cluster_id": self.config.cluster_id,
@@ -705,9 +739,9 @@ class Supervisor:
         if (
             child.gave_up is None
             and child.group is not None
-            and (lost := detect_lost_data(self._logs, self.config, child.group))
+            and (data_loss_error := detect_lost_data(self._logs, self.config, child.group))
         ):
-            child.gave_up, detail = lost.code, f": {lost}"
+            child.gave_up, detail = data_loss_error.code, f": {data_loss_error}"
         self._publish_state()
         if child.gave_up is None:
             self._announce(f"{child.name} {exit_text}{detail}; it is started again")
@@ -783,13 +817,13 @@ def _is_still_loading(child: SupervisedProcess) -> bool:
 
 async def wait_until_settled(child: SupervisedProcess, credentials: grpc.ChannelCredentials | None = None) -> bool:
     """Wait until a process either serves or has failed fatally, and return whether it serves."""
-    serving = asyncio.create_task(wait_until_serving(child.address, credentials))
+    serving_task = asyncio.create_task(wait_until_serving(child.address, credentials))
     try:
-        while not serving.done() and child.gave_up is None:
-            await asyncio.wait({serving}, timeout=POLL_INTERVAL_S)
-        return serving.done()
+        while not serving_task.done() and child.gave_up is None:
+            await asyncio.wait({serving_task}, timeout=POLL_INTERVAL_S)
+        return serving_task.done()
     finally:
-        serving.cancel()
+        serving_task.cancel()
 
 
 def _build_nodes(

@@ -156,8 +156,8 @@ def up(
     with hold_supervisor_lock(logs, address), _clear_ready_file(ready_file):
         _require_not_half_promoted(folder, config)
         wait_until_port_free(address)
-        if (lost := detect_lost_data(logs, config)) is not None:
-            raise lost
+        if (data_loss_error := detect_lost_data(logs, config)) is not None:
+            raise data_loss_error
         if secure:
             config = secure_cluster(path)
         compile_once(lambda message: _print_safely(message, err=True))
@@ -250,8 +250,8 @@ def _interrupted_by_sigterm() -> Iterator[None]:
 
 
 def _require_no_omitted_members(config: ClusterConfig, logs: Path) -> None:
-    """Raise `EngineStopped` if cluster.yml omits a group or voter that the cluster needs, because a reload would stop
-    it.
+    """Raise `EngineStopped` if cluster.yml omits a group or voting replica that the cluster needs, because a reload
+    would stop its processes.
     """
     try:
         address = json.loads((logs / PROCESSES_FILE).read_text())["router"]
@@ -278,11 +278,13 @@ def _load_or_create_config(
 ) -> tuple[Path, ClusterConfig]:
     if config_path is not None:
         return config_path, load_config(config_path)
-    requested = parse_ledgers(ledgers)
-    config = load_or_create_config(folder, requested or DEFAULT_LEDGERS, shape)
-    existing = {(ledger.code, ledger.scale) for ledger in config.ledgers}
+    requested_ledgers = parse_ledgers(ledgers)
+    config = load_or_create_config(folder, requested_ledgers or DEFAULT_LEDGERS, shape)
+    existing_ledgers = {(ledger.code, ledger.scale) for ledger in config.ledgers}
     if new_ledgers := [
-        f"{ledger.code}:{ledger.scale}" for ledger in requested if (ledger.code, ledger.scale) not in existing
+        f"{ledger.code}:{ledger.scale}"
+        for ledger in requested_ledgers
+        if (ledger.code, ledger.scale) not in existing_ledgers
     ]:
         message = f"--ledger is for a new cluster.yml, and {folder / FILE_NAME} is there already"
         _print_safely(
@@ -313,7 +315,8 @@ def _choose_entry_point(supervisor: Supervisor) -> SupervisedProcess:
 def _format_ready_message(supervisor: Supervisor, path: Path) -> str:
     unavailable = supervisor.unavailable_children
     nodes, routers = (
-        [process for process in part if process not in unavailable] for part in (supervisor.nodes, supervisor.routers)
+        [process for process in children if process not in unavailable]
+        for children in (supervisor.nodes, supervisor.routers)
     )
     counts = f"{_pluralize(len(nodes), 'node')} and {_pluralize(len(routers), 'router')}"
     suffix = f", without {', '.join(child.name for child in unavailable)}" if unavailable else ""

@@ -26,7 +26,7 @@ class UpProcess:
         arguments = ["--folder", str(folder), "--ready-file", str(self._ready_file), *options]
         self._command = [sys.executable, "-m", "cli", "up", *arguments]
         self.state: dict[str, Any] = {}
-        """The contents of the ready file when the cluster first served."""
+        """The cluster's addresses and process ids, as `up --ready-file` reported them when the cluster first served."""
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Self:

@@ -97,7 +97,9 @@ class RunningProcess(msgspec.Struct, frozen=True):
     name: str
     grpc: str
     step: int
-    """The TLS migration step with which the process was first started."""
+    """The stage of the migration from plain text to TLS with which the process was first started, as an index into
+    `TLS_MIGRATION_STEPS`.
+    """
     has_served: bool
     restarts: int
     group: int | None = None
@@ -134,7 +136,7 @@ class ReloadState(msgspec.Struct, frozen=True):
     is_refused: bool = False
     """Whether the reload was refused before it changed anything."""
     doing: str = ""
-    """The current step of a reload in progress."""
+    """A description of what the reload in progress is doing, such as which process is being restarted."""
     loads_anew: bool = False
     """Whether the supervisor restarts processes with the currently installed code. Older versions do not."""
     running: RunningCluster = RunningCluster()
@@ -155,13 +157,16 @@ def write_reload_state(logs: Path, state: ReloadState) -> None:
 
 
 def clear_halt_marker(logs: Path) -> None:
-    """Delete the halt marker, so that reloads run to completion again."""
+    """Delete the marker file that stops a rolling restart early, so that reloads run to completion again."""
     with contextlib.suppress(OSError):
         (logs / HALT_FILE).unlink()
 
 
 def is_reporting_reloads(logs: Path, process: int) -> bool:
-    """Return whether the supervisor writes a state file. A supervisor from an older version may not."""
+    """Return whether the supervisor reports the progress of reloads in a state file.
+
+    A supervisor from an older version may not.
+    """
     state = _read_reload_state(logs)
     return state is not None and state.process == process
 

@@ -38,7 +38,10 @@ from postingengine.v1.admin_service_pb2 import (
 RESTART_S_MAX: Final = 3600.0
 """Timeout for one process to restart. It is long because a store of a billion transfers takes minutes to load."""
 SPARE_LEADER_TIMEOUT_S: Final = 2.0
-"""How long the check waits until a group can spare its leader. A new leader needs a moment to contact its followers."""
+"""How long the pre-upgrade check waits until a group could keep its majority without its leader.
+
+A new leader needs a moment to contact its followers.
+"""
 POLL_INTERVAL_S: Final = 0.2
 
 
@@ -73,10 +76,10 @@ def upgrade(target: ClusterTarget, only_checks: bool, restart: str | None) -> No
     If the command is interrupted or a process fails to start, the remaining processes keep running unchanged. Run it
     again to continue.
     """
-    config, installed = load_folder_config(target.folder), installed_version()
+    config, target_version = load_folder_config(target.folder), installed_version()
     supervisor = find_supervisor_pid(target.folder / LOGS_FOLDER)
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
-        checks = check_upgrade(cluster.description, installed)
+        checks = check_upgrade(cluster.description, target_version)
         checks.refused.extend(find_omitted_members(config, cluster.description))
         groups = () if checks.refused else cluster.description.groups
         checks.refused.extend(
@@ -100,7 +103,7 @@ def upgrade(target: ClusterTarget, only_checks: bool, restart: str | None) -> No
     if checks.refused:
         raise EngineStopped(ExitCode.REFUSED, "nothing is restarted: " + "; ".join(checks.refused))
     if only_checks:
-        print_line(f"Nothing stands in the way: all would be restarted with version {installed}.")
+        print_line(f"Nothing stands in the way: all would be restarted with version {target_version}.")
         return
     if supervisor is not None:
         start_s = time.monotonic()
@@ -112,13 +115,13 @@ def upgrade(target: ClusterTarget, only_checks: bool, restart: str | None) -> No
             raise EngineStopped(ExitCode.INCOMPLETE, f"{problem}: run this again")
         for group in description.groups:
             for replica in group.replicas:
-                require_version(replica, group.group, installed)
+                require_version(replica, group.group, target_version)
         for router in config.routers:
-            require_router_version(router.grpc, target, installed)
+            require_router_version(router.grpc, target, target_version)
     else:
         with target.connect() as server:
-            _restart_all(server, target, config, shlex.split(restart or ""), installed)
-    print_line(f"All processes run version {installed}.")
+            _restart_all(server, target, config, shlex.split(restart or ""), target_version)
+    print_line(f"All processes run version {target_version}.")
 
 
 def check_upgrade(description: DescribeClusterResponse, version: str) -> UpgradeChecks:
@@ -173,9 +176,9 @@ def _build_version_error(problem: str, installed: str) -> EngineStopped:
 
 
 def _get_quorum_members(group: GroupDescription) -> list[str]:
-    """Return the group's voters, or all its replicas if they are unknown.
+    """Return the names of a group's voting replicas, or of all its replicas if the voters are unknown.
 
-    A replica never seen is named by its address.
+    A replica that has never responded is named by its address.
     """
     return get_voters(group) or [replica.replica or replica.address for replica in group.replicas]
 
@@ -217,13 +220,13 @@ def _restart_all(
     """Restart every process through the `--restart` command, for a cluster that another supervisor runs."""
     for section in config.groups:
         names = [member.id for member in section.replicas]
-        restarted: list[str] = []
-        while remaining := [name for name in names if name not in restarted]:
+        restarted_names: list[str] = []
+        while remaining_names := [name for name in names if name not in restarted_names]:
             group = _describe_group(server, section.group)
-            name = next((candidate for candidate in remaining if candidate != group.leader), remaining[0])
+            name = next((candidate for candidate in remaining_names if candidate != group.leader), remaining_names[0])
             problem = _wait_until_spare(group, name, target, target.deadline)
             require(not problem, ExitCode.REFUSED, f"{problem}; the remaining processes were not restarted")
-            if name == group.leader and (successor := choose_next_leader(group, restarted)):
+            if name == group.leader and (successor := choose_next_leader(group, restarted_names)):
                 transfer_leadership(server, successor, section.group)
             replica = next(member for member in section.replicas if member.id == name)
             start_s = time.monotonic()
@@ -235,7 +238,7 @@ def _restart_all(
                 # A standby only advances with its archive, which may be idle, so just wait until it serves.
                 _wait_for_health(replica.grpc, target, CAUGHT_UP if config.standby is None else "")
             require_version(status, section.group, installed)
-            restarted.append(name)
+            restarted_names.append(name)
             print_line(f"{replica_name} is restarted")
     for number, router in enumerate(config.routers):
         _run_restart_command([*command, "router", str(number), split_address(router.grpc)[0]])

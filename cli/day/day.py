@@ -40,7 +40,7 @@ from postingengine.v1.day_report_pb2 import ReportDayRequest
 CLOSED_DAYS_SHOWN_MAX: Final = 10
 """Number of most recent closed days that `day list` shows in its table."""
 CALENDAR_POLL_INTERVAL_S: Final = 60.0
-"""How often `--auto` rereads the calendar, which an operator may have changed."""
+"""How often `day close --auto` rereads the business calendar, which an operator may have changed."""
 RETRY_PAUSE_S: Final = 5.0
 CLOSE_DELAY_NS: Final = NS_PER_S // 10
 """Delay between a day's cutoff and its automatic close, in case the cluster's clock is slightly behind."""
@@ -119,8 +119,8 @@ def close(cluster: ClusterReader, date: str | None, auto: bool, by: str, as_json
     while auto:
         close_next_day(cluster, by, as_json=as_json)
     days = cluster.call("CloseDay", CloseDayRequest(date=date, changed_by=by)).days
-    closed = next(candidate for candidate in days.closed if candidate.date == date)
-    _print_closed_day(closed, days, as_json=as_json)
+    closed_day = next(candidate for candidate in days.closed if candidate.date == date)
+    _print_closed_day(closed_day, days, as_json=as_json)
     if days.unreachable:
         raise build_incomplete_error(f"some groups may still book into {date}", days.unreachable)
 

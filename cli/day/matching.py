@@ -23,33 +23,41 @@ from postingengine import Client, Side
 from postingengine.v1.types_pb2 import Ledger
 
 AGE_COLUMN_DAYS_MAX: Final = {"0-1": 1, "2-7": 7, "8-30": 30}
-"""Maps each age column to its maximum age in days."""
+"""The maximum age in days for each column of the aging table of unmatched bank statement items."""
 OLDEST_AGE_COLUMN: Final = "31 or more"
 COLUMNS: Final = ("account", "ledger", "unmatched", *AGE_COLUMN_DAYS_MAX, OLDEST_AGE_COLUMN, "amount")
-"""Table columns. The amount is the sum of the absolute differences of the unmatched items."""
+"""Columns of the table of unmatched bank statement items.
+
+The amount is the sum of the items' absolute differences between bank and ledger.
+"""
 
 
 class UnmatchedSummary(NamedTuple):
-    """The unmatched items of one account that has bank statements."""
+    """The counts by age and the total amount of the items that do not match between one account and its bank
+    statements.
+    """
 
     account: bytes
     ledger: Ledger
-    """The ledger that stores the account's statement lines."""
+    """The internal ledger that stores the account's imported bank statement lines."""
     ages: Mapping[str, int]
-    """Number of unmatched items in each age column."""
+    """Number of unmatched bank statement items in each age range, such as "2-7" days."""
     amount: int
-    """Sum of the items' absolute differences, in minor units."""
+    """Sum of the unmatched items' absolute differences between the bank statement and the ledger, in minor units."""
 
     @property
     def currency(self) -> str:
-        """The code of the account's own ledger, as opposed to its statement ledger."""
+        """The currency code of the account's own ledger, as opposed to the internal ledger that stores its bank
+        statement lines.
+        """
         return self.ledger.code.removesuffix(LEDGER_SUFFIX)
 
 
 def find_unmatched_at_cutoff(
     server: Server, client: Client, ledgers: Iterable[Ledger], day: date, cutoff_ns: int
 ) -> list[UnmatchedSummary]:
-    """Match every account that had statements at the cutoff, and return its unmatched items as of that time.
+    """Match each account against the bank statements that it had at a day's cutoff, and summarize its unmatched items
+    as of that time.
 
     If the caller may not read accounts, print a note and return an empty list. Raises `EngineStopped` for other
     failures.
@@ -69,32 +77,35 @@ def _match_accounts_at_cutoff(
     summaries = []
     with translate_errors(server):
         for ledger in ledgers:
-            for books, money_in_side in _iter_statement_accounts(server, client, ledger, cutoff_ns):
-                lines, entries = books.load_lines(), EntryTable(money_in_side=money_in_side)
-                for page in books.read_entries():
+            for statement_ledger, money_in_side in _iter_statement_accounts(server, client, ledger, cutoff_ns):
+                lines, entries = statement_ledger.load_lines(), EntryTable(money_in_side=money_in_side)
+                for page in statement_ledger.read_entries():
                     entries.extend(page)
-                accepted, until = books.load_accepted_pairs(), last_covered_day(books.load_statement_numbers())
-                gone, since = books.withdrawn.values(), books.load_zero_balance_day()
-                decision = match_lines(
-                    lines, entries, accepted=accepted, covered_until=until, withdrawn=gone, since=since
+                accepted_pairs, until = (
+                    statement_ledger.load_accepted_pairs(),
+                    last_covered_day(statement_ledger.load_statement_numbers()),
                 )
-                matched = Reconciliation(lines, entries, decision, ledger.scale)
+                withdrawn_lines, since = statement_ledger.withdrawn.values(), statement_ledger.load_zero_balance_day()
+                decision = match_lines(
+                    lines, entries, accepted=accepted_pairs, covered_until=until, withdrawn=withdrawn_lines, since=since
+                )
+                reconciliation = Reconciliation(lines, entries, decision, ledger.scale)
                 if lines:
-                    summaries.append(_summarize_unmatched(books.account, ledger, matched, day))
+                    summaries.append(_summarize_unmatched(statement_ledger.account, ledger, reconciliation, day))
     return sorted(summaries, key=lambda summary: (summary.ledger.code, summary.account))
 
 
 def _iter_statement_accounts(
     server: Server, client: Client, ledger: Ledger, cutoff_ns: int
 ) -> Iterator[tuple[StatementLedger, Side]]:
-    """Yield the matching records of each account with statements in a ledger, and the side on which it receives
-    money.
+    """Yield the stored bank statement data of each account that had statements in `ledger` at the cutoff, with the side
+    (debit or credit) on which the account receives money.
     """
     read = partial(server.call, server.posting.ListEntries)
     for account in client.find_accounts(ledger=ledger.ledger, with_kept=True):
-        books = StatementLedger(client, bytes(account.reference), read, until_ns=cutoff_ns)
-        if account.id == books.statements and account.created_at <= cutoff_ns:
-            yield books, books.load_money_in_side() or Side.DEBIT
+        statement_ledger = StatementLedger(client, bytes(account.reference), read, until_ns=cutoff_ns)
+        if account.id == statement_ledger.statements and account.created_at <= cutoff_ns:
+            yield statement_ledger, statement_ledger.load_money_in_side() or Side.DEBIT
 
 
 def _summarize_unmatched(account: bytes, ledger: Ledger, matched: Reconciliation, day: date) -> UnmatchedSummary:
@@ -105,18 +116,20 @@ def _summarize_unmatched(account: bytes, ledger: Ledger, matched: Reconciliation
 
 
 def get_age_column(days: int) -> str:
-    """Return the name of the age column for an item that is `days` old."""
+    """Return the age range, such as "2-7", in which the report counts an unmatched bank statement item that is `days`
+    old.
+    """
     return next((name for name, days_max in AGE_COLUMN_DAYS_MAX.items() if days <= days_max), OLDEST_AGE_COLUMN)
 
 
 def format_unmatched_row(summary: UnmatchedSummary) -> tuple[str, ...]:
-    """Format an account's unmatched items as a table row."""
+    """Format the summary of an account's unmatched bank statement items as a table row."""
     counts = summary.ages.values()
     amount = format_amount(summary.amount, summary.ledger.scale)
     return id_text(summary.account), summary.currency, str(sum(counts)), *map(str, counts), amount
 
 
 def unmatched_to_json(summary: UnmatchedSummary) -> dict[str, object]:
-    """Convert an account's unmatched items to JSON output."""
+    """Convert the summary of an account's unmatched bank statement items to JSON output."""
     account, currency, _, *_, amount = format_unmatched_row(summary)
     return {"account": account, "ledger": currency, "unmatched": dict(summary.ages), "amount": amount}

@@ -24,7 +24,10 @@ from postingengine.v1.types_pb2 import Ledger
 
 COLUMNS: Final = ("ledger", "code", "opening", "debits", "credits", "closing")
 LATE_TRANSFERS_SHOWN_MAX: Final = 20
-"""Number of late transfers in the text report. The other formats list all that the groups returned."""
+"""Maximum number of backdated transfers listed in the text report of a business day.
+
+The other formats list all that the groups returned.
+"""
 AGE_RANGE_LABELS: Final = {0: "0-1", 2: "2-7", 8: "8-30"}
 """Maps the minimum age in days of each reservation age range to its label. The oldest range has no upper bound."""
 _PER_MILLE: Final = 1000
@@ -49,7 +52,7 @@ class DayReport(NamedTuple):
     known_at: str
     """The last day whose backdated bookings are included. It equals `date` unless the report is restated."""
     groups: Sequence[GroupDay]
-    """The data of each group that existed on that day."""
+    """The report data from each shard group that existed on that business day."""
     lines: Sequence[TrialBalanceLine]
     """The trial balance, sorted by ledger and account code."""
     kinds: Mapping[str, int]
@@ -66,7 +69,9 @@ class DayReport(NamedTuple):
     duplicates: int | None
     """Number of duplicate requests that moved no money, or None if no group counted them."""
     duplicates_partial: bool
-    """Whether `duplicates` is only a lower bound, because a leader changed or ran an older version."""
+    """Whether the count of duplicate requests is only a lower bound, because a leader changed or ran an older
+    version.
+    """
     is_balanced: bool
     """Whether each ledger sums to zero and the transit balances between groups cancel out."""
     unmatched: Sequence[UnmatchedSummary] = ()
@@ -102,7 +107,9 @@ def build_report(
     statement_ledgers = {number for number, ledger in ledgers.items() if is_statement_ledger(ledger.code)}
     kinds, refused = Counter[str](), Counter[str]()
     for tally in (entry for group in groups for entry in group.counts):
-        count = tally.count - sum(part.count for part in tally.ledgers if part.ledger in statement_ledgers)
+        count = tally.count - sum(
+            ledger_count.count for ledger_count in tally.ledgers if ledger_count.ledger in statement_ledgers
+        )
         if not count:
             continue
         kind = TransferKind.Name(tally.kind).removeprefix("TRANSFER_KIND_") if tally.kind else _EXPIRED
@@ -140,12 +147,12 @@ def build_report(
 def _sum_trial_balance(lines: Iterable[DayLine], ledgers: Mapping[int, Ledger]) -> list[TrialBalanceLine]:
     sums = defaultdict[tuple[int, int], list[int]](lambda: [0] * 5)
     for line in lines:
-        added = (
+        line_amounts = (
             *map(unsigned, (line.debits, line.credits)),
             *map(signed, (line.opening, line.closing, line.later)),
         )
         sums[line.ledger, line.code] = [
-            total + amount for total, amount in zip(sums[line.ledger, line.code], added, strict=True)
+            total + amount for total, amount in zip(sums[line.ledger, line.code], line_amounts, strict=True)
         ]
     return [
         TrialBalanceLine(ledgers[ledger], code, opening, debits, credits_, closing, later)
@@ -278,7 +285,10 @@ CUTOFF_COLUMNS: Final = ("group", "closed by log record", "state hash")
 
 
 def format_late_row(transfer: LateTransfer, ledgers: Mapping[int, Ledger]) -> tuple[str, ...]:
-    """Format a late transfer as a table row. A reversal's accounts are swapped to show the direction of the money."""
+    """Format a backdated transfer as a table row.
+
+    A reversal's accounts are swapped to show the direction of the money.
+    """
     ledger, sides = ledgers[transfer.ledger], (transfer.debit_account, transfer.credit_account)
     debit, credit = reversed(sides) if transfer.kind == TransferKind.TRANSFER_KIND_REVERSE else sides
     return (

@@ -85,14 +85,14 @@ def command(server: Server, day: str, ledger: str, code: int, chosen: JobOptions
 
 
 def _credit_accounts(server: Server, product: InterestProduct, until: date, chosen: JobOptions) -> None:
-    """Credit all accounts and record that the run finished.
+    """Credit each account with its interest through `until`, and record that this capitalisation finished.
 
-    Refused accounts do not block this, because the next run credits them.
+    It counts as finished even if some credits are refused, because the next run credits those accounts.
     """
-    refused = list[int]()
+    refused_indexes = list[int]()
 
     def told(index: int) -> Mapping[str, str]:
-        refused.append(index)
+        refused_indexes.append(index)
         return {}
 
     postings = apply_limit_exemption(server, build_interest_credits(server, product, until)._replace(describe_row=told))
@@ -104,12 +104,12 @@ def _credit_accounts(server: Server, product: InterestProduct, until: date, chos
             chosen,
             JobInput("what each account earned", ()),
         )
-    except EngineStopped as stopped:
-        if not refused:  # Refusals are reported only after all rows were posted.
+    except EngineStopped as error:
+        if not refused_indexes:  # Refusals are reported only after all rows were posted.
             raise
         _mark_finished(server, product, until)
-        refused_accounts = postings.accounts[refused]
-        if stopped.code != ExitCode.REFUSED or not with_client(
+        refused_accounts = postings.accounts[refused_indexes]
+        if error.code != ExitCode.REFUSED or not with_client(
             server, lambda client: _were_closed(client, product, refused_accounts)
         ):
             raise
@@ -122,18 +122,21 @@ def _credit_accounts(server: Server, product: InterestProduct, until: date, chos
 
 
 async def _were_closed(client: AsyncClient, product: InterestProduct, accounts: IdArray) -> bool:
-    """Return whether an earlier run already found all of these accounts closed. Closing an account is permanent."""
-    *earlier, current = (
+    """Return whether an earlier attempt to credit interest already found all of these accounts closed.
+
+    Closing an account is permanent.
+    """
+    *earlier_jobs, current_job = (
         build_product_job(product, CAPITALISE, note.day)
         for note in product.notes
         if isinstance(note, CapitalisationStarted)
     )
-    attempt_ids = [[derive_retry_id(id.tobytes()) for id in current.derive_transfer_ids(accounts)]]
-    attempt_ids += ([id.tobytes() for id in job.derive_transfer_ids(accounts)] for job in earlier[-1:])
-    stored = [await read_all(client.transfers, ids) for ids in attempt_ids]
+    attempt_ids = [[derive_retry_id(id.tobytes()) for id in current_job.derive_transfer_ids(accounts)]]
+    attempt_ids += ([id.tobytes() for id in job.derive_transfer_ids(accounts)] for job in earlier_jobs[-1:])
+    stored_transfers = [await read_all(client.transfers, ids) for ids in attempt_ids]
     return all(
         any(record and record.outcome in ACCOUNT_CLOSED_OUTCOMES for record in attempts)
-        for attempts in zip(*stored, strict=True)
+        for attempts in zip(*stored_transfers, strict=True)
     )
 
 

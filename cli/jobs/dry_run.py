@@ -18,14 +18,14 @@ from postingengine.v1.outcomes import Outcome
 
 
 class DryRunClient(AsyncClient):
-    """A client that does not store a job's notes, so that a dry run can use the same checks as a real run.
+    """A client that only pretends to create accounts, so that a dry run can use the same checks as a real run.
 
-    Jobs keep their progress in note accounts (`apps.jobs.input_fingerprint`), and some checks write such notes as a
-    side effect.
+    Jobs keep their progress in the descriptions of special accounts, called notes (`apps.jobs.input_fingerprint`). Some
+    checks write such notes as a side effect.
     """
 
     async def create_account(self, account: Account, *, timeout_s: float | None = None) -> Result:
-        """Return the outcome that creating a note would have."""
+        """Return the outcome that creating an account for a job's progress note would have, without creating it."""
         (stored,) = await self.accounts([account.id], timeout_s=timeout_s)
         conflicts = stored is not None and stored.description != account.description
         outcome = Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE if conflicts else Outcome.ACCOUNT_CREATED
@@ -46,9 +46,9 @@ def preview_postings(
     amounts = [low | high << 64 for low, high in postings.rows[:, AMOUNT : AMOUNT + 2].tolist()]
     reasons = with_client(server, lambda client: _predict_refusals(client, job, payer, postings, amounts), DryRunClient)
     scale, currency = server.scale(job.ledger), server.code(job.ledger)
-    payable = [amounts[row] for row, reason in reasons.items() if reason is None]
-    total, paid_before = format_amount(sum(payable), scale), len(amounts) - len(reasons)
-    refused = [
+    payable_amounts = [amounts[row] for row, reason in reasons.items() if reason is None]
+    total, paid_before = format_amount(sum(payable_amounts), scale), len(amounts) - len(reasons)
+    refused_payments = [
         {
             "account": id_text(postings.accounts[row].tobytes()),
             "amount": format_amount(amounts[row], scale),
@@ -59,33 +59,38 @@ def preview_postings(
     ]
     if as_json:
         header = {"job": job.kind, "day": str(job.day), "name": job.name, "ledger": currency, "dry_run": True}
-        counts = {"would_pay": len(payable), "paid_before": paid_before, "unserved": len(refused)}
-        print_json(header | counts | {"would_credit": total, "items": refused})
+        counts = {"would_pay": len(payable_amounts), "paid_before": paid_before, "unserved": len(refused_payments)}
+        print_json(header | counts | {"would_credit": total, "items": refused_payments})
     else:
         summary = join_non_empty(
-            f"{len(payable)} would be paid, {total} {currency} in total",
+            f"{len(payable_amounts)} would be paid, {total} {currency} in total",
             paid_before and f"{paid_before} paid before",
-            len(refused) and f"{len(refused)} would be refused",
+            len(refused_payments) and f"{len(refused_payments)} would be refused",
         )
         print_line(f"{job}, dry run: {summary}; nothing was posted")
-        if refused:
+        if refused_payments:
             print_table(
-                list(refused[0]), [list(line.values()) for line in refused[:UNSERVED_SHOWN_MAX]], numbers=("amount",)
+                list(refused_payments[0]),
+                [list(line.values()) for line in refused_payments[:UNSERVED_SHOWN_MAX]],
+                numbers=("amount",),
             )
-        if len(refused) > UNSERVED_SHOWN_MAX:
-            print_line(f"and {len(refused) - UNSERVED_SHOWN_MAX} more: --json lists all of them")
-    if refused:
-        message = f"{len(refused)} of {len(amounts)} payments would be refused: fix the reasons before the real run"
+        if len(refused_payments) > UNSERVED_SHOWN_MAX:
+            print_line(f"and {len(refused_payments) - UNSERVED_SHOWN_MAX} more: --json lists all of them")
+    if refused_payments:
+        message = (
+            f"{len(refused_payments)} of {len(amounts)} payments would be refused: fix the reasons before the real run"
+        )
         raise EngineStopped(ExitCode.REFUSED, message)
 
 
 async def _predict_refusals(
     client: AsyncClient, job: Job, payer: bytes, postings: JobPostings, amounts: Sequence[int]
 ) -> dict[int, str | None]:
-    """Return each unpaid row with the reason it would be refused, or None if it would be paid.
+    """Predict the result of each payment that is not yet paid: the reason it would be refused, or None if it would be
+    paid. The keys are indexes into `postings`.
 
-    This checks the state of the accounts and the payer's funds. It does not check limits on amounts per payment, day
-    or month, or a payee's upper bound.
+    This checks the state of the accounts and the payer's funds. It does not check limits on amounts per payment, day or
+    month, or a payee's upper bound.
     """
     rows = await _find_unpaid_rows(client, [id.tobytes() for id in postings.rows[:, ID : ID + 2]])
     payees = await read_all(client.accounts, [postings.accounts[row].tobytes() for row in rows])
@@ -103,17 +108,19 @@ async def _predict_refusals(
 
 
 async def _find_unpaid_rows(client: AsyncClient, ids: Sequence[bytes]) -> list[int]:
-    """Return the rows for which no attempt is posted or in flight, in ascending order."""
-    unpaid, attempts = list[int](), dict(enumerate(ids))
+    """Return the indexes of the payments in `ids` for which neither the first attempt nor a retry is posted or in
+    flight, in ascending order.
+    """
+    unpaid_rows, attempts = list[int](), dict(enumerate(ids))
     while attempts:
-        stored = dict(zip(attempts, await read_all(client.transfers, list(attempts.values())), strict=True))
-        unpaid += [row for row, transfer in stored.items() if transfer is None]
+        stored_transfers = dict(zip(attempts, await read_all(client.transfers, list(attempts.values())), strict=True))
+        unpaid_rows += [row for row, transfer in stored_transfers.items() if transfer is None]
         attempts = {
             row: derive_retry_id(attempts[row])
-            for row, transfer in stored.items()
+            for row, transfer in stored_transfers.items()
             if transfer and transfer.outcome > TOOK_EFFECT_MAX and transfer.chain_state is not ChainState.OPEN
         }
-    return sorted(unpaid)
+    return sorted(unpaid_rows)
 
 
 def _find_account_problem(payer: AccountState, payee: AccountState | None, ledger: int) -> str | None:

@@ -1,4 +1,6 @@
-"""Exempts the bank's own postings, such as fees and interest, from customers' limits over time."""
+"""Exempts the bank's own postings, such as fees and interest, from customers' velocity limits (per payment, day and
+month).
+"""
 
 import click
 
@@ -9,10 +11,11 @@ from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 
 
 def apply_limit_exemption(server: Server, postings: JobPostings) -> JobPostings:
-    """Return a job's postings with the LIMIT_EXEMPT flag, or warn and leave them subject to limits.
+    """Return a job's transfers with the LIMIT_EXEMPT flag, which exempts them from customers' velocity limits.
 
-    The check comes before the first posting, because a transfer that only one of its two groups accepts would hold the
-    customer's money until the other group is upgraded.
+    If the cluster is not fully upgraded or the caller is missing the `force` role, print a warning and leave the
+    transfers subject to limits. The check comes before the first posting, because a transfer that only one of its two
+    groups accepts would hold the customer's money until the other group is upgraded.
     """
     if not len(postings.rows):
         return postings

@@ -37,8 +37,9 @@ CONCURRENT_COUNTS_MAX: Final = 32
 FEE_EXEMPT_FLAGS: Final = AccountFlag.CLOSED | AccountFlag.TRANSIT | AccountFlag.SHARE
 PAYMENT_KINDS: Final = frozenset({Kind.POST, Kind.COMMIT})
 _LEGACY_NOTE_PATTERN: Final = re.compile(r"([\d.]+) a payment, to ")
-"""Matches the input note of older versions, which charged all earlier payments together with those of the first closed
-month.
+"""Matches the summary of a fee job's input as older versions stored it.
+
+Those versions charged for all earlier payments together with those of the first closed month.
 """
 
 
@@ -129,8 +130,8 @@ def command(
 
 
 async def _require_uncharged(client: AsyncClient, first_month_jobs: Sequence[Job], month: str) -> None:
-    """Raise `EngineStopped` if an older version already charged this month's payments together with the first closed
-    month.
+    """Raise `EngineStopped` if an older version already charged the per-payment fees for `month` together with those of
+    the first closed month.
     """
     for note in await client.accounts([job.derive_key(INPUT_NOTE) for job in first_month_jobs]):
         match = _LEGACY_NOTE_PATTERN.search(note.description) if note else None
@@ -152,18 +153,18 @@ async def _compute_fees(
     """Return each account's fee in minor units, omitting accounts that owe nothing."""
     permits, fees = asyncio.Semaphore(CONCURRENT_COUNTS_MAX), dict[bytes, int]()
     labels = [(ledger.number, code) for code in terms.codes] if terms.per_payment else []
-    interest = frozenset((await load_interest_accounts(client, labels)).values())
+    interest_accounts = frozenset((await load_interest_accounts(client, labels)).values())
 
     async def fee(account: bytes) -> int:
-        if not terms.per_payment or account in interest:
+        if not terms.per_payment or account in interest_accounts:
             return terms.flat
         async with permits:
             return terms.flat + terms.per_payment * await _count_payments(
-                client, account, period, interest | {terms.to}
+                client, account, period, interest_accounts | {terms.to}
             )
 
     async for page in client.account_pages(ledger=ledger.number, codes=terms.codes):
-        charged = [
+        charged_accounts = [
             bytes(state.id)
             for state in page
             if state.created_at <= period.until_ns
@@ -171,7 +172,7 @@ async def _compute_fees(
             and state.id != terms.to
             and not is_note(state)
         ]
-        fees |= zip(charged, await asyncio.gather(*map(fee, charged)), strict=True)
+        fees |= zip(charged_accounts, await asyncio.gather(*map(fee, charged_accounts)), strict=True)
     return {account: units for account, units in fees.items() if units}
 
 

@@ -68,17 +68,20 @@ from postingengine.v1.transfer_pb2 import ChainState
 # Shared by the interest and capitalise jobs: reading the accounts' sums, and building the transfers for their interest.
 
 SUM_TIMEOUT_S: Final = 600.0
-"""Timeout for summing entries, which may read years of journal."""
+"""Timeout for the request that sums accounts' entries to compute interest, which may read years of journal."""
 NOTES_PER_READ: Final = 256
 UNDECIDED_PAUSE_S: Final = 0.05
-"""Pause before reading an undecided result again. A router waits for the decision itself, but a node does not."""
+"""Pause before rereading an interest transfer that is still undecided.
+
+A router waits for the decision itself, but a node does not.
+"""
 INTEREST: Final = "interest"
 CAPITALISE: Final = "capitalise"
 _NO_ROWS: Final = np.empty((0, RECORD_WORDS), np.uint64)
 
 
 class DaySums(NamedTuple):
-    """The amounts that had been posted by the end of a closed day, by value date."""
+    """The net amounts posted to the interest-bearing accounts by the end of a closed business day, by value date."""
 
     day: date
     sums: Mapping[date, int]
@@ -91,20 +94,23 @@ class Accruals(NamedTuple):
     amounts: Mapping[date, int]
     """The accrued amount by day, in minor units. Days without an accrual are omitted."""
     refused: Sequence[date] = ()
-    """The days whose accrual was refused and has not been posted since."""
+    """The days whose interest accrual was refused and has not been posted since."""
 
 
 def load_closed_days(server: Server, day: date) -> list[date]:
     """Return all closed business days in ascending order. Raise `MatchingError` if `day` is not one of them."""
     response = server.call(server.admin.ReadDays, ReadDaysRequest())
-    closed = [date.fromisoformat(closed_day.date) for closed_day in response.days.closed]
-    if day not in closed:
+    closed_days = [date.fromisoformat(closed_day.date) for closed_day in response.days.closed]
+    if day not in closed_days:
         raise MatchingError(f"{day} is not closed: see `posting-engine day list`")
-    return closed
+    return closed_days
 
 
 def build_product_job(product: InterestProduct, kind: str, day: date) -> Job:
-    """Return the product's job of this kind for a day. The transfer ids are derived from it."""
+    """Return the identity of an interest product's accrual or capitalisation job (`kind`) for one day.
+
+    The job's transfer ids are derived from it.
+    """
     return Job(kind, day, product.ledger, str(product.code))
 
 
@@ -114,14 +120,15 @@ def load_accruals(server: Server, product: InterestProduct, days: Sequence[date]
     An accrual that is still in progress between groups is awaited, because omitting it would accrue it again on a later
     day. Raise `EngineStopped` if it stays undecided.
     """
-    amount_by_day, refused, (account,) = dict[date, int](), set[date](), as_ids([product.accrued])
-    earning = [closed_day for closed_day in days if closed_day >= product.terms[0].since]
-    pending = [
-        (day, build_product_job(product, INTEREST, day).derive_transfer_ids(account[None]).tobytes()) for day in earning
+    amount_by_day, refused_days, (account,) = dict[date, int](), set[date](), as_ids([product.accrued])
+    earning_days = [closed_day for closed_day in days if closed_day >= product.terms[0].since]
+    pending_lookups = [
+        (day, build_product_job(product, INTEREST, day).derive_transfer_ids(account[None]).tobytes())
+        for day in earning_days
     ]
     deadline_s = time.monotonic() + server.deadline_s
-    while pending:
-        batch, pending = pending[:IDS_PER_READ_MAX], pending[IDS_PER_READ_MAX:]
+    while pending_lookups:
+        batch, pending_lookups = pending_lookups[:IDS_PER_READ_MAX], pending_lookups[IDS_PER_READ_MAX:]
         response = server.call(server.posting.GetTransfers, GetTransfersRequest(ids=[id for _, id in batch]))
         for (day, id), result in zip(batch, response.transfers, strict=True):
             if result.HasField("fault"):
@@ -132,7 +139,7 @@ def load_accruals(server: Server, product: InterestProduct, days: Sequence[date]
                     message = f"the interest of {day} is still on its way between groups, and nothing was booked"
                     raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: see `posting-engine open`, and run it again")
                 time.sleep(UNDECIDED_PAUSE_S)
-                pending.append((day, id))
+                pending_lookups.append((day, id))
             elif unavailable_reason := explain_unknown_reversed_amount(result.stored):
                 message = f"how much of the interest of {day} was reversed is {unavailable_reason}"
                 raise EngineStopped(server.without_group, f"{message}; run the same again once it does")
@@ -140,13 +147,15 @@ def load_accruals(server: Server, product: InterestProduct, days: Sequence[date]
                 moved = unsigned(result.stored.moved) - unsigned(result.stored.reversed)
                 amount_by_day[day] = moved if result.stored.transfer.credit_account == product.accrued else -moved
             else:
-                refused.add(day)
-                pending.append((day, derive_retry_id(id)))
-    return Accruals(amount_by_day, sorted(refused - amount_by_day.keys()))
+                refused_days.add(day)
+                pending_lookups.append((day, derive_retry_id(id)))
+    return Accruals(amount_by_day, sorted(refused_days - amount_by_day.keys()))
 
 
 def load_product(server: Server, ledger: int, code: int) -> InterestProduct:
-    """Read all interest notes for the accounts of a code."""
+    """Load the interest product for the accounts with one account code, by reading the notes in the ledger that record
+    its terms and capitalisations.
+    """
     product = InterestProduct(ledger, code)
     while True:
         first = len(product.notes)
@@ -161,7 +170,8 @@ def load_product(server: Server, ledger: int, code: int) -> InterestProduct:
 
 
 def append_note(server: Server, product: InterestProduct, note: ProductNote) -> InterestProduct:
-    """Append a note and return the updated product.
+    """Store a note, such as a change of terms or a capitalisation, in an interest product's history, and return the
+    updated product.
 
     Raise `MatchingError` if another process appended a different note first.
     """
@@ -230,7 +240,9 @@ def build_interest_credits(server: Server, product: InterestProduct, until: date
 
 
 def _load_account_sums(server: Server, product: InterestProduct, day: date) -> bytes:
-    """Return each account's weighted sum through a day and its credited interest, packed for `compute_due`."""
+    """Return, for each account, its interest-weighted sum of entries through `day` and the interest already credited to
+    it, packed as bytes for `compute_due`.
+    """
     request = SumEntriesRequest(
         date=str(day),
         ledger=product.ledger,
@@ -252,7 +264,9 @@ def _build_accrual_row(product: InterestProduct, day: date, amount: int, referen
 
 
 def _load_day_sums(server: Server, product: InterestProduct, days: Sequence[date]) -> Iterator[DaySums]:
-    """Yield the sums by value date as of the end of each of these consecutive closed days."""
+    """For each of these consecutive closed days, yield the net amounts posted to the interest product's accounts by the
+    end of that day, by value date.
+    """
     request = SumEntriesRequest(
         date=str(days[-1]),
         ledger=product.ledger,
@@ -261,40 +275,40 @@ def _load_day_sums(server: Server, product: InterestProduct, days: Sequence[date
         paid_by=product.accrued,
         apart_from=str(days[0]) if len(days) > 1 else "",
     )
-    booked = defaultdict[date, list[tuple[date, int]]](list)
+    sums_by_booking_day = defaultdict[date, list[tuple[date, int]]](list)
     for response in _sum_all_groups(server, request):
         for dated_sum in response.dated:
             day = date.fromisoformat(dated_sum.booked) if dated_sum.booked else days[0]
-            booked[day].append((date.fromisoformat(dated_sum.date), signed(dated_sum.sum)))
+            sums_by_booking_day[day].append((date.fromisoformat(dated_sum.date), signed(dated_sum.sum)))
     sums = defaultdict[date, int](int)
     for day in days:
-        for dated, amount in booked[day]:
-            sums[dated] += amount
+        for value_date, amount in sums_by_booking_day[day]:
+            sums[value_date] += amount
         yield DaySums(day, sums)
 
 
 def _sum_all_groups(server: Server, request: SumEntriesRequest) -> list[SumEntriesResponse]:
-    """Send the request to all groups concurrently and return all pages.
+    """Send a request to sum account entries to all groups concurrently, and return all response pages.
 
-    Start over if a group was added meanwhile, because it may hold some of the entries, or if the paid amounts changed
-    between two pages.
+    Start over if a group was added meanwhile, because it may hold some of the entries. Also start over if the paid
+    amounts changed between two pages.
     """
     timeout_s = max(server.deadline_s, SUM_TIMEOUT_S)
     deadline_s = time.monotonic() + timeout_s
     with Server(server.address, timeout_s, server.identity) as patient_server:
         while True:
-            before = patient_server.call(patient_server.admin.DescribeCluster, DescribeClusterRequest())
-            groups = [group_info.group for group_info in before.groups if group_info.slots]
+            description_before = patient_server.call(patient_server.admin.DescribeCluster, DescribeClusterRequest())
+            groups = [group_info.group for group_info in description_before.groups if group_info.slots]
             try:
                 with ThreadPoolExecutor(len(groups) or 1) as pool:
                     pages = list(pool.map(lambda group: _sum_group(patient_server, request, group), groups))
-            except EngineStopped as stopped:
-                fault = underlying_fault(stopped)
+            except EngineStopped as error:
+                fault = underlying_fault(error)
                 if fault is None or fault.reason != Reason.PAGE_TOKEN_INVALID:
                     raise
             else:
-                after = patient_server.call(patient_server.admin.DescribeCluster, DescribeClusterRequest())
-                if groups and after.placement_epoch == before.placement_epoch:
+                description_after = patient_server.call(patient_server.admin.DescribeCluster, DescribeClusterRequest())
+                if groups and description_after.placement_epoch == description_before.placement_epoch:
                     return [page for group_pages in pages for page in group_pages]
             if time.monotonic() > deadline_s:
                 message = "what accounts earned kept changing while it was added up, and nothing was booked"
@@ -321,10 +335,10 @@ class PercentType(click.ParamType[Decimal]):
         """Parse the rate, or fail with a usage error."""
         try:
             percent = Decimal(value)
-            fits = 0 <= percent <= PERCENT_MAX and percent == round(percent, PERCENT_DECIMALS)
+            is_valid = 0 <= percent <= PERCENT_MAX and percent == round(percent, PERCENT_DECIMALS)
         except InvalidOperation:
-            fits = False
-        if not fits:
+            is_valid = False
+        if not is_valid:
             message = f"write 0 to {PERCENT_MAX}, with at most {PERCENT_DECIMALS} decimals, as in 2.5"
             self.fail(f"{value!r} is not an interest rate: {message}", param, ctx)
         return percent
@@ -389,17 +403,19 @@ def command(
         days = load_closed_days(server, until)
         request = TermsRequest(percent, basis, expense, accrued_, since, change)
         product = load_product(server, server.ledger(ledger).number, code)
-        before = load_accruals(server, product, days) if product.terms_notes else Accruals({})
-        booked = [
-            *before.amounts,
+        previous_accruals = load_accruals(server, product, days) if product.terms_notes else Accruals({})
+        booked_days = [
+            *previous_accruals.amounts,
             *([] if product.last_capitalisation_day is None else [product.last_capitalisation_day]),
         ]
-        note = resolve_new_terms(product, request, until, max(booked, default=None))
+        note = resolve_new_terms(product, request, until, max(booked_days, default=None))
         if note is not None:
             if not product.terms_notes:
                 _require_accounts(server, product, note)
             product = append_note(server, product, note)
-        postings = build_accruals(server, product, [closed_day for closed_day in days if closed_day <= until], before)
+        postings = build_accruals(
+            server, product, [closed_day for closed_day in days if closed_day <= until], previous_accruals
+        )
         if not len(postings.rows) and not chosen.as_json:
             print_line(f"interest until {until} is in the books: nothing more was earned")
             return
@@ -413,7 +429,8 @@ def command(
 
 
 def _require_accounts(server: Server, product: InterestProduct, note: TermsNote) -> None:
-    """Raise `MatchingError` if no account has the code, or if the expense or accrued account is unusable.
+    """Raise `MatchingError` if no account has the interest product's account code, or if its expense or accrued
+    interest account is unusable.
 
     The cause is probably a typing error, and the terms cannot be changed after they are stored.
     """
@@ -423,9 +440,9 @@ def _require_accounts(server: Server, product: InterestProduct, note: TermsNote)
     if note.expense == note.accrued:
         raise MatchingError("--from and --to are the same account: name one that pays, and one that owes")
     for option, account in (("--from", note.expense), ("--to", note.accrued)):
-        if (other := fetch_account_ledger(server, bytes.fromhex(account))) != ledger:
+        if (account_ledger := fetch_account_ledger(server, bytes.fromhex(account))) != ledger:
             raise MatchingError(
-                f"the account {option} is in {server.code(other)}, and interest in {server.code(ledger)}"
+                f"the account {option} is in {server.code(account_ledger)}, and interest in {server.code(ledger)}"
             )
 
 

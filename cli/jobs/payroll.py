@@ -166,14 +166,16 @@ def command(
         payroll.format_amount,
     )
     job_input = None
-    if (refused := payroll.refused_ids) is not None:
-        request(lambda client: require_refused_payments(client, job, refused, payroll.accounts))
+    if (refused_ids := payroll.refused_ids) is not None:
+        request(lambda client: require_refused_payments(client, job, refused_ids, payroll.accounts))
     elif corrected:
         record = request(lambda client: _load_replaced_results(client, job, payer, len(lines)))
         for id, (account, amount) in assign_corrected_ids(job, postings.rows, lines, record):
-            paid = f"{id_text(account)} was paid {format_amount(amount, server.scale(ledger))} {server.code(ledger)}"
+            paid_text = (
+                f"{id_text(account)} was paid {format_amount(amount, server.scale(ledger))} {server.code(ledger)}"
+            )
             advice = f"if that was wrong, reverse {id_text(id)} and run this again, which pays what the list says"
-            click.echo(escape_for_terminal(f"{paid}, which no line says now: {advice}"), err=True)
+            click.echo(escape_for_terminal(f"{paid_text}, which no line says now: {advice}"), err=True)
     else:
         job_input = JobInput(format_input_summary(len(lines), total, payer), [postings.rows.tobytes(), *payroll.texts])
         ignore_earlier = late and not explain_unusual_job_day(server, job)
@@ -187,12 +189,12 @@ def command(
     if dry_run:
         preview_postings(server, job, payer, postings, job_input, as_json=chosen.as_json)
         return
-    if corrected and refused is None:
+    if corrected and refused_ids is None:
         request(lambda client: mark_list_replaced(client, job))
     if anyway and job_input:
         request(lambda client: abandon_replaced_payrolls(client, job, payer, lines))
     run_postings(server, job, postings, chosen, job_input)
-    if refused is None:
+    if refused_ids is None:
         request(lambda client: mark_ended(client, job))
 
 
@@ -209,8 +211,10 @@ def _report_ignored(file: Path, payroll: Payroll) -> None:
 async def _require_unpaid(
     client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment], *, ignore_earlier: bool
 ) -> None:
-    """Raise `MatchingError` if a new list shares lines with an unfinished payroll, or most lines with a payroll of the
-    same day.
+    """Raise `MatchingError` if a new payroll file could pay someone twice.
+
+    That is the case if the file shares any payment with an unfinished payroll, or most of its payments with a payroll
+    of the same day.
 
     `ignore_earlier` skips unfinished payrolls with the same name and an earlier day. It is set if --late is given
     although the day does not need it.
@@ -221,16 +225,16 @@ async def _require_unpaid(
         async for other, record in payrolls:
             if ignore_earlier and other.job.name == job.name and other.job.day < job.day:
                 continue
-            ended = f"could not serve {len(record.refused)}" if record.refused else "was stopped"
-            message = f"the {other.job} has lines of this list, and {ended} when {len(record.paid)} were posted"
+            end_text = f"could not serve {len(record.refused)}" if record.refused else "was stopped"
+            message = f"the {other.job} has lines of this list, and {end_text} when {len(record.paid)} were posted"
             name_option_text = (
                 f" --name {shlex.quote(other.job.name)}" if other.job.name else " without --name" * bool(job.name)
             )
             advice = (
                 f"continue it with --day {other.job.day}{name_option_text} (and --corrected, if the file was changed)"
             )
-            anyway = "if its rest was paid otherwise, or these lines are to be paid once more, add --anyway"
-            raise MatchingError(f"{message}; nothing was posted: {advice}; {anyway}")
+            anyway_advice = "if its rest was paid otherwise, or these lines are to be paid once more, add --anyway"
+            raise MatchingError(f"{message}; nothing was posted: {advice}; {anyway_advice}")
     if overlap := await find_same_day_payroll(client, job, payer, lines):
         message = f"the {overlap[0]} has paid {overlap[1]} of these {len(lines)} lines, and nothing was posted"
         name_option_text = f"--name {shlex.quote(overlap[0].name)}" if overlap[0].name else "no --name"
@@ -239,20 +243,20 @@ async def _require_unpaid(
 
 
 async def _require_same_payer(client: AsyncClient, job: Job, payer: bytes) -> None:
-    """Raise `MatchingError` if this day and name belong to another payer's payroll, or to a payroll whose list was
-    replaced.
+    """Raise `MatchingError` if the payroll with this day and name belongs to another payer, or if its payment list was
+    replaced with --corrected.
     """
-    note, replaced = await client.accounts([job.derive_key(INPUT_NOTE), job.derive_key(REPLACED_NOTE)])
-    if (begun := note and parse_input_note(job, note)) and not begun.may_have_payer(payer):
-        message = f"the {job} is that of another payer, {begun.payer}, and nothing was posted"
+    note, replaced_note = await client.accounts([job.derive_key(INPUT_NOTE), job.derive_key(REPLACED_NOTE)])
+    if (started_payroll := note and parse_input_note(job, note)) and not started_payroll.may_have_payer(payer):
+        message = f"the {job} is that of another payer, {started_payroll.payer}, and nothing was posted"
         raise MatchingError(f"{message}: give this one a --name of its own, or correct --from")
-    if replaced:
+    if replaced_note:
         message = f"the list of the {job} was replaced, and nothing was posted"
         raise MatchingError(f"{message}: continue with the current list, and --corrected")
 
 
 async def _require_no_follow_up(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> None:
-    """Raise `MatchingError` if another payroll has paid the remaining lines of this one."""
+    """Raise `MatchingError` if another payroll has already made payments that this payroll still has outstanding."""
     if overlap := await find_follow_up_payroll(client, job, payer, lines):
         message = f"the {overlap[0]} has paid {overlap[1]} of the lines that this one has not, and nothing was posted"
         raise MatchingError(
@@ -261,18 +265,18 @@ async def _require_no_follow_up(client: AsyncClient, job: Job, payer: bytes, lin
 
 
 async def _load_replaced_results(client: AsyncClient, job: Job, payer: bytes, lines: int) -> PayrollResults:
-    """Load the results of the payroll whose list is being replaced.
+    """Load the paid and refused payments of a payroll whose payment list is being replaced with --corrected.
 
-    Raise `MatchingError` unless this payer started it.
+    Raise `MatchingError` unless this payer started that payroll.
     """
     (note,) = await client.accounts([job.derive_key(INPUT_NOTE)])
-    begun = note and parse_input_note(job, note)
-    if not begun:
+    started_payroll = note and parse_input_note(job, note)
+    if not started_payroll:
         raise MatchingError(
             f"the {job} was not begun, and nothing was posted: give --day and --name of the one that was"
         )
-    record = await load_payroll_results(client, job, payer, begun.payments + lines)
-    if not (begun.may_have_payer(payer) and (begun.payer or record.paid or record.refused)):
+    record = await load_payroll_results(client, job, payer, started_payroll.payments + lines)
+    if not (started_payroll.may_have_payer(payer) and (started_payroll.payer or record.paid or record.refused)):
         raise MatchingError(f"the {job} was not begun from this account, and nothing was posted: correct --from")
     return record
 
@@ -284,6 +288,6 @@ def _read_payroll_file(file: Path, encoding: str | None, read: Callable[[FileTex
         start = data.first_chunk
         require_short_lines(data, data.line_end)
         return read(decode_file(data, encoding))
-    except (MatchingError, InputFileError) as refused:
-        reason = explain_wrong_format(start, "CSV with the columns account and amount", str(refused)) or refused
-        raise MatchingError(f"{file}: {reason}; nothing was posted") from refused
+    except (MatchingError, InputFileError) as error:
+        reason = explain_wrong_format(start, "CSV with the columns account and amount", str(error)) or error
+        raise MatchingError(f"{file}: {reason}; nothing was posted") from error

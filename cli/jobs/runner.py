@@ -33,7 +33,7 @@ from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 T = TypeVar("T")
 
 UNSERVED_SHOWN_MAX: Final = 20
-"""Most refused payments that are printed in a table."""
+"""Maximum number of refused payments that are printed in a table."""
 NAME_BYTES_MAX: Final = 64
 REPORTED_STATES: Final = (
     PaymentState.PAID,
@@ -56,14 +56,19 @@ class JobPostings(NamedTuple):
     """The transfers that a job posts, with the information needed to report on them."""
 
     rows: Words
-    """The transfer rows from `build_transfer_rows`, shape (n, 16)."""
+    """The job's `n` transfers, each encoded as a row of sixteen 64-bit words by `build_transfer_rows`.
+
+    Shape (n, 16).
+    """
     accounts: IdArray
-    """The customer account that each row concerns."""
+    """The id of the customer account that each transfer concerns."""
     describe_row: Callable[[int], Mapping[str, str]] = lambda _: {}
-    """Returns additional or replacement `UNSERVED_COLUMNS` values for the row at an index."""
+    """A function that takes a refused transfer's index and returns additional or replacement column values for the
+    report of refused payments.
+    """
     texts: TextsByReference | None = None
     format_amount: Callable[[str], str] = str
-    """Formats an amount for the `--unserved` file."""
+    """Formats an amount for the CSV file of refused payments that `--unserved` writes."""
 
 
 class JobInput(NamedTuple):
@@ -75,9 +80,11 @@ class JobInput(NamedTuple):
     summary: str
     """A short description of the input, for the user."""
     parts: Sequence[bytes]
-    """The byte strings from which the input's fingerprint is computed."""
+    """The byte strings that are hashed into the fingerprint by which a rerun detects that the job's input has
+    changed.
+    """
     jobs: Sequence[Job] = ()
-    """The jobs under which the input is recorded. If empty, it is recorded under the job itself."""
+    """The jobs for which this input's fingerprint is stored. If empty, it is stored only for the job being run."""
 
 
 def job_options(command: Command) -> Command:
@@ -113,7 +120,7 @@ name_option = click.option(
 
 
 class RunTotals(NamedTuple):
-    """The totals that a run posted, with amounts formatted as text such as "12.50 EUR"."""
+    """The totals that one run of a batch job posted, with amounts formatted as text such as "12.50 EUR"."""
 
     transfers: int
     credited: str
@@ -139,10 +146,13 @@ def join_non_empty(*parts: str | int) -> str:
 
 
 def explain_unusual_job_day(server: Server, job: Job) -> str:
-    """Return why starting the job on its day needs confirmation, or an empty string."""
+    """Return why a job's date needs the user's confirmation, because it is closed or far from today.
+
+    Returns an empty string for an ordinary date.
+    """
     days = server.call(server.admin.ReadDays, ReadDaysRequest()).days
-    closed = max((date.fromisoformat(closed_day.date) for closed_day in days.closed), default=date.min)
-    return explain_unusual_day(job.day, closed, datetime.now(UTC).date())
+    last_closed_day = max((date.fromisoformat(closed_day.date) for closed_day in days.closed), default=date.min)
+    return explain_unusual_day(job.day, last_closed_day, datetime.now(UTC).date())
 
 
 def require_day(server: Server, job: Job) -> None:
@@ -263,8 +273,8 @@ def translate_job_errors(server: Server) -> Iterator[None]:
     """Convert job and client errors to `EngineStopped` with a one-sentence message."""
     try:
         yield
-    except MatchingError as refused:
-        raise EngineStopped(ExitCode.REFUSED, str(refused)) from refused
+    except MatchingError as error:
+        raise EngineStopped(ExitCode.REFUSED, str(error)) from error
     except (InvalidRequest, NotAllowed) as fault:
         raise EngineStopped(ExitCode.REFUSED, f"{server.address} refused: {fault}") from fault
     except Fault as fault:

@@ -54,7 +54,7 @@ class AccountSelection(NamedTuple):
     """The accounts for which statements are written."""
 
     accounts: tuple[bytes, ...]
-    """Specific account ids. If there are none, `ledger` and `codes` select the accounts."""
+    """The ids of the accounts that the user named. If there are none, `ledger` and `codes` select the accounts."""
     ledger: int
     codes: tuple[int, ...]
 
@@ -195,37 +195,39 @@ async def _write_all(
     output: OutputOptions,
     ledgers: Mapping[int, Ledger],
 ) -> StatementResults:
-    """Read and write the statements, several at a time.
+    """Read and write the monthly statements of the selected accounts, several at a time.
 
     `ledgers` holds the ledgers as they were at the end of the period.
     """
     folder, form, write, value_dates, has_names = output
-    permits, accrued = asyncio.Semaphore(CONCURRENT_STATEMENTS_MAX), dict[tuple[int, int], bytes]()
-    written, failed, names = list[bool](), dict[str, str](), dict[bytes, str]()
+    permits, interest_accounts = asyncio.Semaphore(CONCURRENT_STATEMENTS_MAX), dict[tuple[int, int], bytes]()
+    written_flags, errors_by_account, names = list[bool](), dict[str, str](), dict[bytes, str]()
 
     async def make(account: AccountState) -> None:
         async with permits:
             try:
                 if form == CAMT:
                     require_currency(ledgers[account.ledger])
-                payer = accrued.get((account.ledger, account.code))
+                payer = interest_accounts.get((account.ledger, account.code))
                 statement = await read_statement(client, account, ledgers[account.ledger], period, value_dates, payer)
                 is_wanted = bool(selection.accounts) or not statement.is_empty
                 if is_wanted:
                     statement = await add_account_names(client, statement, names) if has_names else statement
                     path = folder / f"{period.month}_{id_text(account.id)}.{EXTENSION_BY_FORMAT[form]}"
                     await asyncio.to_thread(write, path, statement)
-                written.append(is_wanted)
-            except EngineStopped as stopped:
-                failed[id_text(account.id)] = str(stopped)
+                written_flags.append(is_wanted)
+            except EngineStopped as error:
+                errors_by_account[id_text(account.id)] = str(error)
         advance(1)
 
     with report_progress("statements", None, "accounts") as advance:
         async for page in _read_account_pages(client, period, selection, ledgers):
-            accrued |= await load_interest_accounts(client, {(state.ledger, state.code) for state in page} - {*accrued})
+            interest_accounts |= await load_interest_accounts(
+                client, {(state.ledger, state.code) for state in page} - {*interest_accounts}
+            )
             await asyncio.gather(*map(make, page))
     sync_folder(folder)
-    return StatementResults(sum(written), written.count(False), failed)
+    return StatementResults(sum(written_flags), written_flags.count(False), errors_by_account)
 
 
 async def _read_account_pages(
@@ -236,18 +238,18 @@ async def _read_account_pages(
     Accounts that `match` created are included only if their ledger is selected explicitly.
     """
     if not selection.accounts:
-        left_out = {number for number, ledger in ledgers.items() if is_statement_ledger(ledger.code)} - {
+        excluded_ledgers = {number for number, ledger in ledgers.items() if is_statement_ledger(ledger.code)} - {
             selection.ledger
         }
         async for page in client.account_pages(
             ledger=selection.ledger, codes=selection.codes, with_kept=bool(selection.ledger)
         ):
-            existing = (
+            existing_accounts = (
                 state
                 for state in page
                 if state.created_at <= period.until_ns and not state.flags & INTERNAL_ACCOUNT_FLAGS
             )
-            yield [state for state in existing if state.ledger not in left_out]
+            yield [state for state in existing_accounts if state.ledger not in excluded_ledgers]
         return
     states = await client.accounts(selection.accounts)
     for id, account in zip(selection.accounts, states, strict=True):

@@ -153,10 +153,10 @@ def require_accounts_exist(server: Server, ids: Collection[bytes]) -> None:
     if not ids:
         return
     answers = server.call(server.posting.GetAccounts, GetAccountsRequest(ids=ids, consistency=STALE)).accounts
-    unknown = [id for id, answer in zip(ids, answers, strict=True) if _is_account_not_found(answer)]
-    if unknown:  # The accounts may be new and the replica may lag, so confirm with a linearizable read.
-        current_answers = server.call(server.posting.GetAccounts, GetAccountsRequest(ids=unknown)).accounts
-        for id, answer in zip(unknown, current_answers, strict=True):
+    unknown_ids = [id for id, answer in zip(ids, answers, strict=True) if _is_account_not_found(answer)]
+    if unknown_ids:  # The accounts may be new and the replica may lag, so confirm with a linearizable read.
+        current_answers = server.call(server.posting.GetAccounts, GetAccountsRequest(ids=unknown_ids)).accounts
+        for id, answer in zip(unknown_ids, current_answers, strict=True):
             if _is_account_not_found(answer):
                 raise server.build_item_error(f"account {format_typed_id(id)}", answer.fault)
 
@@ -231,7 +231,8 @@ def _format_left_today(server: Server, state: AccountState, side: str) -> str:
 
 
 def _describe_exhausted_limits(state: AccountState) -> Iterator[str]:
-    """Yield a message for each side whose velocity limit is exhausted, with the time at which it resets.
+    """Yield a message for each of an account's debit and credit velocity limits that is exhausted, with the time at
+    which it resets.
 
     A limit of zero yields no message, because waiting would not help.
     """
@@ -372,7 +373,11 @@ BALANCE_LIMIT_FLAGS: Final = {
 }
 CODE_MAX: Final = (1 << 16) - 1
 RETRY_VERSIONS_MAX: Final = 100
-"""How many earlier account versions a retried update tries. A retry after more changes than this is not recognized."""
+"""Maximum number of earlier account versions that `accounts update` tries as the expected version, in order to
+recognize a retry.
+
+A retry after more changes than this is not recognized.
+"""
 
 
 def _add_velocity_limit_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -549,11 +554,11 @@ def list_accounts(
         print_json_list(listing.json_entries(to_json))
     else:
         widths = dict[str, int]()
-        for part in listing.chunks():
-            for answer in part:
+        for account_chunk in listing.chunks():
+            for answer in account_chunk:
                 record_stalest_read(read_at, answer.read_at)
-            if part:
-                _print_table(server, part, widths)
+            if account_chunk:
+                _print_table(server, account_chunk, widths)
             elif not unavailable:
                 print_line("No account was found in the groups that answered." if missing else "No account was found.")
                 if name:

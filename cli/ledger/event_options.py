@@ -83,7 +83,10 @@ def with_event_filter(from_help: str) -> Callable[[Command], Command]:
 
 
 def build_event_filter(server: Server, chosen: EventFilterOptions, subscription: str | None) -> Wanted:
-    """Convert the filter options to the client's arguments. `subscription` names a cursor that the engine stores."""
+    """Convert the event filter options to the arguments of the client's event stream.
+
+    `subscription` names a cursor that the engine stores.
+    """
     event_filter = Wanted(
         ledgers=[server.ledger(ledger).number for ledger in chosen["ledgers"]],
         kinds=[EventKind[kind.upper().replace("-", "_")] for kind in chosen["kinds"]],

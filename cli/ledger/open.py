@@ -146,7 +146,10 @@ def _format_expiry(reservation: OpenReservation) -> str:
 
 
 def _format_transaction_rows(cluster: ClusterReader, transaction: MergedTransaction) -> list[list[str]]:
-    """Format one table row per leg. Values that apply to the whole transaction appear only in the first row."""
+    """Format one table row per transfer of a cross-group transaction.
+
+    Values that apply to the entire transaction appear only in the first row.
+    """
     record = transaction.own
     is_bucket_move = is_move(record)
     shared_cells = [

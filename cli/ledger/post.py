@@ -172,11 +172,11 @@ def _resolve_ledger(server: Server, account: bytes) -> LedgerInfo:
     except EngineStopped as error:
         if not is_permission_denied(error):
             raise
-        first, *others = server.ledgers.values()
-        if others:
-            message = f"you may not read accounts, so name their ledger, such as --ledger {first.code}"
+        first_ledger, *other_ledgers = server.ledgers.values()
+        if other_ledgers:
+            message = f"you may not read accounts, so name their ledger, such as --ledger {first_ledger.code}"
             raise EngineStopped(ExitCode.REFUSED, message) from error
-        return first
+        return first_ledger
 
 
 def _post_with_retries(server: Server, transfer: Transfer) -> TransferResult:
@@ -216,11 +216,11 @@ def _post_with_retries(server: Server, transfer: Transfer) -> TransferResult:
 
 def _select_kind(reserve: bool, original_ids: dict[str, bytes | None]) -> tuple[TransferKind, bytes]:
     """Return the transfer kind that the options select, and the original transfer's id (empty if there is none)."""
-    selected = [(DEPENDENT_KINDS[name], value) for name, value in original_ids.items() if value is not None]
-    if len(selected) + reserve > 1:
+    selected_kinds = [(DEPENDENT_KINDS[name], value) for name, value in original_ids.items() if value is not None]
+    if len(selected_kinds) + reserve > 1:
         raise click.UsageError("Use only one of --reserve, --commit, --release and --reverse.")
-    if selected:
-        return selected[0]
+    if selected_kinds:
+        return selected_kinds[0]
     return (TransferKind.TRANSFER_KIND_RESERVE if reserve else TransferKind.TRANSFER_KIND_POST), b""
 
 

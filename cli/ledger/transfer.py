@@ -1,4 +1,4 @@
-"""The `transfer` command, which shows a transfer's outcome and the steps that each group took."""
+"""The `transfer` command, which shows a transfer's outcome and how each participating group processed it."""
 
 from typing import Final
 
@@ -90,12 +90,13 @@ def format_requester(stored: StoredTransfer, history: GetTransferHistoryResponse
     own_events = [event for event in with_caller if event.group == stored.group] or with_caller
     if not own_events:
         return ""
-    first = min(own_events, key=lambda event: event.asked_at)
-    return f"{first.asked_by}, first at {format_timestamp(first.asked_at)}"
+    first_event = min(own_events, key=lambda event: event.asked_at)
+    return f"{first_event.asked_by}, first at {format_timestamp(first_event.asked_at)}"
 
 
 def format_proof_rows(history: GetTransferHistoryResponse) -> list[tuple[str, str]]:
-    """Return a table row per group with the `verify` arguments that prove the transfer's steps offline.
+    """Return a table row per group with the `verify` arguments that prove offline that the group's journal contains the
+    transfer's history.
 
     The last block is enough, because each journal block's hash covers all earlier blocks.
     """
@@ -109,7 +110,9 @@ def format_proof_rows(history: GetTransferHistoryResponse) -> list[tuple[str, st
 
 
 def print_history(server: Server, history: GetTransferHistoryResponse) -> None:
-    """Print a transfer's history as a table with one row per step."""
+    """Print a transfer's history as a table, with one row per action of a group, such as reserving, deciding or
+    committing.
+    """
     scale = server.scale(history.transfer.transfer.ledger)
     columns: tuple[str, ...] = COLUMNS
     rows = [_format_step_row(event, scale) for event in history.events]
@@ -124,7 +127,7 @@ def print_history(server: Server, history: GetTransferHistoryResponse) -> None:
 
 
 def _find_split_accounts(server: Server, transfer_fields: Transfer) -> list[bytes]:
-    """Return the ids of the transfer's accounts that are split, according to a stale read."""
+    """Return the ids of the transfer's accounts that are split across groups, according to a stale read."""
     request = GetAccountsRequest(
         ids=sorted({transfer_fields.debit_account, transfer_fields.credit_account}), consistency=STALE
     )
@@ -139,7 +142,9 @@ def history_to_json(history: GetTransferHistoryResponse) -> dict[str, object]:
 
 
 def _is_whole_remainder(event: TransferEvent) -> bool:
-    """Return whether a step applies to the whole remainder of a reservation instead of a stated amount."""
+    """Return whether an event in a transfer's history applies to the entire remainder of a reservation instead of a
+    stated amount.
+    """
     amount = unsigned(event.amount)
     return amount == AMOUNT_ALL or (not amount and event.kind == EventKind.EVENT_KIND_RELEASE)
 

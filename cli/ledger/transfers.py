@@ -52,7 +52,9 @@ from postingengine.v1.types_pb2 import Consistency, ReadPoint, Uint128
 def fetch_transfers(
     server: Server, request: ListTransfersRequest, limit: int
 ) -> tuple[list[StoredTransfer], bool, list[ReadPoint]]:
-    """Return up to `limit` matching transfers, whether more exist, and the read point of each group."""
+    """Return up to `limit` matching transfers, whether more exist, and each group's read point, which states how
+    current its response was.
+    """
     read_at = list[ReadPoint]()
 
     def iter_transfers() -> Iterator[StoredTransfer]:
@@ -181,7 +183,9 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
 
 
 def _iter_matching_legs(transaction: MergedTransaction, request: ListTransfersRequest) -> Iterator[StoredTransfer]:
-    """Yield the legs of an open cross-group transaction that match the request, as stored transfers."""
+    """Yield the transfers of an open cross-group transaction that match a search request, converted to `StoredTransfer`
+    messages.
+    """
     record = transaction.own
     if transaction.state == ChainState.CHAIN_STATE_REFUSED or not _is_in_period(record.timestamp, request):
         return

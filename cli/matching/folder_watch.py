@@ -1,4 +1,6 @@
-"""Implements `match --follow`, which imports files as they arrive in a folder and reports changes to the open items."""
+"""Implements `match --follow`, which imports bank statement files as they arrive in a folder and reports changes to the
+unmatched items.
+"""
 
 import asyncio
 import json
@@ -46,11 +48,13 @@ INCOMPLETE_FILE_WAIT_S: Final = 300
 It may still be uploading, and no balance would reveal a cut-off amount.
 """
 PAUSE_FACTOR: Final = 2
-"""The pause after each poll is at least this multiple of the poll's duration, which limits the load from a busy
-account.
+"""The pause after each poll of the statement folder is at least this multiple of the poll's duration, which limits the
+load from a busy account.
 """
 STATEMENT_VERSION_SLICE: Final = slice(-2, None)
-"""The part of the ledger version that changes if another process imports or withdraws files."""
+"""Selects the elements of the change-detection tuple from `_load_version` that change if another process imports or
+withdraws statement files.
+"""
 FileStamp = tuple[int, int]
 """A file's modification time in nanoseconds and its size in bytes."""
 
@@ -80,17 +84,19 @@ class FolderWatcher:
             self._is_unreadable = True
             return []
         self._is_unreadable = False
-        ready = [path for path, stamp in stamps.items() if self._seen.get(path) == stamp != self._reported.get(path)]
-        waiting = {path for path in ready if _may_be_incomplete(path, stamps[path])}
-        for path in sorted(waiting - self._waiting):
+        ready_paths = [
+            path for path, stamp in stamps.items() if self._seen.get(path) == stamp != self._reported.get(path)
+        ]
+        incomplete_paths = {path for path in ready_paths if _may_be_incomplete(path, stamps[path])}
+        for path in sorted(incomplete_paths - self._waiting):
             message = (
                 f"{path}: its last row has no line end; it is imported once it has, or after {INCOMPLETE_FILE_WAIT_S} s"
             )
             click.echo(escape_for_terminal(message), err=True)
-        ready = [path for path in ready if path not in waiting]
-        self._seen, self._waiting = stamps, waiting
-        self._reported |= {path: stamps[path] for path in ready}
-        return sorted(ready)
+        ready_paths = [path for path in ready_paths if path not in incomplete_paths]
+        self._seen, self._waiting = stamps, incomplete_paths
+        self._reported |= {path: stamps[path] for path in ready_paths}
+        return sorted(ready_paths)
 
     def _list_files(self) -> Iterator[tuple[Path, FileStamp]]:
         for path in self._folder.iterdir():
@@ -115,7 +121,9 @@ def _may_be_incomplete(path: Path, stamp: FileStamp) -> bool:
 
 
 class _ReportedItem(NamedTuple):
-    """The state and suggestion that were last reported for an open item."""
+    """The match state and the suggested match that were last reported for an unmatched bank statement line or ledger
+    entry.
+    """
 
     state: str
     suggestion: str
@@ -126,9 +134,10 @@ _NOT_REPORTED: Final = _ReportedItem("", "")
 
 
 class ChangeReporter:
-    """Reports each item when it opens, when its state or suggestion changes, and when it settles.
+    """Reports each unmatched bank statement line or ledger entry when it appears, when its state or suggested match
+    changes, and when it is settled.
 
-    Also raises an alarm for old items.
+    Also raises an alarm for items that stay unmatched for too long.
     """
 
     def __init__(
@@ -142,25 +151,32 @@ class ChangeReporter:
         self._balance_gaps: set[BalanceGap] = set()
 
     def report_items(self, reconciliation: Reconciliation) -> None:
-        """Report the changes since the previous reconciliation."""
+        """Report how the unmatched statement lines and ledger entries have changed since the previous
+        reconciliation.
+        """
         self._on_result(reconciliation)
         items_by_id = {_format_item_id(reconciliation, item): item for item in reconciliation.decision.items()}
-        reported = dict[str, _ReportedItem]()
+        reported_items = dict[str, _ReportedItem]()
         for item_id, item in items_by_id.items():
-            perhaps = list_suggested_ids(reconciliation, item) or [" ".join(list_combination_ids(reconciliation, item))]
-            reported[item_id] = self._open.get(item_id, _NOT_REPORTED)
-            if reported[item_id].state != item.state.value or reported[item_id].suggestion not in perhaps:
-                reported[item_id] = _ReportedItem(item.state.value, perhaps[0])
+            suggestions = list_suggested_ids(reconciliation, item) or [
+                " ".join(list_combination_ids(reconciliation, item))
+            ]
+            reported_items[item_id] = self._open.get(item_id, _NOT_REPORTED)
+            if (
+                reported_items[item_id].state != item.state.value
+                or reported_items[item_id].suggestion not in suggestions
+            ):
+                reported_items[item_id] = _ReportedItem(item.state.value, suggestions[0])
                 self._print({"open": item_to_json(reconciliation, item)}, f"open: {format_item(reconciliation, item)}")
         for item_id in self._open.keys() - items_by_id.keys():
             self._print({"settled": item_id}, f"settled: {item_id}")
-        self._open = reported
+        self._open = reported_items
         alarm_cutoff = datetime.now(UTC).date() - timedelta(days=self._alarm_days)
-        old = {item_id for item_id, item in items_by_id.items() if reconciliation.get_item_day(item) < alarm_cutoff}
-        if old - self._old:
-            message = f"{format_count(len(old), 'item')} open for more than {self._alarm_days} days"
-            self._print({"alarm": message, "items": sorted(old)}, f"ALARM: {message}")
-        self._old = old
+        old_ids = {item_id for item_id, item in items_by_id.items() if reconciliation.get_item_day(item) < alarm_cutoff}
+        if old_ids - self._old:
+            message = f"{format_count(len(old_ids), 'item')} open for more than {self._alarm_days} days"
+            self._print({"alarm": message, "items": sorted(old_ids)}, f"ALARM: {message}")
+        self._old = old_ids
 
     def report_missing_statements(self, missing: Sequence[StatementGap]) -> None:
         """Report each gap in the bank's statement numbers once."""
@@ -170,7 +186,7 @@ class ChangeReporter:
         self._missing = set(missing)
 
     def report_balance_gaps(self, reconciliation: Reconciliation, gaps: Sequence[BalanceGap]) -> None:
-        """Report each gap in the stated balances once."""
+        """Report, once each, the periods in which the bank's stated balances show that statement lines are missing."""
         for gap in gaps:
             if gap not in self._balance_gaps:
                 self._print(
@@ -192,28 +208,29 @@ def watch_folder(
     pause: Callable[[float], None] = time.sleep,
     on_current: Callable[[], None] = lambda: None,
 ) -> None:
-    """Import arriving files and report changes until the process is stopped.
+    """Import bank statement files as they arrive in a folder, and report changes to the unmatched items until the
+    process is stopped.
 
     A refused file is reported once, and retried after another file arrives. `on_current` is called whenever the
     reported state is confirmed to be current.
     """
-    arrivals, refused = FolderWatcher(folder), dict[Path, str]()
+    watcher, refusals = FolderWatcher(folder), dict[Path, str]()
     version: tuple[object, ...] = ()
     while True:
         start_s = time.monotonic()
         try:
-            arrived, current_version = arrivals.poll(), _load_version(session)
+            paths, current_version = watcher.poll(), _load_version(session)
             is_changed = current_version[STATEMENT_VERSION_SLICE] != version[STATEMENT_VERSION_SLICE]
             if is_changed:  # Another process imported or withdrew files.
                 session.read_lines()
-            if arrived or (refused and is_changed):
-                failed = session.import_files(sorted({*arrived, *filter(Path.exists, refused)}))  # Some may be gone.
-                for path, error in failed.items():
-                    if refused.get(path) != str(error):
+            if paths or (refusals and is_changed):
+                errors = session.import_files(sorted({*paths, *filter(Path.exists, refusals)}))  # Some may be gone.
+                for path, error in errors.items():
+                    if refusals.get(path) != str(error):
                         click.echo(escape_for_terminal(f"not imported: {error}"), err=True)
-                refused = {path: str(error) for path, error in failed.items()}
-                before, current_version = current_version, _load_version(session)
-                if current_version[STATEMENT_VERSION_SLICE] != before[STATEMENT_VERSION_SLICE]:
+                refusals = {path: str(error) for path, error in errors.items()}
+                previous_version, current_version = current_version, _load_version(session)
+                if current_version[STATEMENT_VERSION_SLICE] != previous_version[STATEMENT_VERSION_SLICE]:
                     session.read_lines()
             if current_version != version:
                 if current_version[:1] != version[:1]:  # A cross-group entry may have been posted after later entries.
@@ -224,9 +241,9 @@ def watch_folder(
                 reporter.report_missing_statements(session.find_missing_statements())
                 version = current_version
             on_current()
-        except (Fault, EngineStopped) as failure:
-            click.echo(escape_for_terminal(f"the cluster did not answer; retrying: {failure}"), err=True)
-            arrivals, version = FolderWatcher(folder), ()  # An interrupted import is repeated, and posts only once.
+        except (Fault, EngineStopped) as poll_error:
+            click.echo(escape_for_terminal(f"the cluster did not answer; retrying: {poll_error}"), err=True)
+            watcher, version = FolderWatcher(folder), ()  # An interrupted import is repeated, and posts only once.
             pause(RETRY_DELAY_S)
         pause(max(POLL_INTERVAL_S, PAUSE_FACTOR * (time.monotonic() - start_s)))
 
@@ -245,12 +262,16 @@ METRICS_START_TIMEOUT_S: Final = 10.0
 
 
 class OpenItemMetrics:
-    """Holds the latest open items and exposes them as Prometheus metrics. Safe to use from any thread."""
+    """Holds an account's unmatched bank statement lines and ledger entries, and exposes their counts and amount as
+    Prometheus metrics.
+
+    Safe to use from any thread.
+    """
 
     def __init__(self, account: bytes) -> None:
         self._account = id_text(account)
         self._days: list[date] | None = None
-        """The date of each open item, or None before the first reconciliation."""
+        """The date of each unmatched statement line or ledger entry, or None before the first reconciliation."""
         self._amount, self._compared_s = 0.0, 0.0
 
     def mark_current(self) -> None:
@@ -258,7 +279,7 @@ class OpenItemMetrics:
         self._compared_s = time.monotonic()
 
     def update(self, reconciliation: Reconciliation) -> None:
-        """Replace the open items with those of a new reconciliation."""
+        """Replace the unmatched items that the metrics describe with those of a new reconciliation."""
         items = list(reconciliation.decision.items())
         self._days = [reconciliation.get_item_day(item) for item in items]
         self._amount = sum(abs(item.difference) for item in items) / 10**reconciliation.scale

@@ -229,7 +229,7 @@ def files(
             session.book_differences(_parse_tolerance(tolerance, session.account_currency), differences)
         reconciliation = session.reconcile()
         items = list(reconciliation.decision.items())
-        shown = items[:limit]
+        shown_items = items[:limit]
         if as_json:
             summary = {
                 "states": count_by_state(reconciliation),
@@ -239,16 +239,16 @@ def files(
             summary["missing_statements"] = [statement_gap_to_json(gap) for gap in session.find_missing_statements()]
             summary["missing_lines"] = [balance_gap_to_json(balance_gap) for balance_gap in session.find_balance_gaps()]
             summary["balances"] = compare_balances(reconciliation)
-            print_json(summary | {"items": [item_to_json(reconciliation, item) for item in shown]})
+            print_json(summary | {"items": [item_to_json(reconciliation, item) for item in shown_items]})
         else:
-            print_reconciliation(reconciliation, session.batches, shown)
+            print_reconciliation(reconciliation, session.batches, shown_items)
             for gap in (
                 *session.find_missing_statements(),
-                *(describe_balance_gap(reconciliation, hole) for hole in session.find_balance_gaps()),
+                *(describe_balance_gap(reconciliation, balance_gap) for balance_gap in session.find_balance_gaps()),
             ):
                 print_line(f"missing: {gap}")
     if items:
-        shown_note = f", {len(shown)} of them shown" if len(shown) < len(items) else ""
+        shown_note = f", {len(shown_items)} of them shown" if len(shown_items) < len(items) else ""
         account_flag = f"--account {id_text(account)}"
         accept = f"`posting-engine match accept LINE ENTRY... {account_flag}` confirms a suggestion (`perhaps`), and "
         grace = f" --grace-days {grace_days}" if grace_days != GRACE_DAYS else ""
@@ -307,15 +307,15 @@ def repair(
     """
     with translate_errors(server), build_event_client(server) as client:
         session = MatchingSession(server, client, MatchOptions(account, _parse_side(money_in), grace_days))
-        matched = session.reconcile()
-        lines, entries = matched.lines, matched.entries
+        reconciliation = session.reconcile()
+        lines, entries = reconciliation.lines, reconciliation.entries
         if not has_line_or_entry(lines, entries, item):
             raise EngineStopped(ExitCode.USAGE, f"{id_text(item)} is not a line or an entry of this account")
-        open_item = find_open_item(matched.decision, lines, entries, item)
+        open_item = find_open_item(reconciliation.decision, lines, entries, item)
         if open_item is None:
             print_line(f"{id_text(item)}: nothing is open, and nothing was posted")
             return
-        transfer = session.repair(matched, open_item, other, anyway=anyway, checked=checked, dated=dated)
+        transfer = session.repair(reconciliation, open_item, other, anyway=anyway, checked=checked, dated=dated)
     side = "debited" if transfer.debit == account else "credited"
     print_line(
         f"{id_text(as_id(transfer.id))}: the account is {side} with "
@@ -341,13 +341,13 @@ def accept(server: Server, line: bytes, entries: tuple[bytes, ...], account: byt
     with translate_errors(server), build_event_client(server) as client:
         session = MatchingSession(server, client, MatchOptions(account, _parse_side(money_in), GRACE_DAYS))
         decision_ids = session.accept(session.reconcile(), line, entries)
-        after = session.reconcile()
+        result = session.reconcile()
     for entry, id in zip(entries, decision_ids, strict=True):
         print_line(f"{id_text(line)}: accepted as {id_text(entry)}, by transfer {id_text(id)}")
     for item_id in (line, *entries):
-        if (open_item := find_open_item(after.decision, after.lines, after.entries, item_id)) is not None:
+        if (open_item := find_open_item(result.decision, result.lines, result.entries, item_id)) is not None:
             message = (
-                f"{id_text(item_id)} is open: {open_item.state.value}, by {after.format_amount(open_item.difference)}"
+                f"{id_text(item_id)} is open: {open_item.state.value}, by {result.format_amount(open_item.difference)}"
             )
             click.echo(f"{message}; accept the entries that make up the rest too, or repair it", err=True)
             return

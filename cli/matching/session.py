@@ -1,4 +1,6 @@
-"""A matching session for one account: imports and withdraws files, resolves open items, and formats the results."""
+"""Reconciles one account with its bank statements: imports and withdraws statement files, resolves unmatched items, and
+formats the results.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -83,14 +85,14 @@ from postingengine import Client, Fault, Flag, InvalidRequest, Side, Transfer
 COLUMNS: Final = ("state", "date", "amount", "difference", "item", "reference", "text", "perhaps")
 NUMERIC_COLUMNS: Final = ("amount", "difference")
 BATCH_DIGITS_MAX, SKIPPED_BATCHES_MAX = 5, 10
-"""Limits for detecting skipped batches.
+"""Limits for detecting missing payout batches of a payment provider from gaps in their numbers.
 
-Longer batch numbers, or numbers further apart, are not treated as consecutive.
+Batch numbers with more digits, or numbers further apart, are not treated as consecutive.
 """
 
 
 class Reconciliation(NamedTuple):
-    """An account's statement lines and entries, together with the result of matching them."""
+    """An account's bank statement lines and ledger entries, together with the result of matching them."""
 
     lines: list[StoredLine]
     entries: EntryTable
@@ -102,7 +104,9 @@ class Reconciliation(NamedTuple):
         return format_amount(units, self.scale)
 
     def get_item_day(self, item: OpenItem) -> date:
-        """Return the date of the item's first line, or of its first entry if it has no line."""
+        """Return the date of an unmatched item: that of its first bank statement line, or of its first ledger entry if
+        it has no line.
+        """
         return self.lines[item.lines[0]].day if item.lines else self.entries.day(item.entries[0])
 
 
@@ -112,12 +116,17 @@ def format_count(count: int, noun: str) -> str:
 
 
 def count_rows(lines: Sequence[StoredLine]) -> int:
-    """Count the lines, treating a payment and the fee from the same row as one."""
+    """Count bank statement lines, treating a payment and its fee as one line if they came from the same row of
+    a file.
+    """
     return len(lines) - sum(is_fee_of(line, before) for before, line in pairwise(lines))
 
 
 def count_by_state(reconciliation: Reconciliation) -> dict[str, dict[str, int]]:
-    """Count the lines and entries in each state that occurs. A payment and its fee count as one line."""
+    """Count the bank statement lines and ledger entries in each match state that occurs.
+
+    A payment and its fee count as one line.
+    """
     states = reconciliation.decision.lines
     lines, entries = Counter(states), Counter(reconciliation.decision.entries)
     for index, (before, line) in enumerate(pairwise(reconciliation.lines)):
@@ -131,22 +140,25 @@ def count_by_state(reconciliation: Reconciliation) -> dict[str, dict[str, int]]:
 
 
 def compare_balances(reconciliation: Reconciliation) -> dict[str, dict[str, int]]:
-    """Return the bank's balance and ours, at the first statement and now, in minor units.
+    """Return the account's balance according to the bank and according to the ledger, at the first statement and now,
+    in minor units.
 
     The result is empty without bank statements. A difference between the opening balances does not appear as an open
     item.
     """
     bank_lines = [line for line in reconciliation.lines if is_bank_line(line)]
     states = zip(reconciliation.entries.amounts, reconciliation.decision.entries, strict=True)
-    earlier = sum(amount for amount, state in states if state is MatchState.EARLIER)
-    opening = {"bank": sum(line.amount for line in bank_lines if line.kind == LineKind.OPENING), "ours": earlier}
+    earlier_total = sum(amount for amount, state in states if state is MatchState.EARLIER)
+    opening = {"bank": sum(line.amount for line in bank_lines if line.kind == LineKind.OPENING), "ours": earlier_total}
     now = {"bank": sum(line.amount for line in bank_lines), "ours": sum(reconciliation.entries.amounts)}
     return {"opening": opening, "now": now} if bank_lines else {}
 
 
 def describe_opening_difference(reconciliation: Reconciliation) -> str:
-    """Return a warning if the bank's opening balance differs from the total of our earlier entries, or an empty
-    string.
+    """Return a warning if the first bank statement's opening balance differs from the total of the ledger entries
+    before it.
+
+    Otherwise return an empty string.
     """
     opening = compare_balances(reconciliation).get("opening")
     if opening is None or opening["bank"] == opening["ours"]:
@@ -157,37 +169,43 @@ def describe_opening_difference(reconciliation: Reconciliation) -> str:
 
 
 def summarize_payouts(lines: Iterable[StoredLine], batches: Mapping[str, int]) -> dict[str, dict[str, int]]:
-    """Return each provider batch's totals by line kind, in minor units. `batches` is `MatchingSession.batches`."""
+    """Return the totals of each payout batch from a payment provider, by kind of line (such as payment, refund or fee),
+    in minor units.
+
+    `batches` is `MatchingSession.batches`.
+    """
     totals: dict[str, dict[str, int]] = defaultdict(lambda: {kind.name.lower(): 0 for kind in BATCH_LINE_KINDS})
     for line in lines:
         if line.kind in BATCH_LINE_KINDS and line.batch in batches:
             totals[line.batch][LineKind(line.kind).name.lower()] += line.amount
-    for batch, parts in totals.items():
-        parts["payment"] -= batches[batch]
-        parts["other"] += batches[batch]
-    return {batch: parts | {"rest": sum(parts.values())} for batch, parts in totals.items()}
+    for batch, totals_by_kind in totals.items():
+        totals_by_kind["payment"] -= batches[batch]
+        totals_by_kind["other"] += batches[batch]
+    return {batch: totals_by_kind | {"rest": sum(totals_by_kind.values())} for batch, totals_by_kind in totals.items()}
 
 
 BATCH_LINE_KINDS: Final = (LineKind.PAYMENT, LineKind.REFUND, LineKind.FEE, LineKind.OTHER, LineKind.PAYOUT)
 
 
 def print_reconciliation(reconciliation: Reconciliation, batches: Mapping[str, int], items: Sequence[OpenItem]) -> None:
-    """Print the counts by state, the payout summaries, the open items and any warnings."""
+    """Print a bank reconciliation: the counts by match state, the payout summaries, the unmatched items and any
+    warnings.
+    """
     rows = [
         (state, str(count["lines"]), str(count["entries"])) for state, count in count_by_state(reconciliation).items()
     ]
     print_table(["state", "lines", "entries"], rows, numbers=["lines", "entries"])
-    for batch, parts in summarize_payouts(reconciliation.lines, batches).items():
-        other = f", {reconciliation.format_amount(parts['other'])} other" if parts["other"] else ""
+    for batch, totals_by_kind in summarize_payouts(reconciliation.lines, batches).items():
+        other = f", {reconciliation.format_amount(totals_by_kind['other'])} other" if totals_by_kind["other"] else ""
         sums = (
-            f"{reconciliation.format_amount(parts['payment'])} paid, "
-            f"{reconciliation.format_amount(parts['refund'])} refunded"
+            f"{reconciliation.format_amount(totals_by_kind['payment'])} paid, "
+            f"{reconciliation.format_amount(totals_by_kind['refund'])} refunded"
         )
         total = (
-            f"{reconciliation.format_amount(-parts['payout'])} paid out, rest "
-            f"{reconciliation.format_amount(parts['rest'])}"
+            f"{reconciliation.format_amount(-totals_by_kind['payout'])} paid out, rest "
+            f"{reconciliation.format_amount(totals_by_kind['rest'])}"
         )
-        print_line(f"batch {batch}: {sums}, {reconciliation.format_amount(parts['fee'])} fees{other}: {total}")
+        print_line(f"batch {batch}: {sums}, {reconciliation.format_amount(totals_by_kind['fee'])} fees{other}: {total}")
     if items:
         print_table(COLUMNS, [_build_item_row(reconciliation, item) for item in items], numbers=NUMERIC_COLUMNS)
     for warning in filter(
@@ -197,8 +215,10 @@ def print_reconciliation(reconciliation: Reconciliation, batches: Mapping[str, i
 
 
 def describe_skipped_batches(lines: Iterable[StoredLine]) -> str:
-    """Return a warning about batch numbers that are missing between imported batches, or an empty string."""
-    missing_batches = [str(number) for step in _find_skipped_batches(lines) for number in step]
+    """Return a warning about a payment provider's batch numbers that are missing between the imported batches, or an
+    empty string.
+    """
+    missing_batches = [str(number) for skipped_range in _find_skipped_batches(lines) for number in skipped_range]
     return (
         f"no file had the batch {', '.join(missing_batches[-SKIPPED_BATCHES_MAX:])}: import its report"
         if missing_batches
@@ -207,17 +227,25 @@ def describe_skipped_batches(lines: Iterable[StoredLine]) -> str:
 
 
 def _find_skipped_batches(lines: Iterable[StoredLine]) -> dict[range, tuple[date, date]]:
-    """Return each range of skipped batch numbers, with the dates of the payouts before and after it."""
+    """Return each range of a payment provider's batch numbers that is missing between imported payouts, with the dates
+    of the payouts before and after it.
+    """
     payout_days = {line.batch: line.day for line in lines if line.kind == LineKind.PAYOUT}
     days = {
         int(batch): day for batch, day in payout_days.items() if batch.isdecimal() and len(batch) <= BATCH_DIGITS_MAX
     }
-    steps = {range(before + 1, after): (days[before], days[after]) for before, after in pairwise(sorted(days))}
-    return {step: between for step, between in steps.items() if 0 < len(step) <= SKIPPED_BATCHES_MAX}
+    dates_by_range = {range(before + 1, after): (days[before], days[after]) for before, after in pairwise(sorted(days))}
+    return {
+        skipped_range: payout_dates
+        for skipped_range, payout_dates in dates_by_range.items()
+        if 0 < len(skipped_range) <= SKIPPED_BATCHES_MAX
+    }
 
 
 def item_to_json(reconciliation: Reconciliation, item: OpenItem) -> dict[str, object]:
-    """Convert an open item to its JSON form, with amounts in minor units."""
+    """Convert an unmatched reconciliation item (statement lines, ledger entries or both) to its JSON form, with amounts
+    in minor units.
+    """
     return {
         "state": item.state.value,
         "difference": item.difference,
@@ -236,31 +264,36 @@ def statement_gap_to_json(gap: StatementGap) -> dict[str, object]:
 
 
 def balance_gap_to_json(hole: BalanceGap) -> dict[str, object]:
-    """Convert a gap in the stated balances to its JSON form, with the amount in minor units."""
+    """Convert a period in which the bank's stated balances show missing statement lines to its JSON form, with the
+    amount in minor units.
+    """
     return {"from": str(hole.first), "to": str(hole.last), "amount": hole.amount}
 
 
 def describe_balance_gap(reconciliation: Reconciliation, hole: BalanceGap) -> str:
-    """Describe a gap in the stated balances for the user."""
+    """Describe for the user a period in which the bank's stated balances show that statement lines are missing."""
     days = f"of {hole.first}" if hole.first == hole.last else f"from {hole.first} to {hole.last}"
     message = f"lines {days} that add up to {reconciliation.format_amount(hole.amount)}, as the files' balances say"
     return f"{message}: import a file that covers that whole period"
 
 
 def format_item(reconciliation: Reconciliation, item: OpenItem) -> str:
-    """Format an open item as one line of text."""
+    """Format an unmatched reconciliation item as one line of text."""
     return "  ".join(filter(None, _build_item_row(reconciliation, item)))
 
 
 def list_suggested_ids(reconciliation: Reconciliation, item: OpenItem) -> list[str]:
-    """Return the ids of the entries that could each match the item. For an item without lines, these are line ids."""
+    """Return the ids of the ledger entries that could each, alone, match an unmatched bank statement line.
+
+    If the unmatched item has only ledger entries, return the ids of such statement lines instead.
+    """
     return _format_counterpart_ids(reconciliation, item, item.suggested)
 
 
 def list_combination_ids(reconciliation: Reconciliation, item: OpenItem) -> list[str]:
-    """Return the ids of the entries that could together match the item.
+    """Return the ids of the ledger entries that could together match an unmatched bank statement line.
 
-    For an item without lines, these are line ids.
+    If the unmatched item has only ledger entries, return the ids of such statement lines instead.
     """
     return _format_counterpart_ids(reconciliation, item, item.combination)
 
@@ -297,7 +330,9 @@ def _format_reference(entries: EntryTable, index: int) -> str:
 
 
 def _build_item_row(reconciliation: Reconciliation, item: OpenItem) -> list[str]:
-    """Return the table row for an item, showing its first line, or its entry if it has no line."""
+    """Return the table row for an unmatched item, showing its first bank statement line, or its first ledger entry if
+    it has no line.
+    """
     if item.lines:
         line = reconciliation.lines[item.lines[0]]
         cells = [str(line.day), reconciliation.format_amount(line.amount), id_text(line.id), line.reference, line.text]
@@ -307,20 +342,34 @@ def _build_item_row(reconciliation: Reconciliation, item: OpenItem) -> list[str]
         id, amount = id_text(entries.id(index)), reconciliation.format_amount(entries.amounts[index])
         cells = [str(entries.day(index)), amount, id, _format_reference(entries, index), "ours"]
     day, amount, id, reference, text = cells
-    perhaps = next(iter(list_suggested_ids(reconciliation, item)), "") or " ".join(
+    suggestion = next(iter(list_suggested_ids(reconciliation, item)), "") or " ".join(
         list_combination_ids(reconciliation, item)
     )
     if item.candidate_count and item.lines:
-        perhaps = f"not ruled out: {item.candidate_count} open"
-    return [item.state.value, day, amount, reconciliation.format_amount(item.difference), id, reference, text, perhaps]
+        suggestion = f"not ruled out: {item.candidate_count} open"
+    return [
+        item.state.value,
+        day,
+        amount,
+        reconciliation.format_amount(item.difference),
+        id,
+        reference,
+        text,
+        suggestion,
+    ]
 
 
 SIDE_CHECK_LINES_MAX: Final = 200
-"""Most lines of the first file that are matched to verify the money-in side."""
+"""Maximum number of lines of the first imported statement that are matched to verify whether incoming money debits or
+credits the account.
+"""
 RESERVATIONS_CHECKED_MAX: Final = 100_000
-"""Most open reservations that a repair checks."""
+"""Maximum number of open reservations that are checked for the same payment before an unmatched amount is posted as a
+correction.
+"""
 REREAD_WINDOW_NS: Final = 60_000_000_000
-"""How far back entries are read again, because a cross-group entry can be posted after entries with later timestamps.
+"""How far before the newest known ledger entry each incremental read starts, because a cross-group entry can be posted
+after entries with later timestamps.
 
 An entry that is later still, for example after an outage of its coordinator, is detected through the account's balance.
 """
@@ -335,8 +384,8 @@ def translate_errors(server: Server) -> Iterator[None]:
     _ = server.ledgers  # Check now, because the client's own requests bypass `server`.
     try:
         yield
-    except MatchingError as refused:
-        raise EngineStopped(ExitCode.REFUSED, str(refused)) from refused
+    except MatchingError as error:
+        raise EngineStopped(ExitCode.REFUSED, str(error)) from error
     except InvalidRequest as fault:
         raise EngineStopped(ExitCode.REFUSED, f"{server.address} refused: {fault}") from fault
     except Fault as fault:
@@ -356,12 +405,18 @@ class MatchOptions(NamedTuple):
 
 
 class MatchingSession:
-    """Holds an account's statement lines and entries in memory, and reads new entries incrementally."""
+    """Reconciles one account with its bank statements.
+
+    It holds the statement lines and ledger entries in memory, and reads new entries incrementally.
+    """
 
     def __init__(
         self, server: Server, client: Client, options: MatchOptions, read_options: ReadOptions | None = None
     ) -> None:
-        """Load the account's imported lines. `read_options` supplies facts that files do not state themselves."""
+        """Load the account's imported bank statement lines.
+
+        `read_options` supplies facts that statement files do not state themselves, such as their encoding.
+        """
         self._server, self._client, self._options, self._read_options = (
             server,
             client,
@@ -377,12 +432,15 @@ class MatchingSession:
         self.clear_entries()
         self.read_lines()
         self.batches: dict[str, int] = {}
-        """The provider batches in the files imported by this session, each with the total of its non-sale rows that are
-        stored as payments.
+        """The payment provider's payout batches in the files that this session imported.
+
+        Each value is the total of the batch's rows that are stored as payments although they are not sales.
         """
 
     def read_lines(self) -> None:
-        """Reload the imported lines and notes, which another process may have changed."""
+        """Reload the imported bank statement lines and the stored facts about their files, which another process may
+        have changed.
+        """
         self.statement_numbers = (
             self.statement_ledger.load_statement_numbers()
         )  # Read first, because numbers are stored after their lines.
@@ -400,7 +458,10 @@ class MatchingSession:
             self.clear_entries()
 
     def change_side(self, money_in_side: Side) -> None:
-        """Store a new money-in side. Raise `MatchingError` if fewer entries would match with it."""
+        """Change whether incoming money debits or credits the account, and store that choice.
+
+        Raise `MatchingError` if fewer ledger entries would then match the statements.
+        """
         previous_side = self.money_in_side
         if money_in_side is previous_side:
             return
@@ -427,49 +488,59 @@ class MatchingSession:
         click.echo(f"money comes in on the {money_in_side.name.lower()}s from now on{repairs_note}", err=True)
 
     def clear_entries(self) -> None:
-        """Discard the cached entries, so that the next match reads all of them again."""
+        """Discard the account's cached ledger entries, so that the next reconciliation reads all of them again."""
         self.entries = EntryTable(money_in_side=self.money_in_side)
         self._balance_offset = 0
         """The account's balance minus the sum of its entries, as of the last full read."""
 
     def import_files(self, paths: Iterable[Path]) -> dict[Path, MatchingError]:
-        """Import the files in the order of their statements. Return the error for each file that was refused."""
-        parsed, refused = dict[Path, list[ParsedStatement]](), dict[Path, MatchingError]()
+        """Import bank statement files in the order of their statements.
+
+        Return the error for each file that was refused.
+        """
+        statements_by_path, errors_by_path = dict[Path, list[ParsedStatement]](), dict[Path, MatchingError]()
         for path in paths:
             try:
-                parsed[path] = read_file(path, self.account_currency, self._read_options)
+                statements_by_path[path] = read_file(path, self.account_currency, self._read_options)
             except MatchingError as error:
-                refused[path] = error
-        pending = _sort_paths(parsed)
-        while pending:
-            deferred = dict[Path, MatchingError]()
-            for path in pending:
+                errors_by_path[path] = error
+        pending_paths = _sort_paths(statements_by_path)
+        while pending_paths:
+            deferred_errors = dict[Path, MatchingError]()
+            for path in pending_paths:
                 try:
-                    statements = self._reword_repeated_lines(parsed[path])
-                    new = self._import_statements(statements)
+                    statements = self._reword_repeated_lines(statements_by_path[path])
+                    new_lines = self._import_statements(statements)
                 except MatchingError as error:
-                    deferred[path] = MatchingError(f"{path}: {error}")
+                    deferred_errors[path] = MatchingError(f"{path}: {error}")
                 else:
-                    summary = f"{format_count(count_rows(new), 'new line')}{_build_import_note(statements, new)}"
-                    left_out = f"; left out: {parsed[path][0].skipped_note}" if parsed[path][0].skipped_note else ""
+                    summary = (
+                        f"{format_count(count_rows(new_lines), 'new line')}{_build_import_note(statements, new_lines)}"
+                    )
+                    left_out = (
+                        f"; left out: {statements_by_path[path][0].skipped_note}"
+                        if statements_by_path[path][0].skipped_note
+                        else ""
+                    )
                     click.echo(escape_for_terminal(f"{path}: {summary}{left_out}"), err=True)
-            if len(deferred) == len(pending):
-                return refused | deferred
-            pending = list(deferred)
-        return refused
+            if len(deferred_errors) == len(pending_paths):
+                return errors_by_path | deferred_errors
+            pending_paths = list(deferred_errors)
+        return errors_by_path
 
     def withdraw_files(self, paths: Iterable[Path]) -> None:
-        """Withdraw the files' lines and notes, latest file first.
+        """Undo the import of bank statement files, latest file first, by withdrawing their lines and the stored facts
+        about them.
 
         Raise `MatchingError` if a file cannot be withdrawn.
         """
-        parsed = {path: read_file(path, self.account_currency, self._read_options) for path in paths}
-        for path in reversed(_sort_paths(parsed)):
-            parsed[path] = self._reword_repeated_lines(parsed[path])
+        statements_by_path = {path: read_file(path, self.account_currency, self._read_options) for path in paths}
+        for path in reversed(_sort_paths(statements_by_path)):
+            statements_by_path[path] = self._reword_repeated_lines(statements_by_path[path])
             try:
                 lines, shared_statements = plan_withdrawal(
                     self.statement_ledger.statements,
-                    parsed[path],
+                    statements_by_path[path],
                     self.lines,
                     self.statement_ledger.withdrawn,
                     self.files,
@@ -479,18 +550,20 @@ class MatchingSession:
             if lines:
                 self.statement_ledger.withdraw_lines(lines)
                 self.lines = self.statement_ledger.load_lines()
-            file = derive_file_id(self.statement_ledger.statements, parsed[path])
+            file = derive_file_id(self.statement_ledger.statements, statements_by_path[path])
             if self.files.pop(file, None) is not None:
                 self.statement_ledger.delete_file(file, self._ensure_statement_ledger())
             if any(stated_file == file for stated_file, _ in self._day_balances):
                 self.statement_ledger.delete_day_balances(file, self._ensure_statement_ledger())
                 self._day_balances = self.statement_ledger.load_day_balances()
             if (
-                forgotten := (collect_statement_numbers(parsed[path]) - collect_statement_numbers(shared_statements))
+                withdrawn_numbers := (
+                    collect_statement_numbers(statements_by_path[path]) - collect_statement_numbers(shared_statements)
+                )
                 & self.statement_numbers
             ):
-                self.statement_ledger.delete_statement_numbers(forgotten, self._ensure_statement_ledger())
-                self.statement_numbers -= forgotten
+                self.statement_ledger.delete_statement_numbers(withdrawn_numbers, self._ensure_statement_ledger())
+                self.statement_numbers -= withdrawn_numbers
             click.echo(escape_for_terminal(f"{path}: {format_count(len(lines), 'line')} withdrawn"), err=True)
         if (self.bank_account_numbers or self._zero_balance_day) and not any(map(is_bank_line, self.lines)):
             self.statement_ledger.delete_bank_account_notes(self._ensure_statement_ledger())
@@ -507,7 +580,7 @@ class MatchingSession:
         )
 
     def _import_statements(self, statements: list[ParsedStatement]) -> list[StoredLine]:
-        """Import the statements of one file, and return the new lines.
+        """Import the bank statements of one file, and return the statement lines that were not imported before.
 
         Lines are posted before the notes that describe them.
         """
@@ -515,22 +588,24 @@ class MatchingSession:
         number = check_account_number(
             statements, self.bank_account_numbers, chosen=self._read_options.account_number is not None
         )
-        new = find_new_lines(account, statements, self.lines, self.account_currency, withdrawn, self.statement_numbers)
-        require_no_duplicates(account, statements, new, self.lines, self.statement_numbers)
-        if new and self.statement_ledger.load_money_in_side() is None:
-            self._require_side(new)
+        new_lines = find_new_lines(
+            account, statements, self.lines, self.account_currency, withdrawn, self.statement_numbers
+        )
+        require_no_duplicates(account, statements, new_lines, self.lines, self.statement_numbers)
+        if new_lines and self.statement_ledger.load_money_in_side() is None:
+            self._require_side(new_lines)
         is_first = statements[0].opening == 0 and not any(map(is_bank_line, self.lines))
         if is_first and (day := first_complete_day(statements[0])) and day < (self._zero_balance_day or date.max):
             self.statement_ledger.save_zero_balance_day(day, self._ensure_statement_ledger())
             self._zero_balance_day = day
-        if new:
-            self.statement_ledger.post_lines(new, self._ensure_statement_ledger())
-            self._require_no_concurrent_import(new)
-            self.lines += new
+        if new_lines:
+            self.statement_ledger.post_lines(new_lines, self._ensure_statement_ledger())
+            self._require_no_concurrent_import(new_lines)
+            self.lines += new_lines
         file = derive_file_id(account, statements)
         recorded_ids = self.files.get(file, frozenset())
         if not is_file_record_valid(account, statements, recorded_ids, self.lines, withdrawn):
-            lines = collect_file_line_ids(account, statements, self.lines, new)
+            lines = collect_file_line_ids(account, statements, self.lines, new_lines)
             if lines - recorded_ids:
                 self.statement_ledger.save_file(file, lines, self._ensure_statement_ledger())
                 self.files[file] = recorded_ids | lines
@@ -545,24 +620,27 @@ class MatchingSession:
         for line in (line for statement in statements for line in statement.lines if line.batch):
             batches[line.batch] += line.amount if line.is_no_sale and line.kind is LineKind.PAYMENT else 0
         self.batches |= batches
-        return new
+        return new_lines
 
     def _save_day_balances(self, file: bytes, statements: Sequence[ParsedStatement]) -> None:
-        """Store the balances of the file's first and last day, and of the days in between that no other file has
-        stated.
+        """Store the daily balances that a statement file states, so that missing lines can be detected later.
+
+        The first and last day are stored for every file. A day in between is stored only if no other file has stated
+        the same balances.
         """
-        stated, stored = collect_day_balances(statements), set(self._day_balances)
-        already_stated = {balances for _, balances in stored} - {*stated[:1], *stated[-1:]}
-        if new := [
+        stated_balances, stored_balances = collect_day_balances(statements), set(self._day_balances)
+        already_stated = {balances for _, balances in stored_balances} - {*stated_balances[:1], *stated_balances[-1:]}
+        if new_balances := [
             balances
-            for balances in dict.fromkeys(stated)
-            if balances not in already_stated and (file, balances) not in stored
+            for balances in dict.fromkeys(stated_balances)
+            if balances not in already_stated and (file, balances) not in stored_balances
         ]:
-            self.statement_ledger.save_day_balances(file, new, self._ensure_statement_ledger())
-            self._day_balances += [(file, balances) for balances in new]
+            self.statement_ledger.save_day_balances(file, new_balances, self._ensure_statement_ledger())
+            self._day_balances += [(file, balances) for balances in new_balances]
 
     def _require_side(self, first_lines: Sequence[StoredLine]) -> None:
-        """Raise `MatchingError` if the first imported lines suggest that money comes in on the other side.
+        """Raise `MatchingError` if the first imported statement lines suggest that the money-in side (whether incoming
+        money debits or credits the account) is set the wrong way round.
 
         The check runs before the first import, because that import stores the side.
         """
@@ -594,18 +672,20 @@ class MatchingSession:
         after_foreign = dropwhile(
             lambda line: line.id in new_ids or line.id in known_ids or not is_bank_line(line), current_lines
         )
-        if late := [line for line in after_foreign if line.id in new_ids]:
-            self.statement_ledger.withdraw_lines(late)
+        if late_lines := [line for line in after_foreign if line.id in new_ids]:
+            self.statement_ledger.withdraw_lines(late_lines)
             self.read_lines()
             raise MatchingError(
                 "another `match` imported statements for this account at the same time: repeat the command"
             )
 
     def _ensure_statement_ledger(self) -> int:
-        """Return the number of the statement ledger, creating the ledger and its accounts on first use."""
-        existing = self.statement_ledger.load_ledger_number()
-        if existing is not None:
-            return existing
+        """Return the number of the internal ledger that stores imported statement lines, creating the ledger and its
+        accounts on first use.
+        """
+        existing_number = self.statement_ledger.load_ledger_number()
+        if existing_number is not None:
+            return existing_number
         server, code = self._server, f"{self.account_currency.currency}{LEDGER_SUFFIX}"
         ledger_number = next((ledger.number for ledger in server.ledgers.values() if ledger.code == code), None)
         if ledger_number is None:
@@ -620,8 +700,8 @@ class MatchingSession:
         return ledger_number
 
     def accept(self, reconciliation: Reconciliation, id: bytes, transfers: Sequence[bytes]) -> list[bytes]:
-        """Record that a line is the same payment as the transfers, and return the ids of the transfers that store the
-        decision.
+        """Record the user's decision that a bank statement line is the same payment as the given transfers. Return the
+        ids of the internal transfers that store the decision.
 
         Raise `EngineStopped` if an id is unknown, and `MatchingError` if a transfer is settled with another line.
         """
@@ -656,7 +736,8 @@ class MatchingSession:
         checked: bool = False,
         dated: bool = False,
     ) -> Transfer:
-        """Post the item's difference against the account `other`, and return the transfer.
+        """Post a correcting transfer against the account `other` for an unmatched item's difference between bank and
+        ledger, and return the transfer.
 
         Raise `MatchingError` if the amount may already be booked. `anyway` skips all such checks, and `checked` skips
         those that found no specific lookalike. `dated` gives the transfer the item's date, even on a closed day. Raise
@@ -693,11 +774,11 @@ class MatchingSession:
                 f"{message}; a commit would book it again: commit first, or pass --anyway to post regardless"
             )
         objections = [] if anyway else self._collect_objections(reconciliation, item, reservations)
-        if likely := next((objection for objection in objections if objection.is_likely), None):
-            raise MatchingError(f"nothing was posted: {likely.message}; otherwise pass --anyway")
+        if likely_objection := next((objection for objection in objections if objection.is_likely), None):
+            raise MatchingError(f"nothing was posted: {likely_objection.message}; otherwise pass --anyway")
         if (item.candidate_count or reservation_ids is None) and not (anyway or checked):
-            which = f"open entries ({item.candidate_count})" if item.candidate_count else "open reservations"
-            message = f"nothing was posted: no single item looks like it, but sums of {which} and lines"
+            candidates_text = f"open entries ({item.candidate_count})" if item.candidate_count else "open reservations"
+            message = f"nothing was posted: no single item looks like it, but sums of {candidates_text} and lines"
             raise MatchingError(
                 f"{message} cannot be ruled out; settle those first, or verify that it is not booked and "
                 "pass --checked, which unlike --anyway still stops at a specific lookalike"
@@ -764,10 +845,10 @@ class MatchingSession:
         ]
 
     def _describe_suggestion(self, reconciliation: Reconciliation, line: bytes, entries: Sequence[bytes]) -> str:
-        """Describe the entries that may match a line.
+        """Describe for the user the ledger entries that may match a bank statement line.
 
-        The text includes a `match accept` command unless other lines are linked to the entries and a difference would
-        remain.
+        The text normally includes the `match accept` command that confirms the match. If other lines are linked to
+        those entries and a difference would remain, it advises settling those lines first instead.
         """
         preview = preview_accept(reconciliation.decision, reconciliation.lines, reconciliation.entries, line, entries)
         subject = f"line {id_text(line)}"
@@ -796,7 +877,9 @@ class MatchingSession:
         return f"{message}; {accept} says so{difference_note}"
 
     def book_differences(self, tolerance: int, other: bytes) -> None:
-        """Repair each difference between linked amounts that is at most `tolerance` minor units."""
+        """Post a correcting transfer against the account `other` wherever linked statement lines and ledger entries
+        differ by at most `tolerance` minor units.
+        """
         reconciliation = self.reconcile()
         for item in list(reconciliation.decision.items()):
             is_small = is_tolerated(item, reconciliation.lines, reconciliation.entries, tolerance)
@@ -814,8 +897,9 @@ class MatchingSession:
                 )
 
     def _read_entries(self) -> None:
-        """Read the account's new entries, or all of them if the new entries do not explain the change in its
-        balance.
+        """Read the account's new ledger entries.
+
+        Reread all its entries if the new entries do not explain the change in its balance.
         """
         balance = self.statement_ledger.load_balance()
         for page in self.statement_ledger.read_entries(max(self.entries.last_ns - REREAD_WINDOW_NS, 0)):
@@ -831,7 +915,7 @@ class MatchingSession:
         return (balance if self.money_in_side is Side.CREDIT else -balance) - sum(self.entries.amounts)
 
     def find_balance_gaps(self) -> list[BalanceGap]:
-        """Return the periods in which the stated balances show that lines are missing."""
+        """Return the periods in which the bank's stated balances show that statement lines are missing."""
         return find_balance_gaps(self._day_balances, self.lines, self.files, self._zero_balance_day)
 
     def find_missing_statements(self) -> list[StatementGap]:
@@ -840,17 +924,23 @@ class MatchingSession:
             return []
         days = {line.id: line.day for line in self.lines}
         file_counts = Counter(chain(*self.files.values()))
-        repeating = (lines for lines in self.files.values() if any(file_counts[id] > 1 for id in lines))
-        spans = ([days[id] for id in lines if id in days] for lines in repeating)
+        overlapping_files = (lines for lines in self.files.values() if any(file_counts[id] > 1 for id in lines))
+        spans = ([days[id] for id in lines if id in days] for lines in overlapping_files)
         return find_statement_gaps(self.statement_numbers, [(min(span), max(span)) for span in spans if span])
 
     def reconcile(self) -> Reconciliation:
-        """Read the account's new entries and match all entries with the lines."""
+        """Read the account's new ledger entries, and match all its entries with the imported bank statement lines."""
         self._read_entries()
-        accepted, until = self.statement_ledger.load_accepted_pairs(), last_covered_day(self.statement_numbers)
+        accepted_pairs, until = self.statement_ledger.load_accepted_pairs(), last_covered_day(self.statement_numbers)
         grace_days, withdrawn = self._options.grace_days, self.statement_ledger.withdrawn.values()
         decision = match_lines(
-            self.lines, self.entries, grace_days, accepted, until, withdrawn=withdrawn, since=self._zero_balance_day
+            self.lines,
+            self.entries,
+            grace_days,
+            accepted_pairs,
+            until,
+            withdrawn=withdrawn,
+            since=self._zero_balance_day,
         )
         return Reconciliation(self.lines, self.entries, decision, self.account_currency.scale)
 
@@ -858,7 +948,9 @@ class MatchingSession:
 def _find_item_reservations(
     reconciliation: Reconciliation, item: OpenItem, reservations: Sequence[OpenAmount]
 ) -> list[bytes] | None:
-    """Return the ids of the open reservations that may be the item's payment, or None if there are too many to tell."""
+    """Return the ids of the open reservations that may be the same payment as an unmatched statement line, or None if
+    there are too many to tell.
+    """
     free_amounts = (
         amount
         for amount, state in zip(reconciliation.entries.amounts, reconciliation.decision.entries, strict=True)
@@ -871,7 +963,7 @@ def _find_item_reservations(
 
 
 def _resolve_money_in_side(stored: Side | None, requested: Side | None) -> Side:
-    """Return the side on which money comes in.
+    """Return the side of the account (debit or credit) on which money comes in.
 
     Raise `MatchingError` if the requested side differs from the stored side, because every posted entry would then look
     missing and could be booked again.
@@ -886,10 +978,11 @@ def _resolve_money_in_side(stored: Side | None, requested: Side | None) -> Side:
 
 
 def _build_import_note(statements: Sequence[ParsedStatement], new: Sequence[StoredLine]) -> str:
-    """Return a note for the import message, or an empty string.
+    """Return a warning to append to the message about an imported statement file, or an empty string.
 
-    The note says that a provider's file is missing rows, or that a statement without a number and with equal balances
-    may be a second, identical one.
+    One warning says that a payment provider's file is missing rows. The other says that a statement which looks like a
+    repeat may be a second, identical statement, because it has no number and its opening and closing balances are
+    equal.
     """
     first, last = statements[0], statements[-1]
     if first.gap_note:

@@ -45,9 +45,9 @@ RENEWAL_WINDOW: Final = timedelta(days=30)
 LOOPBACK_HOSTS: Final = ("127.0.0.1", "::1", "localhost")
 COMMON_NAME_CHARACTERS_MAX: Final = 64
 REPLACED_SUFFIX: Final = ".earlier"
-"""Suffix of the file that holds a name's replaced certificates that have not yet expired."""
+"""Suffix of the file that holds an identity's earlier certificates, which were replaced but have not yet expired."""
 REVOKED_SUFFIX: Final = ".revoked"
-"""Suffix of the file that holds a name's most recently revoked certificate."""
+"""Suffix of the file that holds the most recently revoked certificate of an identity, such as client/shop."""
 LOCK_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.02
 SECRET_MODE: Final = 0o600
@@ -111,11 +111,11 @@ def issue_certificates(
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with _lock_folder(folder):
-            missing = [spec for spec in specs if renew or _needs_certificate(folder, cluster_id, spec)]
-            if not missing:
+            specs_to_issue = [spec for spec in specs if renew or _needs_certificate(folder, cluster_id, spec)]
+            if not specs_to_issue:
                 return []
             authority = load_or_create_authority(folder, cluster_id)
-            return [_issue_certificate(folder, cluster_id, spec, authority, days) for spec in missing]
+            return [_issue_certificate(folder, cluster_id, spec, authority, days) for spec in specs_to_issue]
     except OSError as error:
         raise EngineStopped(ExitCode.FAILED, f"{error.filename} cannot be written ({error.strerror})") from error
 
@@ -239,7 +239,7 @@ def _read_alternative_names(cert: Path) -> Iterable[x509.GeneralName]:
 def _has_matching_key(cert: Path, key: Path) -> bool:
     """Return whether a private key matches a certificate.
 
-    It may not if an earlier run was interrupted between the two.
+    It may not if an earlier command was interrupted between writing the key and writing the certificate.
     """
     try:
         public_key = load_pem_private_key(key.read_bytes(), None).public_key()
@@ -317,15 +317,15 @@ def load_or_create_authority(folder: Path, cluster_id: str) -> CertificateAuthor
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"posting-engine {cluster_id}")])
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
-    signed = (
+    authority_certificate = (
         _start_certificate(name, name, key.public_key(), key.public_key(), AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .sign(key, SHA256())
     )
     write_pem_file(key_file, _encode_private_key(key), SECRET_MODE)
-    write_pem_file(cert_file, signed.public_bytes(Encoding.PEM))
-    return CertificateAuthority(signed, key)
+    write_pem_file(cert_file, authority_certificate.public_bytes(Encoding.PEM))
+    return CertificateAuthority(authority_certificate, key)
 
 
 def _issue_certificate(
@@ -345,15 +345,15 @@ def _issue_certificate(
 
 
 def _archive_certificate(cert_file: Path) -> None:
-    """Archive a certificate that is about to be replaced, so that revoking its name also revokes it until it
-    expires.
+    """Keep a copy of a certificate that is about to be replaced, so that revoking its identity also revokes this
+    certificate until it expires.
     """
-    if unexpired := list(
+    if unexpired_certificates := list(
         {certificate.serial_number: certificate for certificate in iter_unexpired_certificates(cert_file)}.values()
     ):
         write_pem_file(
             cert_file.with_suffix(REPLACED_SUFFIX),
-            b"".join(certificate.public_bytes(Encoding.PEM) for certificate in unexpired),
+            b"".join(certificate.public_bytes(Encoding.PEM) for certificate in unexpired_certificates),
         )
 
 

@@ -220,7 +220,8 @@ def certs(
 
 
 def _check_without_authority_key(folder: Path, cluster_id: str, specs: "list[CertificateSpec]") -> str:
-    """Describe the certificates that only the missing ca.key kept from being reissued, or return "" if there are none.
+    """Describe the certificates that need reissuing but could not be signed because the authority's key (ca.key) is
+    missing. Returns "" if there are none.
 
     Raises `EngineStopped` if a certificate belongs to another cluster id, because no process accepts it.
     """

@@ -129,19 +129,25 @@ def revoke(cluster: ClusterReader, name: str, role: tuple[str, ...], ledgers: tu
     grants = _build_grants(cluster, name, role, ledgers)
     response = _change_roles(cluster, ChangeRolesRequest(revoke=grants), as_json)
     caller_names = {role_grant.name for role_grant in grants}
-    for remaining in response.grants:
-        if remaining.name in caller_names and remaining.role in role and (not ledgers or not remaining.ledger):
+    for remaining_grant in response.grants:
+        if (
+            remaining_grant.name in caller_names
+            and remaining_grant.role in role
+            and (not ledgers or not remaining_grant.ledger)
+        ):
             remedy = (
-                f"repeat this with --ledger {remaining.ledger}" if remaining.ledger else "repeat this without --ledger"
+                f"repeat this with --ledger {remaining_grant.ledger}"
+                if remaining_grant.ledger
+                else "repeat this without --ledger"
             )
-            scope = f"in ledger {remaining.ledger}" if remaining.ledger else "in all ledgers"
+            scope = f"in ledger {remaining_grant.ledger}" if remaining_grant.ledger else "in all ledgers"
             raise EngineStopped(
-                ExitCode.REFUSED, f"{name} still has the role {remaining.role}, granted {scope}: {remedy}"
+                ExitCode.REFUSED, f"{name} still has the role {remaining_grant.role}, granted {scope}: {remedy}"
             )
     if name != SELF_NAME and caller_names.isdisjoint(role_grant.name for role_grant in response.grants):
         with suppress(EngineStopped):  # The revocation has already succeeded.
-            changed = {change.name for change in cluster.call("ReadSettings", ReadSettingsRequest()).history}
-            if changed.isdisjoint(_CALLER_SETTING_PREFIX + caller for caller in caller_names):
+            changed_settings = {change.name for change in cluster.call("ReadSettings", ReadSettingsRequest()).history}
+            if changed_settings.isdisjoint(_CALLER_SETTING_PREFIX + caller for caller in caller_names):
                 message = (
                     f"nothing was taken, as no role of {name} is on record: `posting-engine roles list` has the names"
                 )
@@ -164,7 +170,7 @@ def policy(cluster: ClusterReader, policy: str, as_json: bool) -> None:
 
 
 def _print_policy_exceptions(cluster: ClusterReader) -> None:
-    """Print each reported configuration difference that keeps the role policy from applying."""
+    """Print each configuration problem that the cluster reports as preventing the enforcement of access roles."""
     for difference in cluster.description.differences:
         if "roles" in difference:
             print_line(f"But {difference}")
@@ -212,8 +218,8 @@ def _change_roles(cluster: ClusterReader, request: ChangeRolesRequest, as_json: 
         raise build_incomplete_error("some groups may still use the old roles", response.unreachable)
     if not as_json:
         count = len(response.grants)
-        granted = "1 role is" if count == 1 else f"{count} roles are"
-        print_line(f"{granted} granted, and the policy is {response.policy}, in every group")
+        count_text = "1 role is" if count == 1 else f"{count} roles are"
+        print_line(f"{count_text} granted, and the policy is {response.policy}, in every group")
         if response.policy == Policy.OFF:
             print_line(
                 "roles are not checked yet: `posting-engine roles policy trial` shows which callers would be denied"

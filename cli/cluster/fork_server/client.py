@@ -60,7 +60,8 @@ class ForkServer:
         self._control: socket.socket | None = None
 
     def request_fork(self, request: ForkRequest) -> socket.socket:
-        """Request a process. Return a socket that delivers one line with its pid and later one with its exit status.
+        """Request that the fork server start a process. Return a socket that delivers one line with its pid and later
+        one with its exit status.
 
         If the fork server exits, the socket closes without these lines and the process receives SIGTERM.
         """
@@ -202,7 +203,9 @@ class Host(msgspec.Struct, frozen=True):
 
 
 class ForkServers:
-    """The fork servers of a cluster: one shared server, plus one for each process that has its own `Host`."""
+    """The fork servers that start a cluster's processes: one shared server, plus one for each process that runs in its
+    own environment (`Host`).
+    """
 
     def __init__(self, logs: Path, hosts: Mapping[str, Host]) -> None:
         """Set up the fork servers. `logs` is the folder for their output, and `hosts` is keyed by process name."""
@@ -223,7 +226,7 @@ class ForkServers:
         self._create_servers()
 
     def close_retired(self) -> None:
-        """Stop the fork servers that `renew` retired. Any of their processes that are still running also stop."""
+        """Stop the old fork servers that `renew` replaced. Any of their processes that are still running also stop."""
         for server in self._retired:
             server.close()
         self._retired.clear()

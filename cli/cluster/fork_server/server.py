@@ -86,7 +86,10 @@ class _ForkLoop:
                     return bool(is_fork)
 
     def _fork(self) -> bool | None:
-        """Handle one request. Return True in the child, False if the parent is gone, and None to keep serving."""
+        """Handle one request to fork a process.
+
+        Return True in the child, False if the supervisor is gone, and None to keep serving.
+        """
         message, sockets, _, _ = socket.recv_fds(self._control, REQUEST_BYTES_MAX, 1)
         if not message:
             return False
@@ -122,7 +125,9 @@ class _ForkLoop:
                 _send_number(channel, os.waitstatus_to_exitcode(status))
 
     def _init_child(self, request: ForkRequest) -> None:
-        """Detach a new child from the fork server's sockets, signals, session and output, and apply the request."""
+        """Detach a newly forked child from the fork server's sockets, signals, session and output, and give it the
+        requested arguments and environment.
+        """
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         self._selector.close()
