@@ -21,32 +21,44 @@ from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import RowIndexes, expand_to_chains
 
 BACKGROUND_ROWS_MAX: Final = 1 << 16
-"""The maximum number of rows in background work. Above this limit, a batch waits for all of its parts."""
+"""The maximum number of transfers that may continue in the background after their batch's response.
+
+Above this limit, a batch waits for all of its transfers.
+"""
 GRACE_FACTOR: Final = 3
-"""A part counts as delayed after this multiple of the first part's duration, but not before `SHARED_BATCH_GRACE_S`."""
+"""A batch's other posting tasks count as slow after this multiple of the time that its fastest task took.
+
+They always get at least `SHARED_BATCH_GRACE_S`.
+"""
 UNRESPONSIVE_RETRY_MS: Final = 250
-"""The retry delay for rows that wait for an unresponsive group. It is long because thousands of callers may retry."""
+"""The retry delay for transfers that wait for an unresponsive group.
+
+It is long because thousands of callers may retry.
+"""
 STILL_IN_PROGRESS: Final = outcome_unknown(
     "this transfer is taking longer than the rest of its batch; retry with the same ids"
 )._replace(retry_after_ms=0)
-"""The fault for a row that is merely slow. An immediate retry continues to wait for the same work."""
+"""The error for a transfer that is merely slower than its batch. An immediate retry waits for the same work."""
 FUNDING_EXTENSION_S: Final = 30.0
-"""How long the funding of a bucket continues after the caller's deadline. A retry after that time starts it again."""
+"""How long the router keeps moving money into a split account's bucket after the caller's deadline.
+
+A retry after that time starts the funding again.
+"""
 RESULT_RETENTION_S: Final = 5.0
 """How long the result of finished background work is kept for a retry."""
 
 
 class PostingWork(NamedTuple):
-    """A coroutine, not yet started, that posts some rows of a batch."""
+    """A coroutine, not yet started, that posts some transfers of a batch."""
 
     rows: RowIndexes
     groups: Set[int]
-    """The groups that the rows touch."""
+    """The groups that these transfers touch."""
     run: Coroutine[Any, Any, None]
 
 
 class RunningPart(NamedTuple):
-    """A running task that posts some rows of a batch and ends by its callers' deadline."""
+    """A running task that posts some transfers of a batch and ends by its callers' deadline."""
 
     rows: RowIndexes
     groups: Set[int]
@@ -56,11 +68,11 @@ class RunningPart(NamedTuple):
 
 
 class BackgroundRow(NamedTuple):
-    """A row whose posting continues in the background."""
+    """A transfer whose posting continues in the background after its batch's response."""
 
     record: bytes
     row: int
-    """The row's index in `results`."""
+    """The transfer's index in `results`."""
     results: BatchResults
     part: RunningPart
     is_replay: bool = False
@@ -68,21 +80,23 @@ class BackgroundRow(NamedTuple):
 
 
 class BackgroundWork:
-    """The rows that one router is still posting, or has recently finished, without having reported their outcomes."""
+    """The transfers that one router is still posting, or has recently finished, without having reported their
+    outcomes.
+    """
 
     def __init__(self, is_unresponsive: Callable[[int], bool]) -> None:
         """Create an empty tracker. `is_unresponsive` tells whether a group has failed to respond for some time."""
         self._is_unresponsive = is_unresponsive
         self._rows_by_id: dict[bytes, BackgroundRow] = {}
         self._running_rows = 0
-        """The number of rows in running tasks.
+        """The number of transfers in running background tasks.
 
-        It can exceed the tracked rows if a running transfer is sent again as new.
+        It can exceed the number of tracked ids if a running transfer is sent again as new.
         """
 
     @property
     def rows(self) -> int:
-        """The number of rows that count toward `BACKGROUND_ROWS_MAX`."""
+        """The number of background transfers that count toward `BACKGROUND_ROWS_MAX`."""
         return max(len(self._rows_by_id), self._running_rows)
 
     async def wait_for_parts(
@@ -95,12 +109,11 @@ class BackgroundWork:
         *,
         until_s: float | None = None,
     ) -> BatchResults:
-        """Wait for the parts of a batch, shape (n, 16), move slow parts to the background, and return the results so
-        far.
+        """Wait for the tasks that post a batch, move slow tasks to the background, and return the results so far.
 
-        `earlier` holds the rows that earlier requests started (see `find_running`). `on_partial` is called with any
-        rows that finish well before the others. `until_s` is set for a single caller's batch, and makes this method
-        wait for all parts until that time on the event loop's clock.
+        `transfers` has shape (n, 16). `earlier` holds the transfers that earlier requests started (see `find_running`).
+        `on_partial` is called with the indexes of any transfers that finish well before the others. `until_s` is set
+        for a single caller's batch, and makes this method wait for all tasks until that time on the event loop's clock.
         """
 
         def report_finished(done: "Set[asyncio.Task[None]]") -> None:
@@ -113,7 +126,7 @@ class BackgroundWork:
         }
         try:
             waits_for_all = until_s is not None or self.rows >= BACKGROUND_ROWS_MAX
-            waiting = await (
+            unfinished_tasks = await (
                 _wait_for_tasks(tasks.keys(), until_s)
                 if waits_for_all
                 else self._find_slow_tasks(tasks, report_finished)
@@ -123,9 +136,9 @@ class BackgroundWork:
                 part.task.cancel()
             raise
         for part in parts:
-            if part.task not in waiting:
+            if part.task not in unfinished_tasks:
                 part.task.result()
-        slow_parts = [part for part in parts if part.task in waiting]
+        slow_parts = [part for part in parts if part.task in unfinished_tasks]
         result = results.copy() if slow_parts else results
         for part in slow_parts:
             self.continue_in_background(transfers, results, part)
@@ -133,7 +146,7 @@ class BackgroundWork:
         rows_by_running_part = defaultdict[int, list[int]](list)
         parts_by_id = {id(background_row.part): background_row.part for background_row in earlier.values()}
         for row, background_row in earlier.items():
-            if background_row.part.task in waiting:
+            if background_row.part.task in unfinished_tasks:
                 rows_by_running_part[id(background_row.part)].append(row)
             else:
                 _copy_background_result(result, row, background_row)
@@ -143,9 +156,10 @@ class BackgroundWork:
         return result
 
     def find_running(self, transfers: Words, attempt: int) -> "dict[int, BackgroundRow]":
-        """Return the background work for the rows of a retried batch, by row index and for complete chains only.
+        """Return the background work that earlier attempts started for a retried batch, keyed by index in the batch.
 
-        A first attempt gets nothing, because it is a different request and must be served from the groups' records.
+        Only complete chains are included. A first attempt gets nothing, because it is a different request and must be
+        served from the groups' records.
         """
         if not self._rows_by_id:
             return {}
@@ -156,17 +170,17 @@ class BackgroundWork:
             } & self._rows_by_id.keys():
                 self._rows_by_id[transfer_id] = self._rows_by_id[transfer_id]._replace(is_replay=True)
             return {}
-        tracked = {
+        tracked_rows = {
             row: background_row
             for row in range(len(transfers))
             if (background_row := self._rows_by_id.get(transfers[row, :2].tobytes()))
         }
-        identical = {
-            row for row, background_row in tracked.items() if background_row.record == transfers[row].tobytes()
+        identical_rows = {
+            row for row, background_row in tracked_rows.items() if background_row.record == transfers[row].tobytes()
         }
-        others = np.array([row for row in range(len(transfers)) if row not in identical], np.int64)
-        incomplete = set(expand_to_chains(transfers, others).tolist()) if len(others) else set[int]()
-        return {row: background_row for row, background_row in tracked.items() if row not in incomplete}
+        other_rows = np.array([row for row in range(len(transfers)) if row not in identical_rows], np.int64)
+        incomplete_rows = set(expand_to_chains(transfers, other_rows).tolist()) if len(other_rows) else set[int]()
+        return {row: background_row for row, background_row in tracked_rows.items() if row not in incomplete_rows}
 
     async def _find_slow_tasks(
         self, tasks: "Mapping[asyncio.Task[None], Set[int]]", on_first_done: "Callable[[Set[asyncio.Task[None]]], None]"
@@ -180,30 +194,32 @@ class BackgroundWork:
         if not tasks:
             return set()
         loop, groups = asyncio.get_running_loop(), frozenset[int]().union(*tasks.values())
-        started_s, waiting = loop.time(), set(tasks)
+        started_s, unfinished_tasks = loop.time(), set(tasks)
         while True:
-            done, waiting = await asyncio.wait(
-                waiting, timeout=SHARED_BATCH_WAIT_S, return_when=asyncio.FIRST_COMPLETED
+            done, unfinished_tasks = await asyncio.wait(
+                unfinished_tasks, timeout=SHARED_BATCH_WAIT_S, return_when=asyncio.FIRST_COMPLETED
             )
             if done or any(map(self._is_unresponsive, groups)):
                 break
         took_s = loop.time() - started_s
         # Tasks with no more groups than the first finish at about the same time, so report them in one message.
-        similar = (
-            {task for task in waiting if len(tasks[task]) <= max(len(tasks[finished]) for finished in done)}
+        similar_tasks = (
+            {task for task in unfinished_tasks if len(tasks[task]) <= max(len(tasks[finished]) for finished in done)}
             if done
             else None
         )
-        if similar:
-            more, _ = await asyncio.wait(similar, timeout=took_s)
-            done, waiting = done | more, waiting - more
-        if done and waiting:
+        if similar_tasks:
+            newly_done, _ = await asyncio.wait(similar_tasks, timeout=took_s)
+            done, unfinished_tasks = done | newly_done, unfinished_tasks - newly_done
+        if done and unfinished_tasks:
             on_first_done(done)
-            _, waiting = await asyncio.wait(waiting, timeout=max(SHARED_BATCH_GRACE_S, GRACE_FACTOR * took_s))
-        return waiting
+            _, unfinished_tasks = await asyncio.wait(
+                unfinished_tasks, timeout=max(SHARED_BATCH_GRACE_S, GRACE_FACTOR * took_s)
+            )
+        return unfinished_tasks
 
     def continue_in_background(self, transfers: Words, results: BatchResults, part: RunningPart) -> None:
-        """Let a part of a batch continue in the background, and remember its rows for retries."""
+        """Let a task that posts some transfers continue in the background, and remember those transfers for retries."""
         background_rows = [BackgroundRow(transfers[row].tobytes(), row, results, part) for row in part.rows.tolist()]
         self._rows_by_id.update((background_row.record[:16], background_row) for background_row in background_rows)
         self._running_rows += len(background_rows)
@@ -215,26 +231,28 @@ class BackgroundWork:
 
     def _forget(self, background_rows: Iterable[BackgroundRow]) -> None:
         for background_row in background_rows:
-            if (tracked := self._rows_by_id.get(background_row.record[:16])) and tracked.part is background_row.part:
+            if (
+                tracked_row := self._rows_by_id.get(background_row.record[:16])
+            ) and tracked_row.part is background_row.part:
                 del self._rows_by_id[background_row.record[:16]]
 
     def _pending_fault(self, part: RunningPart) -> Fault:
         if part.pending_fault is not None:
             return part.pending_fault()
-        unresponsive = sorted(group for group in part.groups if self._is_unresponsive(group))
-        if not unresponsive:
+        unresponsive_groups = sorted(group for group in part.groups if self._is_unresponsive(group))
+        if not unresponsive_groups:
             return STILL_IN_PROGRESS
         names = (
-            f"group {unresponsive[0]} does"
-            if len(unresponsive) == 1
-            else f"groups {', '.join(map(str, unresponsive))} do"
+            f"group {unresponsive_groups[0]} does"
+            if len(unresponsive_groups) == 1
+            else f"groups {', '.join(map(str, unresponsive_groups))} do"
         )
         fault = outcome_unknown(f"{names} not answer; retry with the same ids")
-        return fault._replace(retry_after_ms=UNRESPONSIVE_RETRY_MS, group=unresponsive[0])
+        return fault._replace(retry_after_ms=UNRESPONSIVE_RETRY_MS, group=unresponsive_groups[0])
 
 
 def start_parts(works: Iterable[PostingWork]) -> list[RunningPart]:
-    """Start a task for each unit of work."""
+    """Start a task for each coroutine that posts some transfers of a batch."""
     return [RunningPart(work.rows, work.groups, asyncio.create_task(work.run)) for work in works]
 
 
@@ -245,11 +263,11 @@ async def run_past_deadline(work: Coroutine[Any, Any, None], deadline_s: float) 
     """
     task = asyncio.create_task(work)
     try:
-        waiting = await _wait_for_tasks({task}, deadline_s)
+        unfinished_tasks = await _wait_for_tasks({task}, deadline_s)
     except asyncio.CancelledError:
         task.cancel()
         raise
-    if waiting:
+    if unfinished_tasks:
         return task
     task.result()
     return None
@@ -264,7 +282,7 @@ async def _wait_for_tasks(tasks: "Set[asyncio.Task[None]]", until_s: float | Non
 
 
 def _copy_background_result(result: BatchResults, row: int, background_row: BackgroundRow) -> None:
-    """Copy the result of a finished background row into `result`."""
+    """Copy the outcome or fault of a transfer that finished in the background into the results of its retry."""
     results, rows = background_row.results, np.array([row])
     if background_row.row in results.recorded:
         result.recorded.add(row)

@@ -1,4 +1,4 @@
-"""Collects the result of each row of a batch: an outcome, a fault, or a mark that its placement was stale."""
+"""Collects the result of each transfer of a batch: an outcome, a fault, or a mark that it must be routed again."""
 
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
@@ -23,59 +23,71 @@ _UNDECIDED_FLAGS: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SH
 
 
 class BatchResults:
-    """The results of one batch, which each posting path fills in for its own rows."""
+    """The results of one batch, which each posting path fills in for its own transfers."""
 
     def __init__(self, count: int) -> None:
-        """Create results for `count` rows, none of which has an outcome yet."""
+        """Create results for `count` transfers, none of which has an outcome yet."""
         self.results = empty_results(count)
-        """The outcome of each row, shape (n,), dtype `RESULT_DTYPE`."""
+        """The outcome of each of the batch's `n` transfers, shape (n,), dtype `RESULT_DTYPE`."""
         self.faults: dict[int, Fault] = {}
-        """Maps a row index to the fault that the row has instead of an outcome."""
+        """Maps a transfer's index in the batch to the error that it has instead of an outcome."""
         self.stale: list[int] = []
-        """The rows that were routed by a stale placement and must be posted again under the new placement."""
+        """The indexes of the transfers that were routed by an outdated placement and must be posted again under the new
+        one.
+        """
         self.newly_logged: set[int] = set()
-        """The stale rows that this request put on record.
+        """The indexes of the transfers that this request had a group log before their routing proved to be outdated.
 
         They must not be reported as replays after they are posted again.
         """
         self.recorded: set[int] = set()
-        """The rows that a group may have on record. A later fault must not claim that they were not logged."""
+        """The indexes of the transfers that a group may have logged.
+
+        A later fault must not claim that they were not logged.
+        """
         self.log_indexes: dict[int, int] = {}
-        """Maps each group to a log index at which these outcomes are applied."""
+        """Maps each group to an index of its replicated log by which this batch's outcomes have been applied."""
 
     def copy(self) -> "BatchResults":
         """Return an independent copy of the current results."""
-        copied = BatchResults(0)
-        copied.results, copied.faults, copied.stale = self.results.copy(), dict(self.faults), list(self.stale)
-        copied.newly_logged, copied.recorded = set(self.newly_logged), set(self.recorded)
-        copied.log_indexes = dict(self.log_indexes)
-        return copied
+        results_copy = BatchResults(0)
+        results_copy.results, results_copy.faults, results_copy.stale = (
+            self.results.copy(),
+            dict(self.faults),
+            list(self.stale),
+        )
+        results_copy.newly_logged, results_copy.recorded = set(self.newly_logged), set(self.recorded)
+        results_copy.log_indexes = dict(self.log_indexes)
+        return results_copy
 
     def partial_response(self, rows: RowIndexes) -> BatchResponse:
-        """Return a partial response with the outcomes of the finished `rows`. All other rows are left blank."""
+        """Return a partial response with the outcomes of the finished transfers in `rows`.
+
+        All others are left blank.
+        """
         open_rows = [*self.faults, *self.stale]
-        closed = np.setdiff1d(rows, open_rows) if open_rows else rows
+        decided_rows = np.setdiff1d(rows, open_rows) if open_rows else rows
         results = empty_results(len(self.results))
-        results[closed] = self.results[closed]
+        results[decided_rows] = self.results[decided_rows]
         return BatchResponse(results, [], sorted(self.log_indexes.items()))
 
     def is_in_doubt(self, row: int) -> bool:
-        """Return whether a row has no outcome but may have been logged, or may still be logged."""
+        """Return whether a transfer has no outcome but may have been logged, or may still be logged."""
         if self.results["outcome"][row]:
             return False
         fault = self.faults.get(row)
         return fault.logged is Logged.UNKNOWN if fault else row not in self.stale or row in self.recorded
 
     def merge_retry(self, rows: RowIndexes, retry: "BatchResults") -> None:
-        """Merge the results of posting the stale `rows` again, and reset the list of stale rows."""
-        begun, self.stale = [row for row in rows.tolist() if row in self.newly_logged], []
+        """Merge the results of transfers that were posted again under a newer placement, and reset the `stale` list."""
+        newly_logged_rows, self.stale = [row for row in rows.tolist() if row in self.newly_logged], []
         self.merge_subset(rows, retry)
-        self.results["flags"][begun] &= ~np.uint16(ResultFlag.REPLAYED)
+        self.results["flags"][newly_logged_rows] &= ~np.uint16(ResultFlag.REPLAYED)
 
     def merge_subset(self, rows: RowIndexes, other: "BatchResults") -> RowIndexes:
-        """Merge the results of a separate run that posted `rows`.
+        """Merge the results of a separate dispatcher that posted the transfers at the indexes `rows`.
 
-        Returns the rows that the run has not finished, as indexes into `rows`.
+        Returns the transfers that it has not finished, as indexes into `rows`.
         """
         self.results[rows] = other.results
         for row in rows.tolist():
@@ -85,18 +97,18 @@ class BatchResults:
         self._store_faults(rows, other.faults.items())
         self.stale += rows[other.stale].tolist()
         self.note_log_indexes(other.log_indexes)
-        done = other.results["outcome"] != 0
-        done[[*other.faults, *other.stale]] = True
-        unfinished: RowIndexes = np.flatnonzero(~done)
-        return unfinished
+        is_finished = other.results["outcome"] != 0
+        is_finished[[*other.faults, *other.stale]] = True
+        unfinished_rows: RowIndexes = np.flatnonzero(~is_finished)
+        return unfinished_rows
 
     def fail_stale_rows(self, rows: RowIndexes, fault: Fault) -> None:
-        """Give the stale `rows` a fault instead of posting them again."""
+        """Give transfers that were routed by an outdated placement a fault instead of posting them again."""
         self._store_faults(rows, ((index, fault) for index in range(len(rows))))
         self.stale = []
 
     def store_if_all_decided(self, group: int, rows: RowIndexes, response: LocalPostResponse) -> bool:
-        """Store a group's results if it decided every row, which is the usual case, and return whether it did."""
+        """Store a group's results if it decided every transfer, which is the usual case, and return whether it did."""
         if response.faults or self.faults or (response.results["flags"] & _UNDECIDED_FLAGS).any():
             return False
         self.results[rows] = response.results
@@ -104,7 +116,7 @@ class BatchResults:
         return True
 
     def store_local(self, group: int, rows: RowIndexes, response: LocalPostResponse) -> "UndecidedRows":
-        """Store a group's results and faults, and return the rows that need more work."""
+        """Store a group's results and faults for one-group transfers, and return the transfers that need more work."""
         self.results[rows] = response.results
         self.recorded.update(rows.tolist() if response.follows_lost_attempt else ())
         for row in rows.tolist() if self.faults else ():
@@ -112,12 +124,14 @@ class BatchResults:
         self._store_faults(rows, ((fault.item or 0, fault) for fault in response.faults))
         self.note_log_index(group, response.log_index)
         flags = response.results["flags"]
-        missing = [fault.item or 0 for fault in response.faults if fault.reason == Reason.BUCKET_MISSING]
-        elsewhere, short = (flags & ResultFlag.DECIDED_ELSEWHERE) != 0, (flags & ResultFlag.SHORT) != 0
-        return UndecidedRows(elsewhere, short, rows[missing])
+        missing_bucket_indexes = [fault.item or 0 for fault in response.faults if fault.reason == Reason.BUCKET_MISSING]
+        is_elsewhere, is_underfunded = (flags & ResultFlag.DECIDED_ELSEWHERE) != 0, (flags & ResultFlag.SHORT) != 0
+        return UndecidedRows(is_elsewhere, is_underfunded, rows[missing_bucket_indexes])
 
     def store_vectorized(self, rows: RowIndexes, driver: VectorizedDriver, driver_rows: RowIndexes) -> None:
-        """Store the results of the settled `rows`, which `driver` knows under the indexes `driver_rows`."""
+        """Store a vectorized driver's results for transfers with the batch indexes `rows` and driver indexes
+        `driver_rows`.
+        """
         self.results[rows] = _clear_conflict_details(driver.results(driver_rows))
         for index, driver_row in enumerate(driver_rows.tolist()) if driver.faults else ():
             if fault := driver.faults.get(driver_row):
@@ -140,21 +154,24 @@ class BatchResults:
     def store_general(
         self, rows: RowIndexes, driver: GeneralDriver, logged: TransactionState, *, replayed: bool
     ) -> None:
-        """Store the result of a general driver. If `replayed` is true, the rows are marked as replays in any case."""
-        own = driver.own
+        """Store the outcome of each leg of a transaction that `GeneralDriver` drove to the decision `logged`.
+
+        If `replayed` is true, the transfers are marked as replays in any case.
+        """
+        transaction = driver.own
         results = empty_results(len(rows))
-        results["outcome"], results["group"] = leg_outcomes(own, logged), logged.transaction.coordinator
-        if logged.transaction.rows == own.rows:
+        results["outcome"], results["group"] = leg_outcomes(transaction, logged), logged.transaction.coordinator
+        if logged.transaction.rows == transaction.rows:
             legs = np.arange(len(rows), dtype=np.uint64)
             results["position"], results["timestamp"] = logged.position + legs, logged.timestamp_ns + legs
             # A decision under another plan must come from an earlier attempt.
-            is_replay = replayed or driver.replayed or logged.transaction.digest != own.digest
+            is_replay = replayed or driver.replayed or logged.transaction.digest != transaction.digest
             results["flags"] = ResultFlag.REPLAYED if is_replay else 0
         self.results[rows] = _clear_conflict_details(results)
         self.note_log_indexes(driver.log_indexes)
 
     def store_refused_ids(self, rows: RowIndexes, refused: PlannedTransaction, reply: StepReply) -> None:
-        """Store the position and time at which the unused ids of a conflicting chain were recorded as refused."""
+        """Store the journal position and time at which a conflicting chain's unused ids were recorded as refused."""
         logged = reply.logged
         if logged is not None and logged.transaction.digest == refused.digest:
             legs = np.arange(len(rows), dtype=np.uint64)
@@ -166,7 +183,9 @@ class BatchResults:
             self.results["flags"][rows] = ResultFlag.REPLAYED if reply.on_record else 0
 
     def fail(self, rows: RowIndexes, fault: Fault) -> None:
-        """Give `rows` a fault, or mark them as stale if the fault is PLACEMENT_STALE."""
+        """Give the transfers at the indexes `rows` a fault, or mark them for rerouting if the fault is
+        PLACEMENT_STALE.
+        """
         self.results[rows] = empty_results(len(rows))
         if fault.reason == Reason.PLACEMENT_STALE:
             self.stale += rows.tolist()
@@ -174,11 +193,11 @@ class BatchResults:
             self._store_faults(rows, ((index, fault) for index in range(len(rows))))
 
     def fail_with_error(self, rows: RowIndexes, failed: CallFailed) -> None:
-        """Give `rows` the fault of a failed call."""
+        """Give the transfers at the indexes `rows` the fault of a failed call."""
         self.fail(rows, failed.fault)
 
     def _store_faults(self, rows: RowIndexes, faults: Iterable[tuple[int, Fault]]) -> None:
-        """Store faults, each paired with an index into `rows`. A row that may be on record gets an unknown outcome."""
+        """Store faults, each paired with an index into `rows`. A transfer that may be logged gets "outcome unknown"."""
         for index, fault in faults:
             row = int(rows[index])
             self.faults[row] = with_item_index(after_unknown(fault) if row in self.recorded else fault, row)
@@ -189,13 +208,15 @@ class BatchResults:
             self.log_indexes[group] = max(log_index, self.log_indexes.get(group, 0))
 
     def note_log_indexes(self, by_group: Mapping[int, int]) -> None:
-        """Record the log indexes of several groups."""
+        """Record, for several groups, the log index by which this batch's outcomes have been applied."""
         for group, log_index in by_group.items():
             self.note_log_index(group, log_index)
 
 
 def _clear_conflict_details(results: Results) -> Results:
-    """Clear the position, timestamp and flags of id conflicts, because those values describe the other transfer."""
+    """Clear the position, timestamp and flags of results that report a reused id, because they describe the other
+    transfer.
+    """
     for index in np.flatnonzero(
         (results["outcome"] >= FIRST_CONFLICT) & (results["outcome"] <= LAST_CONFLICT)
     ).tolist():
@@ -204,11 +225,16 @@ def _clear_conflict_details(results: Results) -> Results:
 
 
 class UndecidedRows(NamedTuple):
-    """The rows for which a group's response to a local post was not final."""
+    """The transfers that were sent to a single group and for which its response was not final."""
 
     elsewhere: npt.NDArray[np.bool_]
-    """A mask of the rows that another group coordinates, shape (n,)."""
+    """A mask of the transfers that another group coordinates, shape (n,)."""
     underfunded: npt.NDArray[np.bool_]
-    """A mask of the rows of transfers and chains for which a bucket was underfunded, shape (n,)."""
+    """A mask of the transfers, including whole chains, for which a split account's bucket was underfunded,
+    shape (n,).
+    """
     missing_bucket: RowIndexes
-    """The rows for which the group has no bucket yet. They have the fault BUCKET_MISSING."""
+    """The indexes of the transfers whose split account has no bucket in the group yet.
+
+    They have the fault BUCKET_MISSING.
+    """

@@ -27,20 +27,20 @@ from router.cross_group.classify import RowIndexes
 from router.cross_group.network import BatchContext
 
 IN_DOUBT_CLAIM_S: Final = 5.0
-"""How long an id with an unknown outcome stays claimed, because an abandoned request may still reach its group."""
+"""How long a transfer id stays claimed after an unknown outcome, because the request may still reach its group."""
 IN_DOUBT_CLAIMS_MAX: Final = 1 << 16
-"""The maximum number of claims retained for unknown outcomes. Further claims are released at once."""
+"""The maximum number of transfer ids that stay claimed after an unknown outcome. Further ids are released at once."""
 
 Sides = npt.NDArray[np.uint16]
-"""The debit group and credit group of each row, shape (n, 2)."""
+"""The debit group and credit group of each of `n` transfers, shape (n, 2)."""
 
 
 class ClaimResult(NamedTuple):
-    """The result of claiming the ids of a batch."""
+    """The result of marking a batch's transfer ids as in use in this router: the claim, and the ids already in use."""
 
     claim: "IdClaim"
     conflicts: dict[int, set[int]]
-    """Maps each row that could not be claimed to the groups of the transfer that holds, or may hold, its id."""
+    """Maps the index of each transfer whose id could not be claimed to the groups that have, or may have, that id."""
 
 
 class IdClaimRegistry:
@@ -51,29 +51,29 @@ class IdClaimRegistry:
         self.ids = ClaimedIds(int.from_bytes(os.urandom(8)))
         self.retained_rows = 0
         self.open: dict[int, IdClaim] = {}
-        """The open claims, keyed by their Python `id()`."""
+        """The claims on transfer ids that batches have not yet released, keyed by each claim's Python `id()`."""
 
     def claim(self, transfers: Words, sides: Sides) -> ClaimResult:
-        """Claim the ids of rows, shape (n, 16), for the groups in `sides`."""
-        hashes, refused = self.ids.claim(transfers, sides)
+        """Mark the ids of these transfers, shape (n, 16), as in use in the groups in `sides`, and report conflicts."""
+        hashes, refused_count = self.ids.claim(transfers, sides)
         claim = IdClaim(self, transfers, sides, hashes)
         self.open[id(claim)] = claim
-        return ClaimResult(claim, self._find_conflicts(claim) if refused else {})
+        return ClaimResult(claim, self._find_conflicts(claim) if refused_count else {})
 
     def _find_conflicts(self, claim: "IdClaim") -> dict[int, set[int]]:
-        """Examine the ids that were already claimed, and return the rows that have a real conflict.
+        """Examine the transfers whose ids were already in use, and return those that have a real conflict.
 
         An id is claimed after all if every other holder is the identical transfer or shares a group, because that group
-        detects the duplicate. A row that repeats a contested id within this batch always counts as a conflict.
+        detects the duplicate. A transfer that repeats a contested id within this batch always counts as a conflict.
         """
-        refused = np.flatnonzero(claim.hashes & CLAIM_REFUSED)
-        wanted, numbers = np.unique(claim.hashes[refused] & ~CLAIM_REFUSED, return_inverse=True)
+        refused_rows = np.flatnonzero(claim.hashes & CLAIM_REFUSED)
+        contested_hashes, numbers = np.unique(claim.hashes[refused_rows] & ~CLAIM_REFUSED, return_inverse=True)
         rows_by_id = defaultdict[int, list[int]](list)
-        for row, number in zip(refused.tolist(), numbers.tolist(), strict=True):
+        for row, number in zip(refused_rows.tolist(), numbers.tolist(), strict=True):
             rows_by_id[number].append(row)
         conflicts = defaultdict[int, set[int]](set)
         for other in self.open.values():
-            for number, other_row in other.find_rows(wanted):
+            for number, other_row in other.find_rows(contested_hashes):
                 groups = set(other.sides[other_row].tolist())
                 for row in rows_by_id[number]:
                     if (
@@ -84,24 +84,29 @@ class IdClaimRegistry:
         for first, *later_rows in rows_by_id.values():
             for row in later_rows:
                 conflicts[row] |= set(claim.sides[first].tolist())
-        harmless = np.setdiff1d(refused, list(conflicts))
-        if len(harmless):
-            claim.hashes[harmless] = self.ids.claim(claim.transfers[harmless], claim.sides[harmless], force=True)[0]
+        harmless_rows = np.setdiff1d(refused_rows, list(conflicts))
+        if len(harmless_rows):
+            claim.hashes[harmless_rows] = self.ids.claim(
+                claim.transfers[harmless_rows], claim.sides[harmless_rows], force=True
+            )[0]
         return dict(conflicts)
 
 
 class IdClaim:
-    """The ids that one batch has claimed and not yet released."""
+    """The transfer ids that one batch has marked as in use in this router and has not yet released."""
 
     def __init__(self, claims: IdClaimRegistry, transfers: Words, sides: Sides, hashes: npt.NDArray[np.uint64]) -> None:
         self.transfers, self.sides, self.hashes = transfers, sides, hashes
-        """The hash of each row's id, shape (n,), with the `CLAIM_REFUSED` bit set if the row holds no claim."""
+        """The hash of each transfer's id, shape (n,), with the `CLAIM_REFUSED` bit set if this batch does not hold the
+        id.
+        """
         self._claims = claims
 
     def find_rows(self, wanted: npt.NDArray[np.uint64]) -> Iterator[tuple[int, int]]:
-        """Yield (index into `wanted`, row) for the ids in `wanted` that this claim holds, once per pair of groups.
+        """Yield (index into `wanted`, index in the batch) for each transfer whose id is in `wanted` and held by this
+        claim.
 
-        `wanted` holds id hashes in ascending order.
+        `wanted` holds id hashes in ascending order. An id is reported once per pair of groups.
         """
         numbers = np.minimum(np.searchsorted(wanted, self.hashes), len(wanted) - 1)
         rows = np.flatnonzero(wanted[numbers] == self.hashes)
@@ -111,9 +116,9 @@ class IdClaim:
             yield from zip(numbers[rows[first]].tolist(), rows[first].tolist(), strict=True)
 
     def release(self, rows: RowIndexes | None = None, in_doubt: RowIndexes | None = None) -> None:
-        """Release the claims of `rows`, or of all rows.
+        """Release the ids of the transfers at the indexes `rows`, or of the whole batch, for use by other batches.
 
-        The rows in `in_doubt` have an unknown outcome and stay claimed for `IN_DOUBT_CLAIM_S`.
+        The transfers in `in_doubt` have an unknown outcome, and their ids stay claimed for `IN_DOUBT_CLAIM_S`.
         """
         if in_doubt is not None and len(in_doubt):
             self._retain(in_doubt)
@@ -132,17 +137,19 @@ class IdClaim:
             loop = asyncio.get_running_loop()
         except RuntimeError:  # The event loop has stopped, and its tasks are being cleaned up.
             return
-        claims, retained = self._claims, rows[(self.hashes[rows] & CLAIM_REFUSED) == 0]
-        if not len(retained) or claims.retained_rows + len(retained) > IN_DOUBT_CLAIMS_MAX:
+        claims, retained_rows = self._claims, rows[(self.hashes[rows] & CLAIM_REFUSED) == 0]
+        if not len(retained_rows) or claims.retained_rows + len(retained_rows) > IN_DOUBT_CLAIMS_MAX:
             return
-        claims.retained_rows += len(retained)
-        retained_claim = IdClaim(claims, self.transfers[retained], self.sides[retained], self.hashes[retained])
+        claims.retained_rows += len(retained_rows)
+        retained_claim = IdClaim(
+            claims, self.transfers[retained_rows], self.sides[retained_rows], self.hashes[retained_rows]
+        )
         claims.open[id(retained_claim)] = retained_claim
-        self.hashes[retained] |= CLAIM_REFUSED
+        self.hashes[retained_rows] |= CLAIM_REFUSED
         loop.call_later(IN_DOUBT_CLAIM_S, retained_claim.release_retained)
 
     def release_retained(self) -> None:
-        """Release a claim that was retained because its outcome was unknown."""
+        """Release transfer ids that stayed claimed for a while because their outcome was unknown."""
         self._claims.retained_rows -= len(self.hashes)
         self.release()
 
@@ -152,7 +159,7 @@ class IdClaim:
 # later.
 
 LOOKUP_IDS_MAX: Final = 256
-"""The maximum number of ids in one query, because the group reads each id's record separately."""
+"""The maximum number of transfer ids in one lookup request, because the group reads each id's record separately."""
 
 
 class IdConflict(NamedTuple):
@@ -169,29 +176,29 @@ class IdLookupResult(NamedTuple):
     conflicts: list[IdConflict]
     """The chains that cannot be posted because one of their ids is taken."""
     known_rows: Set[int]
-    """All rows whose ids those groups have on record, for the same transfer or a different one."""
+    """The batch indexes of all transfers whose ids the queried groups have logged, for the same transfer or another."""
 
 
 async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, Iterable[int]]) -> IdLookupResult:
-    """Look up ids in the groups that may have them on record for different transfers.
+    """Look up a batch's transfer ids in the groups that may have logged them for different transfers.
 
-    `groups_by_row` maps a row index to the groups to query. Raises `CallFailed`.
+    `groups_by_row` maps a transfer's index in the batch to the groups to query. Raises `CallFailed`.
     """
     in_other_groups = await _look_up_ids(context, groups_by_row)
-    others = {row: _choose_id_owner(logged) for row, logged in in_other_groups.items() if logged}
-    in_own_groups = await _look_up_ids(context, {row: set(context.sides[row].tolist()) for row in others})
+    other_states = {row: _choose_id_owner(logged) for row, logged in in_other_groups.items() if logged}
+    in_own_groups = await _look_up_ids(context, {row: set(context.sides[row].tolist()) for row in other_states})
     # If a row's own groups know its id, they detect the conflict themselves.
-    taken = {row: state for row, state in others.items() if row not in in_own_groups}
-    ends = np.append(chain_starts(context.transfers), len(context.transfers)) if taken else np.empty(0, np.int64)
+    owner_by_row = {row: state for row, state in other_states.items() if row not in in_own_groups}
+    ends = np.append(chain_starts(context.transfers), len(context.transfers)) if owner_by_row else np.empty(0, np.int64)
     conflicts = dict[int, IdConflict]()
-    for row, logged in sorted(taken.items()):
+    for row, logged in sorted(owner_by_row.items()):
         index = int(np.searchsorted(ends, row, side="right")) - 1
         conflicts.setdefault(index, IdConflict(np.arange(ends[index], ends[index + 1]), logged))
     return IdLookupResult(list(conflicts.values()), in_other_groups.keys())
 
 
 def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:
-    """Return the state of the transfer that owns an id.
+    """Of the states that several groups have logged under one id, return that of the transfer that owns the id.
 
     If all states are refusals for a conflict, the first is returned, because it also proves that the id is taken.
     """
@@ -203,7 +210,10 @@ def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:
 async def _look_up_ids(
     context: BatchContext, groups_by_row: Mapping[int, Iterable[int]]
 ) -> dict[int, list[TransactionState]]:
-    """Map each row whose id is on record in one of its listed groups to the states of the different transfers found."""
+    """Query the listed groups for each transfer's id, and return the ids that they have logged, by batch index.
+
+    Each value lists the states of different transfers with that id. It is empty if only the same transfer was found.
+    """
     rows_by_group = defaultdict[int, list[int]](list)
     for row, groups in groups_by_row.items():
         for group in groups:
@@ -223,8 +233,9 @@ async def _look_up_ids(
 async def _query_group(
     context: BatchContext, group: int, rows: RowIndexes
 ) -> list[tuple[int, TransactionState | None]]:
-    """Return the rows whose ids `group` has on record, each with the other transfer's state, or None if it is
-    the same.
+    """Query one group for transfer ids, and return a pair (batch index, state) for each id that it has logged.
+
+    The state is that of a different transfer with the id, or None if the group has logged the same transfer.
     """
     transfers, sides = context.transfers[rows], np.full((len(rows), 2), group, np.uint16)
     transfers[:, 15] &= ~LINKED_BIT
@@ -234,15 +245,17 @@ async def _query_group(
     responses = (await context.network.sender_of(group).send_with_retries(record, sent_as, context.deadline_s)).answers
     matches = list[tuple[int, TransactionState | None]]()
     for index in np.flatnonzero(responses.entries["state"]).tolist():
-        other = None
+        other_state = None
         if responses.entries["flags"][index] & OTHER_TRANSACTION or context.transfers[rows[index], 15] & LINKED_BIT:
             transaction = build_transaction(
                 transfers[index].tobytes(), TransactionPlan((LegGroups(group, group),), group)
             )
-            other = read_state(responses, index, transaction, group)
-            if other is not None and context.transfers[rows[index]].tobytes() in _split_rows(other.transaction.rows):
-                other = None
-        matches.append((int(rows[index]), other))
+            other_state = read_state(responses, index, transaction, group)
+            if other_state is not None and context.transfers[rows[index]].tobytes() in _split_rows(
+                other_state.transaction.rows
+            ):
+                other_state = None
+        matches.append((int(rows[index]), other_state))
     return matches
 
 

@@ -1,8 +1,8 @@
-"""Classifies the rows of a batch by posting path, using pure array functions.
+"""Classifies the transfers of a batch by posting path, using pure array functions.
 
-A *local* transfer or chain has every side in one group. A *batched* transfer is a single transfer between two groups,
-and is driven together with the batch's other such transfers. A chain of several legs that spans groups takes the
-*general* path.
+A *local* transfer or chain has every side in one group. A *batched* transfer is an unlinked transfer between two
+groups, and is driven together with the batch's other such transfers. A chain of several legs that spans groups takes
+the *general* path.
 """
 
 from itertools import pairwise
@@ -17,53 +17,67 @@ from engine.core.records import AMOUNT, AMOUNT_ALL, LAST_WORD, Flag, Kind, Words
 _BALANCING_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
 _AMOUNT_HIGH_WORD: Final = AMOUNT + 1
 _AMOUNT_ALL_HIGH: Final = AMOUNT_ALL >> 64
-"""The high word of `AMOUNT_ALL`. No other valid amount has it, because amounts are below 2^127."""
+"""The high 64 bits of `AMOUNT_ALL`, the amount that means "all that remains".
+
+No other valid amount has these bits, because amounts are below 2^127.
+"""
 _INTERNAL_ID: Final = (1 << 64) - 1
 """The first 64-bit word of the id of every system-owned account."""
 _INTERNAL: Final = np.uint64(_INTERNAL_ID)
 _NO_ROWS: Final = np.empty(0, np.int64)
 
 RowIndexes = npt.NDArray[np.int64]
-"""Indexes of rows in a batch, in ascending order."""
+"""Indexes of transfers in a batch, in ascending order."""
 
 
 class ClassifiedBatch(NamedTuple):
-    """The rows of a batch by posting path. Every row appears in exactly one field."""
+    """The indexes of a batch's transfers, sorted into one-group work, unlinked cross-group work and cross-group chains.
+
+    Every transfer appears in exactly one field.
+    """
 
     local: dict[int, RowIndexes]
-    """Maps each group to the rows of the transfers and chains that run entirely in that group."""
+    """Maps each group to the batch indexes of the transfers and chains that run entirely in that group."""
     batched: RowIndexes
-    """The rows of the single cross-group transfers."""
+    """The batch indexes of the unlinked cross-group transfers."""
     general: list[RowIndexes]
-    """The rows of each chain of several legs that spans groups."""
+    """For each chain of several legs that spans groups, the batch indexes of its legs."""
 
 
 def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> ClassifiedBatch:
-    """Classify a batch, shape (n, 16), given each row's debit group and credit group in `sides`, shape (n, 2)."""
+    """Sort a batch's transfers, shape (n, 16), into one-group work, unlinked cross-group work and cross-group chains.
+
+    `sides`, shape (n, 2), holds each transfer's debit group and credit group.
+    """
     if len(transfers) == 1:
         return _classify_single(sides)
     starts = chain_starts(transfers)
     lowest, highest = np.minimum(sides[:, 0], sides[:, 1]), np.maximum(sides[:, 0], sides[:, 1])
     if len(starts) == len(transfers):
         return ClassifiedBatch(_rows_by_group(lowest, lowest == highest), np.flatnonzero(lowest != highest), [])
-    legs = np.diff(starts, append=len(transfers))
-    local = np.minimum.reduceat(lowest, starts) == np.maximum.reduceat(highest, starts)
-    crosses = np.repeat(~local, legs)
-    is_single = np.repeat(legs == 1, legs)
-    general = [np.arange(starts[index], starts[index] + legs[index]) for index in np.flatnonzero(~local & (legs > 1))]
-    return ClassifiedBatch(_rows_by_group(lowest, ~crosses), np.flatnonzero(crosses & is_single), general)
+    leg_counts = np.diff(starts, append=len(transfers))
+    is_local = np.minimum.reduceat(lowest, starts) == np.maximum.reduceat(highest, starts)
+    is_cross_group = np.repeat(~is_local, leg_counts)
+    is_single = np.repeat(leg_counts == 1, leg_counts)
+    general_chains = [
+        np.arange(starts[index], starts[index] + leg_counts[index])
+        for index in np.flatnonzero(~is_local & (leg_counts > 1))
+    ]
+    return ClassifiedBatch(
+        _rows_by_group(lowest, ~is_cross_group), np.flatnonzero(is_cross_group & is_single), general_chains
+    )
 
 
 def exclude_rows(classified: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
-    """Return the classification without `rows`, which must consist of complete chains."""
+    """Return the classified batch without the transfers at the indexes `rows`, which must form complete chains."""
     if not len(rows):
         return classified
     local = {group: np.setdiff1d(path_rows, rows) for group, path_rows in classified.local.items()}
-    excluded = set(rows.tolist())
+    excluded_rows = set(rows.tolist())
     return ClassifiedBatch(
         {group: path_rows for group, path_rows in local.items() if len(path_rows)},
         np.setdiff1d(classified.batched, rows),
-        [path_rows for path_rows in classified.general if int(path_rows[0]) not in excluded],
+        [path_rows for path_rows in classified.general if int(path_rows[0]) not in excluded_rows],
     )
 
 
@@ -78,7 +92,10 @@ def split_by_key(rows: RowIndexes, keys: npt.NDArray[np.integer[Any]]) -> list[R
 
 
 def split_by_group_pair(rows: RowIndexes, sides: npt.NDArray[np.uint16]) -> list[RowIndexes]:
-    """Divide `rows` into one array per ordered pair of groups. `sides` covers the whole batch, shape (n, 2)."""
+    """Divide transfer indexes into one array per (debit group, credit group) pair.
+
+    `sides` holds those groups for the whole batch, shape (n, 2).
+    """
     if len(rows) <= 1:
         return [rows] if len(rows) else []
     return split_by_key(rows, sides[rows, 0].astype(np.int64) << 16 | sides[rows, 1])
@@ -92,7 +109,7 @@ def find_balancing_rows(transfers: Words) -> RowIndexes:
 
 
 def find_full_reversals(transfers: Words) -> RowIndexes:
-    """Return the rows of a batch, shape (n, 16), that reverse all that is left of their original transfer."""
+    """Return the indexes of the transfers, shape (n, 16), that reverse all that is left of their original transfer."""
     if len(transfers) == 1 and transfers.item(0, _AMOUNT_HIGH_WORD) != _AMOUNT_ALL_HIGH:
         return _NO_ROWS
     rows = np.flatnonzero(transfers[:, _AMOUNT_HIGH_WORD] == np.uint64(_AMOUNT_ALL_HIGH))
@@ -101,7 +118,7 @@ def find_full_reversals(transfers: Words) -> RowIndexes:
 
 
 def expand_to_chains(transfers: Words, rows: RowIndexes) -> RowIndexes:
-    """Return the indexes of all rows of the chains that contain any of `rows`."""
+    """Extend the transfer indexes in `rows` to include every leg of the chains that they belong to."""
     chains = np.cumsum(np.isin(np.arange(len(transfers)), chain_starts(transfers)))
     return np.flatnonzero(np.isin(chains, chains[rows]))
 

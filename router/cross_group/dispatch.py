@@ -1,6 +1,6 @@
-"""Dispatches each part of a batch to its posting path, runs the parts concurrently and collects results in row order.
+"""Sends each transfer of a batch along its posting path, and collects the results in the order of the batch.
 
-The package docstring describes the four paths.
+The paths (local, single transfer, vectorized and general) run concurrently. The package docstring describes them.
 """
 
 import asyncio
@@ -62,9 +62,12 @@ from router.split.map import SplitMap
 from router.split.shortfall_retry import IN_ANOTHER_BUCKET, OUT_OF_REACH, PULLS_MAX, ChainRelief, Unit, owing_units
 
 FEW_ROWS_MAX: Final = 8
-"""Up to this many cross-group transfers are divided by pair of groups, because the single-transfer path is cheaper."""
+"""A batch with at most this many unlinked cross-group transfers is divided by pair of groups.
+
+A transfer that is alone in its pair can then take the single-transfer path, which is cheaper than the vectorized path.
+"""
 PLAN_ATTEMPTS_MAX: Final = 8
-"""The maximum number of times that a transaction is planned, as groups reveal where its original transfers ran."""
+"""The maximum number of attempts to assign a transaction to groups, as they reveal where its original transfers ran."""
 NS_PER_S: Final = 1_000_000_000
 CONFLICT_POLL_S_MIN: Final = 0.005
 CONFLICT_POLL_S_MAX: Final = 0.1
@@ -85,11 +88,11 @@ funds.
 """
 
 GroupsToCheck: TypeAlias = dict[int, set[int]]
-"""Maps a row index to the groups that may have the row's id on record for a different transfer."""
+"""Maps a transfer's index in the batch to the groups that may have logged its id for a different transfer."""
 
 
 class BatchDispatcher:
-    """Posts one batch of valid rows, shape (n, 16), that contains only complete chains."""
+    """Posts one batch of valid transfers, shape (n, 16), to their groups. The batch contains only complete chains."""
 
     def __init__(
         self,
@@ -102,7 +105,7 @@ class BatchDispatcher:
         unfinished: BackgroundWork | None = None,
         runs: RunQueue | None = None,
     ) -> None:
-        """Place the rows in their groups without sending anything.
+        """Work out the groups of each transfer without sending anything.
 
         `deadline_s` is on the event loop's clock. `recent`, `claims`, `unfinished` and `runs` are shared by all batches
         of the router.
@@ -121,38 +124,43 @@ class BatchDispatcher:
 
     @property
     def sides(self) -> Sides:
-        """The debit group and credit group of each row, shape (n, 2)."""
+        """The debit group and credit group of each of the batch's `n` transfers, shape (n, 2)."""
         return self._sides
 
     def note_earlier_placement(self, sides: Sides) -> None:
-        """Record that an earlier attempt sent these rows to the groups in `sides` under a stale placement.
+        """Record that an earlier attempt sent these transfers to the groups in `sides`, under an outdated placement.
 
         An id that another transfer has used since then stays assigned to that transfer.
         """
         if self._recent:
-            own = np.delete(np.arange(len(sides)), list(self._recent.check_and_record(self._transfers, sides)))
-            self._recent.overwrite(self._transfers[own], self._sides[own])
+            own_rows = np.delete(np.arange(len(sides)), list(self._recent.check_and_record(self._transfers, sides)))
+            self._recent.overwrite(self._transfers[own_rows], self._sides[own_rows])
 
     async def run(self) -> BatchResults:
-        """Post the batch of a single caller. Every row ends with an outcome or a fault, or is marked as stale."""
-        if earlier := self._unfinished.find_running(self._transfers, self._sent_as.attempt):
-            return await self._run_parts(earlier, None, self._deadline_s)
-        classified = classify_batch(self._transfers, self._sides)
+        """Post the batch of a single caller.
+
+        Every transfer ends with an outcome or a fault, or is marked as routed by an outdated placement.
+        """
+        if running_rows := self._unfinished.find_running(self._transfers, self._sent_as.attempt):
+            return await self._run_parts(running_rows, None, self._deadline_s)
+        classified_batch = classify_batch(self._transfers, self._sides)
         claim, groups_to_check, contested_rows = self._claim_ids(_NO_ROWS)
         try:
-            await self._post(exclude_rows(classified, contested_rows))
+            await self._post(exclude_rows(classified_batch, contested_rows))
         finally:
             claim.release(None, self._rows_in_doubt())
         if len(contested_rows):  # These rows go last, because the conflicting transfer may be in this same batch.
-            await self._post_contested(classified, contested_rows, groups_to_check)
+            await self._post_contested(classified_batch, contested_rows, groups_to_check)
         return self._results
 
     async def run_shared(
         self, unfinished: BackgroundWork, on_partial: PartialResultsCallback | None = None
     ) -> BatchResults:
-        """Post a batch that several callers share, and give slow rows a retryable fault instead of waiting for them.
+        """Post a batch that several callers share, and give slow transfers a retryable fault instead of waiting for
+        them.
 
-        If some rows finish well before the others, `on_partial` is called with the results so far and those rows.
+        If some transfers finish well before the others, `on_partial` is called with the results so far and their
+        indexes.
         """
         self._unfinished, self._is_shared = unfinished, True
         return await self._run_parts(unfinished.find_running(self._transfers, self._sent_as.attempt), on_partial, None)
@@ -160,20 +168,24 @@ class BatchDispatcher:
     async def _run_parts(
         self, earlier: dict[int, BackgroundRow], on_partial: PartialResultsCallback | None, until_s: float | None
     ) -> BatchResults:
-        """Post the new rows and also wait for the rows that earlier requests started.
+        """Post the batch's new transfers, and also wait for those that earlier requests started and left running.
 
         See `BackgroundWork.wait_for_parts` for the arguments.
         """
         already_running = np.array(list(earlier), np.int64)
-        classified = exclude_rows(classify_batch(self._transfers, self._sides), already_running)
+        classified_batch = exclude_rows(classify_batch(self._transfers, self._sides), already_running)
         claim, groups_to_check, contested_rows = self._claim_ids(already_running)
-        parts = start_parts(self._plan_work(exclude_rows(classified, contested_rows), by_pair=True))
+        parts = start_parts(self._plan_work(exclude_rows(classified_batch, contested_rows), by_pair=True))
         for part in parts:
             part.task.add_done_callback(partial(self._end_part, claim, part.rows))
         if len(contested_rows):
             groups = {*self._sides[contested_rows].flat}.union(*groups_to_check.values())
             parts += start_parts(
-                [PostingWork(contested_rows, groups, self._post_contested(classified, contested_rows, groups_to_check))]
+                [
+                    PostingWork(
+                        contested_rows, groups, self._post_contested(classified_batch, contested_rows, groups_to_check)
+                    )
+                ]
             )
         report_partial = None if on_partial is None else partial(on_partial, self._results)
         return await self._unfinished.wait_for_parts(
@@ -191,45 +203,47 @@ class BatchDispatcher:
     async def _run_detached(
         self, rows: RowIndexes, start: "Callable[[BatchDispatcher], Awaitable[asyncio.Task[None] | None]]"
     ) -> None:
-        """Post some rows in a detached run that can continue after this request's deadline.
+        """Post some transfers through a separate dispatcher that can continue after this request's deadline.
 
-        Funding a bucket takes several round trips, and a retry may have no more time than this request had. The
-        detached run holds only these rows, because thousands of such runs can exist at once. `start` returns the task
-        that is still running at the deadline, or None.
+        Funding a bucket of a split account takes several round trips, and a retry may have no more time than this
+        request had. The detached dispatcher holds only these transfers, because thousands of such dispatchers can exist
+        at once. `start` returns the task that is still running at the deadline, or None.
         """
-        extended_deadline_s, unfinished, transfers = (
+        extended_deadline_s, background_work, transfers = (
             self._deadline_s + FUNDING_EXTENSION_S,
             self._unfinished,
             self._transfers[rows],
         )
-        detached = BatchDispatcher(
-            transfers, self._network, self._sent_as, extended_deadline_s, None, self._claims, unfinished
+        detached_dispatcher = BatchDispatcher(
+            transfers, self._network, self._sent_as, extended_deadline_s, None, self._claims, background_work
         )
-        detached._is_detached, continuing = True, None
+        detached_dispatcher._is_detached, running_task = True, None
         claim, _ = self._claims.claim(transfers, self._sides[rows])
         try:
-            continuing = await start(detached)
+            running_task = await start(detached_dispatcher)
         finally:
-            if continuing is None:
-                claim.release(None, detached._rows_in_doubt())
+            if running_task is None:
+                claim.release(None, detached_dispatcher._rows_in_doubt())
             else:
-                continuing.add_done_callback(lambda _: claim.release(None, detached._rows_in_doubt()))
-        unfinished_rows = self._results.merge_subset(rows, detached._results)
-        if continuing is None:
+                running_task.add_done_callback(lambda _: claim.release(None, detached_dispatcher._rows_in_doubt()))
+        unfinished_rows = self._results.merge_subset(rows, detached_dispatcher._results)
+        if running_task is None:
             return
-        is_full = unfinished.rows >= BACKGROUND_ROWS_MAX
+        is_full = background_work.rows >= BACKGROUND_ROWS_MAX
         if is_full:
-            continuing.cancel()
+            running_task.cancel()
         by_accounts = defaultdict[bytes, list[int]](list)
         for index in unfinished_rows.tolist():
             by_accounts[transfers[index, 2:6].tobytes()].append(index)
         for accounts, indexes in by_accounts.items():
             pending_fault = partial(self._network.splits.funds.hindrance, accounts[:16], accounts[16:])
             if not is_full:
-                unfinished.continue_in_background(
+                background_work.continue_in_background(
                     transfers,
-                    detached._results,
-                    RunningPart(np.array(indexes), {*detached._sides[indexes].flat}, continuing, pending_fault),
+                    detached_dispatcher._results,
+                    RunningPart(
+                        np.array(indexes), {*detached_dispatcher._sides[indexes].flat}, running_task, pending_fault
+                    ),
                 )
             self._results.fail(rows[indexes], pending_fault())
 
@@ -242,10 +256,10 @@ class BatchDispatcher:
     # ---- Ids that other groups may have on record ----
 
     def _claim_ids(self, already_running: RowIndexes) -> tuple[IdClaim, GroupsToCheck, RowIndexes]:
-        """Claim the ids of all rows except `already_running`.
+        """Mark the batch's transfer ids as in use in this router, except for the indexes in `already_running`.
 
-        Returns the claim, the groups that may have some of the ids for different transfers, and the rows of the chains
-        with such ids. Those rows are left unclaimed.
+        Returns the claim, the groups that may have some of the ids for different transfers, and the indexes of the
+        chains with such ids. The ids of those chains are left unclaimed.
         """
         earlier_groups = self._recent.check_and_record(self._transfers, self._sides) if self._recent else {}
         claim, conflicts = self._claims.claim(self._transfers, self._sides)
@@ -264,7 +278,7 @@ class BatchDispatcher:
     async def _post_contested(
         self, classified: ClassifiedBatch, contested_rows: RowIndexes, groups_to_check: GroupsToCheck
     ) -> None:
-        """Post the chains whose ids other groups may have on record.
+        """Post the chains whose ids other groups may have logged for different transfers.
 
         Those groups are queried first, and again for as long as a conflicting transfer is in progress.
         """
@@ -277,21 +291,23 @@ class BatchDispatcher:
                 groups_to_check.setdefault(int(contested_rows[index]), set()).update(
                     conflicts.get(index, ()), earlier_groups.get(index, ())
                 )
-            waiting = expand_to_chains(transfers, np.array(sorted(conflicts), np.int64)) if conflicts else _NO_ROWS
-            claim.release(waiting)
+            waiting_indexes = (
+                expand_to_chains(transfers, np.array(sorted(conflicts), np.int64)) if conflicts else _NO_ROWS
+            )
+            claim.release(waiting_indexes)
             try:
-                done, known_rows = await self._refuse_id_conflicts(
+                finished_rows, known_rows = await self._refuse_id_conflicts(
                     {row: groups_to_check[row] for row in contested_rows.tolist() if groups_to_check.get(row)}
                 )
-                claim.release(np.flatnonzero(np.isin(contested_rows, done)))
-                postable_rows = np.setdiff1d(np.delete(contested_rows, waiting), done)
+                claim.release(np.flatnonzero(np.isin(contested_rows, finished_rows)))
+                postable_rows = np.setdiff1d(np.delete(contested_rows, waiting_indexes), finished_rows)
                 if self._recent and len(new_rows := np.setdiff1d(postable_rows, known_rows)):
                     self._recent.overwrite(self._transfers[new_rows], self._sides[new_rows])
                 if len(postable_rows):
                     await self._post(self._restrict_to_rows(classified, postable_rows))
             finally:
                 claim.release(None, self._rows_in_doubt(contested_rows))
-            contested_rows = np.setdiff1d(contested_rows[waiting], done)
+            contested_rows = np.setdiff1d(contested_rows[waiting_indexes], finished_rows)
             if not len(contested_rows):
                 return
             if loop.time() + pause_s >= self._deadline_s:
@@ -301,8 +317,9 @@ class BatchDispatcher:
             pause_s = min(2 * pause_s, CONFLICT_POLL_S_MAX)
 
     def _rows_in_doubt(self, rows: RowIndexes | None = None) -> RowIndexes:
-        """Return the rows that have no outcome but may still be logged, as indexes into `rows` or into the
-        whole batch.
+        """Return the transfers that have no outcome but may still be logged.
+
+        The result holds indexes into `rows`, or into the whole batch if `rows` is None.
         """
         outcomes = self._results.results["outcome"]
         without_outcome = np.flatnonzero((outcomes if rows is None else outcomes[rows]) == 0)
@@ -315,29 +332,31 @@ class BatchDispatcher:
         claim.release(rows, rows[self._rows_in_doubt(rows)])
 
     def _plan_work(self, classified: ClassifiedBatch, *, by_pair: bool = False) -> list[PostingWork]:
-        """Return one unit of work for each part of a classified batch.
+        """Return the coroutines that post a batch: per group, per set of unlinked transfers and per cross-group chain.
 
-        With `by_pair`, the single transfers of each pair of groups are a unit that ends on its own, so that their
-        results can be reported before those of a slow group. These units still share one vectorized run.
+        With `by_pair`, the unlinked transfers of each pair of groups get a coroutine that ends on its own, so that
+        their results can be reported before those of a slow group. These coroutines still share one vectorized driver.
         """
         post = self._post_balancing if len(self._balancing) else self._local.post
-        works = [PostingWork(rows, {group}, post(group, rows)) for group, rows in classified.local.items()]
-        if len(batched := classified.batched):
+        posting_jobs = [PostingWork(rows, {group}, post(group, rows)) for group, rows in classified.local.items()]
+        if len(unlinked_rows := classified.batched):
             # A lookup of the split map can wait for a slow group, and must not hold up the other pairs.
-            by_pair |= len(batched) <= FEW_ROWS_MAX or bool(len(self._balancing) or len(self._full_reversals))
-            for part in split_by_group_pair(batched, self._sides) if by_pair else [batched]:
-                for rows in _divide_part(part, self._sides):
+            by_pair |= len(unlinked_rows) <= FEW_ROWS_MAX or bool(len(self._balancing) or len(self._full_reversals))
+            for row_subset in split_by_group_pair(unlinked_rows, self._sides) if by_pair else [unlinked_rows]:
+                for rows in _divide_part(row_subset, self._sides):
                     groups = set(
                         self._sides[rows[0]].tolist() if by_pair else _find_groups(self._sides.take(rows, axis=0))
                     )
-                    works.append(PostingWork(rows, groups, self._post_batched(rows, groups)))
-        works += [PostingWork(rows, {*self._sides[rows].flat}, self._post_general(rows)) for rows in classified.general]
-        return works
+                    posting_jobs.append(PostingWork(rows, groups, self._post_batched(rows, groups)))
+        posting_jobs += [
+            PostingWork(rows, {*self._sides[rows].flat}, self._post_general(rows)) for rows in classified.general
+        ]
+        return posting_jobs
 
     async def _refuse_id_conflicts(self, groups_to_check: GroupsToCheck) -> tuple[RowIndexes, RowIndexes]:
-        """Refuse the chains whose ids other groups have on record for different transfers.
+        """Refuse the chains whose ids other groups have logged for different transfers.
 
-        Returns the rows that are finished, and all rows whose ids those groups know.
+        Returns the indexes of the transfers that are finished, and those of all transfers whose ids those groups know.
         """
         if not groups_to_check:
             return _NO_ROWS, _NO_ROWS
@@ -345,35 +364,35 @@ class BatchDispatcher:
             id_conflicts, known_rows = await find_id_conflicts(self._context, groups_to_check)
             for conflict in id_conflicts:
                 sides = tuple(LegGroups(*side) for side in self._sides[conflict.rows].tolist())
-                own = build_transaction(
+                transaction = build_transaction(
                     self._transfers[conflict.rows].tobytes(), TransactionPlan(sides, sides[-1].credit)
                 )
-                driver = GeneralDriver(own, self._network.sender_of, self._sent_as, self._deadline_ns)
+                driver = GeneralDriver(transaction, self._network.sender_of, self._sent_as, self._deadline_ns)
                 self._results.store_general(conflict.rows, driver, conflict.logged, replayed=False)
                 await self._refuse_unused_ids(conflict.rows, driver, conflict.logged)
-        except CallFailed as failed:  # The lookup or the refusal is incomplete, so post none of these.
+        except CallFailed as error:  # The lookup or the refusal is incomplete, so post none of these.
             rows = expand_to_chains(self._transfers, np.array(sorted(groups_to_check)))
-            self._results.fail(rows, failed.fault)
+            self._results.fail(rows, error.fault)
             return rows, rows
         return np.concatenate([_NO_ROWS, *(conflict.rows for conflict in id_conflicts)]), np.array(
             sorted(known_rows), np.int64
         )
 
     async def _post_balancing(self, group: int, rows: RowIndexes) -> None:
-        """Post the rows of one group, some of which may be balancing transfers.
+        """Post transfers that run entirely in one group, some of which may be balancing transfers.
 
-        Balancing transfers that the group cannot validate from its own bucket are posted last.
+        Balancing transfers that the group cannot validate from its own bucket of a split account are posted last.
         """
         rows = await self._exclude_newly_split(rows, self._balancing, in_order=not self._is_shared)
         splits = self._network.splits
         balancing_rows, units = np.intersect1d(rows, self._balancing), list[Unit]()
         try:
             units = await owing_units(self._transfers, balancing_rows, group, splits, self._deadline_s)
-        except CallFailed as failed:
+        except CallFailed as error:
             self._results.fail(
-                postponed := self._rows_to_postpone(rows, balancing_rows, not self._is_shared), failed.fault
+                postponed_rows := self._rows_to_postpone(rows, balancing_rows, not self._is_shared), error.fault
             )
-            rows = _exclude_rows(rows, postponed)
+            rows = _exclude_rows(rows, postponed_rows)
         if len(rows := _exclude_rows(rows, np.concatenate([_NO_ROWS, *(unit.rows for unit in units)]))):
             await self._local.post(group, rows)
         if units:
@@ -386,44 +405,49 @@ class BatchDispatcher:
         coordinator, as in every other attempt. Raises `CallFailed`.
         """
         homes = LegGroups(*self._network.home_groups(self._transfers[rows])[0].tolist())
-        own = build_transaction(self._transfers[rows].tobytes(), TransactionPlan((homes,), group))
-        driver = GeneralDriver(own, self._network.sender_of, self._sent_as, self._deadline_ns)
+        transaction = build_transaction(self._transfers[rows].tobytes(), TransactionPlan((homes,), group))
+        driver = GeneralDriver(transaction, self._network.sender_of, self._sent_as, self._deadline_ns)
         try:
-            if not own.is_cross_group:
+            if not transaction.is_cross_group:
                 raise CallFailed(OUT_OF_REACH)
-            decided = await self._drive_with_funding(rows, driver, measures=True)
+            decision = await self._drive_with_funding(rows, driver, measures=True)
         finally:
             self._results.recorded.update(rows.tolist() if driver.may_be_on_record else ())
         self._network.background.schedule(len(rows), driver.finish)
-        self._results.store_general(rows, driver, decided, replayed=False)
+        self._results.store_general(rows, driver, decision, replayed=False)
 
     async def _exclude_newly_split(
         self, rows: RowIndexes, checked: RowIndexes, *, in_order: bool = False
     ) -> RowIndexes:
-        """Return the rows that may be sent under this batch's map of split accounts.
+        """Return the indexes in `rows` that may still be sent under this batch's map of split accounts.
 
-        `checked` are the rows that a group would judge by its own bucket alone, without answering SHORT. Such a row is
-        marked stale if one of its accounts was split after the map was read, and gets a fault if the lookup fails.
+        `checked` are the transfers that a group would validate against its own bucket alone, without reporting the
+        bucket as underfunded. Such a transfer is marked stale if one of its accounts was split after the map was read.
+        It gets a fault if the lookup fails.
         """
         rows_to_check = np.intersect1d(rows, checked)
         try:
-            newest, batch_map = await self._fetch_newest_map(self._transfers[rows_to_check]), self._network.splits.map
-        except CallFailed as failed:
-            self._results.fail(postponed := self._rows_to_postpone(rows, rows_to_check, in_order), failed.fault)
-            return _exclude_rows(rows, postponed)
-        newly_split = {split.account for split in newest.splits[len(batch_map) :]}
-        stale = [
+            newest_map, batch_map = (
+                await self._fetch_newest_map(self._transfers[rows_to_check]),
+                self._network.splits.map,
+            )
+        except CallFailed as error:
+            self._results.fail(postponed_rows := self._rows_to_postpone(rows, rows_to_check, in_order), error.fault)
+            return _exclude_rows(rows, postponed_rows)
+        newly_split = {split.account for split in newest_map.splits[len(batch_map) :]}
+        stale_rows = [
             row
             for row in rows_to_check.tolist()
             if any(self._transfers[row, word : word + 2].tobytes() in newly_split for word in (2, 4))
         ]
-        postponed = self._rows_to_postpone(rows, np.array(stale, np.int64), in_order)
-        self._results.stale += postponed.tolist()
-        return _exclude_rows(rows, postponed)
+        postponed_rows = self._rows_to_postpone(rows, np.array(stale_rows, np.int64), in_order)
+        self._results.stale += postponed_rows.tolist()
+        return _exclude_rows(rows, postponed_rows)
 
     def _rows_to_postpone(self, rows: RowIndexes, blocked: RowIndexes, in_order: bool) -> RowIndexes:
-        """Return the rows to postpone together with `blocked`: their whole chains and, if `in_order`, all later
-        rows.
+        """Return the indexes of the transfers to postpone because those in `blocked` cannot be sent now.
+
+        These are the complete chains of the blocked transfers and, if `in_order`, all later transfers in `rows`.
         """
         if not len(blocked):
             return blocked
@@ -431,7 +455,10 @@ class BatchDispatcher:
         return rows[rows >= chains[0]] if in_order else chains
 
     async def _fetch_newest_map(self, transfers: Words) -> SplitMap:
-        """Return a split map that includes every account of these rows that is split by now. Raises `CallFailed`."""
+        """Return a map of split accounts that is up to date for every account of these transfers.
+
+        Raises `CallFailed`.
+        """
         accounts = {transfers[row, word : word + 2].tobytes() for row in range(len(transfers)) for word in (2, 4)}
         return await self._network.splits.fetch_map(sorted(accounts), self._deadline_s)
 
@@ -441,15 +468,15 @@ class BatchDispatcher:
     # ---- The single-transfer path and the vectorized path ----
 
     async def _post_batched(self, rows: RowIndexes, groups: Set[int]) -> None:
-        """Post single cross-group transfers, which together touch `groups`."""
+        """Post unlinked cross-group transfers, which together touch `groups`."""
         if len(self._balancing) or len(self._full_reversals):
             rows = await self._exclude_newly_split(rows, np.union1d(self._balancing, self._full_reversals))
         for group in groups:
             try:
                 self._network.sender_of(group)
-            except CallFailed as failed:  # Reserve no money for a group that this router cannot reach.
+            except CallFailed as error:  # Reserve no money for a group that this router cannot reach.
                 touches_group = (self._sides[rows] == group).any(axis=1)
-                self._results.fail(rows[touches_group], failed.fault)
+                self._results.fail(rows[touches_group], error.fault)
                 rows = rows[~touches_group]
         if len(rows) == 1:
             await self._post_single(rows)
@@ -463,15 +490,15 @@ class BatchDispatcher:
     async def _post_single(self, rows: RowIndexes) -> None:
         participant, coordinator = self._sides[rows[0]].tolist()
         senders = SenderPair(self._network.sender_of(participant), self._network.sender_of(coordinator))
-        single = SingleTransferDriver(
+        single_driver = SingleTransferDriver(
             self._transfers[rows], senders, self._sent_as, self._deadline_ns, self._find_rerouted_rows
         )
-        if await single.drive_to_decision(self._deadline_s):
-            interval_s = RESERVATION_INTERVAL_S if single.opens_reservation else COMMIT_INTERVAL_S
-            self._network.background.schedule(single.rows_left, single.finish, interval_s)
-            self._results.store_single(int(rows[0]), single, coordinator)
+        if await single_driver.drive_to_decision(self._deadline_s):
+            interval_s = RESERVATION_INTERVAL_S if single_driver.opens_reservation else COMMIT_INTERVAL_S
+            self._network.background.schedule(single_driver.rows_left, single_driver.finish, interval_s)
+            self._results.store_single(int(rows[0]), single_driver, coordinator)
             return
-        driver = await single.to_vectorized(self._deadline_s)
+        driver = await single_driver.to_vectorized(self._deadline_s)
         await driver.drive_to_decision(
             self._deadline_s, partial(driver.schedule_final_steps, background=self._network.background)
         )
@@ -486,7 +513,11 @@ class BatchDispatcher:
         driver: VectorizedDriver,
         driver_rows: RowIndexes,
     ) -> None:
-        """Store the results of `part_rows[indexes]`, and start the general path for the rows that need it."""
+        """Store the results that a vectorized driver has reached, and start the general path for transfers that need
+        it.
+
+        `part_rows[indexes]` are the transfers' indexes in the batch, and `driver_rows` their indexes in the driver.
+        """
         rows = part_rows[indexes]
         self._results.store_vectorized(rows, driver, driver_rows)
         for index in np.flatnonzero(driver.is_general[driver_rows]).tolist():
@@ -494,16 +525,15 @@ class BatchDispatcher:
             handovers.create_task(self._post_general(rows[index : index + 1], replayed=replayed, begun=begun))
 
     async def _find_rerouted_rows(self, transfers: Words) -> npt.NDArray[np.bool_]:
-        """Return a mask of the rows that now run in one group, because an account was split after this batch's map was
-        read.
+        """Return a mask of the transfers that run in one group under the newest map of split accounts.
 
-        Raises `CallFailed`.
+        The mask is all false if this batch's own map is still the newest. Raises `CallFailed`.
         """
-        newest = await self._fetch_newest_map(transfers)
-        if newest is self._network.splits.map:
+        newest_map = await self._fetch_newest_map(transfers)
+        if newest_map is self._network.splits.map:
             return np.zeros(len(transfers), np.bool_)
         homes = self._network.home_groups(transfers)
-        by_map = newest.route_batch(transfers, homes).routed_by_map
+        by_map = newest_map.route_batch(transfers, homes).routed_by_map
         return np.zeros(len(transfers), np.bool_) if by_map is None else by_map
 
     # ---- The general path ----
@@ -511,27 +541,27 @@ class BatchDispatcher:
     async def _drive_with_funding(
         self, rows: RowIndexes, driver: GeneralDriver, *, measures: bool = False
     ) -> TransactionState:
-        """Drive a transaction to its decision, and fund any underfunded buckets on the way.
+        """Drive a transaction to its decision, and move money into any underfunded split-account buckets on the way.
 
-        Raises `CallFailed` or `OriginalElsewhere`. Only a detached run funds buckets; any other run raises
-        `BucketUnderfunded`.
+        Raises `CallFailed` or `OriginalElsewhere`. Only a dispatcher from `_run_detached` funds buckets; any other
+        raises `BucketUnderfunded`.
         """
-        relief = ChainRelief(driver, self._network.splits.funds, self._network.splits.read_remaining)
+        chain_funding = ChainRelief(driver, self._network.splits.funds, self._network.splits.read_remaining)
         is_known = partial(self._is_known, rows, driver.own.groups)
         try:
-            unfunded = await relief.find_reversal_buckets(self._network.splits, self._deadline_s)
-            if unfunded and not self._is_detached:
+            unfunded_buckets = await chain_funding.find_reversal_buckets(self._network.splits, self._deadline_s)
+            if unfunded_buckets and not self._is_detached:
                 raise BucketUnderfunded(driver.own, driver.own.coordinator, 0, 0)
             if measures:
-                await relief.measure(self._network.splits.map, self._deadline_s)
-            elif await relief.is_out_of_reach(self._network.splits, is_known, self._deadline_s):
+                await chain_funding.measure(self._network.splits.map, self._deadline_s)
+            elif await chain_funding.is_out_of_reach(self._network.splits, is_known, self._deadline_s):
                 raise CallFailed(IN_ANOTHER_BUCKET)
-            await relief.fund_reversal(unfunded, self._deadline_s)
-            return await self._retry_until_funded(driver, relief)
-        except CallFailed as failed:
-            raise driver.mark_in_doubt(failed) from failed
+            await chain_funding.fund_reversal(unfunded_buckets, self._deadline_s)
+            return await self._retry_until_funded(driver, chain_funding)
+        except CallFailed as error:
+            raise driver.mark_in_doubt(error) from error
         finally:
-            relief.done()
+            chain_funding.done()
 
     async def _retry_until_funded(self, driver: GeneralDriver, relief: ChainRelief) -> TransactionState:
         if not self._is_detached:
@@ -539,26 +569,24 @@ class BatchDispatcher:
         for _ in range(PULLS_MAX):
             try:
                 return await driver.drive_to_decision(self._deadline_s)
-            except BucketUnderfunded as caught:
-                underfunded = caught
-            ruling = await relief.relieve(underfunded, self._deadline_s)
-            is_measured = bool(driver.measured) and underfunded.transaction.digest == driver.own.digest
-            if ruling.verdict is Verdict.REFUSE:
-                await driver.refuse(
-                    underfunded.transaction, Outcome(underfunded.reason), underfunded.leg, self._deadline_s
-                )
-            elif is_measured and ruling.verdict is not Verdict.OUT_OF_REACH:
-                driver.measured[underfunded.group] = underfunded.reason, ruling
-            elif ruling.verdict is not Verdict.ASK_AGAIN:
-                await self._end_unfundable(driver, underfunded.transaction)
+            except BucketUnderfunded as error:
+                shortfall = error
+            funding_decision = await relief.relieve(shortfall, self._deadline_s)
+            is_measured = bool(driver.measured) and shortfall.transaction.digest == driver.own.digest
+            if funding_decision.verdict is Verdict.REFUSE:
+                await driver.refuse(shortfall.transaction, Outcome(shortfall.reason), shortfall.leg, self._deadline_s)
+            elif is_measured and funding_decision.verdict is not Verdict.OUT_OF_REACH:
+                driver.measured[shortfall.group] = shortfall.reason, funding_decision
+            elif funding_decision.verdict is not Verdict.ASK_AGAIN:
+                await self._end_unfundable(driver, shortfall.transaction)
         raise CallFailed(contended())
 
     async def _end_unfundable(self, driver: GeneralDriver, transaction: PlannedTransaction) -> None:
-        """End a transaction that cannot be funded under its plan.
+        """End a transaction for which the chosen bucket of a split account cannot be given enough money.
 
         If a group has prepared it, the transaction is aborted. Otherwise this raises `CallFailed`. A balancing transfer
-        whose account was split in the meantime gets a stale-placement fault, so that it is planned again with the
-        newest map.
+        whose account was split in the meantime gets a stale-placement fault, so that it is routed again with the newest
+        map.
         """
         if driver.states:
             await driver.refuse(transaction, Outcome.CHAIN_ABORTED, 0, self._deadline_s)
@@ -592,8 +620,9 @@ class BatchDispatcher:
             await self._run_detached(rows, continue_detached)
 
     async def _drive(self, rows: RowIndexes, redirected: bool, replayed: bool, begun: bool) -> None:
-        """Plan a transaction and drive it to its outcome, planning again whenever a group reveals an original's
-        plan.
+        """Assign a transaction's legs to groups and drive it to its outcome.
+
+        The assignment is repeated whenever a group reveals that an original transfer ran somewhere else.
         """
         planner = TransactionPlanner(
             self._transfers[rows].tobytes(), [LegGroups(*side) for side in self._sides[rows].tolist()]
@@ -613,7 +642,7 @@ class BatchDispatcher:
             try:
                 if planner.original_ids and driver.own.is_cross_group:
                     await self._ensure_participant_buckets(rows, driver.own)
-                decided = await self._drive_with_funding(rows, driver)
+                decision = await self._drive_with_funding(rows, driver)
             except OriginalElsewhere as elsewhere:
                 planner.record_originals(elsewhere.transaction)
                 continue
@@ -623,16 +652,17 @@ class BatchDispatcher:
             finally:
                 self._results.recorded.update(rows.tolist() if driver.may_be_on_record else ())
             self._network.background.schedule(len(rows), driver.finish)
-            self._results.store_general(rows, driver, decided, replayed=replayed)
-            await self._refuse_unused_ids(rows, driver, decided)
+            self._results.store_general(rows, driver, decision, replayed=replayed)
+            await self._refuse_unused_ids(rows, driver, decision)
             return
         raise CallFailed(ORIGINAL_CHANGING)
 
     async def _move_legs_to_original_buckets(self, rows: RowIndexes, planner: TransactionPlanner) -> None:
-        """Move a chain's legs onto the buckets where its original transfers ran.
+        """Move a chain's legs onto the split-account buckets that were used by the transfers it commits, releases or
+        reverses.
 
-        The legs stay at home if a home group that the new plan omits already has one of the ids, from another transfer
-        or from an earlier attempt. Raises `CallFailed`.
+        The legs stay in their home groups if a home group that the new plan omits already has one of the ids, from
+        another transfer or from an earlier attempt. Raises `CallFailed`.
         """
         accounts_off_home = planner.accounts_off_home()
         planner.moved_legs = (
@@ -648,7 +678,10 @@ class BatchDispatcher:
             self._recent.overwrite(self._transfers[rows], np.array(own.plan.sides, np.uint16))
 
     async def _is_known(self, rows: RowIndexes, groups: Collection[int]) -> bool:
-        """Return whether any of `groups` has the id of any of `rows` on record. Raises `CallFailed`."""
+        """Return whether any of `groups` has logged the id of any transfer at the indexes `rows`.
+
+        Raises `CallFailed`.
+        """
         return bool((await find_id_conflicts(self._context, dict.fromkeys(rows.tolist(), groups))).known_rows)
 
     async def _ensure_participant_buckets(self, rows: RowIndexes, own: PlannedTransaction) -> None:
@@ -664,9 +697,9 @@ class BatchDispatcher:
             id_words.tobytes() for id_words in self._transfers[rows, 2:6].reshape(-1, 2)[is_off_home.reshape(-1)]
         }
         splits, until_s = self._network.splits, self._deadline_s
-        newest = await splits.fetch_map(sorted(accounts), until_s)
-        split = sorted(account for account in accounts if account in newest)
-        await asyncio.gather(*(splits.ensure_buckets(group, split, until_s) for group in own.participants))
+        newest_map = await splits.fetch_map(sorted(accounts), until_s)
+        split_accounts = sorted(account for account in accounts if account in newest_map)
+        await asyncio.gather(*(splits.ensure_buckets(group, split_accounts, until_s) for group in own.participants))
 
     async def _refuse_unused_ids(self, rows: RowIndexes, driver: GeneralDriver, decided: TransactionState) -> None:
         """Record the unused ids of a chain with an id conflict as refused, in every group that their legs touch."""
@@ -679,25 +712,27 @@ class BatchDispatcher:
             sides = tuple(driver.own.plan.sides[leg] for leg in unused_legs)
             transfers = self._transfers[rows[unused_legs]]
             transfers[-1, 15] &= ~LINKED_BIT
-            unused = build_transaction(transfers.tobytes(), TransactionPlan(sides, sides[-1].credit))
-            refusal_driver = GeneralDriver(unused, self._network.sender_of, self._sent_as, self._deadline_ns)
+            unused_transaction = build_transaction(transfers.tobytes(), TransactionPlan(sides, sides[-1].credit))
+            refusal_driver = GeneralDriver(
+                unused_transaction, self._network.sender_of, self._sent_as, self._deadline_ns
+            )
             self._results.store_refused_ids(
-                rows[unused_legs], unused, await refusal_driver.refuse_unused_ids(self._deadline_s)
+                rows[unused_legs], unused_transaction, await refusal_driver.refuse_unused_ids(self._deadline_s)
             )
 
     async def _create_driver(self, planner: TransactionPlanner, redirected: bool) -> GeneralDriver:
-        own, network = planner.build_plan(), self._network
+        transaction, network = planner.build_plan(), self._network
         # An earlier attempt may have been planned when less was known, or before accounts moved.
-        if isinstance(own, PlanFault):
-            earlier = await find_earlier_attempt(
+        if isinstance(transaction, PlanFault):
+            earlier_driver = await find_earlier_attempt(
                 planner, network.sender_of, self._sent_as, self._deadline_s, self._deadline_ns
             )
-            if earlier is None:
-                raise CallFailed(plan_fault_to_error(own))
-            return earlier
-        driver = GeneralDriver(own, network.sender_of, self._sent_as, self._deadline_ns)
+            if earlier_driver is None:
+                raise CallFailed(plan_fault_to_error(transaction))
+            return earlier_driver
+        driver = GeneralDriver(transaction, network.sender_of, self._sent_as, self._deadline_ns)
         driver.mismatched_leg = planner.mismatched_leg
-        if planner.missing_leg is not None and (own.is_cross_group or redirected):
+        if planner.missing_leg is not None and (transaction.is_cross_group or redirected):
             await driver.refuse_missing_original(planner.missing_leg, self._deadline_s)
         return driver
 
@@ -711,7 +746,7 @@ def _find_groups(sides: Sides) -> list[int]:
 
 
 def _divide_part(rows: RowIndexes, sides: Sides) -> list[RowIndexes]:
-    """Divide rows equally if a request to one group would otherwise exceed `BATCHED_RUN_ROWS_MAX`."""
+    """Divide transfer indexes equally if one request to a group would otherwise exceed `BATCHED_RUN_ROWS_MAX`."""
     if len(rows) <= BATCHED_RUN_ROWS_MAX or all(
         np.bincount(groups).max() <= BATCHED_RUN_ROWS_MAX for groups in sides.take(rows, axis=0).T
     ):

@@ -1,6 +1,7 @@
-"""The general posting path, which plans one transaction and drives it with `engine.core.cross_group.driver`.
+"""The general posting path, which assigns one transaction's legs to groups and drives its two-phase commit.
 
 It handles cross-group chains of several legs, and any transfer that a faster path could not finish.
+`engine.core.cross_group.driver` chooses the steps.
 """
 
 import asyncio
@@ -40,13 +41,16 @@ from router.split.funds import Ruling, Verdict
 from router.split.map import SplitMap
 
 SenderLookup = Callable[[int], Sender]
-"""A function that returns the step sender for a group. It raises `CallFailed` if the router does not know the group."""
+"""A function that returns the sender of two-phase commit steps for a group.
+
+It raises `CallFailed` if the router does not know the group.
+"""
 
 
 class OriginalElsewhere(Exception):
-    """Raised if a group reports that an original transfer has a different plan than this transaction assumed.
+    """Raised if the transfer being committed, released or reversed ran in other groups than the router assumed.
 
-    The group has logged nothing for this transaction.
+    The group that reported this has logged nothing for the new transaction.
     """
 
     def __init__(self, transaction: PlannedTransaction) -> None:
@@ -55,19 +59,22 @@ class OriginalElsewhere(Exception):
 
 
 class BucketUnderfunded(Exception):
-    """Raised if a group's bucket of a split account cannot cover a step. The group has not logged the step."""
+    """Raised if a group's bucket of a split account has too little money for a two-phase commit step.
+
+    The group has not logged the step.
+    """
 
     def __init__(self, transaction: PlannedTransaction, group: int, leg: int, reason: int) -> None:
         super().__init__(f"the bucket in group {group} is underfunded")
         self.transaction = transaction
-        """The plan whose step was underfunded. It may be an earlier attempt's plan instead of the caller's own."""
+        """The transaction that the bucket could not fund. It may be an earlier attempt instead of the caller's own."""
         self.group, self.leg, self.reason = group, leg, reason
         self.is_begun = False
-        """Whether this request is the one that put the transaction on record in other groups."""
+        """Whether this request was the first to have other groups log the transaction, so that it is not a retry."""
 
 
 class StepReply(NamedTuple):
-    """One group's response to one step."""
+    """One group's response to one two-phase commit step."""
 
     logged: TransactionState | None
     on_record: bool
@@ -75,7 +82,7 @@ class StepReply(NamedTuple):
 
 
 class GeneralDriver:
-    """Drives one transaction under one plan, and stores the states that the groups report."""
+    """Drives the two-phase commit of one transfer or chain, and stores the states that its groups report."""
 
     def __init__(
         self, own: PlannedTransaction, sender_of: SenderLookup, sent_as: StepRequestOptions, deadline_ns: int
@@ -83,14 +90,14 @@ class GeneralDriver:
         """Create a driver without sending anything. Recovery workers may abort after the UTC time `deadline_ns`."""
         self.own, self.states = own, dict[int, TransactionState]()
         self.replayed: bool | None = None
-        """Whether the first reported state was already on record, which marks a retry.
+        """Whether the first group to report a state had logged the transaction before, which marks a retry.
 
         None until a group reports a state.
         """
         self.is_begun = False
-        """Whether a group has the transaction on record although no state was reported to this driver."""
+        """Whether a group has logged the transaction although no state was reported to this driver."""
         self._has_lost_response = False
-        """Whether a step got no response, so that its group may have logged it."""
+        """Whether a two-phase commit step got no response, so that its group may have logged it."""
         self.mismatched_leg: int | None = None
         """The index of a leg that names different accounts than its original transfer, but runs in the original's
         groups.
@@ -102,21 +109,23 @@ class GeneralDriver:
         """Called with a group's number whenever that group reports a state for the transaction."""
         self.log_indexes: dict[int, int] = {}
         self.measured = dict[int, tuple[int, Ruling]]()
-        """For a balancing transfer, maps a group to its underfunded reason and to the amount that the whole account
-        allows.
+        """For a balancing transfer on a split account, the amount that all buckets together allow, by group.
+
+        Each value pairs the outcome to report if the group's bucket is underfunded with the decision that holds the
+        amount.
         """
         self._transactions_by_digest = {own.digest: own}
         self._sender_of, self._sent_as, self._deadline_ns = sender_of, sent_as, deadline_ns
 
     async def drive_to_decision(self, deadline_s: float) -> TransactionState:
-        """Send steps until the decision may be reported to the caller, and return it.
+        """Send two-phase commit steps until the coordinator's decision may be reported to the caller, and return it.
 
         `deadline_s` is on the event loop's clock. Raises `CallFailed`, `OriginalElsewhere` or `BucketUnderfunded`. The
         method may be called again after `BucketUnderfunded`.
         """
         loop = asyncio.get_running_loop()
         since_s = loop.time()
-        while (decided := reportable_decision(self.own, self.states)) is None:
+        while (decision := reportable_decision(self.own, self.states)) is None:
             sent_s = loop.time()
             if await self._run_round(deadline_s):
                 since_s = loop.time()
@@ -124,13 +133,13 @@ class GeneralDriver:
                 groups = " and ".join(str(command.group) for command in next_steps(self.own, self.states))
                 message = f"group {groups} gave this chain no outcome within the deadline; retry with the same ids"
                 raise CallFailed(outcome_unknown(message))
-        return decided
+        return decision
 
     async def refuse(self, transaction: PlannedTransaction, reason: Outcome, leg: int, deadline_s: float) -> None:
-        """Have the coordinator of `chain` log a refusal, unless it already has a state for the id.
+        """Have the coordinator of `transaction` log a refusal, unless it already has a state for the id.
 
-        `chain` must be the plan that is on record, if there is one, because a group that has reserved under one plan
-        ignores an ABORT for another. Raises `CallFailed`.
+        If a group has logged the transaction, `transaction` must have the logged plan, because a group that has
+        prepared under one plan ignores an ABORT for another. Raises `CallFailed`.
         """
         command = StepCommand(Step.ABORT, transaction.coordinator, transaction, reason=reason, leg=leg)
         self._record_reply(command.group, await self._send_single(command, deadline_s))
@@ -170,7 +179,9 @@ class GeneralDriver:
         return replies[self.own.groups.index(self.own.coordinator)]
 
     def mark_in_doubt(self, failed: CallFailed) -> CallFailed:
-        """Return the error to report, changed to "outcome unknown" if an earlier step may have been logged."""
+        """Return the error to report, changed to "outcome unknown" if a group may have logged part of the
+        transaction.
+        """
         if not self.may_be_on_record or failed.fault.logged is Logged.UNKNOWN:
             return failed
         return CallFailed(
@@ -178,7 +189,10 @@ class GeneralDriver:
         )
 
     async def finish(self, deadline_s: float) -> None:
-        """Send the steps that remain after the caller's response. Recovery workers finish any step that fails."""
+        """Send the two-phase commit steps that remain after the caller's response.
+
+        Recovery workers finish any step that fails.
+        """
         try:
             while await self._run_round(deadline_s):
                 pass
@@ -186,26 +200,26 @@ class GeneralDriver:
             return  # The step belonged to a different transfer with the same id.
 
     async def _run_round(self, deadline_s: float) -> bool:
-        """Send the next steps concurrently, and return whether any known state changed."""
+        """Send the next two-phase commit steps concurrently, and return whether any group reported a new state."""
         commands = next_steps(self.own, self.states)
-        before = dict(self.states)
+        states_before = dict(self.states)
         replies = await asyncio.gather(
             *(self._send(command, deadline_s) for command in commands), return_exceptions=True
         )
         for command, reply in zip(commands, replies, strict=True):
             if isinstance(reply, StepReply):
                 self._record_reply(command.group, reply)
-        failed = [reply for reply in replies if isinstance(reply, BaseException)]
-        if failed:
+        errors = [reply for reply in replies if isinstance(reply, BaseException)]
+        if errors:
             self._has_lost_response |= any(
-                isinstance(error, CallFailed) and error.fault.logged is Logged.UNKNOWN for error in failed
+                isinstance(error, CallFailed) and error.fault.logged is Logged.UNKNOWN for error in errors
             )
-            raise self._choose_error(failed)
-        return self.states != before
+            raise self._choose_error(errors)
+        return self.states != states_before
 
     @property
     def may_be_on_record(self) -> bool:
-        """Whether any group has logged, or may have logged, a step of this transaction."""
+        """Whether any group has logged, or may have logged, a two-phase commit step of this transaction."""
         return self._is_on_record or self._has_lost_response
 
     @property
@@ -213,17 +227,17 @@ class GeneralDriver:
         return self.is_begun or bool(self.states)
 
     async def _send_single(self, command: StepCommand, deadline_s: float) -> StepReply:
-        """Send a single command outside a round, and apply `mark_in_doubt` to any error."""
+        """Send one two-phase commit step on its own, and raise any failure as `mark_in_doubt` converts it."""
         try:
             return await self._send(command, deadline_s)
-        except CallFailed as failed:
-            raise self.mark_in_doubt(failed) from failed
+        except CallFailed as error:
+            raise self.mark_in_doubt(error) from error
 
     async def _send(self, command: StepCommand, deadline_s: float) -> StepReply:
-        """Send one command and return the group's response.
+        """Send one two-phase commit step and return the group's response.
 
-        While no group has the transaction on record, the request carries its placement epoch, so that a stale plan is
-        rejected. Later steps are valid under any placement and are retried until the deadline.
+        Until a group has logged the transaction, the request carries its placement epoch, so that routing by an
+        outdated placement is rejected. Later steps are valid under any placement and are retried until the deadline.
         """
         if (
             command.group in self.measured
@@ -242,17 +256,17 @@ class GeneralDriver:
                 )
             else:
                 replies = await sender.send_once(record, self._sent_as, deadline_s)
-        except CallFailed as failed:
+        except CallFailed as error:
             refuses_ids = command.step is Step.ABORT and command.group != command.transaction.coordinator
             # A participant of an earlier release rejects this ABORT, because it cannot record the ids as refused.
-            if refuses_ids and failed.fault.reason == Reason.PLAN_DIFFERS:
+            if refuses_ids and error.fault.reason == Reason.PLAN_DIFFERS:
                 return StepReply(
                     TransactionState(command.transaction, State.TOMBSTONE, reason=command.reason, leg=command.leg),
                     False,
                     0,
                 )
             is_own = command.step is Step.RESERVE and command.transaction.digest == self.own.digest
-            if is_own and failed.fault.reason == Reason.PLACEMENT_STALE and self.mismatched_leg is not None:
+            if is_own and error.fault.reason == Reason.PLACEMENT_STALE and self.mismatched_leg is not None:
                 # The coordinator replaces this reason with the more precise one.
                 await self.refuse(self.own, Outcome.FOLLOWED_MISSING, self.mismatched_leg, deadline_s)
                 return StepReply(None, False, 0)
@@ -262,14 +276,16 @@ class GeneralDriver:
         if response["flags"] & SHORT:
             raise BucketUnderfunded(command.transaction, command.group, int(response["leg"]), int(response["reason"]))
         if response["flags"] & OTHER_TRANSACTION:
-            other = decode_transaction(responses.transactions)
-            if contains_original(other, self.own):
-                raise OriginalElsewhere(other)
+            other_transaction = decode_transaction(responses.transactions)
+            if contains_original(other_transaction, self.own):
+                raise OriginalElsewhere(other_transaction)
         logged = read_state(responses, 0, command.transaction, command.group)
         return StepReply(self._intern_transaction(logged), bool(response["flags"] & ON_RECORD), replies.log_index)
 
     def _intern_transaction(self, logged: TransactionState | None) -> TransactionState | None:
-        """Return the state with a canonical transaction object, because transactions compare by identity."""
+        """Return the group's state with one shared object per distinct transaction, because they compare by
+        identity.
+        """
         return (
             None
             if logged is None
@@ -287,7 +303,9 @@ class GeneralDriver:
             self.log_indexes[group] = max(reply.log_index, self.log_indexes.get(group, 0))
 
     def _choose_error(self, failed: list[BaseException]) -> BaseException:
-        """Choose the error to raise from a round, preferring an error that leaves the outcome unknown."""
+        """Choose which error of several concurrent requests to raise, preferring one that leaves the outcome
+        unknown.
+        """
         for error in failed:
             if not isinstance(error, CallFailed):
                 return error
@@ -296,9 +314,9 @@ class GeneralDriver:
 
 
 def _as_measured(command: StepCommand, reason: int, ruling: Ruling) -> StepCommand:
-    """Return the command with a balancing transfer's amount capped at the measured amount.
+    """Cap a balancing transfer's amount in `command` at the amount measured across the split account's buckets.
 
-    The reason is set only if it is needed, because earlier releases accept the step only without a reason.
+    The refusal reason is set only if it is needed, because earlier releases accept the step only without a reason.
     """
     amount_max = ruling.amount if ruling.verdict is Verdict.MOVE else requested_leg_amount(command.transaction, 0)
     reason = reason if command.step is Step.RESERVE or ruling.keeps else 0
@@ -310,21 +328,26 @@ def _ignore_group(_: int) -> None:
 
 
 class TransactionPlanner:
-    """Plans one caller's transaction, and refines the plan as groups reveal where its original transfers ran."""
+    """Assigns a transaction's legs to groups, and revises that plan as groups reveal where its original
+    transfers ran.
+    """
 
     def __init__(self, rows: bytes, sides: Iterable[LegGroups]) -> None:
         """Start from `sides`, which holds each leg's groups under the current placement."""
         self.rows, self._sides = rows, list(sides)
-        self._originals_within_chain = inner = originals_within_chain(rows)
+        self._originals_within_chain = originals_in_chain = originals_within_chain(rows)
         self.original_ids: Mapping[int, bytes] = {
-            leg: original_id for leg, original_id in original_ids(rows).items() if leg not in inner
+            leg: original_id for leg, original_id in original_ids(rows).items() if leg not in originals_in_chain
         }
         self._place_inner_dependents(self._sides)
         self.moved_legs = dict[int, LegGroups]()
-        """Independent legs that were moved from their home groups to a bucket. See `place_with_dependents`."""
+        """The new groups of legs that were moved to use the same split-account bucket as a commit, release or reversal.
+
+        The keys are leg indexes. See `place_with_dependents`.
+        """
         self._originals: dict[int, OriginalPlacement] = {}
-        self._accounts = {leg: _leg_account_bytes(rows, original) for leg, original in inner.items()}
-        """The two account ids of each dependent leg's original transfer."""
+        self._accounts = {leg: _leg_account_bytes(rows, original) for leg, original in originals_in_chain.items()}
+        """For each leg that commits, releases or reverses a transfer, the two account ids of that original transfer."""
 
     @property
     def leg_count(self) -> int:
@@ -340,19 +363,22 @@ class TransactionPlanner:
                 self._accounts[leg] = _leg_account_bytes(transaction.rows, leg_ids(transaction).index(original_id))
 
     def build_plan(self) -> PlannedTransaction | PlanFault:
-        """Build the plan from the known originals. An unknown original is assumed to be a single transfer."""
-        placed = self.moved_legs | {leg: original.side for leg, original in self._originals.items()}
-        sides = [placed.get(leg, side) for leg, side in enumerate(self._sides)]
+        """Assign the legs to groups, using the original transfers found so far, or return why that is impossible.
+
+        An original transfer that was not found is assumed to be unlinked.
+        """
+        placed_sides = self.moved_legs | {leg: original.side for leg, original in self._originals.items()}
+        sides = [placed_sides.get(leg, side) for leg, side in enumerate(self._sides)]
         self._place_inner_dependents(sides)
-        own = plan_transaction(self.rows, sides, self._originals or NO_ORIGINALS)
-        if self.missing_leg is None or not isinstance(own, PlanFault):
-            return own
+        transaction = plan_transaction(self.rows, sides, self._originals or NO_ORIGINALS)
+        if self.missing_leg is None or not isinstance(transaction, PlanFault):
+            return transaction
         return plan_for_refusal(self.rows, self._sides)
 
     def accounts_off_home(self) -> list[bytes]:
         """Return the accounts for which an original transfer ran outside the account's home group.
 
-        The result is empty if the chain has no independent leg, or if it is certain to be refused.
+        The result is empty if every leg is a commit, release or reversal, or if the chain is certain to be refused.
         """
         if len(self._originals) + len(self._originals_within_chain) == self.leg_count or (
             self.missing_leg,
@@ -378,7 +404,7 @@ class TransactionPlanner:
         side in the group where a single transfer between its accounts would run, because its own dependent transfers
         look for it there.
         """
-        buckets, joined = dict[bytes, int](), dict[int, LegGroups]()
+        buckets, moved_legs = dict[bytes, int](), dict[int, LegGroups]()
         for leg in (*sorted(self._originals, reverse=True), *range(self.leg_count)):
             accounts, homes = _leg_account_ids(self.rows, leg), self._sides[leg]
             if leg in self._originals:
@@ -387,34 +413,39 @@ class TransactionPlanner:
                 movable_side = 1 - choose_anchor_account(*map(splits.account_placement, accounts, homes))
                 group = buckets.get(accounts[movable_side], homes[movable_side])
                 if group != homes[movable_side] and splits.limited_side(accounts[movable_side]):
-                    joined[leg] = homes._replace(credit=group) if movable_side else homes._replace(debit=group)
-        return joined
+                    moved_legs[leg] = homes._replace(credit=group) if movable_side else homes._replace(debit=group)
+        return moved_legs
 
     def _place_inner_dependents(self, sides: list[LegGroups]) -> None:
-        """Give each leg whose original is in this chain the same groups as that original."""
+        """Give each leg that commits, releases or reverses an earlier leg of this chain the same groups as that leg."""
         for leg, original in self._originals_within_chain.items():
             sides[leg] = sides[original]
 
     @property
     def missing_leg(self) -> int | None:
-        """The index of the first leg whose original is unknown.
+        """The index of the first leg that commits, releases or reverses a transfer that has not been found.
 
         None if there is no such leg or the chain has only one leg.
         """
-        unknown = [leg for leg in self.original_ids if leg not in self._originals]
-        return unknown[0] if unknown and self.leg_count > 1 else None
+        unknown_legs = [leg for leg in self.original_ids if leg not in self._originals]
+        return unknown_legs[0] if unknown_legs and self.leg_count > 1 else None
 
     @property
     def mismatched_leg(self) -> int | None:
         """The index of the first leg that names different accounts than its original transfer, or None."""
         return min(
-            (leg for leg, named in self._accounts.items() if named != _leg_account_bytes(self.rows, leg)), default=None
+            (
+                leg
+                for leg, original_accounts in self._accounts.items()
+                if original_accounts != _leg_account_bytes(self.rows, leg)
+            ),
+            default=None,
         )
 
     def earlier_attempt_queries(self) -> list[tuple[int, PlannedTransaction]]:
-        """Return the (group, transaction) queries that find an earlier attempt.
+        """Return the (group, transaction) queries that find an earlier attempt to post the same transfers.
 
-        Whichever plan that attempt used, one of these groups has it on record.
+        However that attempt was routed, one of these groups has logged it.
         """
         originals = self._originals.values()
         groups = {group for side in (*self._sides, *(original.side for original in originals)) for group in side}
@@ -425,7 +456,10 @@ class TransactionPlanner:
         ]
 
     def original_queries(self) -> list[tuple[int, PlannedTransaction]]:
-        """Return the (group, transaction) queries that look for each unknown original in its accounts' home groups."""
+        """Return the (group, transaction) queries that look for the original transfers that have not been found yet.
+
+        Each original is looked up in the home groups of its accounts.
+        """
         return [
             (group, self._build_probe(leg, group))
             for leg in self.original_ids
@@ -434,7 +468,7 @@ class TransactionPlanner:
         ]
 
     def _build_probe(self, leg: int, group: int) -> PlannedTransaction:
-        """Build a dummy transaction with the id of a leg's original.
+        """Build a dummy transaction with the id of a leg's original transfer, in order to query a group for that id.
 
         A group that knows the id responds with the transaction that contains the original.
         """
@@ -454,7 +488,7 @@ def _leg_account_ids(rows: bytes, leg: int) -> tuple[bytes, bytes]:
 
 
 def plan_fault_to_error(fault: PlanFault) -> Fault:
-    """Convert a planning failure into the fault that the caller receives."""
+    """Convert the reason why a chain cannot be assigned to groups into the error that the caller receives."""
     return invalid(fault, PLAN_FAULT_MESSAGES[fault])
 
 
@@ -502,9 +536,9 @@ _STATES_WITHOUT_ORIGINAL: Final = REFUSED_STATES | {State.NONE, State.RELEASED}
 async def look_up_originals(
     planner: TransactionPlanner, sender_of: SenderLookup, sent_as: StepRequestOptions, deadline_s: float
 ) -> None:
-    """Look up each unknown original in its accounts' home groups, and pass the results to `planner`.
+    """Find the transfers that a transaction commits, releases or reverses, and tell `planner` where they ran.
 
-    Raises `CallFailed`.
+    Each original transfer that is still unknown is looked up in its accounts' home groups. Raises `CallFailed`.
     """
     probes = planner.original_queries()
     if not probes:

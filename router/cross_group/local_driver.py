@@ -32,21 +32,27 @@ from router.split.shortfall_retry import (
 )
 
 MISSING_BUCKET_ATTEMPTS_MAX: Final = 4
-"""The maximum number of attempts to post rows to a group that keeps reporting missing buckets."""
+"""The maximum number of attempts to post transfers to a group that keeps reporting a missing split-account bucket."""
 ORIGINAL_CHANGING: Final = outcome_unknown(
     "the original transfer of this chain is being changed by another request; retry with the same ids"
 )
 
 RedirectChains = Callable[[Sequence[RowIndexes]], Awaitable[None]]
-"""A function that drives chains, given by their rows, after a group reported that they have another coordinator."""
+"""A function that posts chains across groups after a group reported that they have another coordinator.
+
+Each chain is given by the batch indexes of its legs.
+"""
 FundBuckets = Callable[[int, list[Unit]], Awaitable[None]]
-"""A function that gives an outcome or a fault to transfers and chains for which a group's bucket was underfunded."""
+"""A function that finishes transfers and chains for which a group's bucket of a split account had too little money.
+
+Each of them ends with an outcome or a fault.
+"""
 PostAtHomeGroups = Callable[[int, RowIndexes], Awaitable[None]]
 """A function that posts a group's balancing transfer in its accounts' home groups. It raises `CallFailed`."""
 
 
 class LocalDriver:
-    """Posts the rows of one batch that run entirely in one group."""
+    """Posts those transfers and chains of a batch that run entirely in one group, without two-phase commit."""
 
     def __init__(
         self,
@@ -56,15 +62,15 @@ class LocalDriver:
         relieve: FundBuckets,
         at_homes: PostAtHomeGroups,
     ) -> None:
-        """Create the driver for one batch. The callbacks take over the rows that a group cannot decide alone."""
+        """Create the driver for one batch. The callbacks take over the transfers that a group cannot decide alone."""
         self._context, self._results, self._redirect, self._fund_buckets = context, answers, redirect, relieve
         self._post_at_homes = at_homes
 
     async def post(self, group: int, rows: RowIndexes) -> None:
-        """Post rows to `group`, and fund buckets where necessary, until each row has a result."""
-        underfunded = await self._post(group, rows)
-        if underfunded:
-            await self._fund_buckets(group, underfunded)
+        """Post transfers to `group`, and fund its split-account buckets where necessary, until each has a result."""
+        underfunded_units = await self._post(group, rows)
+        if underfunded_units:
+            await self._fund_buckets(group, underfunded_units)
 
     async def post_chain(self, rows: RowIndexes, own: PlannedTransaction) -> bool:
         """Post one chain to its only group, and return whether that group reported a different coordinator."""
@@ -72,82 +78,91 @@ class LocalDriver:
         response = await context.network.post_local(
             group, context.transfers[rows], context.deadline_s, self._split_epoch(rows)
         )
-        undecided = self._results.store_local(group, rows, response)
-        if undecided.underfunded.any():
-            await self._fund_buckets(group, self._underfunded_units(rows, undecided.underfunded))
-        return bool(undecided.elsewhere.any())
+        undecided_rows = self._results.store_local(group, rows, response)
+        if undecided_rows.underfunded.any():
+            await self._fund_buckets(group, self._underfunded_units(rows, undecided_rows.underfunded))
+        return bool(undecided_rows.elsewhere.any())
 
     async def fund_and_post(self, group: int, units: list[Unit], deadline_s: float) -> "asyncio.Task[None] | None":
-        """Fund the group's buckets for `units` and post them again. See `ShortUnits.settle` for the return value."""
+        """Move money into the group's split-account buckets for these transfers and chains, and post them again.
+
+        Returns the task that is still running at the deadline, or None.
+        """
         splits, fail = self._context.network.splits, self._results.fail_with_error
-        end = partial(self._apply_funding_decisions, group)
-        underfunded = ShortUnits(group, splits.funds, splits.read_remaining, self._post_again, end, fail)
-        return await underfunded.settle(units, deadline_s)
+        apply_decisions = partial(self._apply_funding_decisions, group)
+        shortfall_retry = ShortUnits(
+            group, splits.funds, splits.read_remaining, self._post_again, apply_decisions, fail
+        )
+        return await shortfall_retry.settle(units, deadline_s)
 
     async def _post(self, group: int, rows: RowIndexes) -> list[Unit]:
-        """Post rows, and return the transfers and chains for which a bucket was underfunded."""
-        pending, underfunded_units, context = rows, list[Unit](), self._context
+        """Post transfers to one group, and return the transfers and chains for which a split-account bucket was
+        underfunded.
+        """
+        pending_rows, underfunded_units, context = rows, list[Unit](), self._context
         for _ in range(MISSING_BUCKET_ATTEMPTS_MAX):
             try:
                 response = await context.network.post_local(
-                    group, context.transfers[pending], context.deadline_s, self._split_epoch(pending)
+                    group, context.transfers[pending_rows], context.deadline_s, self._split_epoch(pending_rows)
                 )
-            except CallFailed as failed:
-                self._results.fail(pending, failed.fault)
+            except CallFailed as error:
+                self._results.fail(pending_rows, error.fault)
                 break
-            if self._results.store_if_all_decided(group, pending, response):
+            if self._results.store_if_all_decided(group, pending_rows, response):
                 break
-            undecided = self._results.store_local(group, pending, response)
-            await self._redirect(_select_chains(context.transfers, pending, undecided.elsewhere))
-            underfunded_units += self._underfunded_units(pending, undecided.underfunded)
-            pending = undecided.missing_bucket
-            if not len(pending) or not await self._create_missing_buckets(group, pending):
+            undecided_rows = self._results.store_local(group, pending_rows, response)
+            await self._redirect(_select_chains(context.transfers, pending_rows, undecided_rows.elsewhere))
+            underfunded_units += self._underfunded_units(pending_rows, undecided_rows.underfunded)
+            pending_rows = undecided_rows.missing_bucket
+            if not len(pending_rows) or not await self._create_missing_buckets(group, pending_rows):
                 break
         return underfunded_units
 
     async def _post_again(self, group: int, units: Sequence[Unit], _: float) -> list[Unit]:
         rows = np.sort(np.concatenate([unit.rows for unit in units]))
         tries = {int(unit.rows[0]): unit.tries for unit in units}
-        underfunded = await self._post(group, rows)
-        for unit in underfunded:
+        underfunded_units = await self._post(group, rows)
+        for unit in underfunded_units:
             unit.tries = tries[int(unit.rows[0])]
-        return underfunded
+        return underfunded_units
 
     def _split_epoch(self, rows: RowIndexes) -> int:
-        """Return the split map's epoch if the map routed any of these rows, and otherwise 0."""
+        """Return the epoch (version) of the map of split accounts if it routed any of these transfers, and
+        otherwise 0.
+        """
         by_map = self._context.routed_by_map
-        placed = by_map is not None and bool(by_map[rows].any())
-        return self._context.network.splits.map.epoch if placed else 0
+        is_routed_by_map = by_map is not None and bool(by_map[rows].any())
+        return self._context.network.splits.map.epoch if is_routed_by_map else 0
 
     async def _create_missing_buckets(self, group: int, rows: RowIndexes) -> bool:
-        """Create the buckets that `group` is missing for these rows.
+        """Create the split-account buckets that `group` is missing for these transfers.
 
-        On failure, give the rows a fault and return False.
+        On failure, give the transfers a fault and return False.
         """
         splits, transfers = self._context.network.splits, self._context.transfers
         accounts = {transfers[row, word : word + 2].tobytes() for row in rows.tolist() for word in (2, 4)}
         try:
             split_accounts = [account for account in sorted(accounts) if account in splits.map]
             await splits.ensure_buckets(group, split_accounts, self._context.deadline_s)
-        except CallFailed as failed:
-            self._results.fail(rows, failed.fault)
+        except CallFailed as error:
+            self._results.fail(rows, error.fault)
             return False
         return True
 
     # ---- Underfunded buckets ----
 
     def _underfunded_units(self, rows: RowIndexes, underfunded: npt.NDArray[np.bool_]) -> list[Unit]:
-        """Return the transfers and chains among `rows` that the mask `underfunded` marks."""
+        """Return the transfers and chains among `rows` that the mask marks as having hit an underfunded bucket."""
         transfers = self._context.transfers
         return units_of(transfers, _select_chains(transfers, rows, underfunded), self._results.results)
 
     async def _apply_funding_decisions(
         self, group: int, units: Sequence[Unit], verdicts: Sequence[Ruling]
     ) -> list[Unit]:
-        """Apply the funding decisions: have `group` refuse each unit or post its measured amount.
+        """Have `group` refuse each underfunded transfer or chain, or post the amount measured across the buckets.
 
-        Returns the units that are still underfunded. `group` is used instead of the current placement, because a
-        dependent transfer runs where its original ran.
+        `verdicts` holds the decision for each. Returns those that are still underfunded. `group` is used instead of the
+        current placement, because a dependent transfer runs where its original ran.
         """
         single_refusals = [
             unit
@@ -158,45 +173,49 @@ class LocalDriver:
             single_refusals[first : first + REQUEST_ROWS_MAX]
             for first in range(0, len(single_refusals), REQUEST_ROWS_MAX)
         ]
-        done = set[int]().union(*await asyncio.gather(*(self._refuse_together(group, chunk) for chunk in chunks)))
-        ended = await asyncio.gather(
+        finished_rows = set[int]().union(
+            *await asyncio.gather(*(self._refuse_together(group, chunk) for chunk in chunks))
+        )
+        remaining_units = await asyncio.gather(
             *(
                 self._apply_funding_decision(group, unit, ruling)
                 for unit, ruling in zip(units, verdicts, strict=True)
-                if int(unit.rows[0]) not in done
+                if int(unit.rows[0]) not in finished_rows
             )
         )
-        return [unit for unit in ended if unit is not None]
+        return [unit for unit in remaining_units if unit is not None]
 
     async def _refuse_together(self, group: int, units: Sequence[Unit]) -> set[int]:
-        """Have a group refuse several single transfers in one request, and return the rows that are finished."""
-        rows, context, answers = np.concatenate([unit.rows for unit in units]), self._context, self._results
+        """Have a group refuse several unlinked transfers in one request, and return the indexes of those that are
+        finished.
+        """
+        rows, context, batch_results = np.concatenate([unit.rows for unit in units]), self._context, self._results
         reasons = np.array([unit.reason for unit in units], np.uint16)
         try:
             sender = context.network.sender_of(group)
-            refused = await refuse_alone(context.transfers[rows], reasons, sender, context.sent_as, context.deadline_s)
-        except CallFailed as failed:
-            answers.fail(rows, failed.fault)
+            refusals = await refuse_alone(context.transfers[rows], reasons, sender, context.sent_as, context.deadline_s)
+        except CallFailed as error:
+            batch_results.fail(rows, error.fault)
             return set(rows.tolist())
-        done = rows[refused.answered]
-        answers.results[done] = refused.results[refused.answered]
-        answers.note_log_index(sender.group, refused.log_index)
-        return set(done.tolist())
+        finished_rows = rows[refusals.answered]
+        batch_results.results[finished_rows] = refusals.results[refusals.answered]
+        batch_results.note_log_index(sender.group, refusals.log_index)
+        return set(finished_rows.tolist())
 
     async def _apply_funding_decision(self, group: int, unit: Unit, ruling: Ruling) -> Unit | None:
         rows, context = unit.rows, self._context
-        own = plan_in_one_group(context.transfers[rows].tobytes(), [LegGroups(group, group)] * len(rows))
+        transaction = plan_in_one_group(context.transfers[rows].tobytes(), [LegGroups(group, group)] * len(rows))
         try:
             if ruling.verdict is Verdict.OUT_OF_REACH or (ruling.keeps and self._balances_two_splits(rows)):
                 await self._post_at_homes(group, rows)
                 return None
-            if isinstance(own, PlanFault):
-                raise CallFailed(plan_fault_to_error(own))
-            driver = GeneralDriver(own, context.network.sender_of, context.sent_as, context.deadline_ns)
+            if isinstance(transaction, PlanFault):
+                raise CallFailed(plan_fault_to_error(transaction))
+            driver = GeneralDriver(transaction, context.network.sender_of, context.sent_as, context.deadline_ns)
             if ruling.verdict is Verdict.MOVE:
                 driver.measured[group] = unit.reason, ruling
             else:
-                await driver.refuse(own, Outcome(unit.reason), unit.leg, context.deadline_s)
+                await driver.refuse(transaction, Outcome(unit.reason), unit.leg, context.deadline_s)
             self._results.store_general(
                 rows, driver, await driver.drive_to_decision(context.deadline_s), replayed=False
             )
@@ -210,20 +229,21 @@ class LocalDriver:
         return None
 
     def _balances_two_splits(self, rows: RowIndexes) -> bool:
-        """Return whether a transfer balances two split accounts.
+        """Return whether a balancing transfer's amount depends on the balances of two split accounts.
 
-        Both buckets might then need to retain an amount, and a step can express that for only one bucket.
+        Both buckets might then need to retain an amount, and a two-phase commit step can express that for only one
+        bucket.
         """
         (leg,) = legs_of(self._context.transfers[rows].tobytes())
         return sum(draw.account in self._context.network.splits.map for draw in balanced(leg)) > 1
 
 
 def _select_chains(transfers: Words, rows: RowIndexes, wanted: npt.NDArray[np.bool_]) -> list[RowIndexes]:
-    """Return the rows of each chain that contains a row selected by the mask `wanted`."""
+    """Return the batch indexes of each chain that has a leg selected by the mask `wanted`."""
     if not wanted.any():
         return []
-    linked = (transfers[rows, 15] & LINKED_BIT) != 0
-    starts = np.flatnonzero(np.concatenate(([True], ~linked[:-1])))
-    chosen = np.logical_or.reduceat(wanted, starts)
+    is_linked = (transfers[rows, 15] & LINKED_BIT) != 0
+    starts = np.flatnonzero(np.concatenate(([True], ~is_linked[:-1])))
+    is_chosen = np.logical_or.reduceat(wanted, starts)
     ends = np.append(starts[1:], len(rows))
-    return [rows[starts[index] : ends[index]] for index in np.flatnonzero(chosen).tolist()]
+    return [rows[starts[index] : ends[index]] for index in np.flatnonzero(is_chosen).tolist()]

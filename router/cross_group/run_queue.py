@@ -1,6 +1,7 @@
-"""Combines parts of batches into vectorized runs, and reports to each part the results of its own rows.
+"""Combines unlinked cross-group transfers into *runs*, each of which one vectorized driver posts together.
 
-A part ends as soon as its own rows are settled, even if the run still waits for a slow group on behalf of other parts.
+A *part* is a set of such transfers from one batch. A part ends as soon as its own transfers have results, even if the
+run still waits for a slow group on behalf of other parts.
 
 The parts of one batch share a run if they arrive in the same turn of the event loop. Small calls of one caller are
 *merged* into a run as well, because a run and each of its log records have a high fixed cost. A call waits for others
@@ -28,39 +29,44 @@ from router.cross_group.single_transfer import TABLE
 from router.cross_group.vectorized_driver import RerouteCheck, VectorizedDriver
 
 BATCHED_RUN_ROWS_MAX: Final = 5000
-"""The maximum number of rows that one vectorized run sends to a group in one request.
+"""The maximum number of cross-group transfers that the vectorized driver sends to a group in one request.
 
-A larger part is divided equally, so that its first rows are decided while the last rows are still being prepared. The
+A larger set is divided equally, so that its first transfers are decided while the last are still being prepared. The
 limit exceeds half of a full batch, because every extra log record has a high fixed cost.
 """
 MERGED_CALL_ROWS_MAX: Final = 1000
-"""Larger calls are not merged, because they fill their own requests."""
+"""A call with more transfers than this is not merged with other calls, because it fills its own requests."""
 RUNS_IN_FLIGHT_MAX: Final = 2
-"""While this many runs with one key are in flight, further calls with that key wait and are then merged."""
+"""While this many vectorized drivers are busy with calls of one merge key, further such calls wait and are merged."""
 MERGE_WAIT_S_MAX: Final = 0.02
-"""The longest time for which a call waits to be merged, however many runs are in flight."""
+"""The longest time for which a call's cross-group transfers wait to be merged with those of other calls."""
 MERGE_TIMEOUT_S_MIN: Final = 1.0
-"""A call with less time than this until its deadline is not merged."""
+"""A call with less time than this until its deadline does not share cross-group requests with other calls."""
 DEADLINE_SPREAD_S_MAX: Final = 0.05
-"""The largest difference between the deadlines of merged calls. The run ends by the earliest deadline."""
+"""The largest difference between the deadlines of calls whose cross-group transfers are driven together.
+
+The shared work ends by the earliest deadline.
+"""
 _KIND_AND_FLAGS_MASK: Final = np.uint64(0xFFFF << 16)
 _PLAIN_POST: Final = np.uint64(Kind.POST << 16)
 
 
 class RunPart(NamedTuple):
-    """Single cross-group transfers of one batch, to be driven in a vectorized run."""
+    """Unlinked cross-group transfers of one batch, which a vectorized driver may post together with others."""
 
     context: BatchContext
     transfers: Words
-    """The part's rows, shape (n, 16)."""
+    """The `n` transfers to post, as 128-byte rows of shape (n, 16)."""
     sides: Sides
     reroutes: RerouteCheck
     on_settled: Callable[[RowIndexes, VectorizedDriver, RowIndexes], None]
-    """Called with newly settled rows: their indexes in the part, the driver, and their indexes in the driver."""
+    """Called when transfers get their results, with their indexes in `transfers`, the driver, and their indexes
+    in it.
+    """
 
 
 class _Member:
-    """A part in a run, with the future that its batch awaits."""
+    """One batch's transfers within a shared vectorized driver, with the future that the batch awaits."""
 
     def __init__(self, part: RunPart, first_row: int) -> None:
         self.part, self.first_row, self.unsettled_rows = part, first_row, len(part.transfers)
@@ -69,7 +75,7 @@ class _Member:
 
 
 class _Run:
-    """The parts that one `VectorizedDriver` drives together. Parts can join until the run starts."""
+    """The sets of transfers (`RunPart`) that one `VectorizedDriver` posts together. More can join until it starts."""
 
     def __init__(self) -> None:
         self.members: list[_Member] = []
@@ -87,7 +93,7 @@ class _Run:
         return self.rows + len(part.transfers) <= BATCHED_RUN_ROWS_MAX and spread_s <= DEADLINE_SPREAD_S_MAX
 
     async def join(self, part: RunPart) -> None:
-        """Add a part and wait until its rows are settled. Cancellation stops only the rows of this part."""
+        """Add a batch's transfers to this run and wait for their results. Cancellation stops only these transfers."""
         member = _Member(part, self.rows)
         self.members.append(member)
         self._earliest_deadline_s = min(self._earliest_deadline_s, part.context.deadline_s)
@@ -135,7 +141,7 @@ class _Run:
                     member.settled.set_result(None)
 
     def _release_members(self, task: "asyncio.Task[None]") -> None:
-        """Pass the run's cancellation or exception to the parts that are still waiting."""
+        """Pass the driver task's cancellation or exception to the batches that are still waiting for results."""
         error = None if task.cancelled() else task.exception()
         for member in self.members:
             if error is None:
@@ -145,26 +151,34 @@ class _Run:
 
 
 class RunQueue:
-    """Forms the vectorized runs of one router from parts with equal keys. Use it only on the event loop."""
+    """Combines the cross-group transfers of compatible calls, so that they share a vectorized driver and its requests.
+
+    Each router has one queue. Use it only on the event loop.
+    """
 
     def __init__(self) -> None:
         """Create an empty queue. No event loop is needed yet."""
         self._forming: dict[Hashable, tuple[_Run, asyncio.Handle]] = {}
-        """The run that each key's parts can still join, with the callback that starts it."""
+        """For each merge key, the set of transfers that is still being collected, and the callback that starts posting
+        it.
+        """
         self._runs_in_flight = Counter[Hashable]()
 
     async def drive(self, part: RunPart, merge_key: Hashable | None = None) -> None:
-        """Drive a part until all of its rows are settled.
+        """Post a batch's unlinked cross-group transfers, and wait until each has a result or needs another posting
+        path.
 
-        Without a `merge_key` (see `build_merge_key`), the part shares a run only with parts of its own batch.
+        Without a `merge_key` (see `build_merge_key`), they share a driver only with transfers of their own batch.
         """
         loop, key = asyncio.get_running_loop(), id(part.context) if merge_key is None else merge_key
         if key in self._forming and not self._forming[key][0].accepts(part):
             self._start(key)
         if key not in self._forming:
-            waits = merge_key is not None and self._runs_in_flight[key] >= RUNS_IN_FLIGHT_MAX
-            starter = loop.call_later(MERGE_WAIT_S_MAX, self._start, key) if waits else loop.call_soon(self._start, key)
-            self._forming[key] = _Run(), starter
+            must_wait = merge_key is not None and self._runs_in_flight[key] >= RUNS_IN_FLIGHT_MAX
+            start_handle = (
+                loop.call_later(MERGE_WAIT_S_MAX, self._start, key) if must_wait else loop.call_soon(self._start, key)
+            )
+            self._forming[key] = _Run(), start_handle
         await self._forming[key][0].join(part)
 
     def _start(self, key: Hashable) -> None:
@@ -182,11 +196,11 @@ class RunQueue:
 
 
 def build_merge_key(context: BatchContext, groups: Set[int]) -> Hashable | None:
-    """Return a key that is equal for calls that may share a run, or None if this call must run on its own.
+    """Return a key that is equal for calls whose cross-group transfers may be driven together, or None for no merging.
 
     `groups` are the groups that the call's cross-group transfers touch. They are part of the key, so that a call never
-    waits behind the runs of a slow group that it does not touch. A call with texts has its own `sender_of`, and
-    therefore its own key.
+    waits for a slow group that it does not touch. A call with descriptions or text references has its own `sender_of`,
+    and therefore its own key.
     """
     transfers, network = context.transfers, context.network
     if (

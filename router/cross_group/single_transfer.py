@@ -24,7 +24,10 @@ TABLE: Final[BatchedTable] = build_batched_table()
 _STEPS: Final[list[list[list[int]]]] = TABLE.step.tolist()
 _CAN_RESPOND: Final[list[list[list[bool]]]] = TABLE.can_respond.tolist()
 _FAMILIES: Final = {int(Kind.RESERVE): RESERVE_FAMILY, int(Kind.REVERSE): 2, int(Kind.COMMIT): 2}
-"""The table family of each transfer kind, as in `batched_families`. Kinds that are not listed are family 0."""
+"""For each transfer kind, the first index into the next-step lookup table, as in `batched_families`.
+
+Kinds that are not listed have index 0.
+"""
 _RESERVE, _DECIDE = int(Step.RESERVE), int(Step.DECIDE)
 _SUCCESS_STATES: Final[dict[int, tuple[int, ...]]] = {
     _RESERVE: (State.RESERVED,),
@@ -32,10 +35,10 @@ _SUCCESS_STATES: Final[dict[int, tuple[int, ...]]] = {
     Step.COMMIT: (State.COMMITTED,),
     Step.HOLD: (State.HELD,),
 }
-"""The states with which a group responds to each step in the successful case."""
+"""The states with which a group responds to each two-phase commit step in the successful case."""
 _KIND_SHIFT: Final = 16
 _STEP: Final = struct.Struct("<16s16sQIHHHHHBBQ")
-"""The layout of the `STEP` dtype as a struct."""
+"""The binary layout of one two-phase commit step (the `STEP` dtype) as a struct."""
 _NO_AMOUNTS: Final = np.empty(0, STEP_AMOUNT)
 
 if _STEP.size != STEP.itemsize:
@@ -43,14 +46,14 @@ if _STEP.size != STEP.itemsize:
 
 
 class SenderPair(NamedTuple):
-    """The step senders for a participant and a coordinator."""
+    """The senders of two-phase commit steps to a transfer's participant and to its coordinator."""
 
     participant: Sender
     coordinator: Sender
 
 
 class SingleTransferDriver:
-    """Drives one transfer between a participant and a coordinator."""
+    """Drives the two-phase commit of one transfer between a participant and a coordinator."""
 
     def __init__(
         self,
@@ -60,7 +63,7 @@ class SingleTransferDriver:
         deadline_ns: int,
         reroutes: RerouteCheck | None = None,
     ) -> None:
-        """Create a driver for one row, shape (1, 16). See `VectorizedDriver` for `deadline_ns` and `reroutes`."""
+        """Create a driver for one transfer, shape (1, 16). See `VectorizedDriver` for `deadline_ns` and `reroutes`."""
         self._transfers, self._senders, self._sent_as = transfers, senders, sent_as
         self._deadline_ns, self._reroutes = deadline_ns, reroutes
         self._sides = _cached_sides(senders.participant.group, senders.coordinator.group)
@@ -72,7 +75,7 @@ class SingleTransferDriver:
         self._responses: tuple[list[StepReplies | CallFailed], list[StepReplies | CallFailed]] = [], []
         """The responses received so far from the participant and from the coordinator."""
         self.position = self.timestamp = 0
-        """The journal position and timestamp of the decision."""
+        """The journal position and timestamp of the coordinator's decision."""
         self.log_indexes: dict[int, int] = {}
 
     @property
@@ -82,13 +85,13 @@ class SingleTransferDriver:
 
     @property
     def rows_left(self) -> int:
-        """1 if `finish` has a step to send, and otherwise 0."""
+        """The number of transfers, 1 or 0, for which `finish` still has a two-phase commit step to send."""
         return int(self._next_step != 0)
 
     async def drive_to_decision(self, deadline_s: float) -> bool:
-        """Send steps until POSTED may be reported. Return False if the caller must continue with `to_vectorized`.
+        """Send two-phase commit steps until POSTED may be reported, and return whether that point was reached.
 
-        `deadline_s` is on the event loop's clock.
+        After False, the caller must continue with `to_vectorized`. `deadline_s` is on the event loop's clock.
         """
         loop = asyncio.get_running_loop()
         while await self._send_next_step(deadline_s):
@@ -99,11 +102,14 @@ class SingleTransferDriver:
         return False
 
     async def finish(self, deadline_s: float) -> None:
-        """Send the steps that remain after the caller's response. Recovery workers finish any step that fails."""
+        """Send the two-phase commit steps that remain after the caller's response.
+
+        Recovery workers finish any step that fails.
+        """
         while self._next_step:
             if not await self._send_next_step(deadline_s):
-                run = await self.to_vectorized(deadline_s)
-                return await run.finish(np.arange(1), deadline_s)
+                driver = await self.to_vectorized(deadline_s)
+                return await driver.finish(np.arange(1), deadline_s)
         return None
 
     async def to_vectorized(self, deadline_s: float) -> VectorizedDriver:
@@ -115,7 +121,7 @@ class SingleTransferDriver:
             sender.group: _ReplayingSender(sender, responses)
             for sender, responses in zip(self._senders, self._responses, strict=True)
         }
-        run = VectorizedDriver(
+        driver = VectorizedDriver(
             self._transfers,
             self._sides.copy(),
             senders.__getitem__,
@@ -125,29 +131,29 @@ class SingleTransferDriver:
             self._reroutes,
         )
         for _ in range(len(self._responses[0]) + len(self._responses[1]) - 1):
-            await run.run_round(np.arange(1), deadline_s)
-        return run
+            await driver.run_round(np.arange(1), deadline_s)
+        return driver
 
     @property
     def _next_step(self) -> int:
-        """The next step to send, or 0 if there is none."""
+        """The next two-phase commit step to send, or 0 if there is none."""
         return _STEPS[self._family][self._participant_state][self._coordinator_state]
 
     async def _send_next_step(self, deadline_s: float) -> bool:
-        """Send the next step, and return whether the response was the usual successful one."""
+        """Send the next two-phase commit step, and return whether the response was the usual successful one."""
         step = self._next_step
         if step not in _SUCCESS_STATES:
             return False
-        decides = step == _DECIDE
-        sender, responses = self._senders[decides], self._responses[decides]
+        is_decide_step = step == _DECIDE
+        sender, responses = self._senders[is_decide_step], self._responses[is_decide_step]
         try:
             if self._participant_state:
                 sent_as = self._sent_as._replace(placement_epoch=ANY_PLACEMENT)
                 replies = await sender.send_with_retries(self._build_record(step), sent_as, deadline_s)
             else:
                 replies = await sender.send_once(self._build_record(step), self._sent_as, deadline_s)
-        except CallFailed as failed:
-            responses.append(failed)
+        except CallFailed as error:
+            responses.append(error)
             return False
         responses.append(replies)
         state, flags, _, _, _, position, timestamp, *_ = replies.answers.entries[0].item()
@@ -155,7 +161,7 @@ class SingleTransferDriver:
             return False
         if replies.log_index:
             self.log_indexes[sender.group] = max(replies.log_index, self.log_indexes.get(sender.group, 0))
-        if decides:
+        if is_decide_step:
             self._coordinator_state, self.position, self.timestamp = state, position, timestamp
         else:
             self._participant_state, self._prepared_ns = state, timestamp
@@ -163,8 +169,10 @@ class SingleTransferDriver:
 
     def _build_record(self, step: int) -> StepRecord:
         time_ns = self._deadline_ns if step == _RESERVE else max(self.timestamp, self._prepared_ns)
-        packed = _STEP.pack(*self._id_and_digest, time_ns, 0, 1, self._senders.coordinator.group, 0, 0, 1, step, 0, 0)
-        return StepRecord(self._transfers, np.frombuffer(packed, STEP), self._sides, _NO_AMOUNTS)
+        packed_step = _STEP.pack(
+            *self._id_and_digest, time_ns, 0, 1, self._senders.coordinator.group, 0, 0, 1, step, 0, 0
+        )
+        return StepRecord(self._transfers, np.frombuffer(packed_step, STEP), self._sides, _NO_AMOUNTS)
 
 
 class _ReplayingSender:
@@ -175,13 +183,15 @@ class _ReplayingSender:
         self.group = sender.group
 
     async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
-        """Return the next recorded response, or else send the steps once."""
+        """Return the group's next recorded response or, if none is left, send the two-phase commit steps once."""
         return self._replay_next() if self._responses else await self._sender.send_once(record, sent_as, deadline_s)
 
     async def send_with_retries(
         self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
     ) -> StepReplies:
-        """Return the next recorded response, or else send the steps with retries."""
+        """Return the group's next recorded response or, if none is left, send the two-phase commit steps with
+        retries.
+        """
         return (
             self._replay_next()
             if self._responses

@@ -1,4 +1,4 @@
-"""Sends protocol steps to a group, combining the steps of concurrent batches into shared requests.
+"""Sends two-phase commit steps to a group, combining the steps of concurrent batches into shared requests.
 
 Every step is idempotent, so a request can be retried until it gets a response or its deadline passes.
 """
@@ -28,21 +28,21 @@ from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions, sen
 from router.directory import ClusterDirectory
 
 REQUESTS_IN_FLIGHT_MAX: Final = 8
-"""The maximum number of concurrent requests to one group. Further steps wait and are then sent together."""
+"""The maximum number of concurrent requests to one group. Further two-phase commit steps wait and are sent together."""
 NEW_TRANSACTION_REQUESTS_MAX: Final = 4
 """The maximum number of concurrent requests that start new transactions.
 
 Under load, new transactions then wait in the router, where they reserve no money, and open transactions finish quickly.
 """
 NEW_TRANSACTION_ROWS_MAX: Final = 10_000
-"""No further request for new transactions starts while those in flight have at least this many rows."""
+"""No further request starts new cross-group transactions in a group while such requests carry this many transfers."""
 REQUEST_ROWS_TARGET: Final = 3072
-"""No more steps are added to a request after it has this many rows.
+"""No more two-phase commit steps are added to a request after it carries this many transfers.
 
 The steps of one call are never divided, so the target leaves room below a group's limit (`STEPS_MAX`).
 """
 WAITING_ROWS_MAX: Final = 1 << 17
-"""The maximum number of rows queued for one group.
+"""The maximum number of transfers whose two-phase commit steps may be queued for one group.
 
 Further callers get an overload fault, and nothing of theirs is sent.
 """
@@ -54,31 +54,37 @@ PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.2
 STUCK_PAUSE_S: Final = 0.02
 STUCK_PAUSE_DIVISOR: Final = 4
-"""An undecided step is retried after 1/N of the time waited so far, so that a long wait causes little load or delay."""
+"""A two-phase commit step that made no progress is retried after the time waited so far, divided by this number.
+
+A long wait then causes little load and little extra delay.
+"""
 
 logger = logging.getLogger(__name__)
 
 
 SendSteps = Callable[[StepRecord, StepRequestOptions, float], Awaitable[StepReplies]]
-"""A function that sends one request to a group by a deadline on the event loop's clock. It raises `CallFailed`."""
+"""A function that sends one request of two-phase commit steps to a group by a deadline on the event loop's clock.
+
+It raises `CallFailed`.
+"""
 
 
 class Sender(Protocol):
-    """The interface for sending steps to one group. `StepSender` is the main implementation."""
+    """The interface for sending two-phase commit steps to one group. `StepSender` is the main implementation."""
 
     group: int
 
     async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
-        """Send steps once and return the group's responses."""
+        """Send two-phase commit steps once and return the group's responses."""
 
     async def send_with_retries(
         self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
     ) -> StepReplies:
-        """Send steps, retrying until the group responds or the deadline passes."""
+        """Send two-phase commit steps, retrying until the group responds or the deadline passes."""
 
 
 async def wait_before_retry(since_s: float, sent_s: float, deadline_s: float) -> bool:
-    """Sleep before retrying steps that made no progress. Return False instead if there is no time for a retry.
+    """Sleep before retrying two-phase commit steps that made no progress. Return False if there is no time to retry.
 
     `since_s` is the time of the last progress and `sent_s` the time of the last request. All times are on the event
     loop's clock.
@@ -92,15 +98,15 @@ async def wait_before_retry(since_s: float, sent_s: float, deadline_s: float) ->
 
 
 def may_be_caller_specific(fault: Fault) -> bool:
-    """Return whether a group may have rejected a whole request because of only some of its steps.
+    """Return whether a group may have rejected a combined request because of only one caller's transfers.
 
-    The steps of each call must then be sent separately, so that one call's steps do not fail the others.
+    The two-phase commit steps of each call must then be sent separately, so that one call does not fail the others.
     """
     return fault.code == INVALID_ARGUMENT or (fault.reason == Reason.DISK_NEARLY_FULL and fault.logged is Logged.NO)
 
 
 class _PendingSteps:
-    """The steps of one call, waiting for the group's responses."""
+    """The two-phase commit steps of one call, waiting for the group's responses."""
 
     __slots__ = ("answered", "deadline_s", "is_sent", "record", "sent_as")
 
@@ -111,12 +117,12 @@ class _PendingSteps:
 
     @property
     def is_continuation(self) -> bool:
-        """Whether these steps continue transactions that a group already has on record."""
+        """Whether these two-phase commit steps continue transactions that a group has already logged."""
         return self.sent_as.placement_epoch == ANY_PLACEMENT
 
 
 class StepSender:
-    """Queues steps for one group and sends them in combined requests, giving priority to open transactions."""
+    """Queues two-phase commit steps for one group and sends them in combined requests, open transactions first."""
 
     def __init__(self, group: int, send: SendSteps) -> None:
         """Create an idle sender. `send` is called for up to `REQUESTS_IN_FLIGHT_MAX` requests at a time."""
@@ -124,7 +130,7 @@ class StepSender:
         self._send = send
         self._new_queue: deque[_PendingSteps] = deque()
         self._continuation_queue: deque[_PendingSteps] = deque()
-        """Queued steps of transactions that are already on record.
+        """Queued two-phase commit steps of transactions that a group has already logged.
 
         They are sent before the steps of new transactions.
         """
@@ -134,7 +140,7 @@ class StepSender:
         self._flushing = False
 
     async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
-        """Send steps once and return the group's responses. `deadline_s` is on the event loop's clock.
+        """Send two-phase commit steps once and return the group's responses. `deadline_s` is on the event loop's clock.
 
         Raises `CallFailed`, whose fault says whether anything may have been logged.
         """
@@ -142,21 +148,21 @@ class StepSender:
             raise CallFailed(
                 overloaded(f"{self._waiting_rows} steps are already queued for group {self.group}; slow down and retry")
             )
-        pending = _PendingSteps(record, sent_as, deadline_s)
-        (self._continuation_queue if pending.is_continuation else self._new_queue).append(pending)
+        pending_steps = _PendingSteps(record, sent_as, deadline_s)
+        (self._continuation_queue if pending_steps.is_continuation else self._new_queue).append(pending_steps)
         self._waiting_rows += len(record.rows)
         self._flush_soon()
         # `asyncio.timeout_at` would cost several times as much.
-        expiry = asyncio.get_running_loop().call_at(deadline_s, self._expire, pending)
+        expiry = asyncio.get_running_loop().call_at(deadline_s, self._expire, pending_steps)
         try:
-            return await pending.answered
+            return await pending_steps.answered
         finally:
             expiry.cancel()
 
     async def send_with_retries(
         self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
     ) -> StepReplies:
-        """Send steps, retrying until the group responds.
+        """Send two-phase commit steps, retrying until the group responds.
 
         Raises `CallFailed` at the deadline or if a retry cannot help.
         """
@@ -164,8 +170,8 @@ class StepSender:
         while True:
             try:
                 return await self.send_once(record, sent_as, deadline_s)
-            except CallFailed as failed:
-                is_retryable = failed.fault.retry_after_ms is not None and failed.fault.reason != Reason.PLACEMENT_STALE
+            except CallFailed as error:
+                is_retryable = error.fault.retry_after_ms is not None and error.fault.reason != Reason.PLACEMENT_STALE
                 if not is_retryable or loop.time() + pause_s >= deadline_s:
                     raise
             await asyncio.sleep(pause_s)
@@ -178,7 +184,7 @@ class StepSender:
             await asyncio.wait(self._requests)
 
     def _flush_soon(self) -> None:
-        """Schedule a flush for the next turn of the event loop, so that all steps queued in this turn share
+        """Schedule sending for the next turn of the event loop, so that all steps queued in this turn share
         requests.
         """
         if not self._flushing and len(self._requests) < REQUESTS_IN_FLIGHT_MAX:
@@ -187,11 +193,11 @@ class StepSender:
 
     def _flush(self) -> None:
         self._flushing = False
-        while len(self._requests) < REQUESTS_IN_FLIGHT_MAX and (waiting := self._next_queue()):
-            combined = self._next_request(waiting)
-            if combined:
-                self._count_new_transactions(combined, +1)
-                task = asyncio.create_task(self._run_request(combined))
+        while len(self._requests) < REQUESTS_IN_FLIGHT_MAX and (queue := self._next_queue()):
+            combined_steps = self._next_request(queue)
+            if combined_steps:
+                self._count_new_transactions(combined_steps, +1)
+                task = asyncio.create_task(self._run_request(combined_steps))
                 self._requests.add(task)
                 task.add_done_callback(self._on_request_done)
 
@@ -211,20 +217,23 @@ class StepSender:
             self._new_rows += sign * sum(len(pending.record.rows) for pending in combined)
 
     def _next_request(self, waiting: deque[_PendingSteps]) -> list[_PendingSteps]:
-        """Dequeue the steps for one request. They must have the same caller, placement epoch and attempt number."""
-        combined: list[_PendingSteps] = []
+        """Dequeue the two-phase commit steps for one request.
+
+        They must have the same caller, placement epoch and attempt number.
+        """
+        combined_steps: list[_PendingSteps] = []
         rows = 0
         while waiting and rows < REQUEST_ROWS_TARGET:
-            pending = waiting[0]
-            if combined and pending.sent_as != combined[0].sent_as:
+            pending_steps = waiting[0]
+            if combined_steps and pending_steps.sent_as != combined_steps[0].sent_as:
                 break
             waiting.popleft()
-            self._waiting_rows -= len(pending.record.rows)
-            if not pending.answered.done():  # Skip steps whose deadline has passed.
-                pending.is_sent = True
-                combined.append(pending)
-                rows += len(pending.record.rows)
-        return combined
+            self._waiting_rows -= len(pending_steps.record.rows)
+            if not pending_steps.answered.done():  # Skip steps whose deadline has passed.
+                pending_steps.is_sent = True
+                combined_steps.append(pending_steps)
+                rows += len(pending_steps.record.rows)
+        return combined_steps
 
     async def _run_request(self, combined: list[_PendingSteps]) -> None:
         try:
@@ -233,16 +242,20 @@ class StepSender:
             self._count_new_transactions(combined, -1)
 
     async def _deliver(self, combined: list[_PendingSteps]) -> None:
-        record = combined[0].record if len(combined) == 1 else join_steps([pending.record for pending in combined])
+        record = (
+            combined[0].record
+            if len(combined) == 1
+            else join_steps([pending_steps.record for pending_steps in combined])
+        )
         try:
-            deadline_s = max(pending.deadline_s for pending in combined) - DEADLINE_MARGIN_S
+            deadline_s = max(pending_steps.deadline_s for pending_steps in combined) - DEADLINE_MARGIN_S
             replies = await self._send(record, combined[0].sent_as, deadline_s)
-        except CallFailed as failed:
-            if may_be_caller_specific(failed.fault) and len(combined) > 1:
-                for pending in combined:
-                    await self._deliver([pending])
+        except CallFailed as error:
+            if may_be_caller_specific(error.fault) and len(combined) > 1:
+                for pending_steps in combined:
+                    await self._deliver([pending_steps])
             else:
-                _fail(combined, failed)
+                _fail(combined, error)
         except Exception:
             logger.exception("steps for group %d could not be sent", self.group)
             _fail(combined, CallFailed(outcome_unknown(f"steps for group {self.group} could not be sent")))
@@ -262,12 +275,14 @@ class StepSender:
 
 
 def _distribute_responses(combined: list[_PendingSteps], replies: StepReplies) -> None:
-    parts = [replies.answers]
+    responses_by_call = [replies.answers]
     if len(combined) > 1:
-        parts = split_step_responses(replies.answers, [len(pending.record.steps) for pending in combined])
-    for pending, part in zip(combined, parts, strict=True):
-        if not pending.answered.done():
-            pending.answered.set_result(StepReplies(part, replies.log_index))
+        responses_by_call = split_step_responses(
+            replies.answers, [len(pending_steps.record.steps) for pending_steps in combined]
+        )
+    for pending_steps, call_responses in zip(combined, responses_by_call, strict=True):
+        if not pending_steps.answered.done():
+            pending_steps.answered.set_result(StepReplies(call_responses, replies.log_index))
 
 
 def _fail(combined: list[_PendingSteps], failed: CallFailed) -> None:

@@ -1,12 +1,13 @@
-"""The vectorized posting path, which drives many single transfers between any groups as arrays.
+"""The vectorized posting path, which drives the two-phase commit of many unlinked transfers as arrays.
 
-The driver works in rounds. A round sends each group one request with the next step of all its rows, so the number of
-requests grows with the number of groups and not with the number of pairs. No Python object is created per transfer.
-The next step and the moment to respond come from the table in `engine.core.cross_group.batched_transactions`. A row
-that meets another transaction or an underfunded bucket is handed to `general_driver`.
+The driver works in rounds. A round sends each group one request with the next step of all its transfers, so the number
+of requests grows with the number of groups and not with the number of pairs. No Python object is created per transfer.
+The next step and the time to respond come from the table in `engine.core.cross_group.batched_transactions`. A transfer
+that meets another transaction with its id, or an underfunded bucket, is handed to `general_driver`.
 
-A round waits only briefly for a slow group. The other rows then continue, and the slow group's rows follow after it
-responds. A row is in at most one request at a time, so each row sees the same sequence of steps as it would alone.
+A round waits only briefly for a slow group. The other transfers then continue, and the slow group's transfers follow
+after it responds. A transfer is in at most one request at a time, so it sees the same sequence of steps as it would
+alone.
 """
 
 import asyncio
@@ -40,11 +41,14 @@ from router.cross_group.step_sender import STUCK_PAUSE_S, may_be_caller_specific
 
 ROUND_WAIT_S_MIN: Final = 0.01
 ROUND_WAIT_S_MAX: Final = 0.05
-"""After a round's first response, the other groups get as long again as that response took, within these limits."""
+"""The longest time to wait for the other groups after the first response to a round of concurrent requests.
+
+The wait equals the time that the first response took, but is at least `ROUND_WAIT_S_MIN`.
+"""
 PARTICIPANT: Final = 0
 COORDINATOR: Final = 1
 RESERVE_FAMILY: Final = 1
-"""The table family of RESERVE transfers (see `batched_families`)."""
+"""The first index into the next-step lookup table for transfers of kind RESERVE (see `batched_families`)."""
 _GOES_TO_COORDINATOR: Final = np.zeros(len(Step), np.bool_)
 _GOES_TO_COORDINATOR[[Step.DECIDE, Step.ABORT, Step.ASK]] = True
 _NONE, _RESERVE, _DECIDE, _ABORT = (np.uint8(step) for step in (Step.NONE, Step.RESERVE, Step.DECIDE, Step.ABORT))
@@ -58,16 +62,16 @@ _GROUP_BITS: Final = 16
 _NO_REASON: Final = np.uint16(0)
 _CARRIES_AMOUNTS: Final = np.zeros(len(Step), np.bool_)
 _CARRIES_AMOUNTS[[Step.DECIDE, Step.COMMIT, Step.HOLD]] = True
-"""Indexed by `Step`: whether the step carries the amounts that the other group prepared or decided."""
+"""Indexed by two-phase commit `Step`: whether it carries the amounts that the other group prepared or decided."""
 _CARRIES_DECISION_TIME: Final = np.zeros(len(Step), np.bool_)
 _CARRIES_DECISION_TIME[[Step.COMMIT, Step.HOLD]] = True
-"""Indexed by `Step`: whether the step carries the time of the decision."""
+"""Indexed by two-phase commit `Step`: whether it carries the time of the coordinator's decision."""
 _TOOK_EFFECT: Final = np.zeros(len(State), np.bool_)
 _TOOK_EFFECT[[State.POSTED, State.HELD]] = True
 
 
 class _Action(IntEnum):
-    """The next action for a row. Rows share a request only if they have the same action and the same group."""
+    """What to send next for a cross-group transfer. Only transfers with the same action and group share a request."""
 
     BEGIN = 0
     """Send a step to the participant for a row that no group has on record. It checks the placement epoch."""
@@ -80,7 +84,7 @@ class _Action(IntEnum):
 
 
 class _Request(NamedTuple):
-    """The rows for one request to one group, sorted by each row's other group."""
+    """The indexes of the transfers in one request to one group, sorted by each transfer's other group."""
 
     action: _Action
     group: int
@@ -88,7 +92,7 @@ class _Request(NamedTuple):
 
 
 class _InFlight(NamedTuple):
-    """The rows of a request in flight, with the number and the start time of its round."""
+    """The indexes of the transfers in a request in flight, with the number and start time of its round of requests."""
 
     rows: RowIndexes
     group: int | None
@@ -98,17 +102,17 @@ class _InFlight(NamedTuple):
 
 
 RerouteCheck = Callable[[Words], Awaitable[npt.NDArray[np.bool_]]]
-"""A function that returns a mask of the rows, shape (n, 16), that the newest split map routes differently.
+"""A function that returns a mask of the transfers, shape (n, 16), that a recent account split routes differently.
 
 It raises `CallFailed`.
 """
 
 
 class VectorizedDriver:
-    """Drives n single transfers, each between its own participant and its own coordinator.
+    """Drives the two-phase commit of `n` unlinked transfers, each with its own participant and coordinator.
 
-    All arrays are indexed by row. A row is *settled* after it has an outcome or a fault, or is marked in `is_general`
-    or `is_stale`.
+    All arrays have one row per transfer. A row is *settled* after it has an outcome or a fault, or is marked in
+    `is_general` or `is_stale`.
     """
 
     def __init__(
@@ -122,12 +126,12 @@ class VectorizedDriver:
         reroutes: "RerouteCheck | None" = None,
         part_ends: Sequence[int] = (),
     ) -> None:
-        """Create a driver for rows of shape (n, 16) without sending anything.
+        """Create a driver for transfers of shape (n, 16) without sending anything.
 
-        `sides`, shape (n, 2), holds each row's participant and coordinator. After the UTC time `deadline_ns`, recovery
-        workers may abort a transaction of three or more groups. `reroutes` checks whether a missing original is
-        explained by a recent account split. If the rows come from several calls, `part_ends` holds the index after each
-        call's last row.
+        `sides`, shape (n, 2), holds each transfer's participant and coordinator. `deadline_ns` is the abort deadline in
+        UTC (see the package docstring). `reroutes` checks whether a missing original transfer is explained by a recent
+        account split. If the transfers come from several calls, `part_ends` holds the index after each call's last
+        transfer.
         """
         self._reroutes, self._part_ends = reroutes, part_ends
         count = len(transfers)
@@ -141,68 +145,73 @@ class VectorizedDriver:
         self._amounts = np.repeat(transfers[None, :, 6:8], 2, axis=0)
         self._given_back = np.zeros((2, count, 2), np.uint64)
         self._amounts_as_requested = True
-        """Whether every amount reported so far equals the requested amount."""
+        """Whether every amount that the groups have prepared or decided so far equals the amount that the caller
+        requested.
+        """
         self._is_active = np.ones(count, np.bool_)
         self.replayed = np.zeros(count, np.bool_)
-        """For each row, whether the first reported state was already on record for the same transfer, which marks a
-        retry.
-        """
+        """For each transfer, whether the first group to report a state had logged it before, which marks a retry."""
         self._newly_logged = np.zeros(count, np.bool_)
-        """For each row, whether the first reported state was newly logged."""
+        """For each transfer, whether the first group to report a state logged it because of this driver's request."""
         self.positions = np.zeros(count, np.uint64)
         self.timestamps = np.zeros(count, np.uint64)
-        """The time of each row's decision."""
+        """For each transfer, the time of the coordinator's decision, in nanoseconds."""
         self._prepared_ns = np.zeros(count, np.uint64)
-        """The time at which the participant prepared each row."""
+        """For each transfer, the time at which the participant prepared it, in nanoseconds."""
         self._progress_s = np.zeros(count)
-        """The time at which each row's request last made progress, on the event loop's clock."""
+        """For each transfer, the time at which its request last made progress, on the event loop's clock."""
         self.is_general = np.zeros(count, np.bool_)
-        """For each row, whether it needs the general path, because it met another transaction or an underfunded
-        bucket.
+        """For each transfer, whether `general_driver` must take it over.
+
+        That is the case if a group reported another transaction or an underfunded bucket of a split account.
         """
         self._misses_original = np.zeros(count, np.bool_)
-        """For each row, whether the participant reported a missing original that `_reroute` has yet to check."""
+        """For each transfer, whether the participant reported its original transfer missing and `_reroute` must check
+        why.
+        """
         self.is_stale = np.zeros(count, np.bool_)
-        """For each row, whether it was routed by an outdated placement or split map."""
+        """For each transfer, whether it was routed by an outdated placement or an outdated map of split accounts."""
         self.faults: dict[int, Fault] = {}
         self.log_indexes: dict[int, int] = {}
 
     async def drive_to_decision(self, deadline_s: float, on_settled: Callable[[RowIndexes], None]) -> None:
-        """Send steps until every row is settled. `deadline_s` is on the event loop's clock.
+        """Send two-phase commit steps until every transfer has an outcome or a fault, or must be posted another way.
 
-        `on_settled` is called with the newly settled rows after each round, and receives every row exactly once.
+        `deadline_s` is on the event loop's clock. After each round, `on_settled` is called with the indexes of the
+        transfers that have just reached that point. It receives every index exactly once.
         """
-        loop, ready, round_number = asyncio.get_running_loop(), np.arange(len(self.transfers)), 0
+        loop, ready_rows, round_number = asyncio.get_running_loop(), np.arange(len(self.transfers)), 0
         self._progress_s[:] = loop.time()
         in_flight: dict[asyncio.Task[None], _InFlight] = {}
         try:
             while True:
-                is_waiting = self._waiting_mask(ready) | self._misses_original[ready]
+                is_waiting = self._waiting_mask(ready_rows) | self._misses_original[ready_rows]
                 if not is_waiting.all():
-                    on_settled(ready[~is_waiting])
-                ready, round_number = ready[is_waiting], round_number + 1
-                planned = self._plan_round(ready, deadline_s)
-                if len(planned) == 1 and not in_flight:  # A single request needs no task.
-                    await planned[0][2]()
+                    on_settled(ready_rows[~is_waiting])
+                ready_rows, round_number = ready_rows[is_waiting], round_number + 1
+                round_tasks = self._plan_round(ready_rows, deadline_s)
+                if len(round_tasks) == 1 and not in_flight:  # A single request needs no task.
+                    await round_tasks[0][2]()
                     continue
-                for rows, group, work in planned:
+                for rows, group, work in round_tasks:
                     in_flight[asyncio.create_task(work())] = _InFlight(rows, group, round_number, loop.time())
                 if not in_flight:
                     return
-                ready = await _collect_round(in_flight)
+                ready_rows = await _collect_round(in_flight)
         finally:
             for task in in_flight:
                 task.cancel()
 
     def abandon(self, rows: RowIndexes) -> None:
-        """Stop driving those of `rows` that have no outcome yet. Recovery workers finish any that a group has logged.
+        """Stop driving those transfers in `rows` that have no outcome yet.
 
-        Rows with an outcome stay active, because their COMMIT steps may still be waiting in the background.
+        Recovery workers finish any that a group has logged. Transfers with an outcome stay active, because their COMMIT
+        steps may still be waiting in the background.
         """
         self._is_active[rows[self._waiting_mask(rows)]] = False
 
     def schedule_final_steps(self, rows: RowIndexes, background: BackgroundCommits) -> None:
-        """Schedule the steps that remain for the settled `rows`, separately per participant."""
+        """Schedule the two-phase commit steps that these decided transfers still need, separately per participant."""
         rows = rows[self._next_steps(rows) != _NONE]
         for group_rows in split_by_key(rows, self._sides[:, PARTICIPANT][rows]):
             opens_reservations = (self._families[group_rows] == RESERVE_FAMILY).any()
@@ -210,30 +219,34 @@ class VectorizedDriver:
             background.schedule(len(group_rows), partial(self.finish, group_rows), interval_s)
 
     async def finish(self, rows: RowIndexes, deadline_s: float) -> None:
-        """Send the steps that remain after the callers' responses. Recovery workers finish any step that fails."""
+        """Send the two-phase commit steps that remain after the callers' responses.
+
+        Recovery workers finish any step that fails.
+        """
         while len(rows := rows[self._next_steps(rows) != _NONE]):
-            before = self._states[:, rows]
+            states_before = self._states[:, rows]
             await self.run_round(rows, deadline_s)
-            if (self._states[:, rows] == before).all():
+            if (self._states[:, rows] == states_before).all():
                 return
 
     async def run_round(self, rows: RowIndexes, deadline_s: float) -> None:
-        """Send the next step of each of `rows`, and wait for all responses."""
+        """Send the next two-phase commit step of each transfer at the indexes `rows`, and wait for all responses."""
         sends = [self._send(request, deadline_s) for request in self._plan_requests(rows)]
         await (sends[0] if len(sends) == 1 else asyncio.gather(*sends))
 
     def is_begun(self, row: int) -> bool:
-        """Return whether this driver was the first to put the row on record, so that a later attempt is not a
-        replay.
-        """
+        """Return whether this driver was the first to have the transfer logged, so that its result is not a replay."""
         return bool(self._newly_logged[row])
 
     def is_on_record(self, row: int) -> bool:
-        """Return whether either group has reported a state for the row."""
+        """Return whether the participant or the coordinator has reported a logged state for the transfer."""
         return bool(self._states[:, row].any())
 
     def results(self, rows: RowIndexes) -> Results:
-        """Return the results of `rows`. A result is meaningless if the row has a fault or goes to another path."""
+        """Return the results of the transfers at the indexes `rows`.
+
+        A result is meaningless if the transfer has a fault or goes to another posting path.
+        """
         results = np.empty(len(rows), RESULT_DTYPE)
         results["position"], results["timestamp"] = self.positions[rows], self.timestamps[rows]
         took_effect = _TOOK_EFFECT[self._states[COORDINATOR][rows]]
@@ -244,7 +257,9 @@ class VectorizedDriver:
     # ---- Sending steps ----
 
     def _table_index(self, rows: RowIndexes) -> npt.NDArray[np.uint16]:
-        """Return each row's index into the flattened tables, which is faster to look up than three indexes."""
+        """Return each transfer's index into the flattened next-step tables, which is faster to use than three
+        indexes.
+        """
         index: npt.NDArray[np.uint16] = self._families[rows].astype(np.uint16)
         for states in self._states:
             index *= _STATE_COUNT
@@ -265,7 +280,7 @@ class VectorizedDriver:
     def _plan_round(
         self, rows: RowIndexes, deadline_s: float
     ) -> Sequence[tuple[RowIndexes, int | None, Callable[[], Coroutine[Any, Any, None]]]]:
-        """Divide `rows` into the tasks of one round, and return each task's rows, group and function."""
+        """Divide transfers into the next concurrent tasks, and return the indexes, group and function of each."""
         misses_original = self._misses_original[rows]
         return [
             (pair_rows, None, partial(self._reroute, pair_rows))
@@ -276,9 +291,10 @@ class VectorizedDriver:
         ]
 
     def _plan_requests(self, rows: RowIndexes) -> list[_Request]:
-        """Divide `rows` into one request per group and action.
+        """Divide transfers into one request per destination group and `_Action`.
 
-        The rows of one pair of groups stay together and in order, because the log stores such a sequence compactly.
+        The transfers of one pair of groups stay together and in order, because the log stores such a sequence
+        compactly.
         """
         if not len(rows):
             return []
@@ -296,11 +312,14 @@ class VectorizedDriver:
         return requests
 
     async def _advance(self, request: _Request, deadline_s: float) -> None:
-        """Send one request, pause if it made no progress, and give up its waiting rows if no time remains."""
+        """Send one request to a group, and pause if it changed no transfer's state.
+
+        If no time remains, the request's undecided transfers get an "outcome unknown" fault.
+        """
         loop, rows = asyncio.get_running_loop(), request.rows
-        before, sent_s = self._states.take(rows, axis=1), loop.time()
+        states_before, sent_s = self._states.take(rows, axis=1), loop.time()
         await self._send(request, deadline_s)
-        if (self._states.take(rows, axis=1) != before).any() or not self._is_active[rows].all():
+        if (self._states.take(rows, axis=1) != states_before).any() or not self._is_active[rows].all():
             self._progress_s[rows] = loop.time()
             has_time = loop.time() + STUCK_PAUSE_S < deadline_s
         else:
@@ -321,39 +340,41 @@ class VectorizedDriver:
                 replies = await self._sender_of(group).send_with_retries(
                     record, self._sent_as._replace(placement_epoch=ANY_PLACEMENT), deadline_s
                 )
-        except CallFailed as failed:
-            parts = split_by_key(rows, np.searchsorted(self._part_ends, rows, side="right"))
-            if len(parts) > 1 and may_be_caller_specific(failed.fault):
-                await asyncio.gather(*(self._send(request._replace(rows=part), deadline_s) for part in parts))
+        except CallFailed as error:
+            rows_by_call = split_by_key(rows, np.searchsorted(self._part_ends, rows, side="right"))
+            if len(rows_by_call) > 1 and may_be_caller_specific(error.fault):
+                await asyncio.gather(
+                    *(self._send(request._replace(rows=call_rows), deadline_s) for call_rows in rows_by_call)
+                )
             else:
-                self._fail_rows(rows, failed.fault)
+                self._fail_rows(rows, error.fault)
         else:
             self._record_responses(role, group, rows, replies)
 
     async def _reroute(self, rows: RowIndexes) -> None:
-        """Mark rows as stale if a recent account split explains why the participant does not know their original.
+        """Mark transfers for rerouting if a recent account split explains why the participant misses their originals.
 
-        After a split, the original may have run entirely in the coordinator. The participant's refusal would then be
-        wrong and must not be forwarded.
+        After a split, the original transfer may have run entirely in the coordinator. The participant's refusal would
+        then be wrong and must not be forwarded.
         """
         self._misses_original[rows] = False
         if self._reroutes is None:
             return
         try:
-            moved = rows[await self._reroutes(self.transfers[rows])]
-        except CallFailed as failed:
-            self._fail_rows(rows, failed.fault)
+            moved_rows = rows[await self._reroutes(self.transfers[rows])]
+        except CallFailed as error:
+            self._fail_rows(rows, error.fault)
             return
-        self.is_stale[moved], self._is_active[moved] = True, False
+        self.is_stale[moved_rows], self._is_active[moved_rows] = True, False
 
     def _build_record(self, role: int, rows: RowIndexes, steps: npt.NDArray[np.uint8]) -> StepRecord:
-        """Build the steps for one group, carrying the amounts and reasons that the other group reported."""
+        """Build the two-phase commit steps for one group, with the amounts and refusal reasons from the other group."""
         source, transfers = PARTICIPANT if role == COORDINATOR else COORDINATOR, self.transfers.take(rows, axis=0)
-        amounts = returned = None
+        amounts = returned_amounts = None
         if not self._amounts_as_requested:
-            carries = _CARRIES_AMOUNTS[steps][:, None]
-            amounts = np.where(carries, self._amounts[source, rows], transfers[:, 6:8])
-            returned = np.where(carries, self._given_back[source, rows], np.uint64(0))
+            carries_amounts = _CARRIES_AMOUNTS[steps][:, None]
+            amounts = np.where(carries_amounts, self._amounts[source, rows], transfers[:, 6:8])
+            returned_amounts = np.where(carries_amounts, self._given_back[source, rows], np.uint64(0))
         return build_batched_steps(
             transfers,
             self._sides.take(rows, axis=0),
@@ -362,7 +383,7 @@ class VectorizedDriver:
             time_ns=self._step_times(rows, steps),
             reasons=self._abort_reasons(source, rows, steps),
             amounts=amounts,
-            given_back=returned,
+            given_back=returned_amounts,
         )
 
     def _abort_reasons(
@@ -372,8 +393,9 @@ class VectorizedDriver:
         return np.where(aborts, self._reasons[source, rows], _NO_REASON) if aborts.any() else 0
 
     def _step_times(self, rows: RowIndexes, steps: npt.NDArray[np.uint8]) -> int | npt.NDArray[np.uint64]:
-        """Return the steps' `time` fields as `step_time_ns` does, except that the DECIDE steps of one participant
-        share their latest time.
+        """Return the `time` field of each two-phase commit step, as `step_time_ns` computes it.
+
+        The one difference is that the DECIDE steps of transfers with the same participant share their latest time.
         """
         reserves = steps == _RESERVE
         if reserves.all():
@@ -407,8 +429,8 @@ class VectorizedDriver:
         self._states[role][rows] = states
         self._reasons[role][rows] = responses["reason"]
         if len(replies.answers.amounts) or not self._amounts_as_requested:
-            moved = batched_amounts(replies.answers, self.transfers[rows, 6:8])
-            self._amounts[role, rows], self._given_back[role, rows] = moved
+            reported_amounts = batched_amounts(replies.answers, self.transfers[rows, 6:8])
+            self._amounts[role, rows], self._given_back[role, rows] = reported_amounts
             self._amounts_as_requested = False
         if role == COORDINATOR:
             self.positions[rows], self.timestamps[rows] = responses["position"], responses["timestamp"]
@@ -418,13 +440,13 @@ class VectorizedDriver:
             self._prepared_ns[rows] = responses["timestamp"]
             self._misses_original[rows] = (states == _REFUSED) & (responses["reason"] == _ORIGINAL_MISSING)
         if has_flags:
-            handed_over = rows[(flags & (OTHER_TRANSACTION | SHORT)) != 0]
-            self.is_general[handed_over], self._is_active[handed_over] = True, False
+            handed_over_rows = rows[(flags & (OTHER_TRANSACTION | SHORT)) != 0]
+            self.is_general[handed_over_rows], self._is_active[handed_over_rows] = True, False
 
     def _fail_rows(self, rows: RowIndexes, fault: Fault) -> None:
-        """Stop driving `rows` after a failed request.
+        """Stop driving the transfers at the indexes `rows` after a failed request.
 
-        A row that is already on record is reported as "outcome unknown".
+        A transfer that a group has already logged is reported as "outcome unknown".
         """
         for row in rows[~self._table.can_respond.take(self._table_index(rows))].tolist():
             is_on_record = self.is_on_record(row)
@@ -439,31 +461,36 @@ class VectorizedDriver:
         self._is_active[rows] = False
 
     def _give_up(self, rows: RowIndexes) -> None:
-        """Give each of `rows` an "outcome unknown" fault that names the group for which it is waiting."""
+        """Give each of these transfers an "outcome unknown" fault that names the group for which it is waiting."""
         for row, step in zip(rows.tolist(), self._next_steps(rows).tolist(), strict=True):
             sides = self._sides[row].tolist()
-            awaited = sides if step == _NONE else [sides[COORDINATOR if _GOES_TO_COORDINATOR[step] else PARTICIPANT]]
-            groups = " and ".join(map(str, awaited))
+            awaited_groups = (
+                sides if step == _NONE else [sides[COORDINATOR if _GOES_TO_COORDINATOR[step] else PARTICIPANT]]
+            )
+            groups = " and ".join(map(str, awaited_groups))
             message = f"group {groups} gave this transfer no outcome within the deadline; retry with the same id"
             self.faults[row] = outcome_unknown(message)
         self._is_active[rows] = False
 
 
 async def _collect_round(in_flight: "dict[asyncio.Task[None], _InFlight]") -> RowIndexes:
-    """Wait for one request and briefly for the rest of its round. Remove finished requests and return their rows."""
+    """Wait for one request to finish, and briefly for the others that were sent with it.
+
+    Removes the finished requests from `in_flight` and returns the indexes of their transfers.
+    """
     await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
-    first = next(request for task, request in in_flight.items() if task.done())
+    first_request = next(request for task, request in in_flight.items() if task.done())
     pending = {task: request for task, request in in_flight.items() if not task.done()}
     # A group that still owes the response to an earlier round is slow, and is not waited for again.
-    slow_groups = {request.group for request in pending.values() if request.round_number < first.round_number}
-    if others := [
+    slow_groups = {request.group for request in pending.values() if request.round_number < first_request.round_number}
+    if other_tasks := [
         task
         for task, request in pending.items()
-        if request.round_number == first.round_number and request.group not in slow_groups
+        if request.round_number == first_request.round_number and request.group not in slow_groups
     ]:
-        took_s = asyncio.get_running_loop().time() - first.sent_s
-        await asyncio.wait(others, timeout=min(max(took_s, ROUND_WAIT_S_MIN), ROUND_WAIT_S_MAX))
-    finished = [task for task in in_flight if task.done()]
-    for task in finished:
+        took_s = asyncio.get_running_loop().time() - first_request.sent_s
+        await asyncio.wait(other_tasks, timeout=min(max(took_s, ROUND_WAIT_S_MIN), ROUND_WAIT_S_MAX))
+    finished_tasks = [task for task in in_flight if task.done()]
+    for task in finished_tasks:
         task.result()
-    return np.sort(np.concatenate([in_flight.pop(task).rows for task in finished]), kind="stable")
+    return np.sort(np.concatenate([in_flight.pop(task).rows for task in finished_tasks]), kind="stable")

@@ -2,14 +2,18 @@
 
 **The problem.** Each group has its own replicated log, so no single log record can debit an account in one group and
 credit an account in another. Messages can be lost, repeated or reordered, and any process can crash. The money must
-still move in every group or in none, and exactly once.
+still move in every group or in none, and a retry must not move it again.
 
 **Terms.** A *transaction* is one transfer or one chain of linked transfers, and each transfer is a *leg*. Its *plan*
 assigns both sides of every leg to a group. The *coordinator* is the group that decides the outcome: the home group of
-the last leg's credit account. A COMMIT, RELEASE or REVERSE transfer instead inherits the coordinator of its original
-transfer. The other groups of the plan are *participants*. A *driver* sends the steps; it is a router or a group's
-recovery worker, and it stores nothing. Each group books the far side of a leg on a *transit account*, so that its own
-debits and credits always balance.
+the last leg's credit account. A commit, release or reversal instead inherits the coordinator of its original transfer.
+The other groups of the plan are *participants*. A *driver* sends the steps; it is a router or a group's recovery
+worker, and it stores nothing. Each group books the far side of a leg on a *transit account*, so that its own debits and
+credits always balance.
+
+RESERVE, COMMIT and RELEASE name both protocol steps (`Step`) and kinds of transfer that a caller can send (`Kind`). A
+transfer of any kind goes through the same protocol. Below, capitals mean the steps, and the kinds of transfer are
+called a reservation, a commit and a release.
 
 **The steps.** The protocol is two-phase commit in which the coordinator's vote is also the decision.
 
@@ -21,21 +25,43 @@ debits and credits always balance.
 3. Apply. The driver reports the decision to each participant. COMMIT posts the prepared amounts and RELEASE returns
    them. HOLD replaces COMMIT if the caller asked for a reservation. After a refusal, ABORT makes a participant that
    never saw the transaction record its ids as refused.
-4. Respond. The caller receives POSTED after the money has arrived in every group that is credited. For a plain transfer
-   only the coordinator is credited, so the response does not wait for step 3. The caller receives a refusal after every
-   group of the plan has the ids on record.
+
+The coordinator also decides when a caller's reservation expires. EXPIRE then tells each participant, which never ends
+the reservation by its own clock.
+
+**The response.** The caller can receive the outcome before step 3 has finished:
+
+- POSTED waits until every credited group has the money. A plain transfer credits only the coordinator, so its response
+  follows step 2.
+- A reversal waits for the original payer's group, and a commit waits for the groups of both accounts.
+- POSTED waits for every participant if the transaction opens a reservation or returns reserved money.
+- A refusal waits only until every group of the plan has the ids on record. It can reach the caller before RELEASE
+  reaches a participant, so the payer's money may stay reserved briefly.
 
 **The invariant (I9).** All legs take effect or none does. This holds because the coordinator's first logged decision is
 permanent, the coordinator posts only amounts that every participant has prepared, and a participant commits or releases
 only as the coordinator decided. A group ignores a step that does not fit its logged state and responds with that state,
 so any number of drivers can work on one transaction at once.
 
+**Limits.**
+
+- A retry of the same transfer posts once. However, a group knows only the ids of its own transfers. If one id is used
+  for two different transfers with no group in common, both can post, unless one router recently sent both.
+- The unlinked cross-group transfers of one batch have no order, so none of them may rely on the money of another.
+- A cross-group chain fails without being logged if it touches more than 16 groups, has a balancing leg, commits or
+  reverses "the whole remaining amount", or has original transfers with different coordinators (`plan.PlanFault`). If
+  one of its original transfers is also unknown, the chain is logged as refused instead.
+
 **After a crash.** If a replica crashes, the group's next leader has the state, because every step is replicated before
 its response. If the router crashes, the caller can retry the same id through any router, which resumes from the groups'
 states. Without a retry, the recovery worker on each participant's leader drives the open transaction after a grace
-period. With two groups it proceeds to DECIDE however late that is. With more groups it may ask the coordinator to abort
-after the transaction's deadline, if another participant has still not prepared. It also aborts to break a deadlock, or
-if a split account's bucket stays underfunded. While the coordinator is unavailable, the prepared money stays reserved.
+period. While the coordinator is unavailable, the prepared money stays reserved.
+
+A transaction's *abort deadline* is the request's deadline, but at least 30 s after the router began to post it. After
+that deadline, the worker asks the coordinator to abort if another participant has still not prepared. With two groups
+there is no other participant, so lateness alone never causes an abort. With any number of groups, the worker aborts the
+victim of a deadlock. It also aborts a transaction for which a split account's bucket stays underfunded past the abort
+deadline.
 
 **Example.** Alice has 100 in group 0 and pays 30 to Bob, who has 0 in group 1. Group 1 is the coordinator::
 
@@ -50,11 +76,12 @@ POSTED, and the worker commits. If Bob's account is closed, group 1 refuses, and
 **The four posting paths.** The router (`router.cross_group`) takes the cheapest path that fits. The last three run the
 protocol above:
 
-- Local: every side is in one group. The group posts the transfers in one log record, without this protocol.
+- Local: every side is in one group. The group posts the transfers in one log record, without this protocol. An unlinked
+  transfer with a split account usually, but not always, runs here.
 - Single transfer: a batch has only a few cross-group transfers, and just one of them goes from a given debit group to a
   given credit group. Any unusual response, such as a refusal, hands the transfer to the vectorized path.
 - Vectorized: all other unlinked cross-group transfers of a batch are driven together as arrays, with one request per
-  group and step.
+  group and step. They are divided first if one group would receive more than 5,000 transfers in a request.
 - General: a chain of several legs spans groups, or a faster path met another plan, a reused id or an underfunded bucket
   of a split account.
 

@@ -64,14 +64,27 @@ _UNDECIDED_STATES: Final = (State.RESERVED, State.REFUSED)
 
 
 class DriverContext(NamedTuple):
-    """Identifies the driver and says which of its timeouts have passed."""
+    """Says whether a router or a recovery worker drives a cross-group transaction, and why a worker may abort it."""
 
     worker_group: int | None = None
-    """The recovery worker's own group, whose state must be among the known states; None for a router."""
+    """The group whose recovery worker drives the transaction, or None if a router drives it.
+
+    That group's state must be among the states that are passed to `next_steps`.
+    """
     is_overdue: bool = False
-    """Whether the worker's group has a prepared amount, or a caller's reservation, that is past its deadline."""
+    """Whether the recovery worker's group has a prepared amount, or a caller's reservation, that is past its
+    deadline.
+    """
     is_underfunded: bool = False
-    """Whether another group has reported an underfunded bucket for so long that no router is still funding it."""
+    """Whether the recovery worker must abort the transaction even if every participant has prepared.
+
+    Despite the name, the worker sets this flag in four cases:
+
+    - A bucket of a split account has been underfunded for so long that no router is still funding it.
+    - The transaction is the victim that was chosen to break a deadlock.
+    - The transaction has stayed blocked past its deadline while the worker's group has yet to log a cutover.
+    - The transaction is overdue, and a group reports that its original transfer has a different plan.
+    """
 
 
 ROUTER_CONTEXT: Final = DriverContext()
@@ -80,7 +93,7 @@ ROUTER_CONTEXT: Final = DriverContext()
 def next_steps(
     own: PlannedTransaction, states: Mapping[int, TransactionState], context: DriverContext = ROUTER_CONTEXT
 ) -> tuple[StepCommand, ...]:
-    """Return the commands to send next, in order. The result is empty if the driver must wait or has finished.
+    """Return the two-phase commit steps to send next, in order, or nothing if the driver must wait or has finished.
 
     `own` is the transaction as the driver planned it, or as the worker's group has it on record. `states` maps each
     group to its latest known state for the transaction's id, even if that state has another plan or different rows.
@@ -94,10 +107,10 @@ def next_steps(
 
 
 def _plans_to_drive(own: PlannedTransaction, states: Mapping[int, TransactionState]) -> list[PlannedTransaction]:
-    """Return every plan on record for this id, plus `own` unless a plan with the same rows is on record.
+    """Return each version of the transaction that a group has logged under this id, and `own` if it is still needed.
 
-    A transaction that has this id only in a later leg is left to its own drivers, because `states` does not describe
-    it.
+    `own` is left out if the same transfers are already logged under any plan (assignment of legs to groups). A
+    transaction that has this id only in a later leg is left to its own drivers, because `states` does not describe it.
     """
     transactions = {states[group].transaction.digest: states[group].transaction for group in sorted(states)}
     on_record = [
@@ -109,26 +122,26 @@ def _plans_to_drive(own: PlannedTransaction, states: Mapping[int, TransactionSta
 def _next_steps_for_plan(
     transaction: PlannedTransaction, states: Mapping[int, TransactionState], context: DriverContext
 ) -> list[StepCommand]:
-    decided = states.get(transaction.coordinator)
-    if decided is None:
+    coordinator_state = states.get(transaction.coordinator)
+    if coordinator_state is None:
         return _before_decision(transaction, states, context)
     participant_states = [(group, states.get(group)) for group in transaction.participants]
-    if decided.transaction.digest != transaction.digest:
+    if coordinator_state.transaction.digest != transaction.digest:
         return [
-            _after_other_plan(transaction, decided, group)
+            _after_other_plan(transaction, coordinator_state, group)
             for group, logged in participant_states
             if _is_prepared(logged, transaction)
         ]
-    if decided.state in REFUSED_STATES:
+    if coordinator_state.state in REFUSED_STATES:
         return [
             command
             for group, logged in participant_states
-            for command in _after_refusal(transaction, decided, group, logged)
+            for command in _after_refusal(transaction, coordinator_state, group, logged)
         ]
     return [
         command
         for group, logged in participant_states
-        for command in _after_decision(transaction, decided, group, logged)
+        for command in _after_decision(transaction, coordinator_state, group, logged)
     ]
 
 
@@ -166,24 +179,28 @@ def _before_decision(
 ) -> list[StepCommand]:
     participant_states = [states[group] for group in transaction.participants if group in states]
     same_plan = [logged for logged in participant_states if logged.transaction.digest == transaction.digest]
-    prepared = [logged for logged in same_plan if logged.state is State.RESERVED]
-    conflicting = next((logged for logged in participant_states if logged.transaction.rows != transaction.rows), None)
-    if conflicting is not None:
+    prepared_states = [logged for logged in same_plan if logged.state is State.RESERVED]
+    conflicting_state = next(
+        (logged for logged in participant_states if logged.transaction.rows != transaction.rows), None
+    )
+    if conflicting_state is not None:
         return (
-            [] if _may_be_decided(transaction.transaction_id, states) else [_conflict_command(transaction, conflicting)]
+            []
+            if _may_be_decided(transaction.transaction_id, states)
+            else [_conflict_command(transaction, conflicting_state)]
         )
-    refused = [logged for logged in same_plan if logged.state is State.REFUSED]
-    if prepared:  # A group that refused another plan of the same rows will never prepare this plan.
-        refused += [
+    refused_states = [logged for logged in same_plan if logged.state is State.REFUSED]
+    if prepared_states:  # A group that refused another plan of the same rows will never prepare this plan.
+        refused_states += [
             logged
             for logged in participant_states
             if logged.state in REFUSED_STATES and logged.transaction.digest != transaction.digest
         ]
-    if refused:
-        failed_leg, reason = first_refusal((logged.leg, logged.reason) for logged in refused)
+    if refused_states:
+        failed_leg, reason = first_refusal((logged.leg, logged.reason) for logged in refused_states)
         return [_abort_command(transaction, reason, failed_leg)]
-    can_decide = len(prepared) == len(transaction.participants)
-    # A bucket that stays underfunded means that the router has crashed or given up.
+    can_decide = len(prepared_states) == len(transaction.participants)
+    # A deadlock or a bucket that stays underfunded forces an abort, even if every participant has prepared.
     gives_up = context.is_underfunded or (context.is_overdue and not can_decide)
     if (
         gives_up
@@ -193,8 +210,8 @@ def _before_decision(
         # With two groups the deadline never causes this abort, because the worker's group is the only participant.
         return [_abort_command(transaction, Outcome.CHAIN_ABORTED, 0)]
     if can_decide:
-        return [_decide_command(transaction, prepared)]
-    if len(prepared) < len(participant_states):
+        return [_decide_command(transaction, prepared_states)]
+    if len(prepared_states) < len(participant_states):
         return [_query_command(transaction)] if _should_query_coordinator(transaction, states, context) else []
     groups_to_prepare = transaction.participants if same_plan else transaction.first_participants
     return [StepCommand(Step.RESERVE, group, transaction) for group in groups_to_prepare if group not in states]
@@ -206,7 +223,7 @@ def _may_be_decided(chain_id: bytes, states: Mapping[int, TransactionState]) -> 
     That is the case if none of its groups is known to have a different transaction. Conflicting transactions wait for
     it, because their ABORT could otherwise reach its coordinator first.
     """
-    waiting = [
+    undecided_transactions = [
         logged.transaction
         for logged in states.values()
         if logged.state in _UNDECIDED_STATES and logged.transaction.transaction_id == chain_id
@@ -218,19 +235,22 @@ def _may_be_decided(chain_id: bytes, states: Mapping[int, TransactionState]) -> 
             for group in transaction.participants
             if group in states
         )
-        for transaction in waiting
+        for transaction in undecided_transactions
     )
 
 
 def _conflict_command(transaction: PlannedTransaction, conflicting: TransactionState) -> StepCommand:
-    """Return the ABORT that refuses a transaction because a different transfer has taken one of its ids."""
+    """Return the ABORT step that refuses a transaction because a different transfer has taken one of its ids."""
     conflicts = enumerate(conflict_outcomes(transaction, conflicting.transaction))
     leg, reason = next(pair for pair in conflicts if pair[1] is not Outcome.CHAIN_FAILED)
     return _abort_command(transaction, reason, leg)
 
 
 def first_refusal(refusals: Iterable[tuple[int, int]]) -> tuple[int, int]:
-    """Return the refusal that a single group would have found first. Each refusal is a pair (leg, `Outcome`)."""
+    """Of the refusals from several groups, return the one that a single group validating all legs would find first.
+
+    Each refusal is a pair (leg index, `Outcome`).
+    """
     return min(refusals, key=lambda refusal: (refusal[0], _OUTCOME_RANKS[refusal[1]]))
 
 
@@ -250,9 +270,9 @@ def _should_query_coordinator(
 
 def _decide_command(transaction: PlannedTransaction, prepared: list[TransactionState]) -> StepCommand:
     amounts = tuple(map(min, zip(*(logged.amounts for logged in prepared), strict=True)))
-    counted_on = [logged.given_back for logged in prepared if logged.given_back]
+    expected_returns = [logged.given_back for logged in prepared if logged.given_back]
     return StepCommand(
-        Step.DECIDE, transaction.coordinator, transaction, amounts, tuple(map(max, zip(*counted_on, strict=True)))
+        Step.DECIDE, transaction.coordinator, transaction, amounts, tuple(map(max, zip(*expected_returns, strict=True)))
     )
 
 
@@ -267,7 +287,9 @@ def _query_command(transaction: PlannedTransaction) -> StepCommand:
 def _after_decision(
     transaction: PlannedTransaction, decided: TransactionState, group: int, logged: TransactionState | None
 ) -> list[StepCommand]:
-    """Return the commands that bring one participant up to date: first the decision, then any expired reservations."""
+    """Return the steps that tell one participant the coordinator's decision or, after that, which reservations
+    expired.
+    """
     if logged is None or _is_prepared(logged, transaction):
         step = Step.HOLD if transaction.reservation_legs else Step.COMMIT
         return [StepCommand(step, group, transaction, decided.amounts, decided.given_back)]
@@ -283,35 +305,40 @@ def _after_decision(
 
 
 def reportable_decision(own: PlannedTransaction, states: Mapping[int, TransactionState]) -> TransactionState | None:
-    """Return the state to report to the caller, or None if the caller must still wait.
+    """Return the logged decision of a cross-group transaction if it may be reported, or None if the caller must wait.
 
-    `leg_outcomes` converts the state into one outcome per leg. A plan that took effect wins, even if another attempt
-    was refused elsewhere because it did not find the original transfer.
+    `leg_outcomes` converts the state into one outcome per leg. An attempt that took effect wins, even if another
+    attempt was refused elsewhere because it did not find the original transfer.
     """
     transactions = _plans_to_drive(own, states)
-    posted = [
+    posted_transactions = [
         transaction for transaction in transactions if transaction.rows == own.rows and _is_posted(transaction, states)
     ]
-    for transaction in posted or transactions:
-        decided = states.get(transaction.coordinator)
-        if decided is not None and transaction.rows == own.rows:
-            result = _reportable_decision_for_plan(transaction, decided, states)
+    for transaction in posted_transactions or transactions:
+        coordinator_state = states.get(transaction.coordinator)
+        if coordinator_state is not None and transaction.rows == own.rows:
+            result = _reportable_decision_for_plan(transaction, coordinator_state, states)
             if result is not None:
                 return result
     return _refusal_for_plan_cycle(own, states)
 
 
 def _is_posted(transaction: PlannedTransaction, states: Mapping[int, TransactionState]) -> bool:
-    decided = states.get(transaction.coordinator)
-    return decided is not None and decided.transaction.digest == transaction.digest and took_effect(decided)
+    coordinator_state = states.get(transaction.coordinator)
+    return (
+        coordinator_state is not None
+        and coordinator_state.transaction.digest == transaction.digest
+        and took_effect(coordinator_state)
+    )
 
 
 def _refusal_for_plan_cycle(own: PlannedTransaction, states: Mapping[int, TransactionState]) -> TransactionState | None:
-    """Return a refusal if the plans on record block each other permanently, and otherwise None.
+    """Return a refusal if attempts of one transaction with different coordinators block each other permanently.
 
-    Each plan points to the plan that its coordinator has on record. A state never changes its plan, so plans of the
-    same rows that form a cycle can never be decided. Every driver reaches the same cycle, whichever plan it starts
-    from. The reason is that of a group in the cycle that refused, or else CHAIN_ABORTED.
+    Otherwise return None. Each attempt's plan points to the plan that its coordinator has on record. A state never
+    changes its plan, so plans of the same transfers that form a cycle can never be decided. Every driver reaches the
+    same cycle, whichever plan it starts from. The reason is that of a group in the cycle that refused, or else
+    CHAIN_ABORTED.
     """
     cycle: list[TransactionState] = []
     transaction = next((candidate for candidate in _plans_to_drive(own, states) if candidate.rows == own.rows), own)
@@ -323,9 +350,9 @@ def _refusal_for_plan_cycle(own: PlannedTransaction, states: Mapping[int, Transa
     if logged is None:
         return None
     coordinators = {member.transaction.coordinator for member in cycle[cycle.index(logged) :]}
-    final = [states[group] for group in sorted(coordinators)]
-    aborted = final[0]._replace(state=State.TOMBSTONE, reason=Outcome.CHAIN_ABORTED, leg=0)
-    return next((candidate for candidate in final if candidate.state is State.REFUSED), aborted)
+    cycle_states = [states[group] for group in sorted(coordinators)]
+    aborted_state = cycle_states[0]._replace(state=State.TOMBSTONE, reason=Outcome.CHAIN_ABORTED, leg=0)
+    return next((candidate for candidate in cycle_states if candidate.state is State.REFUSED), aborted_state)
 
 
 def _reportable_decision_for_plan(
@@ -337,8 +364,10 @@ def _reportable_decision_for_plan(
         participant_states = [states.get(group) for group in transaction.participants]
         if None in participant_states:
             return None
-        taken_by = (logged for logged in participant_states if logged and logged.transaction.rows != transaction.rows)
-        return next(taken_by, decided)
+        conflicting_states = (
+            logged for logged in participant_states if logged and logged.transaction.rows != transaction.rows
+        )
+        return next(conflicting_states, decided)
     applied_groups = {
         group for group in transaction.participants if _has_applied_decision(states.get(group), transaction)
     }
@@ -359,18 +388,20 @@ def _find_id_owner(
     others may have been refused because of `transaction`. If a participant refused `transaction` for a reason of its
     own, that refusal is then returned.
     """
-    conflicting = [states[group] for group in sorted(states) if states[group].transaction.rows != transaction.rows]
-    final = [logged for logged in conflicting if states.get(logged.transaction.coordinator) == logged]
-    owner = next((logged for logged in final if not _is_refused_as_conflict(logged)), None)
+    conflicting_states = [
+        states[group] for group in sorted(states) if states[group].transaction.rows != transaction.rows
+    ]
+    decided_states = [logged for logged in conflicting_states if states.get(logged.transaction.coordinator) == logged]
+    owner = next((logged for logged in decided_states if not _is_refused_as_conflict(logged)), None)
     if owner is not None or not _is_refused_as_conflict(decided):
         return owner or decided
     participant_states = (states[group] for group in transaction.participants if group in states)
-    refused = (
+    refused_states = (
         logged
         for logged in participant_states
         if logged.transaction.rows == transaction.rows and logged.state is State.REFUSED
     )
-    return next((logged for logged in refused if not is_conflict(logged.reason)), decided)
+    return next((logged for logged in refused_states if not is_conflict(logged.reason)), decided)
 
 
 def _is_refused_as_conflict(logged: TransactionState) -> bool:
