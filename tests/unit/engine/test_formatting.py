@@ -33,9 +33,13 @@ def test_a_log_line_is_one_line_that_turns_nothing() -> None:
     assert json.loads(line)["caller"] == TURNS
 
 
-@pytest.mark.parametrize("text", ["=1+2", "+1", "-1", "@SUM(A1)", " =1", "＝1"])
+@pytest.mark.parametrize("text", ["=1+2", "+1", "-1", "@SUM(A1)", "＝1"])
 def test_a_spreadsheet_calculates_nothing_that_users_wrote(text: str) -> None:
     assert escape_cell(text) == f"'{text}"
+
+
+def test_a_formula_after_a_space_is_escaped_whether_the_space_is_trimmed_or_splits_the_cell() -> None:
+    assert escape_cell(" =1") == "' '=1"
 
 
 def test_a_statement_as_csv_has_units_and_keeps_a_line_a_line() -> None:

@@ -137,7 +137,7 @@ async def test_the_estimate_leaves_out_how_long_nobody_answered(tmp_path: Path) 
     await copy._copy_next_page()
     head.log_index = 505
     copy._record_progress(5, 1005)
-    assert int(log.copying.split()[-2]) < 3600
+    assert int(log.copy_progress.split()[-2]) < 3600
 
 
 def test_what_is_sound_before_a_damaged_block_is_taken() -> None:
