@@ -96,7 +96,7 @@ def calendar_message(calendar: Calendar) -> BusinessCalendar:
 
 
 def day_message(closed: ClosedDay) -> BusinessDay:
-    """Convert a day and its cutoff to a protobuf message."""
+    """Convert a business day and its cutoff time to a protobuf message."""
     return BusinessDay(date=format_day_ordinal(closed.day), cut=closed.cut_ns)
 
 
@@ -125,9 +125,10 @@ def compute_cutoff(calendar: Calendar, day: int) -> ClosedDay:
 
 @lru_cache(maxsize=2 * ZONE_NUMBERS)
 def day_ends(calendar: Calendar, year: int) -> DayEnds:
-    """Return the day end offsets from the year before `year` until `YEARS_AHEAD` years after it.
+    """Return the offsets from midnight UTC at which business days end, with the dates on which the offset changes.
 
-    Raises `CallFailed` if this host does not know the time zone.
+    The result covers the year before `year` until `YEARS_AHEAD` years after it. Raises `CallFailed` if this host does
+    not know the time zone.
     """
 
     def seconds(day: int) -> int:
@@ -146,8 +147,10 @@ def day_ends(calendar: Calendar, year: int) -> DayEnds:
 @lru_cache(maxsize=1)
 def days_before(calendar: Calendar, first: ClosedDay) -> Sequence[ClosedDay]:
     """Return the business days before the first closed day, with the cutoffs that closing them would have used."""
-    days = (compute_cutoff(calendar, day) for day in range(FIRST_DAY, first.day) if calendar.is_business_day(day))
-    return tuple(earlier_day for earlier_day in days if earlier_day.cut_ns < first.cut_ns)
+    earlier_days = (
+        compute_cutoff(calendar, day) for day in range(FIRST_DAY, first.day) if calendar.is_business_day(day)
+    )
+    return tuple(earlier_day for earlier_day in earlier_days if earlier_day.cut_ns < first.cut_ns)
 
 
 def business_day_from(calendar: Calendar, day: int) -> int:
@@ -167,7 +170,7 @@ def business_day_at(calendar: Calendar, time_ns: int) -> int:
 
 
 def is_known_zone(name: str) -> bool:
-    """Return whether this host's time zone database, or the tzdata package, has a zone."""
+    """Return whether this host's time zone database, or the tzdata package, has the named time zone."""
     try:
         _load_zone(name)
     except CallFailed:
@@ -189,14 +192,15 @@ def _load_zone(name: str) -> tzinfo:
 
 
 CLOCK_LAG_S_MAX: Final = 10.0
-"""Maximum wait for a group's clock to pass a cutoff.
+"""Maximum wait for a group's clock to pass the cutoff time of a business day that is being closed.
 
 A larger gap counts as clock skew (see `engine.service.writing.clock`).
 """
 CLOCK_POLL_INTERVAL_S: Final = 0.02
 RECENT_RESPONSE_S: Final = 1.0
-"""If a group responded this recently, a failure is blamed on its lagging clock using up the caller's deadline, and not
-on an outage.
+"""Time after a group's last response in which a timeout is reported as clock lag rather than as an outage.
+
+In that case, waiting for the group's clock to pass the day's cutoff has used up the caller's deadline.
 """
 
 
@@ -212,7 +216,9 @@ class DayChanges(SettingsCoordinator):
         *,
         now_ns: Callable[[], int] = time.time_ns,
     ) -> None:
-        """Take the arguments of `SettingsCoordinator`, plus a clock that tests can replace."""
+        """Take the cluster id, its groups, a request sender and the caller's name, plus a clock that tests can
+        replace.
+        """
         super().__init__(cluster_id, groups, send_request, changed_by)
         self._now_ns = now_ns
         self._log_started_ns = 0
@@ -220,7 +226,7 @@ class DayChanges(SettingsCoordinator):
         self._has_limits = False
         """Whether any group that responded has accounts with velocity limits."""
         self._supports_limit_exempt = True
-        """Whether every group that answered accepts LIMIT_EXEMPT transfers."""
+        """Whether every group that responded accepts transfers that are exempt from velocity limits (LIMIT_EXEMPT)."""
 
     async def read(self) -> BusinessDays:
         """Return the calendar and the closed days, and list the groups that are unavailable or not up to date."""
@@ -248,7 +254,7 @@ class DayChanges(SettingsCoordinator):
         raise CallFailed(overloaded("other requests are closing days right now; retry shortly"))
 
     async def change_calendar(self, request: ChangeCalendarRequest) -> BusinessDays:
-        """Replace the calendar, or finish an interrupted change.
+        """Replace the business calendar in all groups, or finish an interrupted replacement.
 
         Raises `CallFailed` if the calendar is not acceptable.
         """
@@ -323,9 +329,9 @@ class DayChanges(SettingsCoordinator):
         return closed
 
     async def _propagate(self, days: CalendarState, days_by_group: Mapping[int, CalendarState | Fault]) -> BusinessDays:
-        """Apply `days` to the first group, then copy that group's result to all other groups.
+        """Apply the calendar and closed days in `days` to the coordinating group, then copy its result to all others.
 
-        Raises `CallFailed` if the first group fails.
+        Raises `CallFailed` if the coordinating group, which is the cluster's first, fails.
         """
         first_days = await self._bring_up_to_date(self._first_group, days_by_group[self._first_group], days)
         if isinstance(first_days, Fault):
@@ -345,7 +351,9 @@ class DayChanges(SettingsCoordinator):
     async def _bring_up_to_date(
         self, group: int, current: CalendarState | Fault, days: CalendarState
     ) -> CalendarState | Fault:
-        """Bring one group up to `days`, one change at a time, and return its resulting days or a fault."""
+        """Send one group the calendar and day closings that it is missing, and return its resulting state or a
+        fault.
+        """
         if isinstance(current, Fault):
             return current
         if current.calendar.version < days.calendar.version:
@@ -372,9 +380,10 @@ class DayChanges(SettingsCoordinator):
         return dict(zip(self._groups, results, strict=True))
 
     def _merge_days(self, days_by_group: Mapping[int, CalendarState | Fault]) -> CalendarState:
-        """Return the first group's days, plus anything that it lost in a restore and other groups still have.
+        """Return the coordinating group's calendar and closed days, completed from the other groups.
 
-        Raises `CallFailed` if the first group did not respond.
+        Other groups may still have changes that the coordinating group lost in a restore. Raises `CallFailed` if the
+        coordinating group did not respond.
         """
         first = days_by_group[self._first_group]
         if isinstance(first, Fault):
@@ -403,9 +412,10 @@ class DayChanges(SettingsCoordinator):
         return compute_cutoff(calendar, business_day_from(calendar, days.closed[-1].day + 1))
 
     def _next_message(self, days: CalendarState) -> BusinessDay:
-        """Return the day to close next, without its cutoff if this host does not know the calendar's zone.
+        """Return the next business day to close, as a protobuf message.
 
-        Reading the days must work then, too, because the command that replaces the zone reads them first.
+        The cutoff time is omitted if this host does not know the calendar's time zone. Reading the days must still work
+        then, because the command that replaces the time zone reads them first.
         """
         if is_known_zone(days.calendar.zone):
             return day_message(self._next_day_to_close(days))

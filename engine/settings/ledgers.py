@@ -40,21 +40,24 @@ CODE_CHARACTERS_MAX: Final = 32
 LEDGER_NUMBER_MAX: Final = (1 << 32) - 1
 CHANGED_BY_BYTES_MAX: Final = 100
 ROUNDS_MAX: Final = 8
-"""Maximum number of attempts when concurrent changes interfere. After that the operator is told to retry."""
+"""Maximum number of attempts at a settings change while concurrent changes interfere.
+
+After that the operator is told to retry.
+"""
 
 SendSettingsRequest: TypeAlias = Callable[[int, ChangeLedgersRequest], Awaitable[ChangeLedgersResponse | Fault]]
 """A function that sends a settings request to a group's leader, and returns the response or a fault."""
 
 
 class GroupLedgers(NamedTuple):
-    """The ledgers that one group knows, and the numbers of those that are announced but not open yet."""
+    """The ledgers that one group knows, and the numbers of those that are registered but not yet open for use."""
 
     ledgers: dict[int, Ledger]
     announced: frozenset[int]
 
 
 class _GroupsUnavailable(Exception):
-    """Raised when some groups did not respond. Changes that other groups have logged stay in place."""
+    """Raised when some groups did not respond to a ledger change. Groups that logged the change keep it."""
 
     def __init__(self, faults: dict[int, Fault]) -> None:
         super().__init__()
@@ -72,7 +75,7 @@ class SettingsCoordinator:
     def __init__(
         self, cluster_id: str, groups: Sequence[int], send_request: SendSettingsRequest, changed_by: str = ""
     ) -> None:
-        """`groups` lists all of the cluster's groups in ascending order, and `changed_by` names the caller.
+        """Store the cluster's `groups`, which must be ascending, and the caller's name, `changed_by`.
 
         Raises `CallFailed` if that name is too long.
         """
@@ -84,9 +87,9 @@ class SettingsCoordinator:
 
     async def _send_change(self, group: int, change: SettingsChange | None) -> ChangeLedgersResponse | Fault:
         """Have a group log `change`, if given, and return the group's current settings or a fault."""
-        encoded = b"" if change is None else encode_change(change)
+        encoded_change = b"" if change is None else encode_change(change)
         request = ChangeLedgersRequest(
-            cluster_id=self._cluster_id, group=group, change=encoded, changed_by=self._changed_by
+            cluster_id=self._cluster_id, group=group, change=encoded_change, changed_by=self._changed_by
         )
         return await self._send_request(group, request)
 
@@ -104,12 +107,12 @@ class LedgerChanges(SettingsCoordinator):
         try:
             for _ in range(ROUNDS_MAX):
                 ledger = _resolve_ledger(request, await self._read_groups(self._groups))
-                announced = AnnounceLedger(ledger.ledger, ledger.code, ledger.scale)
-                if (await self._change_group(self._first_group, announced)).ledgers.get(ledger.ledger) == ledger:
+                announcement = AnnounceLedger(ledger.ledger, ledger.code, ledger.scale)
+                if (await self._change_group(self._first_group, announcement)).ledgers.get(ledger.ledger) == ledger:
                     await self._propagate(ledger.ledger)
                     return AddLedgerResponse(ledger=ledger, in_use=True)
-        except _GroupsUnavailable as missing:
-            return AddLedgerResponse(ledger=ledger, unreachable=missing.unreachable)
+        except _GroupsUnavailable as error:
+            return AddLedgerResponse(ledger=ledger, unreachable=error.unreachable)
         raise CallFailed(_contention_fault())
 
     async def rename(self, request: RenameLedgerRequest) -> RenameLedgerResponse:
@@ -124,18 +127,21 @@ class LedgerChanges(SettingsCoordinator):
                 message = f"the cluster has no ledger {request.ledger}; see `posting-engine ledgers`"
                 raise CallFailed(Fault(NOT_FOUND, Reason.LEDGER_NOT_FOUND, message, field="ledger"))
             _require_unused_code(
-                request.code, [other for other in first_group.ledgers.values() if other.ledger != request.ledger]
+                request.code,
+                [
+                    other_ledger
+                    for other_ledger in first_group.ledgers.values()
+                    if other_ledger.ledger != request.ledger
+                ],
             )
             await self._change_group(self._first_group, RenameLedger(request.ledger, request.code))
             return RenameLedgerResponse(ledger=await self._propagate(request.ledger))
-        except _GroupsUnavailable as missing:
+        except _GroupsUnavailable as error:
             ledger = Ledger(ledger=request.ledger, code=request.code)
-            return RenameLedgerResponse(ledger=ledger, unreachable=missing.unreachable)
+            return RenameLedgerResponse(ledger=ledger, unreachable=error.unreachable)
 
     async def _propagate(self, number: int) -> Ledger:
-        """Copy the first group's definition of a ledger to every group, and open the ledger where it is only
-        announced.
-        """
+        """Copy the coordinating group's definition of a ledger to every group, then open the ledger for use in each."""
         for _ in range(ROUNDS_MAX):
             ledgers_by_group = await self._read_groups(self._groups)
             ledger = ledgers_by_group[self._first_group].ledgers[number]
@@ -199,24 +205,29 @@ def _resolve_ledger(request: AddLedgerRequest, ledgers_by_group: dict[int, Group
 
     Raises `CallFailed` if the request conflicts with a ledger in any group.
     """
-    ledgers = [existing for group in ledgers_by_group.values() for existing in group.ledgers.values()]
-    for existing in ledgers:
-        if existing.code == request.code:
-            if (request.ledger or existing.ledger, request.scale) == (existing.ledger, existing.scale):
-                return existing
+    ledgers = [existing_ledger for group in ledgers_by_group.values() for existing_ledger in group.ledgers.values()]
+    for existing_ledger in ledgers:
+        if existing_ledger.code == request.code:
+            if (request.ledger or existing_ledger.ledger, request.scale) == (
+                existing_ledger.ledger,
+                existing_ledger.scale,
+            ):
+                return existing_ledger
             raise CallFailed(
                 refused(
-                    Reason.LEDGER_DIFFERS, f"{_describe_ledger(existing)}, which cannot change: choose another code"
+                    Reason.LEDGER_DIFFERS,
+                    f"{_describe_ledger(existing_ledger)}, which cannot change: choose another code",
                 )
             )
-        if existing.ledger == request.ledger:
+        if existing_ledger.ledger == request.ledger:
             raise CallFailed(
                 refused(
-                    Reason.LEDGER_DIFFERS, f"{_describe_ledger(existing)}, which cannot change: choose another number"
+                    Reason.LEDGER_DIFFERS,
+                    f"{_describe_ledger(existing_ledger)}, which cannot change: choose another number",
                 )
             )
     _require_unused_code(request.code, ledgers)
-    numbers = {existing.ledger for existing in ledgers}
+    numbers = {existing_ledger.ledger for existing_ledger in ledgers}
     if len(numbers) >= LEDGERS_MAX:
         message = f"the cluster has {LEDGERS_MAX} ledgers, which is the maximum"
         raise CallFailed(refused(Reason.LEDGER_DIFFERS, message))
@@ -238,32 +249,32 @@ def _require_compatible(
     The group may have another scale for the ledger, which only a restored backup can cause. It may also use the code
     for another ledger, because a rename was never finished.
     """
-    for existing in group_ledgers.ledgers.values():
-        if existing.ledger == ledger.ledger and existing.scale != ledger.scale:
+    for existing_ledger in group_ledgers.ledgers.values():
+        if existing_ledger.ledger == ledger.ledger and existing_ledger.scale != ledger.scale:
             message = (
-                f"in group {group} {_describe_ledger(existing)}, but {_describe_ledger(ledger)} in the "
+                f"in group {group} {_describe_ledger(existing_ledger)}, but {_describe_ledger(ledger)} in the "
                 "first group: do not use either"
             )
             raise CallFailed(
                 refused(Reason.LEDGER_DIFFERS, f"{message}, and restore all groups from backups of the same time")
             )
-        if existing.ledger != ledger.ledger and existing.code == ledger.code:
+        if existing_ledger.ledger != ledger.ledger and existing_ledger.code == ledger.code:
             code = (
-                first_group_ledgers.ledgers[existing.ledger].code
-                if existing.ledger in first_group_ledgers.ledgers
+                first_group_ledgers.ledgers[existing_ledger.ledger].code
+                if existing_ledger.ledger in first_group_ledgers.ledgers
                 else "CODE"
             )
-            message = f"in group {group} ledger {existing.ledger} is still called {existing.code}"
-            remedy = f"finish the rename with `posting-engine ledgers rename {existing.ledger} {code}`"
+            message = f"in group {group} ledger {existing_ledger.ledger} is still called {existing_ledger.code}"
+            remedy = f"finish the rename with `posting-engine ledgers rename {existing_ledger.ledger} {code}`"
             raise CallFailed(refused(Reason.LEDGER_DIFFERS, f"{message}: {remedy}"))
 
 
 def _require_unused_code(code: str, ledgers: Sequence[Ledger]) -> None:
     """Raise `CallFailed` if a ledger already has this code, ignoring case."""
-    for existing in ledgers:
-        if code.casefold() == existing.code.casefold():
+    for existing_ledger in ledgers:
+        if code.casefold() == existing_ledger.code.casefold():
             raise CallFailed(
-                refused(Reason.LEDGER_DIFFERS, f"{_describe_ledger(existing)}: {code} would be confused with it")
+                refused(Reason.LEDGER_DIFFERS, f"{_describe_ledger(existing_ledger)}: {code} would be confused with it")
             )
 
 
@@ -297,13 +308,13 @@ def _contention_fault() -> Fault:
 def list_ledgers(settings: Settings, request: ListLedgersRequest) -> ListLedgersResponse:
     """Return a page of ledgers by ascending number. Raises `CallFailed` if the page token is invalid."""
     size = resolve_page_size(request.page_size) if request.page_size else LEDGERS_MAX
-    after = read_token(request.page_token, ()) if request.page_token else [0]
+    token_state = read_token(request.page_token, ()) if request.page_token else [0]
     ledgers = sorted(open_ledgers(settings), key=lambda ledger: ledger.ledger)
-    remaining = [ledger for ledger in ledgers if ledger.ledger > _last_ledger_number(after)]
-    page = remaining[:size]
+    remaining_ledgers = [ledger for ledger in ledgers if ledger.ledger > _last_ledger_number(token_state)]
+    page = remaining_ledgers[:size]
     return ListLedgersResponse(
         ledgers=ledger_messages(page),
-        next_page_token=make_token((), (page[-1].ledger,)) if len(remaining) > size else "",
+        next_page_token=make_token((), (page[-1].ledger,)) if len(remaining_ledgers) > size else "",
     )
 
 
@@ -313,7 +324,7 @@ def open_ledgers(settings: Settings) -> list[LedgerSetting]:
 
 
 def unopened_ledger_warnings(settings: Settings) -> list[str]:
-    """Return a warning for each ledger that is announced but not open yet."""
+    """Return a warning for each ledger whose addition has started but that is not yet open for use."""
     return [
         f"ledger {ledger.ledger} ({ledger.code}) is not in use, as some group may not know it yet: "
         f"if this lasts, repeat `posting-engine ledgers add {ledger.code}:{ledger.scale}`"

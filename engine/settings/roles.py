@@ -44,7 +44,7 @@ class RoleChanges(SettingsCoordinator):
     def __init__(
         self, cluster_id: str, groups: Sequence[int], send_request: SendSettingsRequest, caller: CallerIdentity | None
     ) -> None:
-        """`groups` lists all of the cluster's groups in ascending order.
+        """Store the cluster's `groups`, which must be ascending, and the identity of the caller who changes roles.
 
         Raises `CallFailed` if the caller is not authenticated.
         """
@@ -55,22 +55,22 @@ class RoleChanges(SettingsCoordinator):
 
     async def change(self, request: ChangeRolesRequest) -> ChangeRolesResponse:
         """Apply the requested grants, revocations and policy, or finish an interrupted change. Raises `CallFailed`."""
-        grant, revoke = (self._parse_grants(items) for items in (request.grant, request.revoke))
+        grants, revocations = (self._parse_grants(items) for items in (request.grant, request.revoke))
         policy = _parse_policy(request.policy)
         for _ in range(ROUNDS_MAX):
-            current = await self._change_first_group(None)
-            updated = Roles(
-                current.version + 1,
-                current.policy if policy is None else policy,
-                tuple(sorted({*current.grants, *grant} - revoke)),
+            current_roles = await self._change_first_group(None)
+            updated_roles = Roles(
+                current_roles.version + 1,
+                current_roles.policy if policy is None else policy,
+                tuple(sorted({*current_roles.grants, *grants} - revocations)),
             )
-            self._require_administrator(current, updated)
-            if msgspec.structs.replace(updated, version=current.version) == current:
-                return await self._propagate(current)
-            if (problem := check_roles(updated)) is not None:
+            self._require_administrator(current_roles, updated_roles)
+            if msgspec.structs.replace(updated_roles, version=current_roles.version) == current_roles:
+                return await self._propagate(current_roles)
+            if (problem := check_roles(updated_roles)) is not None:
                 raise CallFailed(refused(Reason.REQUEST_INVALID, f"{problem} then: nothing was changed"))
-            if await self._change_first_group(updated) == updated:
-                return await self._propagate(updated)
+            if await self._change_first_group(updated_roles) == updated_roles:
+                return await self._propagate(updated_roles)
         raise CallFailed(overloaded("other requests are changing roles right now; retry shortly"))
 
     def _require_administrator(self, before: Roles, after: Roles) -> None:
@@ -93,14 +93,14 @@ class RoleChanges(SettingsCoordinator):
             raise CallFailed(refused(Reason.ROLE_MISSING, message))
 
     async def _change_first_group(self, roles: Roles | None) -> Roles:
-        """Send `roles` to the first group, if given, and return that group's current roles. Raises `CallFailed`."""
+        """Send `roles`, if given, to the coordinating group, and return its current roles. Raises `CallFailed`."""
         result = await self._change_group(self._first_group, roles)
         if isinstance(result, Fault):
             raise CallFailed(result)
         return result
 
     async def _propagate(self, roles: Roles) -> ChangeRolesResponse:
-        """Copy the first group's roles to all other groups, and build the response."""
+        """Copy the coordinating group's roles to all other groups, and build the response."""
         results = await asyncio.gather(*(self._change_group(group, roles) for group in self._other_groups))
         faults = {
             group: result

@@ -42,7 +42,10 @@ DATABASE: Final = b"beside"
 ID_BYTES: Final = 16
 _BY_ID: Final = b"i"
 NAME_KEYS_PER_PAGE_MAX: Final = 1 << 16
-"""Bounds the work for one page of a search that passes over many former names."""
+"""Maximum number of index keys read for one page of a search by account name.
+
+It bounds the work of a search that passes over many former names.
+"""
 _BY_NAME: Final = b"n"
 _BY_FORMER_NAME: Final = b"f"
 _LOG_INDEX_BYTES: Final = 8
@@ -59,16 +62,19 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         super().__init__(environment, DATABASE, folder)
 
     def add_change(self, change: object) -> None:
-        """Record a change that is being applied, if it sets account metadata. Other changes are ignored."""
+        """Keep the account metadata that a log record sets in memory until it is saved.
+
+        Ignore other kinds of change.
+        """
         if isinstance(change, SetAccountMetadata):
-            previous = self.read([account for account, _ in change.accounts])
+            previous_metadata = self.read([account for account, _ in change.accounts])
             for account, value in change.accounts:
-                if is_newer_metadata(previous.get(account), value):
-                    previous[account] = self._unsaved[account] = value
+                if is_newer_metadata(previous_metadata.get(account), value):
+                    previous_metadata[account] = self._unsaved[account] = value
             self.has_any = True
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
-        """Write the metadata changes of the blocks that are being appended, in the caller's transaction."""
+        """Write the account metadata changes in the given journal blocks, within the caller's LMDB transaction."""
         for block in blocks:
             if read_record_kind(memoryview(block.data)[HEADER_BYTES:]) == RecordKind.CHANGE:
                 change = decode_change(bytes(memoryview(block.data)[peek_header(block.data).extra_offset :]))
@@ -80,8 +86,8 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         """Return the metadata of `accounts`, keyed by account id. Accounts without metadata are omitted."""
         if not self.has_any:
             return MetadataByAccount()
-        unsaved, saved = self._look_up(list(accounts), _BY_ID)
-        return unsaved | {key[1:]: self._decode(value) for key, value in saved}
+        unsaved_metadata, saved_items = self._look_up(list(accounts), _BY_ID)
+        return unsaved_metadata | {key[1:]: self._decode(value) for key, value in saved_items}
 
     def find(
         self, name: str, *, is_prefix: bool, cursor: bytes, count: int, log_index: int
@@ -116,29 +122,31 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         if self._database is None:
             return not expected
         with self._environment.begin(db=self._database) as transaction:
-            saved = {key[1:]: self._decode(value) for key, value in _items(transaction, _BY_ID)}
+            saved_metadata = {key[1:]: self._decode(value) for key, value in _items(transaction, _BY_ID)}
             names = [key for key, _ in _items(transaction, _BY_NAME)]
         expected_names = sorted(_name_key(account, value) for account, value in expected.items() if value.name)
-        return saved == expected and names == expected_names
+        return saved_metadata == expected and names == expected_names
 
     def _put(self, transaction: lmdb.Transaction, change: SetAccountMetadata, log_index: int) -> None:
         database = self._database
         encoded_log_index = log_index.to_bytes(_LOG_INDEX_BYTES, "big")
         for account, value in change.accounts:
-            encoded = transaction.get(_BY_ID + account, db=database)
-            previous = None if encoded is None else self._decode(encoded)
-            if not is_newer_metadata(previous, value):
+            encoded_metadata = transaction.get(_BY_ID + account, db=database)
+            previous_metadata = None if encoded_metadata is None else self._decode(encoded_metadata)
+            if not is_newer_metadata(previous_metadata, value):
                 continue
             transaction.put(_BY_ID + account, msgspec.msgpack.encode(value), db=database)
-            if previous is not None and previous.name == value.name:
+            if previous_metadata is not None and previous_metadata.name == value.name:
                 continue
-            if previous is not None and previous.name:
-                key = _name_key(account, previous)
+            if previous_metadata is not None and previous_metadata.name:
+                key = _name_key(account, previous_metadata)
                 since = transaction.pop(key, db=database) or b""
                 if since != encoded_log_index:  # No search can see a name that one log record both gave and took.
                     transaction.put(_BY_FORMER_NAME + key[1:] + encoded_log_index, since, db=database)
             if value.name:
-                transaction.put(_name_key(account, value), b"" if previous is None else encoded_log_index, db=database)
+                transaction.put(
+                    _name_key(account, value), b"" if previous_metadata is None else encoded_log_index, db=database
+                )
 
     def _decode(self, value: bytes | memoryview) -> AccountMetadata:
         try:
@@ -149,7 +157,7 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
 
 
 def apply_metadata_change(values: MetadataByAccount, block: Block) -> None:
-    """Apply a block's account metadata change, if it has one, to the dictionary `values`."""
+    """Apply a journal block's account metadata change, if it has one, to the dictionary `values`."""
     change = decode_change(block.extra) if read_record_kind(block.preamble) == RecordKind.CHANGE else None
     if isinstance(change, SetAccountMetadata):
         for account, value in change.accounts:
@@ -164,7 +172,7 @@ def _name_key(account: bytes, metadata: AccountMetadata) -> bytes:
 def _current_names(
     transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
 ) -> Iterator[tuple[bytes, bool]]:
-    """Yield the keys of current names after a cursor, each with whether the account had the name at `log_index`."""
+    """Yield the index keys of current account names after a cursor, each with whether it was valid at `log_index`."""
     for key, since in _items(transaction, _BY_NAME + prefix, cursor):
         yield key, int.from_bytes(since, "big") <= log_index
 
@@ -172,7 +180,7 @@ def _current_names(
 def _former_names(
     transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
 ) -> Iterator[tuple[bytes, bool]]:
-    """Yield former names as `_current_names` yields current names, under the keys that they had then."""
+    """Yield the former index keys of renamed accounts after a cursor, each with whether it was valid at `log_index`."""
     after = _BY_FORMER_NAME + cursor[1:] + b"\xff" * _LOG_INDEX_BYTES if cursor else b""
     for key, since in _items(transaction, _BY_FORMER_NAME + prefix, after):
         until = int.from_bytes(key[-_LOG_INDEX_BYTES:], "big")
@@ -180,7 +188,7 @@ def _former_names(
 
 
 def _items(transaction: lmdb.Transaction, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-    """Yield the items whose keys start with `prefix` and are greater than `after`, in ascending order."""
+    """Yield the LMDB key-value pairs whose keys start with `prefix` and are greater than `after`, in key order."""
     cursor = transaction.cursor()
     if not cursor.set_range(max(prefix, after + b"\0")):
         return  # An unpositioned cursor would iterate from the first key.

@@ -1,7 +1,7 @@
-"""Loads the stored transfers that a batch refers to, as input for the kernel (`engine.core.batch_io`).
+"""Loads the stored transfers that a batch refers to, as input for the posting kernel (`engine.core.batch_io`).
 
-The result is exact, because every fingerprint match is compared with the id in the journal row. It includes rows that
-are applied but not yet saved, because the journal caches those in memory.
+The result is exact, because every match on an id's hash is compared with the full id in the journal row. It includes
+rows that are applied but not yet saved, because the journal caches those in memory.
 """
 
 from typing import Any, Final
@@ -37,10 +37,10 @@ from engine.storage.journal.rows import StoredRows
 from engine.storage.journal.step_rows import FIRST_STEPS, LATER_STEPS, StepRows
 
 _RESERVE_META: Final = (np.uint64(Kind.RESERVE) << KIND_SHIFT) | (np.uint64(Outcome.POSTED) << OUTCOME_SHIFT)
-"""The last word of a posted RESERVE row, without its code and flags."""
+"""The final 64-bit word of a posted reservation's journal row, with its kind and outcome but no code or flags."""
 _REGISTERED_STEPS: Final = FIRST_STEPS | LATER_STEPS
 _POSITION_WORD: Final = 15
-"""Index of the word in an account's row that holds the position of its CREATE_ACCOUNT."""
+"""Index of the 64-bit word in an account's table row that holds the journal position of the account's creation."""
 
 
 class BatchLoader:
@@ -50,26 +50,27 @@ class BatchLoader:
     """
 
     def __init__(self, book: LedgerState, ids: IdempotencyIndex, journal: Journal) -> None:
-        """Keep references to the three data sources, which their owners modify only between calls."""
+        """Keep references to the ledger state, the id index and the journal, which change only between calls."""
         self._book, self.ids, self._journal = book, ids, journal
         self.transaction_states = TransactionStateReader(book, ids, journal)
 
     def load(self, batch: Words, skipped_rows: npt.NDArray[np.bool_] | None = None) -> PreloadedRows:
-        """Look up the ids in a batch, shape (n, 16), and return the stored rows that they refer to.
+        """Look up the ids in a batch of transfers, shape (n, 16), and return the journal rows already stored under
+        them.
 
-        `skipped_rows`, shape (n,), marks rows whose own id needs no lookup. It is ignored if the batch has a dependent
-        transfer.
+        `skipped_rows`, shape (n,), marks transfers whose own id needs no lookup. It is ignored if any transfer in the
+        batch commits, releases or reverses an earlier one.
         """
         return self.load_from_lookup(batch, self.ids.find(batch, skipped_rows))
 
     def load_from_lookup(self, batch: Words, lookup: BatchLookup) -> PreloadedRows:
-        """Return the stored rows that a batch, shape (n, 16), refers to, given the result of its id index lookup."""
+        """Return the journal rows that a batch of transfers, shape (n, 16), refers to, given its id index lookup."""
         return self._load_matches(
             batch, lookup, self._book.find_local_reservations(batch[:, 8:10]) if lookup.dependent_count else _NO_INDEXES
         )
 
     def load_for_events(self, batch: Words, lookup: BatchLookup) -> PreloadedRows:
-        """Return the stored rows that an EVENTS record refers to, given the result of its id index lookup.
+        """Return the journal rows that a log record of client requests (EVENTS) refers to, given its id index lookup.
 
         Open reservations are taken from the ledger state, which has everything that the kernel needs. Reading them from
         the journal would take four times as long.
@@ -92,14 +93,14 @@ class BatchLoader:
         rows = self._book.tables.reservations[reservations[dependent_rows if first is None else dependent_rows[first]]]
         original_row = from_journal.original_row.copy()
         original_row[dependent_rows] = len(from_journal.rows) + index
-        stored = _reservations_as_stored_rows(rows, positions, self._book.group)
+        stored_fields = _reservations_as_stored_rows(rows, positions, self._book.group)
         if len(from_journal.rows):
             fields: tuple[npt.NDArray[Any], ...] = from_journal[2:-1]
-            stored = tuple(np.concatenate(pair) for pair in zip(fields, stored, strict=True))
-        loaded = PreloadedRows(from_journal.id_row, original_row, *stored)
+            stored_fields = tuple(np.concatenate(pair) for pair in zip(fields, stored_fields, strict=True))
+        preloaded_rows = PreloadedRows(from_journal.id_row, original_row, *stored_fields)
         if from_journal.reserved_ns is None:
-            return loaded
-        return loaded._replace(reserved_ns=np.pad(from_journal.reserved_ns, (0, len(rows))))
+            return preloaded_rows
+        return preloaded_rows._replace(reserved_ns=np.pad(from_journal.reserved_ns, (0, len(rows))))
 
     def _load_matches(self, batch: Words, lookup: BatchLookup, reservations: npt.NDArray[np.int64]) -> PreloadedRows:
         creates, created_positions = (
@@ -114,13 +115,13 @@ class BatchLoader:
         positions, index = _unique_positions(
             np.concatenate((own_matches.entries[:, 1], original_matches.entries[:, 1], created_positions))
         )
-        stored = self.stored_rows_at(positions)
+        stored_rows = self.stored_rows_at(positions)
         own_index, original_index, created_index = np.split(
             index, np.cumsum([len(own_matches.key_indexes), len(original_matches.key_indexes)])
         )
-        id_row = match_rows_to_ids(batch[:, 0:2], own_matches.key_indexes, stored.rows, own_index)
+        id_row = match_rows_to_ids(batch[:, 0:2], own_matches.key_indexes, stored_rows.rows, own_index)
         id_row[creates] = created_index
-        original_row = match_rows_to_ids(batch[:, 8:10], original_matches.key_indexes, stored.rows, original_index)
+        original_row = match_rows_to_ids(batch[:, 8:10], original_matches.key_indexes, stored_rows.rows, original_index)
         own_unmatched, original_unmatched = (
             id_row[own_matches.key_indexes] < 0,
             original_row[original_matches.key_indexes] < 0,
@@ -137,24 +138,27 @@ class BatchLoader:
                 positions[np.concatenate((own_index[own_unmatched], original_index[original_unmatched]))]
             )
         # The extra last element absorbs the index -1, which means no row.
-        is_original = np.zeros(len(stored.rows) + 1, np.bool_)
+        is_original = np.zeros(len(stored_rows.rows) + 1, np.bool_)
         is_original[original_row] = True
-        totals = self._read_selected_totals(stored.rows, np.flatnonzero(is_original[:-1]))
+        totals = self._read_selected_totals(stored_rows.rows, np.flatnonzero(is_original[:-1]))
         return PreloadedRows(
             id_row,
             original_row,
-            stored.rows,
+            stored_rows.rows,
             positions,
-            stored.requested,
-            stored.is_last_leg,
+            stored_rows.requested,
+            stored_rows.is_last_leg,
             totals.ended,
             totals.reversed,
-            *self._read_cross_group_fields(stored.rows, positions, id_row, original_row),
-            self._read_reservation_times(stored.rows, is_original[:-1]) if self._book.velocity_row_count else None,
+            *self._read_cross_group_fields(stored_rows.rows, positions, id_row, original_row),
+            self._read_reservation_times(stored_rows.rows, is_original[:-1]) if self._book.velocity_row_count else None,
         )
 
     def _read_reservation_times(self, rows: Words, is_original: npt.NDArray[np.bool_]) -> npt.NDArray[np.uint64]:
-        """Return the time of each original COMMIT's reservation, because velocity limits count a COMMIT on that day."""
+        """For each stored COMMIT that the batch refers to as its original transfer, return its reservation's time.
+
+        Velocity limits count a COMMIT on the day of its reservation. All other rows get 0.
+        """
         times = np.zeros(len(rows), np.uint64)
         commits = np.flatnonzero(is_original & (extract_kinds(rows[:, LAST_WORD]) == Kind.COMMIT))
         if len(commits):
@@ -164,7 +168,7 @@ class BatchLoader:
         return times
 
     def _find_originals(self, lookup: BatchLookup, reservations: npt.NDArray[np.int64]) -> IndexMatches:
-        """Find the original transfers of a batch's dependent transfers.
+        """Find the earlier transfers that a batch's commits, releases and reversals refer to.
 
         Open reservations come from the ledger state, and all others from the id index.
         """
@@ -181,13 +185,14 @@ class BatchLoader:
         )
 
     def load_steps(self, steps: StepRecord, kinds: frozenset[int]) -> tuple[PreloadedRows, BatchLookup | None]:
-        """Return the stored rows that a record's cross-group steps refer to, and the id index lookup if it registered
-        the ids.
+        """Return the journal rows that a log record's two-phase commit steps refer to, and the id index lookup or None.
 
         COMMIT, HOLD and RELEASE steps are also looked up, because they are applied only if their legs equal the stored
         legs. A single-leg transaction is skipped if the table of open transactions can confirm its leg. `kinds` is the
-        set of steps in the record. The ids are registered (`IdempotencyIndex.find_and_register`) only for batched
-        steps.
+        set of step kinds in the record.
+
+        The lookup is returned only if it also registered the ids (`IdempotencyIndex.find_and_register`), which happens
+        only for batched steps.
         """
         skipped_rows = None
         if not kinds.isdisjoint(LATER_STEPS):
@@ -207,9 +212,10 @@ class BatchLoader:
         id_row: npt.NDArray[np.int64],
         original_row: npt.NDArray[np.int64],
     ) -> CrossGroupFields:
-        """Return the cross-group fields of the kernel's input: state, digest, sides, coordinator and released amount.
+        """Return the cross-group transaction details of stored transfers, as the posting kernel needs them.
 
-        States are read only for rows that the batch refers to.
+        They are the transaction's state, the hash of its plan, the groups of both accounts, the coordinator and the
+        released amount. States are read only for transfers that the batch refers to.
         """
         if not (rows[:, 15] >> STEP_SHIFT).any() and self._book.reshard_view is None:
             return build_local_fields(len(rows), self._book.group)
@@ -217,8 +223,8 @@ class BatchLoader:
         # The extra last element absorbs the index -1, which means no row.
         is_referenced = np.zeros(len(rows) + 1, np.bool_)
         is_referenced[id_row], is_referenced[original_row] = True, True
-        referenced = np.flatnonzero(is_referenced[:-1])
-        if len(referenced) == len(rows) and self._book.reshard_view is None:
+        referenced_indexes = np.flatnonzero(is_referenced[:-1])
+        if len(referenced_indexes) == len(rows) and self._book.reshard_view is None:
             return (
                 self.transaction_states.read_states(rows, steps),
                 steps.digest,
@@ -227,8 +233,8 @@ class BatchLoader:
                 steps.released_amount,
             )
         states = np.zeros(len(rows), np.uint8)
-        states[referenced] = self.transaction_states.read_states(
-            rows[referenced], StepRows._make(field[referenced] for field in steps)
+        states[referenced_indexes] = self.transaction_states.read_states(
+            rows[referenced_indexes], StepRows._make(field[referenced_indexes] for field in steps)
         )
         if self._book.reshard_view is not None:
             self._update_reservation_digests(rows, positions, states, steps)
@@ -237,8 +243,9 @@ class BatchLoader:
     def _update_reservation_digests(
         self, rows: Words, positions: npt.NDArray[np.uint64], states: npt.NDArray[np.uint8], steps: StepRows
     ) -> None:
-        """Replace the digests of open cross-group reservations with their digests after resharding, because the
-        coordinator ends them by the current digest.
+        """Replace the stored plan hash of each open cross-group reservation with its hash after resharding.
+
+        The coordinator identifies the reservation by the current hash when it ends the reservation.
         """
         reservation_rows = np.flatnonzero((states == State.HELD) & (extract_kinds(rows[:, 15]) == Kind.RESERVE))
         for row in reservation_rows.tolist():
@@ -250,7 +257,7 @@ class BatchLoader:
         return self._journal.stored_rows_at(positions)
 
     def versions_at(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-        """Return the format version of the log record that produced each row at the ascending `positions`."""
+        """Return the format version of the log record behind each journal row at the ascending `positions`."""
         return self._journal.versions_at(positions)
 
     def rows_with_booking_times(self, positions: npt.NDArray[np.uint64]) -> Words:
@@ -264,15 +271,16 @@ class BatchLoader:
         return self.transaction_states.find_first_positions(ids)
 
     def read_dependent_totals(self, rows: Words) -> DependentTotals:
-        """Return the reversed amount, expired amount and end state of each stored row, shape (m, 16).
+        """For each stored transfer, shape (m, 16), return its reversed amount, its expired amount and how it ended.
 
-        All three are zero for open reservations and for rows that cannot have dependent transfers.
+        All three are zero for open reservations and for rows that cannot be committed, released or reversed.
         """
         return self._read_selected_totals(rows, np.arange(len(rows)))
 
     def _find_existing_accounts(self, batch: Words) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.uint64]]:
-        """Return the batch rows that create an account that already exists, and the positions of the first
-        CREATE_ACCOUNTs.
+        """Find the requests in a batch that create an account that already exists.
+
+        Return their indexes in the batch, and the journal positions at which those accounts were created.
         """
         creates = np.flatnonzero(extract_kinds(batch[:, 15]) == Kind.CREATE_ACCOUNT)
         accounts = self._book.find_accounts(batch[creates, 0:2])
@@ -280,7 +288,9 @@ class BatchLoader:
         return creates[exists], self._book.tables.accounts[accounts[exists], _POSITION_WORD]
 
     def _read_selected_totals(self, rows: Words, indexes: npt.NDArray[np.int64]) -> DependentTotals:
-        """Return the dependent totals of the rows at `indexes`, and zeros for all other rows."""
+        """Return the reversed amount, expired amount and end state of the transfers at `indexes`, and zeros for the
+        rest.
+        """
         zeros = np.zeros((len(rows), 2), np.uint64)
         totals = DependentTotals(zeros, zeros.copy(), np.zeros(len(rows), np.uint8))
         candidates = indexes[self._needs_dependent_totals(rows[indexes])]
@@ -292,10 +302,11 @@ class BatchLoader:
         return totals
 
     def _needs_dependent_totals(self, rows: Words) -> npt.NDArray[np.bool_]:
-        """Return which rows need their dependent totals from the id index: effective transfers, except open
-        reservations.
+        """Return which stored transfers need their reversed amount, expired amount and end state read from the id
+        index.
 
-        An open reservation may have partial COMMITs, whose index entries would wrongly mark it as ended.
+        These are the transfers that took effect, except open reservations. An open reservation may have partial
+        COMMITs, whose index entries would wrongly mark it as ended.
         """
         kinds, outcomes = extract_kinds(rows[:, 15]), extract_outcomes(rows[:, 15])
         needs_totals = (outcomes >= 1) & (outcomes <= EFFECTIVE_OUTCOME_MAX) & np.isin(kinds, _ORIGINAL_KINDS)
@@ -313,20 +324,20 @@ _ORIGINAL_KINDS: Final = np.array([Kind.POST, Kind.RESERVE, Kind.COMMIT], np.uin
 def _reservations_as_stored_rows(
     reservations: Words, positions: npt.NDArray[np.uint64], group: int
 ) -> "tuple[npt.NDArray[Any], ...]":
-    """Convert open reservations from the ledger state, shape (m, 16), into the kernel's input for their RESERVE rows.
+    """Convert open reservations from the ledger state, shape (m, 16), into journal rows as the kernel expects them.
 
-    The array is modified in place. Only the fields that a dependent transfer reads are meaningful. The result has the
-    kernel input's fields after the first two.
+    The array is modified in place. Only the fields that a commit or release reads are meaningful. The result holds the
+    fields of `PreloadedRows` that follow `id_row` and `original_row`.
     """
-    count, reserved = len(reservations), reservations[:, RESERVED : RESERVED + 2].copy()
-    reservations[:, AMOUNT : AMOUNT + 2], reservations[:, LAST_WORD] = reserved, _RESERVE_META
-    ended, reversed_sums = np.zeros(count, np.uint8), np.zeros((count, 2), np.uint64)
+    count, reserved_amounts = len(reservations), reservations[:, RESERVED : RESERVED + 2].copy()
+    reservations[:, AMOUNT : AMOUNT + 2], reservations[:, LAST_WORD] = reserved_amounts, _RESERVE_META
+    end_states, reversed_sums = np.zeros(count, np.uint8), np.zeros((count, 2), np.uint64)
     return (
         reservations,
         positions,
-        reserved,
+        reserved_amounts,
         np.ones(count, np.bool_),
-        ended,
+        end_states,
         reversed_sums,
         *build_local_fields(count, group),
     )
@@ -343,11 +354,11 @@ def _unique_with_indexes(
     """
     if (positions[1:] > positions[:-1]).all():
         return positions, None, np.arange(len(positions))
-    ascending, first, index = np.unique(positions, return_index=True, return_inverse=True)
-    return ascending, first.astype(np.int64, copy=False), index.astype(np.int64, copy=False)
+    sorted_positions, first_indexes, index = np.unique(positions, return_index=True, return_inverse=True)
+    return sorted_positions, first_indexes.astype(np.int64, copy=False), index.astype(np.int64, copy=False)
 
 
 def _unique_positions(positions: npt.NDArray[np.uint64]) -> tuple[npt.NDArray[np.uint64], npt.NDArray[np.int64]]:
     """Return the sorted distinct positions, and the index of each input position among them."""
-    ascending, _, index = _unique_with_indexes(positions)
-    return ascending, index
+    sorted_positions, _, index = _unique_with_indexes(positions)
+    return sorted_positions, index

@@ -42,19 +42,22 @@ from engine.storage.sums.settings_changes import find_cutover_positions
 # chunks are finally copied in one step.
 
 RECOPIES_PER_FIRST_COPY: Final = 16
-"""Number of changed chunks that a step may copy again in place of one first-time copy.
+"""Number of changed chunks that a checkpoint can copy again in the time allotted to one first-time chunk copy.
 
-That takes a few times as long, and covers more chunks than one record of single transfers changes.
+Copying that many takes a few times as long, and covers more chunks than one log record of single transfers changes.
 """
 EXTRA_COPY_STEPS: Final = 8
-"""Extra copy steps allowed beyond the number needed if half of each step's chunks change again."""
+"""Spare rounds of incremental copying that a checkpoint gets before it copies all remaining chunks at once.
+
+They are added to the number of rounds needed if half of the chunks copied in each round change again.
+"""
 
 
 class CopiedRows(NamedTuple):
     """A consistent copy of the ledger state's accounts, reservations and velocity limits."""
 
     accounts: dict[int, Words]
-    """The account rows, by chunk number, of the chunks that changed since the previous checkpoint."""
+    """The rows of each chunk of the account table that changed since the previous checkpoint, by chunk number."""
     reservations: list[Words]
     """All open reservations, in table order."""
     velocity_limits: dict[int, Words]
@@ -76,15 +79,16 @@ class LedgerStateCopy:
         """The number of open reservations in each chunk of `_reservations`."""
         book.tables.dirty_reservations[:] = 1
         self._steps_left: int | None = None
-        """Steps left before all remaining chunks are copied at once, or None while some chunks have never been
-        copied.
+        """Rounds of incremental copying left before all remaining table chunks are copied at once.
+
+        It is None while some chunks have never been copied.
         """
 
     def step(self, book: LedgerState, chunks: int | None = None) -> bool:
-        """Copy some dirty chunks, and return whether the copy now equals the ledger state.
+        """Copy some changed chunks of the ledger's tables, and return whether the copy now equals the ledger state.
 
-        A step copies up to `chunks` chunks for the first time, or `RECOPIES_PER_FIRST_COPY` times as many again. If
-        `chunks` is None, it copies everything.
+        One call copies up to `chunks` chunks for the first time, or recopies `RECOPIES_PER_FIRST_COPY` times as many.
+        If `chunks` is None, it copies everything.
         """
         accounts, reservations = book.dirty_account_chunks(), _dirty_reservation_chunks(book)
         new_accounts = [chunk for chunk in accounts if chunk not in self._accounts]
@@ -106,7 +110,10 @@ class LedgerStateCopy:
         return True
 
     def rows(self, book: LedgerState) -> CopiedRows:
-        """Return the copied rows. Call this after `step` returns True and before the ledger state changes."""
+        """Return the copied accounts, reservations and velocity limits.
+
+        Call this after `step` returns True and before the ledger state changes.
+        """
         count, reservation_chunk_count = book.account_count, _count_reservation_chunks(book)
         accounts = {chunk: rows[: count - chunk * CHUNK_ROWS] for chunk, rows in sorted(self._accounts.items())}
         reservations = [
@@ -117,7 +124,9 @@ class LedgerStateCopy:
         return CopiedRows(accounts, reservations, self._velocity_limits)
 
     def _spend_incremental_step(self, dirty_count: int, chunks: int) -> bool:
-        """Use up one step of the budget, and return whether copying may stay incremental."""
+        """Count one round of copying against the checkpoint's budget, and return whether copying may stay
+        incremental.
+        """
         if self._steps_left is None:
             self._steps_left = EXTRA_COPY_STEPS + 2 * dirty_count // (chunks * RECOPIES_PER_FIRST_COPY)
         self._steps_left -= 1
@@ -131,9 +140,9 @@ class LedgerStateCopy:
             if book.velocity_row_count:
                 self._velocity_limits[chunk] = tables.velocity_rows[find_velocity_rows(rows)]
             tables.dirty_accounts[chunk] = 0
-        high = int(tables.counters[RESERVATION_HIGH_WATER])
+        high_water_mark = int(tables.counters[RESERVATION_HIGH_WATER])
         for chunk in reservations:
-            rows = tables.reservations[chunk * CHUNK_ROWS : min((chunk + 1) * CHUNK_ROWS, high)]
+            rows = tables.reservations[chunk * CHUNK_ROWS : min((chunk + 1) * CHUNK_ROWS, high_water_mark)]
             open_rows = np.flatnonzero(rows[:, OPEN])
             # Copy into existing memory. Without "clip", NumPy makes an extra copy so that it can raise for a bad index.
             np.take(rows, open_rows, 0, _ensure_chunk_buffer(self._reservations, chunk)[: len(open_rows)], "clip")
@@ -164,11 +173,11 @@ ACCOUNTS_SECTION: Final = b"a"
 RESERVATIONS_SECTION: Final = b"r"
 TRANSACTIONS_SECTION: Final = b"c"
 CHUNKS_PER_SAVE: Final = 4
-"""Number of checkpoint chunks that one save writes along with its journal blocks, which is 2 MiB."""
+"""Number of checkpoint chunks (2 MiB in total) written to disk with each batch of journal blocks."""
 CHUNKS_COPIED_PER_RECORD: Final = 2
 """Number of chunks that the apply thread copies after each log record, which takes about a millisecond."""
 CHUNKS_COPIED_PER_SAVE: Final = 8
-"""Number of chunks that the apply thread copies before each save."""
+"""Number of ledger table chunks that the apply thread copies for a checkpoint before each write to disk."""
 CHECKPOINT_INTERVAL_BYTES: Final = 64 << 20
 """Journal growth that triggers a checkpoint, unless twice the account table is larger.
 
@@ -182,12 +191,12 @@ class CheckpointManifest(msgspec.Struct, frozen=True):
     generation: int = 0
     log_index: int = 0
     hash: bytes = GENESIS_HASH
-    """The state hash at the checkpoint. The next journal block must link to it."""
+    """The hash of the last journal block that the checkpoint covers. The next journal block must link to it."""
     next_position: int = 0
     last_timestamp_ns: int = 0
     account_count: int = 0
     account_chunks: tuple[int, ...] = ()
-    """The generation in which each chunk of the account table was last written."""
+    """For each chunk of the account table, the sequence number of the checkpoint that last wrote it."""
     reservation_chunks: int = 0
     settings: Settings | None = None
     chain_chunks: int = 0
@@ -216,7 +225,7 @@ class _CopiedCheckpoint(NamedTuple):
 
 
 class Checkpoints:
-    """Loads and writes a store's checkpoints.
+    """Loads and writes checkpoints of the ledger state in a replica's store.
 
     Only the state machine's thread may use it, except that the save thread calls `write`.
     """
@@ -243,10 +252,10 @@ class Checkpoints:
             self._read_chunk(ACCOUNTS_SECTION, number, generation)
             for number, generation in enumerate(manifest.account_chunks)
         ]
-        allowances = np.zeros((manifest.allowance_count, RECORD_WORDS), np.uint64)
-        for number, chunk in enumerate(chunks if len(allowances) else ()):
+        velocity_rows = np.zeros((manifest.allowance_count, RECORD_WORDS), np.uint64)
+        for number, chunk in enumerate(chunks if len(velocity_rows) else ()):
             count = min(CHUNK_ROWS, manifest.account_count - number * CHUNK_ROWS)
-            chunks[number], allowances[find_velocity_rows(chunk[:count])] = chunk[:count], chunk[count:]
+            chunks[number], velocity_rows[find_velocity_rows(chunk[:count])] = chunk[:count], chunk[count:]
         reservation_chunks = [
             self._read_chunk(RESERVATIONS_SECTION, number, manifest.generation)
             for number in range(manifest.reservation_chunks)
@@ -258,18 +267,22 @@ class Checkpoints:
         scalars = LedgerScalars(manifest.account_count, manifest.last_timestamp_ns, manifest.next_position)
         tables = chunks, _concatenate_chunks(reservation_chunks), _concatenate_chunks(transaction_chunks)
         cutover_positions = find_cutover_positions(self._store.journal, manifest.settings)
-        book = LedgerState.restore(
+        ledger_state = LedgerState.restore(
             role.group,
             manifest.settings,
             scalars,
             *tables,
             future_groups=role.becomes,
             cutover_positions=cutover_positions,
-            velocity_rows=allowances,
+            velocity_rows=velocity_rows,
         )
-        book.cursors, book.pending_cutover, book.day_ends = manifest.places, manifest.awaited, manifest.day_ends
-        book.zones = manifest.zones
-        return book
+        ledger_state.cursors, ledger_state.pending_cutover, ledger_state.day_ends = (
+            manifest.places,
+            manifest.awaited,
+            manifest.day_ends,
+        )
+        ledger_state.zones = manifest.zones
+        return ledger_state
 
     def delete_incomplete(self) -> None:
         """Delete the chunks of any checkpoint that was never completed."""
@@ -300,9 +313,9 @@ class Checkpoints:
     def continue_copy(
         self, book: LedgerState, head: JournalHead, chunks: int | None = CHUNKS_COPIED_PER_RECORD
     ) -> None:
-        """Copy up to `chunks` more chunks, or all if None, if a checkpoint is in progress.
+        """Copy up to `chunks` more chunks of the ledger state, or all if None, if a checkpoint is in progress.
 
-        The ledger state must be at `head`.
+        The ledger state must reflect the journal exactly up to `head`.
         """
         if self._copy is not None and self._copy.step(book, chunks):
             self._copied, self._copy = self._finish_copy(self._copy, book, head), None
@@ -324,11 +337,15 @@ class Checkpoints:
             chunk_generations[chunk] = generation
         transaction_chunks = _split_into_chunks(book.open_transactions())
         chunks = [
-            _Chunk(ACCOUNTS_SECTION, number, part, rows.velocity_limits.get(number))
-            for number, part in rows.accounts.items()
+            _Chunk(ACCOUNTS_SECTION, number, chunk_rows, rows.velocity_limits.get(number))
+            for number, chunk_rows in rows.accounts.items()
         ]
-        chunks += [_Chunk(RESERVATIONS_SECTION, number, part) for number, part in enumerate(rows.reservations)]
-        chunks += [_Chunk(TRANSACTIONS_SECTION, number, part) for number, part in enumerate(transaction_chunks)]
+        chunks += [
+            _Chunk(RESERVATIONS_SECTION, number, chunk_rows) for number, chunk_rows in enumerate(rows.reservations)
+        ]
+        chunks += [
+            _Chunk(TRANSACTIONS_SECTION, number, chunk_rows) for number, chunk_rows in enumerate(transaction_chunks)
+        ]
         manifest = CheckpointManifest(
             generation,
             head.log_index,
@@ -380,8 +397,12 @@ class Checkpoints:
 
     def _read_manifest(self) -> CheckpointManifest:
         with self._store.environment.begin() as transaction:
-            sealed = transaction.get(MANIFEST_KEY, db=self._store.state)
-        return CheckpointManifest() if sealed is None else unseal(sealed, CheckpointManifest, self._store.folder)
+            sealed_manifest = transaction.get(MANIFEST_KEY, db=self._store.state)
+        return (
+            CheckpointManifest()
+            if sealed_manifest is None
+            else unseal(sealed_manifest, CheckpointManifest, self._store.folder)
+        )
 
     def _read_chunk(self, section: bytes, number: int, generation: int) -> Words:
         with self._store.environment.begin(db=self._database, buffers=True) as transaction:

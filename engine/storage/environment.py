@@ -184,48 +184,49 @@ Value = TypeVar("Value")
 
 
 class RecordPayloadStore(Generic[Value]):
-    """Base class for key-value data that log records carry in addition to rows, such as texts and account metadata.
+    """Base class for stores of extra data in log records, such as transfer descriptions and account metadata.
 
-    The data has its own database, which is written in the transaction that appends the records' blocks. Values that are
-    applied but not yet saved are in memory. Any thread may read.
+    The data has its own key-value database, which is written in the transaction that appends the records' journal
+    blocks. Values that are applied but not yet saved are in memory. Any thread may read.
     """
 
     def __init__(self, environment: lmdb.Environment, name: bytes, folder: Path) -> None:
         self._environment, self._folder, self._database = environment, folder, open_optional_database(environment, name)
         self._unsaved: dict[bytes, Value] = {}
         self._saving: dict[bytes, Value] = {}
-        """Values that the save in progress is writing."""
+        """The values that the background write to disk is currently storing, by key."""
         with environment.begin() as transaction:
             self.has_any = self._database is not None and transaction.stat(self._database)["entries"] > 0
-            """Whether any value exists. If none does, lookups are skipped."""
+            """Whether this store holds any value. If it is empty, lookups are skipped."""
 
     def begin_save(self) -> None:
-        """Mark all values added so far as part of the save that is about to start."""
+        """Mark all values added so far as part of the background write to disk that is about to start."""
         if self._unsaved:
             # Assign this first, so that a concurrent reader finds each value in one of the two dictionaries.
             self._saving = self._unsaved
             self._unsaved = {}
 
     def end_save(self) -> None:
-        """Drop the in-memory copies of the values that the finished save wrote."""
+        """Drop the in-memory copies of the values that the finished background write stored on disk."""
         if self._saving:
             self._saving = {}
 
     def _look_up(
         self, keys: Collection[bytes], prefix: bytes = b""
     ) -> tuple[dict[bytes, Value], list[tuple[bytes, bytes]]]:
-        """Return the values of `keys` that are in memory, and the saved items of the other keys, stored under
-        `prefix`.
+        """Look up `keys`, and return the values found in memory and the key-value pairs found in the database.
+
+        Only keys that are not in memory are read from the database, where they are stored under `prefix`.
         """
         in_memory = dict[bytes, Value]()
         # Check memory first, because a value leaves memory only after it is in the database.
-        for pending in (self._unsaved, self._saving):
-            in_memory |= {key: pending[key] for key in keys if key in pending and key not in in_memory}
-        missing = [prefix + key for key in keys if key not in in_memory]
-        if not missing or self._database is None:
+        for pending_values in (self._unsaved, self._saving):
+            in_memory |= {key: pending_values[key] for key in keys if key in pending_values and key not in in_memory}
+        missing_keys = [prefix + key for key in keys if key not in in_memory]
+        if not missing_keys or self._database is None:
             return in_memory, []
         with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
-            return in_memory, cursor.getmulti(missing)
+            return in_memory, cursor.getmulti(missing_keys)
 
 
 # Small values are stored after a digest and large values before a checksum, so that reads detect damage.
@@ -243,7 +244,10 @@ def seal(manifest: msgspec.Struct) -> bytes:
 
 
 def unseal(sealed: bytes, struct_type: type[Manifest], folder: Path) -> Manifest:
-    """Verify and decode a value that `seal` encoded. Raises `DerivedDataDamaged`."""
+    """Verify the leading digest of a stored value and decode the msgpack struct after it.
+
+    Raises `DerivedDataDamaged`.
+    """
     data = sealed[DIGEST_BYTES:]
     try:
         if sealed[:DIGEST_BYTES] != _digest(data):

@@ -70,9 +70,9 @@ PYTHON_LOOP_ROWS_MAX: Final = 256
 """For a block of up to this many rows, a Python loop matches accounts faster than NumPy calls do."""
 _WITHOUT_STEP_MASK: Final = np.uint64((1 << int(STEP_SHIFT)) - 1)
 _SYSTEM_ACCOUNT_WORD: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
-"""The first word of the id of every system-owned account."""
+"""The first 64 bits of the id of every system-owned account."""
 _IS_DECISION_STEP: Final = np.isin(np.arange(256), [Step.DECIDE, Step.ABORT])
-"""Lookup table by `Step` value, shape (256,): whether a coordinator ends a transaction with that step."""
+"""For each two-phase commit `Step` value, whether it is a coordinator's final decision. Shape (256,)."""
 
 
 class JournalEventFilter(NamedTuple):
@@ -82,22 +82,23 @@ class JournalEventFilter(NamedTuple):
     accounts: frozenset[bytes] = frozenset()
     kinds: frozenset[int] = EVENT_KINDS
     codes: frozenset[int] = frozenset()
-    """The transfer codes to match.
+    """The transfer codes that the subscriber wants events for.
 
-    An EXPIRE row has no code, so `EventReader` passes it and `engine.storage.sums.day_reservations` filters it later.
+    An expiry's journal row has no code, so `EventReader` passes it and `engine.storage.sums.day_reservations` filters
+    it later.
     """
     with_refusals: bool = False
     from_ns: int = 0
-    """Events booked before this time are skipped. Timestamps increase with positions."""
+    """Events booked before this time are skipped. Timestamps increase along the journal."""
 
 
 class JournalEventCursor(NamedTuple):
     """The point in the journal at which a subscriber continues reading."""
 
     position: int
-    """The position of the next row to read."""
+    """The position of the next journal row to read."""
     log_index: int = UNKNOWN_LOG_INDEX
-    """The log index of the last block that was read completely, or `UNKNOWN_LOG_INDEX` to seek by `position`."""
+    """The Raft log index of the last journal block read completely, or `UNKNOWN_LOG_INDEX` to seek by `position`."""
     before_ns: int = 0
     """The timestamp of the row before `position`, or 0 if there is none."""
 
@@ -106,25 +107,25 @@ class JournalEvents(NamedTuple):
     """A batch of n events in journal order, with the cursor for the next read."""
 
     packed: bytes
-    """The events as n rows of 128 bytes (`engine.core.records`), with the cross-group step bits cleared."""
+    """The events as one 128-byte row each (`engine.core.records`), with the internal two-phase commit bits cleared."""
     positions: npt.NDArray[np.uint64]
     """Shape (n,): the journal position of each event."""
     callers: tuple[str, ...]
     """The identities of the callers that requested these events."""
     caller_numbers: npt.NDArray[np.uint16]
-    """Shape (n,): each event's 1-based index into `callers`, or 0 if it has no caller or the caller is unknown."""
+    """For each of the `n` events, its 1-based index into `callers`, or 0 if it has no known caller. Shape (n,)."""
     requested: tuple[tuple[int, int, int], ...]
-    """The requested amount as (event index, low word, high word), for each event that moved a different amount."""
+    """The requested amount of each event that moved a different amount, as (event index, low 64 bits, high 64 bits)."""
     cursor: JournalEventCursor
     """The cursor at which the next read continues."""
     as_of_ns: int
-    """The time at which the last block read was applied, or 0 if no block was read."""
+    """The time at which the last journal block read was applied, or 0 if no block was read."""
     is_end: bool
     """Whether the read reached the end of the journal."""
     kinds: frozenset[int]
     """A superset of the kinds of event in this batch."""
     texts: tuple[tuple[int, str, str], ...] = ()
-    """(event index, text reference, description) for each event that has a text."""
+    """The (event index, text reference, description) of each event that has a text reference or a description."""
     limit_commands: tuple[tuple[int, Event], ...] = ()
     """(event index, stored row) for each account command that sets velocity limits, because `packed` omits the
     limits.
@@ -162,7 +163,9 @@ class EventReader:
     def _select_rows(
         self, block: Block, last_words: npt.NDArray[np.uint64], cursor: JournalEventCursor
     ) -> npt.NDArray[np.int64]:
-        """Return the indexes of a block's rows that are at or after `cursor` and match the filter."""
+        """Return the indexes of a journal block's rows that are at or after `cursor` and match the subscriber's
+        filter.
+        """
         first_row = max(0, cursor.position - block.header.first_position)
         rows = block.rows
         if cursor.before_ns < self._filter.from_ns:
@@ -187,7 +190,10 @@ class EventReader:
         return np.flatnonzero(is_selected)
 
     def _matches_filter(self, last_words: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
-        """Return which rows match the filter's kinds, outcomes and codes, given the rows' last words."""
+        """Return which journal rows match the subscriber's filter on kind, outcome and transfer code.
+
+        `last_words` holds the final 64-bit word of each row, which contains those three fields.
+        """
         kinds = extract_kinds(last_words)
         matches: npt.NDArray[np.bool_] = self._kinds[kinds]
         if not self._filter.with_refusals:
@@ -197,19 +203,22 @@ class EventReader:
         return matches
 
     def _is_published_here(self, block: Block) -> npt.NDArray[np.bool_]:
-        """Return which rows are local, or end a cross-group transaction that this group coordinates."""
+        """Return which rows of a journal block this group publishes as events.
+
+        It publishes local rows, and the decisions of the cross-group transactions that it coordinates.
+        """
         steps = read_row_steps(block.rows)
-        ends = _IS_DECISION_STEP[steps]
-        if ends.any():
+        is_decision = _IS_DECISION_STEP[steps]
+        if is_decision.any():
             record = decode_block_steps(block)
             if record is not None:
                 coordinators = np.repeat(record.steps["decider"], record.steps["rows"])
-                ends[len(ends) - len(coordinators) :] &= coordinators == self._group
-        ended: npt.NDArray[np.bool_] = ends | (steps == Step.NONE)
-        return ended
+                is_decision[len(is_decision) - len(coordinators) :] &= coordinators == self._group
+        is_published: npt.NDArray[np.bool_] = is_decision | (steps == Step.NONE)
+        return is_published
 
     def _matches_accounts(self, rows: Words) -> npt.NDArray[np.bool_]:
-        """Return which rows debit, credit or create one of the filter's accounts."""
+        """Return which journal rows debit, credit or create an account that the subscriber's filter lists."""
         creates = extract_kinds(rows[:, 15]) == Kind.CREATE_ACCOUNT
         if len(rows) <= PYTHON_LOOP_ROWS_MAX:
             data, accounts = rows.tobytes(), self._filter.accounts
@@ -234,16 +243,19 @@ class EventReader:
 
 
 def _last_words(rows: Words) -> npt.NDArray[np.uint64]:
-    """Return the last word of each row, shape (k, 16).
+    """Return the final 64-bit word of each journal row, which holds its kind, outcome, code and flags.
 
-    If all are equal, as in bulk loads, return just one, shape (1,).
+    `rows` has shape (k, 16). If all the words are equal, as in bulk loads, only one is returned, shape (1,).
     """
     last_words = np.ascontiguousarray(rows[:, LAST_WORD])
     return last_words[:1] if len(last_words) and (last_words == last_words[0]).all() else last_words
 
 
 def attach_texts(events: JournalEvents, texts: StoredTexts) -> JournalEvents:
-    """Return the events with their texts attached and with the callers' own references restored in the rows."""
+    """Return the events with their descriptions and text references attached.
+
+    The reference field of each event is also restored to the value that the caller sent.
+    """
     rows = as_words(events.packed)
     texts_by_reference = texts.read_row_texts(rows)
     if not texts_by_reference:
@@ -270,7 +282,7 @@ class _EventCollector:
         self._limit_commands: list[tuple[int, Event]] = []
 
     def add(self, block: Block, last_words: npt.NDArray[np.uint64], selected: npt.NDArray[np.int64]) -> bool:
-        """Add the selected rows of a block.
+        """Add the selected rows of a journal block to the response as events.
 
         Return False if they do not all fit, and leave the cursor where reading stopped.
         """
@@ -330,13 +342,15 @@ class _EventCollector:
         self._count += len(selected)
 
     def _renumber_callers(self, names: list[str], block_numbers: npt.NDArray[np.int64]) -> npt.NDArray[np.uint16]:
-        """Convert a block's caller numbers to the numbering that this response uses."""
+        """Convert indexes into a journal block's list of callers to indexes into this response's list of callers."""
         numbers = [0, *(self._callers.setdefault(name, len(self._callers) + 1) for name in names)]
         return np.array(numbers, np.uint16)[block_numbers]
 
 
 def read_row_callers(block: Block) -> tuple[list[str], npt.NDArray[np.int64]]:
-    """Return a block's caller identities, and each row's 1-based index into them, shape (k,), or 0 if unknown.
+    """Return the identities of the callers behind a journal block, and which caller requested each of its `k` rows.
+
+    The second result, shape (k,), is a 1-based index into the identities, or 0 if the caller is unknown.
 
     Some rows of the log record, such as retries, leave no row in the block, and the block does not say which. If m rows
     are missing, block row i can be any of the record's rows i to i + m. Its caller is known only if one caller sent all
@@ -350,23 +364,26 @@ def read_row_callers(block: Block) -> tuple[list[str], npt.NDArray[np.int64]]:
         if caller.identity:
             number = names.setdefault(caller.identity, len(names) + 1)
             record_callers[caller.first_row : caller.first_row + caller.rows] = number
-    missing = len(record_callers) - len(requested_rows)
+    missing_row_count = len(record_callers) - len(requested_rows)
     # A settings change has no rows in its log record, and at most one caller.
-    if missing < 0 or len(callers) == 1:
+    if missing_row_count < 0 or len(callers) == 1:
         requested_rows[:] = len(names)
-    elif not missing:
+    elif not missing_row_count:
         requested_rows[:] = record_callers
     else:
         caller_spans = np.cumsum(np.concatenate(([0], record_callers[1:] != record_callers[:-1])))
         requested_rows[:] = np.where(
-            caller_spans[: len(requested_rows)] == caller_spans[missing:], record_callers[: len(requested_rows)], 0
+            caller_spans[: len(requested_rows)] == caller_spans[missing_row_count:],
+            record_callers[: len(requested_rows)],
+            0,
         )
     return list(names), caller_numbers
 
 
 def read_row_caller(block: Block, row: int) -> Caller | None:
-    """Return the caller of one row of a block, with the time of its first attempt and its attempt count, or None if
-    unknown.
+    """Return the caller who requested one row of a journal block, or None if the caller is unknown.
+
+    The result includes the time of the caller's first attempt and the number of attempts.
     """
     names, caller_numbers = read_row_callers(block)
     if not caller_numbers[row]:
@@ -382,7 +399,10 @@ def read_row_caller(block: Block, row: int) -> Caller | None:
 
 
 def _count_expiry_rows(block: Block) -> int:
-    """Return the number of EXPIRE rows at the start of a block, which the log record's time produced."""
+    """Return the number of reservation expiries at the start of a journal block, which no caller requested.
+
+    These EXPIRE rows result from the log record's timestamp passing the reservations' deadlines.
+    """
     last_words = block.rows[:, 15]
     if not len(last_words) or (int(last_words[0]) >> 16) & 0xFF != Kind.EXPIRE:
         return 0

@@ -46,7 +46,7 @@ class ArchivedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     group: int
     parts: tuple[BlockFile, ...] = ()
     log_index: int = 0
-    """The log index of the last archived block. `term`, `position` and `hash` describe the same block."""
+    """The Raft log index of the last archived journal block. `term`, `position` and `hash` describe the same block."""
     term: int = 0
     position: int = 0
     """The journal position after the last archived row."""
@@ -55,14 +55,15 @@ class ArchivedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """The timestamp of the first archived block."""
     last_ns: int = 0
     ahead: tuple[tuple[int, int], ...] = ()
-    """Time spans, as (start, end), that cannot be restored consistently.
+    """Time spans, as (start, end), to which the cluster cannot be restored consistently.
 
-    In each, this group had applied steps that a group with a faster clock logged only at the span's end. The spans are
-    ascending and disjoint.
+    During each span, this group had already applied two-phase commit steps that depend on another group's log record.
+    That group's faster clock dated the record at the span's end. The spans are ascending and disjoint.
     """
     path: tuple[int, ...] = ()
-    """For a group that resharding added, the groups whose journals make up its journal, in order and ending with itself
-    (`engine.core.reshard_history`).
+    """For a group that resharding added, the groups from which it descends, oldest first and ending with itself.
+
+    Its journal consists of their journals in that order (`engine.core.reshard_history`).
     """
     own_ns: int = 0
     """For a group that resharding added, the time of the cutover that gave it accounts."""
@@ -87,7 +88,7 @@ class ArchiveManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return min((group.last_ns for group in self.groups), default=0)
 
     def with_groups_serving_at(self, time_ns: int) -> "ArchiveManifest":
-        """Return a copy of the manifest without the groups that had no accounts yet at `time_ns`."""
+        """Return a copy of the backup manifest without the groups that owned no accounts yet at `time_ns`."""
         return self.with_groups([group.group for group in self.groups if group.own_ns <= time_ns])
 
     def with_groups(self, groups: Collection[int]) -> "ArchiveManifest":
@@ -98,13 +99,13 @@ class ArchiveManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the earliest group that resharding added and that is not in `known_groups`, or None if there
         is none.
         """
-        added = [group for group in self.groups if group.path and group.group not in known_groups]
-        return min(added, key=lambda group: group.own_ns, default=None)
+        added_groups = [group for group in self.groups if group.path and group.group not in known_groups]
+        return min(added_groups, key=lambda group: group.own_ns, default=None)
 
     def last_consistent_time(self, time_ns: int) -> int:
-        """Return the latest time up to `time_ns` at which no group had applied a step that another group had not logged
-        yet.
+        """Return the latest time up to `time_ns` to which all groups can be restored consistently.
 
+        At that time, no group had applied a two-phase commit step that depends on a later log record of another group.
         The result is before `first_ns` if there is no such time.
         """
         while True:
@@ -137,9 +138,9 @@ def read_manifest(folder: Path) -> ArchiveManifest:
     path = folder / MANIFEST_FILE
     require(path.is_file(), ExitCode.DATA_MISSING, f"{folder} holds no archive: name the folder given to `backup`")
     try:
-        sealed = msgspec.json.decode(path.read_bytes(), type=_SealedManifest)
-        if sealed.blake3 == blake3(sealed.archive).hexdigest():
-            return msgspec.json.decode(sealed.archive, type=ArchiveManifest)
+        sealed_manifest = msgspec.json.decode(path.read_bytes(), type=_SealedManifest)
+        if sealed_manifest.blake3 == blake3(sealed_manifest.archive).hexdigest():
+            return msgspec.json.decode(sealed_manifest.archive, type=ArchiveManifest)
         reason = "its digest does not match"
     except (msgspec.MsgspecError, UnicodeDecodeError, OSError) as error:
         reason = str(error)
@@ -155,9 +156,9 @@ def write_manifest(folder: Path, manifest: ArchiveManifest) -> None:
 
 
 def append_span(spans: tuple[tuple[int, int], ...], new_span: tuple[int, int] | None) -> tuple[tuple[int, int], ...]:
-    """Append a time span to ascending spans, merging it with the last if they overlap.
+    """Append a time span to a sorted tuple of spans, merging it with the last span if the two overlap.
 
-    It must not start before them.
+    The new span must not start before any existing span.
     """
     if new_span is None:
         return spans

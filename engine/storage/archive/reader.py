@@ -34,12 +34,15 @@ _USE_ANOTHER_COPY: Final = "use another copy of the archive"
 
 
 def read_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> BlockIterator:
-    """Yield a group's verified blocks up to `until_ns`, or all if it is None. Raises `EngineStopped(DATA_DAMAGED)`."""
+    """Yield a group's archived journal blocks up to `until_ns`, or all if it is None, verifying each block.
+
+    Raises `EngineStopped(DATA_DAMAGED)`.
+    """
     previous_head, previous_ns = JournalHead(), 0
-    for part in group.parts:
-        path = group_folder(archive, group.group) / part.name
+    for block_file in group.parts:
+        path = group_folder(archive, group.group) / block_file.name
         try:
-            for data in _read_file_blocks(path, part, previous_head):
+            for data in _read_file_blocks(path, block_file, previous_head):
                 header = verify_next_block(data, previous_head, path)
                 if until_ns is not None and header.timestamp_ns > until_ns:
                     return
@@ -72,7 +75,7 @@ def verify_next_block(data: bytes | memoryview, previous_head: JournalHead, loca
 
 
 def head_after_block(header: BlockHeader) -> JournalHead:
-    """Return the head of a journal whose last block has this header."""
+    """Return the log index, term, position and hash at the end of a journal whose last block has this header."""
     return JournalHead(header.log_index, header.term, header.end_position, header.hash)
 
 
@@ -105,7 +108,10 @@ def _read_next_block(file: IO[bytes], bytes_left: int) -> bytes:
 
 
 def add_restore_hint(error: EngineStopped, last_intact_ns: int) -> EngineStopped:
-    """Add to a damage error the latest time that can still be restored, which is just before the last intact block."""
+    """Extend an error about a damaged archive with the latest time that can still be restored.
+
+    That time is just before the last intact journal block.
+    """
     if not last_intact_ns:
         return error
     return EngineStopped(error.code, f"{error}, or `restore --at {format_timestamp(last_intact_ns - 1)}` or earlier")
@@ -125,7 +131,7 @@ class ArchivedJournalReader:
     """Reads one group's journal incrementally from a growing archive. The caller must verify the blocks."""
 
     def __init__(self, archive: Path, group: int, log_index: int) -> None:
-        """Start reading after the block with `log_index`."""
+        """Start reading the group's archived journal after the block with Raft log index `log_index`."""
         self._folder, self._log_index = group_folder(archive, group), log_index
         self._file_index = self._offset = 0
 
@@ -137,8 +143,8 @@ class ArchivedJournalReader:
         blocks: list[bytes] = []
         size = 0
         while size < READ_BATCH_BYTES and self._file_index < len(archived.parts):
-            part = archived.parts[self._file_index]
-            if self._offset >= part.bytes:
+            block_file = archived.parts[self._file_index]
+            if self._offset >= block_file.bytes:
                 if self._file_index + 1 == len(archived.parts):
                     break
                 self._file_index, self._offset = self._file_index + 1, 0
@@ -146,7 +152,7 @@ class ArchivedJournalReader:
             if not self._offset and self._can_skip_file(archived, self._file_index):
                 self._file_index += 1
                 continue
-            data = self._read_unread_block(part, until_ns)
+            data = self._read_unread_block(block_file, until_ns)
             if data is None:
                 break
             if data:
@@ -195,7 +201,7 @@ class ArchivedJournalReader:
 
 
 def scrub_archive(archive: Path, manifest: ArchiveManifest) -> Iterator[int]:
-    """Verify every committed block and tail of an archive, yielding each block's size.
+    """Verify all journal blocks and unapplied log records in an archive, yielding each block's size.
 
     Raises `EngineStopped(DATA_DAMAGED)`.
     """
@@ -215,24 +221,28 @@ def scrub_archive(archive: Path, manifest: ArchiveManifest) -> Iterator[int]:
 I64Array = npt.NDArray[np.int64]
 
 UNSATISFIABLE_SOURCE: Final = -1
-"""The source of a dependency that can never be met.
+"""A placeholder group number for a dependency that can never be met, so that a restore stops before the record.
 
-Restoring stops before a cutover, because the new group had no accounts at the common time. It also stops before a new
-bucket, because the account's home group may not know of the split.
+Restoring stops before a resharding cutover, because the new group had no accounts at the last time that all groups have
+archived. It also stops before a new bucket of a split account, because the account's home group may not know of the
+split.
 """
 
 
 class _GroupDependencies(NamedTuple):
-    """The dependencies on other groups of one group's records after the common point in time."""
+    """Lists which of one group's log records can be restored only together with records of other groups.
+
+    It covers the records after the last time that all groups have archived.
+    """
 
     archived_until_ns: int
     """The time up to which the group's own records are archived."""
     logged_ns: I64Array
-    """Shape (n,): the ascending times of the records that have a dependency."""
+    """The ascending times of the `n` log records that depend on another group's record. Shape (n,)."""
     sources: I64Array
-    """Shape (n,): the group that each record depends on, or `UNSATISFIABLE_SOURCE`."""
+    """For each of the `n` dependent log records, the group it depends on, or `UNSATISFIABLE_SOURCE`. Shape (n,)."""
     needed_ns: I64Array
-    """Shape (n,): the time up to which that other group must be restored."""
+    """For each of the `n` dependent log records, the time up to which the other group must be restored. Shape (n,)."""
 
 
 def compute_restore_limits(archive: Path, manifest: ArchiveManifest, tails: Tails, moment_ns: int) -> dict[int, int]:
@@ -240,43 +250,44 @@ def compute_restore_limits(archive: Path, manifest: ArchiveManifest, tails: Tail
 
     `moment_ns` is the last time that all groups have. Raises `EngineStopped(DATA_DAMAGED)`.
     """
-    needs = {
+    dependencies_by_group = {
         archived.group: _collect_group_dependencies(archive, archived, tails.get(archived.group, ()), moment_ns)
         for archived in manifest.groups
     }
     # Also covers groups that are not archived. The last element is for `UNSATISFIABLE_SOURCE`.
-    ends = np.full(GROUPS_MAX + 1, moment_ns)
-    for group, group_needs in needs.items():
-        ends[group] = group_needs.archived_until_ns
-    ends[UNSATISFIABLE_SOURCE] = -1
+    end_times_ns = np.full(GROUPS_MAX + 1, moment_ns)
+    for group, dependencies in dependencies_by_group.items():
+        end_times_ns[group] = dependencies.archived_until_ns
+    end_times_ns[UNSATISFIABLE_SOURCE] = -1
     is_settled = False
     while not is_settled:
         is_settled = True
-        for group, group_needs in needs.items():
-            unmet = np.flatnonzero(
-                (group_needs.logged_ns <= ends[group]) & (group_needs.needed_ns > ends[group_needs.sources])
+        for group, dependencies in dependencies_by_group.items():
+            unmet_indexes = np.flatnonzero(
+                (dependencies.logged_ns <= end_times_ns[group])
+                & (dependencies.needed_ns > end_times_ns[dependencies.sources])
             )
-            if len(unmet):
-                ends[group], is_settled = group_needs.logged_ns[unmet[0]] - 1, False
-    return {group: int(ends[group]) for group in needs}
+            if len(unmet_indexes):
+                end_times_ns[group], is_settled = dependencies.logged_ns[unmet_indexes[0]] - 1, False
+    return {group: int(end_times_ns[group]) for group in dependencies_by_group}
 
 
 def _collect_group_dependencies(
     archive: Path, group: ArchivedGroup, tail: Iterable[TailRecord], moment_ns: int
 ) -> _GroupDependencies:
     dependencies, reach_ns = [np.empty((0, 3), np.int64)], moment_ns
-    for logged_ns, row_count, needs in _scan_records(archive, group, tail, moment_ns):
+    for logged_ns, row_count, record_dependencies in _scan_records(archive, group, tail, moment_ns):
         reach_ns = logged_ns + max(0, row_count - 1)  # Each row is booked one nanosecond after the previous row.
-        if len(needs):
-            dependencies.append(np.column_stack((np.full(len(needs), logged_ns), needs)))
-    logged, sources, needed = np.concatenate(dependencies).T
-    return _GroupDependencies(reach_ns, logged, sources, needed)
+        if len(record_dependencies):
+            dependencies.append(np.column_stack((np.full(len(record_dependencies), logged_ns), record_dependencies)))
+    logged_times, sources, needed_times = np.concatenate(dependencies).T
+    return _GroupDependencies(reach_ns, logged_times, sources, needed_times)
 
 
 def _scan_records(
     archive: Path, group: ArchivedGroup, tail: Iterable[TailRecord], moment_ns: int
 ) -> Iterator[tuple[int, int, I64Array]]:
-    """Yield the time, the row count and the dependencies of each of a group's records after `moment_ns`."""
+    """Yield the time, row count and dependencies on other groups of each of a group's log records after `moment_ns`."""
     for header, data in read_blocks(archive, group):
         if header.timestamp_ns > moment_ns:
             block = decode_block(data)
@@ -286,8 +297,8 @@ def _scan_records(
                 header.row_count,
                 _record_dependencies(kind, block.extra, block.rows, steps, group.group),
             )
-    for logged in tail:
-        record, steps = decode_tail_record(logged)
+    for tail_record in tail:
+        record, steps = decode_tail_record(tail_record)
         if record.timestamp_ns > moment_ns:
             rows = record.rows
             yield (
@@ -298,7 +309,10 @@ def _scan_records(
 
 
 def _record_dependencies(kind: RecordKind, extra: bytes, rows: Words, steps: StepRecord | None, group: int) -> I64Array:
-    """Return a record's dependencies as pairs of (group, time up to which it is needed), shape (n, 2)."""
+    """Return the groups that a log record depends on, each with the time up to which it must be restored.
+
+    The result has one (group, time) pair per dependency, shape (n, 2).
+    """
     if decode_cutover(kind, extra) is not None or (extract_kinds(rows[:, LAST_WORD]) == Kind.BUCKET).any():
         return np.array([[UNSATISFIABLE_SOURCE, 0]])
     if steps is None:
@@ -307,18 +321,18 @@ def _record_dependencies(kind: RecordKind, extra: bytes, rows: Words, steps: Ste
 
 
 def _step_dependencies(record: StepRecord, group: int) -> I64Array:
-    """Return the latest time that a record's steps need from each other group, as pairs of (group, time)."""
+    """Return (group, time) pairs that say how far other groups must be restored for these two-phase commit steps."""
     steps, remote_times = record.steps, read_remote_times(record)
     if not remote_times.any():
         return np.empty((0, 2), np.int64)
     times = np.zeros(len(steps), np.uint64)
     times[carries_remote_time(steps)] = remote_times
-    needed = np.zeros(GROUPS_MAX, np.uint64)
+    needed_times = np.zeros(GROUPS_MAX, np.uint64)
     is_participant_step = steps["step"] != Step.DECIDE
-    np.maximum.at(needed, steps["decider"][is_participant_step], times[is_participant_step])
+    np.maximum.at(needed_times, steps["decider"][is_participant_step], times[is_participant_step])
     decision_times = np.repeat(np.where(is_participant_step, 0, times), steps["rows"])
     for side in record.sides.T:
-        np.maximum.at(needed, side, decision_times)
-    needed[group] = 0
-    sources = np.flatnonzero(needed)
-    return np.column_stack((sources, needed[sources].astype(np.int64)))
+        np.maximum.at(needed_times, side, decision_times)
+    needed_times[group] = 0
+    sources = np.flatnonzero(needed_times)
+    return np.column_stack((sources, needed_times[sources].astype(np.int64)))

@@ -27,13 +27,13 @@ from engine.storage.state_machine import StateMachine
 from engine.storage.store import Store
 
 TRANSACTION_BYTES: Final = 64 << 20
-"""Size of the blocks written to the store in one transaction."""
+"""Bytes of journal blocks that a restore writes to the store in one LMDB transaction."""
 REBUILD_PORTION_BYTES: Final = 2 << 30
 """A rebuild writes a checkpoint after this many bytes of blocks, which bounds the memory that recovery needs."""
 
 
 def _map_bytes(limits: StoreLimits) -> int:
-    """Return the map size for a store that is rebuilt offline: at most half of a limited address space.
+    """Return the LMDB map size for a store that is rebuilt offline, capped at half of any address space limit.
 
     The size adapts to the limit because `restore` and `standby` have no cluster.yml in which to configure it.
     """
@@ -53,9 +53,10 @@ def rebuild_store(
     limits: StoreLimits = DEFAULT_LIMITS,
     lineage: tuple[int, ...] = (),
 ) -> Settings:
-    """Build a new data folder's store from a group's blocks, and return the settings in effect at the end.
+    """Build the store in a new data folder from a group's archived journal blocks, and return its final settings.
 
-    `lineage` is `ArchivedGroup.path`. Raises `EngineStopped`.
+    If resharding added the group, `lineage` lists the groups from which it descends (`ArchivedGroup.path`). Raises
+    `EngineStopped`.
     """
     if lineage:
         with Store(folder.store, map_bytes_max=_map_bytes(limits)) as store:
@@ -96,7 +97,7 @@ def _write_blocks(store: Store, blocks: Sequence[PackedBlock], head: JournalHead
 
 
 class StoreProgress(NamedTuple):
-    """The journal head, time and settings that a store has reached."""
+    """How far a restored store has come: the end of its journal, the time of its last block, and its settings."""
 
     head: JournalHead
     time_ns: int
@@ -105,7 +106,10 @@ class StoreProgress(NamedTuple):
 
 
 def read_store_progress(folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS) -> StoreProgress:
-    """Open a store and return the head, time and settings that it has reached. Raises `EngineStopped`."""
+    """Open a store and return the end of its journal, its last block's time and its settings.
+
+    Raises `EngineStopped`.
+    """
     machine = _open_machine(folder, group, limits)
     head, last_header, settings = machine.head, machine.store.journal.last_header(), machine.book.settings
     machine.close()
@@ -117,14 +121,15 @@ def read_store_progress(folder: DataFolder, group: int, limits: StoreLimits = DE
 def apply_tail(
     folder: DataFolder, archived: ArchivedGroup, records: Sequence[TailRecord], limits: StoreLimits = DEFAULT_LIMITS
 ) -> Settings:
-    """Apply a group's tail records as the surviving replica would have, and return the resulting settings.
+    """Apply the log records that a backup rescued from a group without a majority, and return the resulting settings.
 
-    Nothing is applied unless the whole archived journal was restored. Raises `EngineStopped`.
+    The records are applied as the surviving replica would have applied them. Nothing is applied unless the whole
+    archived journal was restored. Raises `EngineStopped`.
     """
     machine = _open_machine(folder, archived.group, limits)
     if machine.head.hash.hex() == archived.hash:
-        for logged in records:
-            machine.apply(*logged)
+        for tail_record in records:
+            machine.apply(*tail_record)
     settings = machine.book.settings
     machine.close()
     return _require_settings(settings, archived.group)
@@ -137,7 +142,10 @@ def append_settings_changes(
     caller: Caller,
     limits: StoreLimits = DEFAULT_LIMITS,
 ) -> tuple[JournalHead, Settings]:
-    """Append settings changes to a restored store, and return its new head and settings. Raises `EngineStopped`."""
+    """Append settings changes to a restored store, and return the new end of its journal and its settings.
+
+    Raises `EngineStopped`.
+    """
     machine = _open_machine(folder, group, limits)
     for change in changes:
         record = encode_log_record(
@@ -159,7 +167,7 @@ def _require_settings(settings: Settings | None, group: int) -> Settings:
 def plan_settings_changes(
     cluster_id: str, group_settings: Settings, all_settings: Sequence[Settings]
 ) -> list[SettingsChange]:
-    """Return the changes that move a restored group to a new cluster id and bring it level with all other groups.
+    """Return the settings changes that give a restored group a new cluster id and the other groups' latest settings.
 
     The restored time may fall in the middle of a settings change that only some groups had applied.
     """

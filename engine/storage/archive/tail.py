@@ -44,21 +44,24 @@ class TailRecord(NamedTuple):
 
 
 Tails: TypeAlias = Mapping[int, tuple[TailRecord, ...]]
-"""The tail records, keyed by group, of each group that lost its majority. A tail may be empty."""
+"""The Raft log records after the archived journal of each group that lost its majority, keyed by group.
+
+A group's tuple of records may be empty.
+"""
 
 
 class TailFile(msgspec.Struct, frozen=True, array_like=True):
     """The contents of a tail file: the log records that follow an archived journal."""
 
     hash: str
-    """The hash of the journal block that the records follow."""
+    """The hash of the last archived journal block, after which the log records in this file continue."""
     records: tuple[TailRecord, ...]
 
 
 def write_tail(archive: Path, group: ArchivedGroup, records: Sequence[TailRecord] | None) -> None:
-    """Store the records that follow a leaderless group's journal, or delete the tail if `records` is None.
+    """Archive the Raft log records that follow a leaderless group's journal, or delete them if `records` is None.
 
-    None means that the group has a leader. An earlier backup's tail is kept if it reaches further.
+    None means that the group has a leader. The records from an earlier backup are kept if they reach further.
     """
     path = group_folder(archive, group.group) / TAIL_FILE
     if records is None:
@@ -74,10 +77,10 @@ def write_tail(archive: Path, group: ArchivedGroup, records: Sequence[TailRecord
 def read_tail(
     archive: Path, group: ArchivedGroup, manifest: ArchiveManifest | None = None
 ) -> tuple[TailRecord, ...] | None:
-    """Return the records that follow a group's archived journal, or None if the group had a leader.
+    """Return the Raft log records that follow a group's archived journal, or None if the group had a leader.
 
-    A cutover to a group that the archive lacks is replaced with an empty record, so the accounts stay in the source
-    group. Raises `EngineStopped(DATA_DAMAGED)`.
+    A resharding cutover to a group that is missing from the archive is replaced with an empty record, so the accounts
+    stay in the source group. Raises `EngineStopped(DATA_DAMAGED)`.
     """
     records = _read_tail_file(archive, group)
     if not records:
@@ -92,9 +95,9 @@ def read_tail(
 
 
 def read_tails(archive: Path, manifest: ArchiveManifest) -> Tails:
-    """Read all tails of an archive at once, because a running backup may change them.
+    """Read the Raft log records that follow each leaderless group's archived journal, keyed by group.
 
-    Raises `EngineStopped(DATA_DAMAGED)`.
+    All are read at once, because a running backup may change them. Raises `EngineStopped(DATA_DAMAGED)`.
     """
     tails = ((group.group, read_tail(archive, group, manifest)) for group in manifest.groups)
     return {group: records for group, records in tails if records is not None}
@@ -127,27 +130,30 @@ def log_progress(records: Sequence[TailRecord]) -> tuple[int, int]:
 
 
 def extend_with_tails(manifest: ArchiveManifest, tails: Tails) -> ArchiveManifest:
-    """Return a manifest whose groups' times extend to the end of their tails, which is how far a restore can go."""
+    """Return a manifest whose end times include the unapplied log records in `tails`, which a restore also applies."""
     groups = tuple(_extend_group(group, tails.get(group.group, ())) for group in manifest.groups)
     return msgspec.structs.replace(manifest, groups=groups)
 
 
 def _extend_group(group: ArchivedGroup, records: Sequence[TailRecord]) -> ArchivedGroup:
     last_ns, inconsistent_spans = group.last_ns, group.ahead
-    for logged in records:
-        last_ns, remote_ns = read_record_times(logged)
+    for tail_record in records:
+        last_ns, remote_ns = read_record_times(tail_record)
         inconsistent_spans = append_span(inconsistent_spans, (last_ns, remote_ns) if remote_ns > last_ns else None)
     return msgspec.structs.replace(group, last_ns=last_ns, ahead=inconsistent_spans)
 
 
 def read_record_times(logged: TailRecord) -> tuple[int, int]:
-    """Return a record's time, and the latest time from another group that it depends on, or 0 if there is none."""
+    """Return a log record's time, and the time of the latest record of another group that it depends on, or 0."""
     record, steps = decode_tail_record(logged)
     return record.timestamp_ns, 0 if steps is None else int(read_remote_times(steps).max(initial=0))
 
 
 def decode_tail_record(logged: TailRecord) -> tuple[LogRecord, StepRecord | None]:
-    """Decode a tail record and its cross-group steps, if it has any. Raises `EngineStopped(DATA_DAMAGED)`."""
+    """Decode an archived Raft log record and its two-phase commit steps, if it has any.
+
+    Raises `EngineStopped(DATA_DAMAGED)`.
+    """
     try:
         record = decode_log_record(logged.record)
         return record, decode_steps(record.rows, record.extra) if record.kind == RecordKind.STEPS else None
@@ -156,7 +162,7 @@ def decode_tail_record(logged: TailRecord) -> tuple[LogRecord, StepRecord | None
 
 
 def _find_cutover(logged: TailRecord) -> SlotCutover | None:
-    """Return the cutover that a tail record performs, or None."""
+    """Return the resharding cutover that an archived Raft log record performs, or None."""
     record = logged.record
     return (
         decode_cutover(kind, decode_log_record(record).extra)
@@ -166,7 +172,7 @@ def _find_cutover(logged: TailRecord) -> SlotCutover | None:
 
 
 def decode_cutover(kind: RecordKind, extra: bytes) -> SlotCutover | None:
-    """Return the cutover that a record with this kind and payload performs, or None."""
+    """Return the resharding cutover that a log record with this kind and payload performs, or None."""
     change = decode_change(extra) if kind == RecordKind.CHANGE else None
     return change.cut if isinstance(change, MoveSlots) else None
 

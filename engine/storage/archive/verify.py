@@ -27,11 +27,11 @@ class ArchivedGroupReport(NamedTuple):
 
     def format_summary(self) -> str:
         """Format the summary as one line of output."""
-        checked = (
+        check_summary = (
             "all outcomes checked against the rules" if self.outcomes_judged else "replayed (outcomes not checked)"
         )
         return (
-            f"group {self.group}: verified {self.rows} journal rows up to log index {self.log_index}: {checked}; "
+            f"group {self.group}: verified {self.rows} journal rows up to log index {self.log_index}: {check_summary}; "
             f"{self.accounts} accounts balance; head hash {self.hash}"
         )
 
@@ -52,16 +52,16 @@ def verify_archive(archive: Path, *, outcomes: bool = True) -> list[ArchivedGrou
 def _verify_group(archive: Path, archived: ArchivedGroup, outcomes: bool) -> ArchivedGroupReport:
     lineage = archived.path or (archived.group,)
     role = StoreRole(lineage[0], lineage[1:])
-    book, outcome_checker = LedgerState(role.group, future_groups=role.becomes), OutcomeChecker(*role)
+    ledger_state, outcome_checker = LedgerState(role.group, future_groups=role.becomes), OutcomeChecker(*role)
     for _, data in read_blocks(archive, archived):
         block = decode_block(data)
         if outcomes:
             outcome_checker.check_block(block)
-        replay_block(book, block)
+        replay_block(ledger_state, block)
     if outcomes:
-        outcome_checker.compare_final_state(book)
-    for balance in trial_balances(book):
+        outcome_checker.compare_final_state(ledger_state)
+    for balance in trial_balances(ledger_state):
         expect(balance.is_even, f"ledger {balance.ledger} of group {archived.group} does not balance: {balance}")
     return ArchivedGroupReport(
-        archived.group, archived.log_index, archived.position, archived.hash, book.local_account_count, outcomes
+        archived.group, archived.log_index, archived.position, archived.hash, ledger_state.local_account_count, outcomes
     )

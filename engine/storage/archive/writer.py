@@ -75,10 +75,10 @@ class DirectAppendFile:
     def write(self, data: memoryview) -> None:
         """Append bytes through the buffer. Raises `OSError`."""
         while data:
-            part = data[: BUFFER_BYTES - self._buffered_bytes]
-            self._buffer[self._buffered_bytes : self._buffered_bytes + len(part)] = part
-            self._buffered_bytes += len(part)
-            data = data[len(part) :]
+            piece = data[: BUFFER_BYTES - self._buffered_bytes]
+            self._buffer[self._buffered_bytes : self._buffered_bytes + len(piece)] = piece
+            self._buffered_bytes += len(piece)
+            data = data[len(piece) :]
             if self._buffered_bytes == BUFFER_BYTES:
                 self._write_buffer(BUFFER_BYTES)
                 self._buffer_offset, self._buffered_bytes = self._buffer_offset + BUFFER_BYTES, 0
@@ -99,15 +99,17 @@ class DirectAppendFile:
 
     def _write_buffer(self, size: int) -> None:
         """Write the first `size` bytes of the buffer to the file."""
-        written = 0
-        while written < size:
+        written_bytes = 0
+        while written_bytes < size:
             try:
-                written += os.pwrite(self._descriptor, self._buffer[written:size], self._buffer_offset + written)
+                written_bytes += os.pwrite(
+                    self._descriptor, self._buffer[written_bytes:size], self._buffer_offset + written_bytes
+                )
             except OSError as error:
                 if error.errno != errno.EINVAL or not self._set_direct_io(0):
                     raise
             # A short write means a full disk or a size limit. The next write reports which.
-            if written % SECTOR_BYTES:
+            if written_bytes % SECTOR_BYTES:
                 self._set_direct_io(0)
 
     def _set_direct_io(self, direct: int) -> bool:
@@ -130,16 +132,20 @@ class GroupArchiveWriter:
     """Appends blocks to one group's journal in an archive."""
 
     def __init__(self, archive: Path, start: ArchivedGroup, part_bytes: int) -> None:
-        """Continue after the committed state `start`. Uncommitted bytes are discarded on the first write."""
+        """Continue a group's archived journal from `start`, its entry in the manifest.
+
+        Any bytes that the manifest does not list are discarded on the first write.
+        """
         self.archived = start
         self.folder, self._part_bytes = group_folder(archive, start.group), part_bytes
         self._partial_block = b""
         """The start of a block that has not been received completely."""
         self._file: DirectAppendFile | None = None
         self.cutovers: list[SlotCutover] = []
-        """The cutovers in the blocks added so far.
+        """The resharding cutovers found in the journal blocks that this writer has added.
 
-        For a new group this is its whole history, because its journal is added in one go up to its own cutover.
+        For a new group these are all cutovers in its history, because its journal is added in one go up to its own
+        cutover.
         """
 
     @property
@@ -177,8 +183,9 @@ class GroupArchiveWriter:
             self._file = None
 
     def _peek_block_size(self, view: memoryview) -> int:
-        """Return the length of the first block in `view`, or a length greater than the view's if its header is
-        incomplete.
+        """Return the length of the first journal block in the buffer `view`.
+
+        If the block's header is incomplete, return a length greater than the buffer's.
         """
         try:
             return peek_length(view) if len(view) >= HEADER_BYTES else HEADER_BYTES
@@ -189,8 +196,8 @@ class GroupArchiveWriter:
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message} ({error}): run `verify` on that replica") from error
 
     def _add_block(self, data: memoryview) -> None:
-        previous = self.archived
-        header = _verify_received_block(data, previous)
+        previous_state = self.archived
+        header = _verify_received_block(data, previous_state)
         self._open_block_file().write(data)
         *earlier_files, last_file = self.archived.parts
         self.archived = msgspec.structs.replace(
@@ -200,32 +207,32 @@ class GroupArchiveWriter:
             term=header.term,
             position=header.end_position,
             hash=header.hash.hex(),
-            first_ns=previous.first_ns or header.timestamp_ns,
+            first_ns=previous_state.first_ns or header.timestamp_ns,
             last_ns=header.timestamp_ns,
-            ahead=append_span(previous.ahead, _find_inconsistent_span(data, header)),
+            ahead=append_span(previous_state.ahead, _find_inconsistent_span(data, header)),
         )
         cutover = _find_cutover(data, header)
         if cutover is not None:
             self.cutovers.append(cutover)
-        if cutover is not None and cutover.group == previous.group:
-            lineage = list_group_lineage(self.cutovers, previous.group)
+        if cutover is not None and cutover.group == previous_state.group:
+            lineage = list_group_lineage(self.cutovers, previous_state.group)
             self.archived = msgspec.structs.replace(self.archived, path=lineage, own_ns=header.timestamp_ns)
 
     def _open_block_file(self) -> DirectAppendFile:
         """Return the block file to append to, starting a new file if the last one is full."""
-        parts = self.archived.parts
-        if parts and parts[-1].bytes < self._part_bytes:
+        block_files = self.archived.parts
+        if block_files and block_files[-1].bytes < self._part_bytes:
             if self._file is None:
-                self._file = DirectAppendFile(self.folder / parts[-1].name, parts[-1].bytes)
+                self._file = DirectAppendFile(self.folder / block_files[-1].name, block_files[-1].bytes)
             return self._file
         if self._file is not None:
             self.sync()
             self.close()
-        name = f"blocks-{len(parts) + 1:06}"
+        name = f"blocks-{len(block_files) + 1:06}"
         self.folder.mkdir(exist_ok=True)
         sync_folder(self.folder.parent)
         self._file = DirectAppendFile(self.folder / name, 0)
-        self.archived = msgspec.structs.replace(self.archived, parts=(*parts, BlockFile(name, 0)))
+        self.archived = msgspec.structs.replace(self.archived, parts=(*block_files, BlockFile(name, 0)))
         return self._file
 
 
@@ -254,10 +261,10 @@ def build_diverged_error(problem: str) -> EngineStopped:
 
 
 def _find_inconsistent_span(data: memoryview, header: BlockHeader) -> tuple[int, int] | None:
-    """Return the span from a block's time to the later time of another group's record that it depends on.
+    """Return the time span to which a restore would be inconsistent because of this journal block, or None.
 
-    Returns None if there is no such span, as is always the case if the groups' clocks are within seconds of each other
-    (`engine.service.writing.clock`).
+    The span runs from the block's time to the later time of another group's record that the block depends on. There is
+    no such span if the groups' clocks are within seconds of each other (`engine.service.writing.clock`).
     """
     steps = decode_block_steps(decode_block(data)) if header.extra_bytes else None
     remote_ns = 0 if steps is None else int(read_remote_times(steps).max(initial=0))
@@ -265,7 +272,7 @@ def _find_inconsistent_span(data: memoryview, header: BlockHeader) -> tuple[int,
 
 
 def _find_cutover(data: memoryview, header: BlockHeader) -> SlotCutover | None:
-    """Return the cutover that a block performs, or None."""
+    """Return the resharding cutover that a journal block records, or None."""
     if header.row_count != 1 or not header.extra_bytes:
         return None
     block = decode_block(data)
@@ -295,7 +302,7 @@ class ArchiveWriter:
         return self._groups.keys() | self._cutovers.keys()
 
     def has_group(self, group: int) -> bool:
-        """Return whether a group's journal is archived up to a time at which the group had its accounts."""
+        """Return whether the archive has a group's journal up to a time at which the group already owned accounts."""
         committed_groups = {archived.group for archived in self.manifest.groups}
         return group in committed_groups or (group in self._groups and self._groups[group].archived.own_ns > 0)
 
@@ -316,7 +323,10 @@ class ArchiveWriter:
                 yield from self._copy_from_source(group, source)
 
     def discard_group(self, group: int) -> None:
-        """Discard a new group's uncommitted journal, because it may end before the group received its accounts."""
+        """Discard the partly archived journal of a group that resharding added, if the manifest does not list it yet.
+
+        That journal may end before the group received its accounts.
+        """
         if group in self._groups:
             self._groups.pop(group).close()
 
@@ -338,7 +348,7 @@ class ArchiveWriter:
 
     @property
     def _cutovers(self) -> dict[int, SlotCutover]:
-        """The cutovers seen in any group's new blocks, keyed by the group that received the accounts."""
+        """The resharding cutovers in the newly added journal blocks, keyed by the group that received the accounts."""
         return {cutover.group: cutover for writer in self._groups.values() for cutover in writer.cutovers}
 
     def commit(self, tails: Mapping[int, Sequence[TailRecord]] | None = None) -> ArchiveManifest:
@@ -412,9 +422,9 @@ def _load_or_create_manifest(folder: Path, cluster_id: str) -> ArchiveManifest:
         f"{folder} is the archive of cluster {manifest.cluster_id}, not of {cluster_id}: name another folder",
     )
     for group in manifest.groups:
-        for part in group.parts:
-            path = group_folder(folder, group.group) / part.name
-            is_complete = path.is_file() and path.stat().st_size >= part.bytes
+        for block_file in group.parts:
+            path = group_folder(folder, group.group) / block_file.name
+            is_complete = path.is_file() and path.stat().st_size >= block_file.bytes
             require(
                 is_complete,
                 ExitCode.DATA_DAMAGED,

@@ -1,3 +1,4 @@
-"""Reads this group's side of cross-group transactions from the store: their states, the open ones, and responses to
-retries.
+"""Reads what this group has stored about cross-group transactions.
+
+That covers their states, the list of open transactions, and the responses to retried two-phase commit requests.
 """

@@ -22,7 +22,7 @@ from engine.storage.journal.journal import Journal
 CACHED_STATES_MAX: Final = 1 << 14
 """Maximum number of transaction states in each cache, which takes about 25 MB."""
 _PREPARED_POSITION_WORD: Final = 6
-"""Index of the word in an open transaction's row that holds its journal position."""
+"""Index of the 64-bit word that holds the journal position in a row of the table of open transactions."""
 # Word indexes in an open reservation's row (`engine.core.ledger_state`).
 _RESERVED_AT_WORD: Final = 11
 _POSITION_WORD: Final = 12
@@ -37,15 +37,17 @@ class OpenTransaction(NamedTuple):
     stored_state: TransactionState
     """The stored state, including the transaction's legs and the position and time of its first row."""
     deadline_ns: int
-    """For RESERVED, the time at which this group's recovery worker may abort.
+    """The transaction's deadline in ns, or 0 if it has none.
 
-    For HELD, the earliest deadline of its reservations. 0 means no deadline.
+    If the transaction is prepared (RESERVED), this group's recovery worker may abort it at that time. If it holds
+    reservations (HELD), this is their earliest deadline.
     """
     position: int
     """The journal position to use as a page cursor. The next page starts after it."""
     reserves_peak_amount: bool = True
-    """For RESERVED, whether the prepared amount is the peak needed after any leg
-    (`engine.core.cross_group.required_funds`), rather than the amount under the older rules.
+    """Whether a prepared transaction set aside the highest amount that an account needs after any of its legs.
+
+    If false, the amount was computed under the older rules. See `engine.core.cross_group.required_funds`.
     """
 
 
@@ -62,7 +64,10 @@ def list_open_transaction_ages(book: LedgerState) -> Words:
 
 @entry("i8(u8[:, ::1], i8, u8[:, ::1])")
 def _list_ages(rows: Words, row_count: int, ages: Words) -> int:
-    """Fill `ages` from the open transactions among the table's first `row_count` rows, and return their count."""
+    """Write the journal position and prepare time of each open transaction into `ages`, and return their count.
+
+    Only the first `row_count` rows of the transaction table are scanned.
+    """
     count = 0
     for row in range(row_count):
         if rows[row, 15] != np.uint64(0):
@@ -119,47 +124,49 @@ class AccountTransactionFinder:
     """
 
     def __init__(self, book: LedgerState, journal: Journal) -> None:
-        """Keep references to the ledger state and the journal, which their owners modify only between calls."""
+        """Keep references to the ledger state and the journal, which change only between calls."""
         self._book, self._journal = book, journal
         self._spans = np.zeros((0, _SPAN_COLUMNS), np.int64)
-        """For each table row, the last multi-leg transaction seen there: its position plus 1, and the start and end of
+        """For each row of the open transaction table, where the accounts of its multi-leg transaction are cached.
+
+        The columns are the journal position plus 1 of the transaction last seen in that row, and the start and end of
         its accounts in `_leg_accounts`.
         """
         self._leg_accounts, self._leg_accounts_end = np.empty(0, np.int64), 0
-        """The account rows of all cached legs, and the index after the last used element."""
+        """The account table indexes of the cached transactions' legs, and the number of array elements in use."""
 
     def find(self, accounts: npt.NDArray[np.int64]) -> OpenReferences:
-        """Return references, in any order, to the open transactions on `accounts`.
+        """Return references, in any order, to the open cross-group transactions that debit or credit `accounts`.
 
-        Negative account rows are ignored.
+        `accounts` holds indexes into the account table. Negative indexes are ignored.
         """
         transactions, row_count = (
             self._book.tables.transactions,
             int(self._book.tables.counters[TRANSACTION_HIGH_WATER]),
         )
-        wanted = np.unique(accounts[accounts >= 0])
-        if not self._book.open_transaction_count or not len(wanted):
+        wanted_accounts = np.unique(accounts[accounts >= 0])
+        if not self._book.open_transaction_count or not len(wanted_accounts):
             return _NOTHING_OPEN
         self._cache_leg_accounts(transactions, row_count)
         references = np.empty((row_count, REFERENCE_COLUMNS), np.int64)
         return references[
-            : _list_on_accounts(transactions, row_count, self._spans, self._leg_accounts, wanted, references)
+            : _list_on_accounts(transactions, row_count, self._spans, self._leg_accounts, wanted_accounts, references)
         ].copy()
 
     def _cache_leg_accounts(self, transactions: Words, row_count: int) -> None:
         """Read and cache the accounts of each open multi-leg transaction that is not cached yet."""
         if len(self._spans) < row_count:
-            grown = np.zeros((len(transactions), _SPAN_COLUMNS), np.int64)
-            grown[: len(self._spans)] = self._spans
-            self._spans = grown
+            grown_spans = np.zeros((len(transactions), _SPAN_COLUMNS), np.int64)
+            grown_spans[: len(self._spans)] = self._spans
+            self._spans = grown_spans
         rows = np.empty(row_count, np.int64)
         rows = rows[: _list_uncached(transactions, row_count, self._spans, rows)]
         if not len(rows):
             return
         rows = rows[np.argsort(transactions[rows, 6])]
         positions, legs = transactions[rows, 6].astype(np.int64), (transactions[rows, 7] & LOW_16_MASK).astype(np.int64)
-        stored = self._journal.stored_rows_at(_concatenate_ranges(positions, legs).astype(np.uint64)).rows
-        leg_accounts = self._book.find_accounts(stored[:, 2:6].reshape(-1, 2))
+        stored_legs = self._journal.stored_rows_at(_concatenate_ranges(positions, legs).astype(np.uint64)).rows
+        leg_accounts = self._book.find_accounts(stored_legs[:, 2:6].reshape(-1, 2))
         if self._leg_accounts_end + len(leg_accounts) > len(self._leg_accounts):
             self._compact_cache(transactions[:row_count], len(leg_accounts))
         ends = self._leg_accounts_end + 2 * np.cumsum(legs)
@@ -199,9 +206,9 @@ def _is_among(accounts: npt.NDArray[np.int64], account: np.int64) -> bool:
 def _list_uncached(
     rows: Words, row_count: int, spans: npt.NDArray[np.int64], uncached_rows: npt.NDArray[np.int64]
 ) -> int:
-    """Fill `uncached_rows` with the table rows of the open multi-leg transactions missing from `spans`.
+    """List the open multi-leg transactions whose accounts are not cached in `spans` yet, and return their count.
 
-    Return their count.
+    Their indexes in the transaction table are written into `uncached_rows`.
     """
     count = 0
     for row in range(row_count):
@@ -263,7 +270,7 @@ def _build_reservation_references(book: LedgerState, rows: npt.NDArray[np.int64]
 
 
 def _find_overdue_rows(book: LedgerState, now_ns: int) -> npt.NDArray[np.int64]:
-    """Return the ascending table rows of the overdue reservations that another group must end.
+    """Return the ascending reservation table indexes of the overdue reservations that another group must end.
 
     The cost depends only on the number overdue, not the number open, because every account read calls this.
     """
@@ -304,8 +311,10 @@ def check_still_open(book: LedgerState, references: OpenReferences) -> npt.NDArr
         transactions[rows % len(transactions)][:, [15, 6]],
         reservations[rows % len(reservations)][:, [15, 12]],
     )
-    current = np.where(is_reservation[:, None], reservation_words, transaction_words)
-    is_open: npt.NDArray[np.bool_] = (current[:, 0] != 0) & (current[:, 1].astype(np.int64) == references[:, 1])
+    current_words = np.where(is_reservation[:, None], reservation_words, transaction_words)
+    is_open: npt.NDArray[np.bool_] = (current_words[:, 0] != 0) & (
+        current_words[:, 1].astype(np.int64) == references[:, 1]
+    )
     return is_open
 
 
@@ -314,12 +323,15 @@ def describe_oldest_open(
 ) -> list[OpenTransaction]:
     """Return the details of up to `count` referenced transactions that are still open, oldest first."""
     open_references = references[check_still_open(book, references)]
-    oldest = open_references[np.argsort(open_references[:, RESERVED_NS_COLUMN], kind="stable")][:count]
+    oldest_references = open_references[np.argsort(open_references[:, RESERVED_NS_COLUMN], kind="stable")][:count]
     transactions, reservations = book.tables.transactions, book.tables.reservations
-    deadlines = [int(transactions[row, 8] if row >= 0 else reservations[-1 - row, 10]) for row in oldest[:, 0].tolist()]
+    deadlines = [
+        int(transactions[row, 8] if row >= 0 else reservations[-1 - row, 10])
+        for row in oldest_references[:, 0].tolist()
+    ]
     return [
         OpenTransaction(state_reader.state_at(position), deadline_ns, position)
-        for position, deadline_ns in zip(oldest[:, 1].tolist(), deadlines, strict=True)
+        for position, deadline_ns in zip(oldest_references[:, 1].tolist(), deadlines, strict=True)
     ]
 
 
@@ -340,24 +352,32 @@ class _StateCache:
         return len(self._states)
 
     def get_or_read(self, position: int, change_key: int, read: Callable[[int], TransactionState]) -> TransactionState:
-        """Return the state at `position`, calling `read` only if it is not cached or its `change_key` has changed."""
-        cached = self._states.get(position)
-        if cached is not None and cached[0] == change_key:
-            return cached[1]
+        """Return the state of the transaction at a journal position, from the cache if possible.
+
+        `read` is called if the state is not cached, or if `change_key` differs from the value cached with the state.
+        """
+        cached_entry = self._states.get(position)
+        if cached_entry is not None and cached_entry[0] == change_key:
+            return cached_entry[1]
         state = read(position)
         if len(state.transaction.reservation_legs) < 2 and (
-            cached is not None or len(self._states) < CACHED_STATES_MAX
+            cached_entry is not None or len(self._states) < CACHED_STATES_MAX
         ):
             # A state with several reservations is not cached, because the key covers only one of them.
             self._states[position] = change_key, state
         return state
 
     def evict_closed(self, open_positions: npt.NDArray[np.int64]) -> None:
-        """Evict the states that are not in `open_positions`, if the cache has grown well beyond that set."""
+        """Evict the cached states of transactions that are no longer open, if the cache is full or mostly stale.
+
+        `open_positions` holds the journal positions of the transactions that are still open.
+        """
         if len(self._states) >= min(CACHED_STATES_MAX, 2 * len(open_positions)):
             still_open_positions = set(open_positions.tolist())
             self._states = {
-                position: cached for position, cached in self._states.items() if position in still_open_positions
+                position: cached_entry
+                for position, cached_entry in self._states.items()
+                if position in still_open_positions
             }
 
 
@@ -368,7 +388,7 @@ class OpenTransactionLister:
     """
 
     def __init__(self, book: LedgerState, state_reader: TransactionStateReader) -> None:
-        """Keep references to the ledger state and the state reader, which change only between calls."""
+        """Keep references to the ledger state and the transaction state reader, which change only between calls."""
         self._book, self._state_reader = book, state_reader
         self._reset_caches()
 
@@ -380,9 +400,7 @@ class OpenTransactionLister:
         )
 
     def list_prepared(self, after_position: int, count: int) -> list[OpenTransaction]:
-        """Return up to `count` prepared transactions after `after_position` that await a decision, in order of
-        position.
-        """
+        """Return up to `count` prepared transactions that await a decision, in journal order after `after_position`."""
         self._reset_after_cutover()
         table = self._book.tables.transactions[: int(self._book.tables.counters[TRANSACTION_HIGH_WATER])]
         if after_position < 0:
@@ -401,7 +419,7 @@ class OpenTransactionLister:
         return references
 
     def find_overdue(self, now_ns: int) -> OpenReferences:
-        """Return references to the overdue reservations that other groups coordinate, in order of position."""
+        """Return references to the overdue reservations that other groups coordinate, in journal order."""
         references = _sort_by_position(
             _build_reservation_references(self._book, _find_overdue_rows(self._book, now_ns))
         )
@@ -435,17 +453,17 @@ class OpenTransactionLister:
         ]
 
     def _describe_reservations(self, rows: Words) -> list[OpenTransaction]:
-        """Return the transaction of each reservation row.
+        """Return the cross-group transactions that the given open reservations belong to.
 
-        Each transaction appears once, with its last reservation's position.
+        Each transaction appears once, with the journal position of its last reservation.
         """
         transactions: dict[bytes, OpenTransaction] = {}
         for row in rows.tolist():
             position, deadline_ns = row[_POSITION_WORD], row[10]
             change_key = row[6] | row[7] << 64 | row[_OPEN_WORD] << 128
             state = self._reservation_cache.get_or_read(position, change_key, self._state_reader.state_at)
-            previous = transactions.get(state.transaction.transaction_id)
-            deadline_ns = deadline_ns if previous is None else min(previous.deadline_ns, deadline_ns)
+            previous_entry = transactions.get(state.transaction.transaction_id)
+            deadline_ns = deadline_ns if previous_entry is None else min(previous_entry.deadline_ns, deadline_ns)
             transactions[state.transaction.transaction_id] = OpenTransaction(state, deadline_ns, position)
         return list(transactions.values())
 
@@ -455,7 +473,7 @@ def _sort_by_position(references: OpenReferences) -> OpenReferences:
 
 
 def list_reservations_after(book: LedgerState, after_position: int, count: int) -> Words:
-    """Return up to `count` open reservations after a position, shape (n, 16), in order of position.
+    """Return up to `count` open reservations, shape (n, 16), in journal order after `after_position`.
 
     Call it on the apply thread. Only that page is copied, because millions may be open.
     """
@@ -468,7 +486,10 @@ def list_reservations_after(book: LedgerState, after_position: int, count: int) 
 
 
 def _page_open_rows(table: Words, position_word: int, after_position: int, count: int) -> Words:
-    """Return up to `count` open rows of a table whose positions are after `after_position`, in order of position."""
+    """Return up to `count` open entries of the transaction or reservation table, in journal order.
+
+    Only entries whose journal position is after `after_position` are returned.
+    """
     indexes = np.flatnonzero((table[:, position_word] >= np.uint64(after_position + 1)) & (table[:, _OPEN_WORD] != 0))
     if len(indexes) > count:
         indexes = indexes[np.argpartition(table[indexes, position_word], count)[:count]]

@@ -1,4 +1,4 @@
-"""Responds to cross-group steps from stored state, without logging or changing anything.
+"""Responds to two-phase commit requests from stored transaction state, without logging or changing anything.
 
 Responses for single-leg transactions are built as arrays for a whole batch. All others are built one at a time.
 """
@@ -36,27 +36,32 @@ Entries: TypeAlias = npt.NDArray[Any]
 
 
 def are_responses_complete(changed: npt.NDArray[np.bool_], kinds: frozenset[int]) -> bool:
-    """Return whether the kernel's responses are final, so that no stored state must be read.
+    """Return whether the kernel's responses to a batch of two-phase commit steps are final without reading the store.
 
-    That holds if every step `changed` state, shape (s,), and `kinds` has no EXPIRE, whose response reports what remains
-    of a reservation.
+    They are final if each of the `s` steps changed its transaction's state (`changed`, shape (s,)) and `kinds` has no
+    EXPIRE. The response to an EXPIRE reports what remains of a reservation.
     """
     return Step.EXPIRE not in kinds and bool(changed.all())
 
 
 class StoredStateResponder:
-    """Builds responses to cross-group steps from stored transaction states. Use it only on the apply thread."""
+    """Builds responses to two-phase commit requests from stored transaction states. Use it only on the apply thread."""
 
     def __init__(self, state_reader: TransactionStateReader, journal: Journal) -> None:
         """Keep references to the transaction state reader and the journal."""
         self._state_reader, self._journal = state_reader, journal
 
     def respond_by_id(self, steps: npt.NDArray[np.void]) -> StepResponses:
-        """Respond to each of `steps`, shape (s,), dtype `STEP`, with the state stored under its transaction id."""
+        """Respond to each two-phase commit step with the state stored under its transaction id.
+
+        `steps` has one element of dtype `STEP` per step.
+        """
         return self.respond_by_position(steps, self._find_first_positions(steps))
 
     def _find_first_positions(self, steps: npt.NDArray[np.void]) -> npt.NDArray[np.uint64]:
-        """Return the position of the first row stored under each step's transaction id."""
+        """For each two-phase commit step, return the position of the first journal row stored under its
+        transaction id.
+        """
         # -1 becomes NO_POSITION.
         return self._state_reader.find_first_positions(ids_to_words(steps["chain_id"])).astype(np.uint64)
 
@@ -67,49 +72,52 @@ class StoredStateResponder:
         changed: npt.NDArray[np.bool_],
         kinds: frozenset[int],
     ) -> StepResponses:
-        """Replace the responses of EXPIRE steps and of steps that changed nothing with responses from stored state.
+        """Fill in, from stored state, the responses to two-phase commit steps that changed nothing or that are EXPIREs.
 
-        `changed` has shape (s,), and `kinds` is the set of steps in the record. The kernel's response to such a step
-        holds the position of a row of the transaction to report.
+        `changed` has one element per step, and `kinds` is the set of step kinds in the log record. The kernel's
+        response to such a step holds the journal position of the transaction to report.
         """
         if are_responses_complete(changed, kinds):
             return responses
         # These responses are final, whatever is stored.
         is_final = (responses.entries["flags"] & (SHORT | IN_DOUBT)) != 0
-        incomplete = np.flatnonzero(~(changed | is_final) | (steps["step"] == Step.EXPIRE))
-        if not len(incomplete):
+        incomplete_indexes = np.flatnonzero(~(changed | is_final) | (steps["step"] == Step.EXPIRE))
+        if not len(incomplete_indexes):
             return responses
-        positions = responses.entries["position"][incomplete].copy()
+        positions = responses.entries["position"][incomplete_indexes].copy()
         # A step in the same record may have closed the transaction.
-        unlocated = np.flatnonzero(positions == _NO_POSITION)
-        if len(unlocated):
-            positions[unlocated] = self._find_first_positions(steps[incomplete[unlocated]])
-        recorded = self.respond_by_position(steps[incomplete], positions)
-        recorded.entries["flags"] &= ~np.where(changed[incomplete], np.uint8(ON_RECORD), np.uint8(0))
-        return merge_responses(responses, incomplete, recorded)
+        unlocated_indexes = np.flatnonzero(positions == _NO_POSITION)
+        if len(unlocated_indexes):
+            positions[unlocated_indexes] = self._find_first_positions(steps[incomplete_indexes[unlocated_indexes]])
+        stored_responses = self.respond_by_position(steps[incomplete_indexes], positions)
+        stored_responses.entries["flags"] &= ~np.where(changed[incomplete_indexes], np.uint8(ON_RECORD), np.uint8(0))
+        return merge_responses(responses, incomplete_indexes, stored_responses)
 
     def respond_by_position(self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64]) -> StepResponses:
-        """Respond to each of `steps`, shape (s,), with the state of the transaction that has a row at its position."""
-        blank = blank_step_responses(len(steps))
-        blank.entries["flags"] = ON_RECORD
-        located = np.flatnonzero(positions != _NO_POSITION)
-        if not len(located):
-            return blank
-        distinct_positions, index = np.unique(positions[located], return_inverse=True)
-        stored = self._journal.stored_rows_at(distinct_positions)
-        step_details = self._state_reader.read_step_details(stored.rows, distinct_positions)
+        """Respond to each two-phase commit step with the state of the transaction stored at its journal position.
+
+        `steps` and `positions` have one element per step.
+        """
+        blank_responses = blank_step_responses(len(steps))
+        blank_responses.entries["flags"] = ON_RECORD
+        located_indexes = np.flatnonzero(positions != _NO_POSITION)
+        if not len(located_indexes):
+            return blank_responses
+        distinct_positions, index = np.unique(positions[located_indexes], return_inverse=True)
+        stored_rows = self._journal.stored_rows_at(distinct_positions)
+        step_details = self._state_reader.read_step_details(stored_rows.rows, distinct_positions)
         is_single_leg = np.isin(step_details.step, _FIRST_STEPS) & (step_details.leg_count == 1)
-        states = self._state_reader.read_states(stored.rows, step_details)
+        states = self._state_reader.read_states(stored_rows.rows, step_details)
         if self._state_reader.is_resharded:  # Resharding may have changed a reservation's plan.
             is_single_leg &= states != State.HELD
-        is_same_digest = (step_details.digest[index] == ids_to_words(steps["digest"][located])).all(axis=1)
+        is_same_digest = (step_details.digest[index] == ids_to_words(steps["digest"][located_indexes])).all(axis=1)
         is_vectorized = is_single_leg[index] & is_same_digest
         responses = merge_responses(
-            blank,
-            located[is_vectorized],
-            self._respond_single_leg(stored, step_details, states, distinct_positions, index[is_vectorized])
+            blank_responses,
+            located_indexes[is_vectorized],
+            self._respond_single_leg(stored_rows, step_details, states, distinct_positions, index[is_vectorized])
             if is_vectorized.any()
-            else blank,
+            else blank_responses,
         )
         individual_states = [
             ReportedState(
@@ -117,10 +125,10 @@ class StoredStateResponder:
                 ON_RECORD,
                 steps["digest"][step_index].tobytes(),
             )
-            for step_index in located[~is_vectorized]
+            for step_index in located_indexes[~is_vectorized]
         ]
         return (
-            merge_responses(responses, located[~is_vectorized], build_step_responses(individual_states))
+            merge_responses(responses, located_indexes[~is_vectorized], build_step_responses(individual_states))
             if individual_states
             else responses
         )
@@ -133,16 +141,16 @@ class StoredStateResponder:
         positions: npt.NDArray[np.uint64],
         indexes: npt.NDArray[np.int64],
     ) -> StepResponses:
-        """Build the responses for the single-leg transactions at `indexes`, shape (k,), of the stored rows."""
+        """Build two-phase commit responses for the single-leg transactions at `indexes`, shape (k,), in `stored`."""
         state = states[indexes]
         responses = np.zeros(len(indexes), STEP_RESPONSE)
         responses["state"], responses["flags"] = state, ON_RECORD
-        refused = np.isin(state, _REFUSED_STATES)
+        is_refused = np.isin(state, _REFUSED_STATES)
         outcomes = extract_outcomes(stored.rows[indexes, 15])
-        responses["reason"] = np.where(refused, outcomes, int(Outcome.UNSPECIFIED))
+        responses["reason"] = np.where(is_refused, outcomes, int(Outcome.UNSPECIFIED))
         responses["position"], responses["timestamp"] = positions[indexes], stored.rows[indexes, 13]
         responses["digest"] = np.ascontiguousarray(step_details.digest[indexes]).view("V16").reshape(-1)
-        moved, released = stored.rows[indexes, 6:8].copy(), step_details.released_amount[indexes].copy()
+        moved_amounts, released_amounts = stored.rows[indexes, 6:8].copy(), step_details.released_amount[indexes].copy()
         is_held = state == State.HELD
         responses["holds"][is_held] = 1
         reservations = (
@@ -155,12 +163,12 @@ class StoredStateResponder:
             step_details.step[indexes] == Step.RESERVE
         )  # Otherwise this group decided it, possibly before a cutover.
         self._overlay_decided_amounts(
-            step_details.transaction_id[indexes], np.flatnonzero(has_decision_row), moved, released
+            step_details.transaction_id[indexes], np.flatnonzero(has_decision_row), moved_amounts, released_amounts
         )
-        requested = stored.requested[indexes]
-        moved_nothing = refused | (state == State.RELEASED)
-        moved[moved_nothing], released[moved_nothing] = requested[moved_nothing], np.uint64(0)
-        amounts = sparse_amounts(requested, moved, released)
+        requested_amounts = stored.requested[indexes]
+        moved_nothing = is_refused | (state == State.RELEASED)
+        moved_amounts[moved_nothing], released_amounts[moved_nothing] = requested_amounts[moved_nothing], np.uint64(0)
+        amounts = sparse_amounts(requested_amounts, moved_amounts, released_amounts)
         np.add.at(responses["amounts"], amounts["row"], 1)
         amounts["row"] = 0
         return StepResponses(responses, amounts, reservations, b"")
@@ -184,13 +192,13 @@ def merge_responses(
     """Return `responses` with the k entries at the ascending `indexes` replaced by the k `replacements`."""
     if not len(indexes):
         return responses
-    merged = responses.entries.copy()
-    merged[indexes] = replacements.entries
-    is_replaced = np.zeros(len(merged), np.bool_)
+    merged_entries = responses.entries.copy()
+    merged_entries[indexes] = replacements.entries
+    is_replaced = np.zeros(len(merged_entries), np.bool_)
     is_replaced[indexes] = True
 
     def interleaved(field: str, original_entries: Entries, replacement_entries: Entries) -> Entries:
-        is_replacement = np.repeat(is_replaced, merged[field])
+        is_replacement = np.repeat(is_replaced, merged_entries[field])
         entries = np.empty(len(is_replacement), original_entries.dtype)
         entries[is_replacement] = replacement_entries
         entries[~is_replacement] = original_entries[np.repeat(~is_replaced, responses.entries[field])]
@@ -200,7 +208,7 @@ def merge_responses(
         "chain_bytes", *(np.frombuffer(source.transactions, np.uint8) for source in (responses, replacements))
     )
     return StepResponses(
-        merged,
+        merged_entries,
         interleaved("amounts", responses.amounts, replacements.amounts),
         interleaved("holds", responses.reservations, replacements.reservations),
         encoded_transactions.tobytes(),

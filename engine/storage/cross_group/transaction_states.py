@@ -62,18 +62,18 @@ _DIGEST_MISMATCH_MESSAGE: Final = (
 
 
 class _StoredStep(NamedTuple):
-    """One cross-group step of k rows, as recorded in a journal block."""
+    """One two-phase commit step as recorded in a journal block, with one row for each of its `k` legs."""
 
     first_position: int
     rows: Words
-    """Shape (k, 16): the step's rows as stored."""
+    """The stored journal rows of this two-phase commit step, one for each of its `k` legs. Shape (k, 16)."""
     requested: Words
-    """Shape (k, 2): the amount that each row requested."""
+    """The amount that each of the `k` legs requested, as low and high 64-bit words. Shape (k, 2)."""
     released_amount: Words
     sides: npt.NDArray[np.uint16]
     coordinator: int
     transaction_id: Words
-    """Shape (1, 2): the id of the step's transaction."""
+    """The id of the cross-group transaction, as two 64-bit words. Shape (1, 2)."""
     digest: bytes
 
 
@@ -84,12 +84,12 @@ class TransactionStateReader:
     """
 
     def __init__(self, book: LedgerState, ids: IdempotencyIndex, journal: Journal) -> None:
-        """Keep references to the three data sources, which their owners modify only between calls."""
+        """Keep references to the ledger state, the id index and the journal, which change only between calls."""
         self._book, self._ids, self._journal = book, ids, journal
         self._cached_blocks: list[tuple[Block, StepRecord | None]] = []
-        """The most recently read blocks, newest first.
+        """The most recently read journal blocks, newest first.
 
-        A transaction spans two or three blocks, which its neighbors share.
+        A cross-group transaction is spread over two or three blocks, which also hold the transactions logged around it.
         """
 
     @property
@@ -99,14 +99,15 @@ class TransactionStateReader:
 
     @property
     def is_resharded(self) -> bool:
-        """Whether resharding has moved accounts, so that the plans of old transactions must be translated."""
+        """Whether resharding has moved accounts, so that the groups recorded in old transactions must be updated."""
         return self._book.reshard_view is not None
 
     # Vectorized reads of many transactions.
 
     def read_step_details(self, rows: Words, positions: npt.NDArray[np.uint64]) -> StepRows:
-        """Return the cross-group details of the stored `rows`, shape (m, 16), which are at the ascending
-        `positions`.
+        """Return the two-phase commit details, such as transaction id and coordinator, of stored journal rows.
+
+        `rows` has shape (m, 16), and `positions` holds their ascending journal positions.
         """
         details = describe_local_rows(rows, positions, self._group)
         step_indexes = np.flatnonzero(rows[:, 15] >> STEP_SHIFT)
@@ -121,13 +122,13 @@ class TransactionStateReader:
     def _apply_reshard_history(
         self, reshard_history: ReshardView, rows: Words, positions: npt.NDArray[np.uint64], details: StepRows
     ) -> StepRows:
-        """Update the rows' groups to reflect the cutovers since they were stored.
+        """Update the groups recorded for stored transfers to reflect the accounts that resharding has moved since.
 
         Account commands are left unchanged, because each is routed to wherever its account is now.
         """
-        local = np.flatnonzero((details.step == Step.NONE) & (extract_kinds(rows[:, 15]) < Kind.CREATE_ACCOUNT))
-        groups = reshard_history.groups_at(positions[local])
-        details.coordinator[local], details.sides[local] = groups, groups[:, None]
+        local_indexes = np.flatnonzero((details.step == Step.NONE) & (extract_kinds(rows[:, 15]) < Kind.CREATE_ACCOUNT))
+        groups = reshard_history.groups_at(positions[local_indexes])
+        details.coordinator[local_indexes], details.sides[local_indexes] = groups, groups[:, None]
         transfer_rows = np.flatnonzero(extract_kinds(rows[:, 15]) < Kind.CREATE_ACCOUNT)
         details.sides[transfer_rows] = reshard_history.remap_sides(
             rows[transfer_rows], positions[transfer_rows], details.sides[transfer_rows]
@@ -135,27 +136,27 @@ class TransactionStateReader:
         return details
 
     def read_states(self, rows: Words, steps: StepRows) -> npt.NDArray[np.uint8]:
-        """Return this group's state for each row's transaction, or NONE for a local row.
+        """Return this group's state for the cross-group transaction of each journal row, or NONE for a local transfer.
 
-        Each row must be from a first step.
+        A cross-group row must come from the step that started its transaction here: RESERVE, DECIDE or ABORT.
         """
         outcomes = extract_outcomes(rows[:, 15])
         states = np.zeros(len(rows), np.uint8)
         states[steps.step == Step.ABORT] = State.TOMBSTONE
-        decided = steps.step == Step.DECIDE
-        states[decided] = np.where(steps.has_reservation[decided], State.HELD, State.POSTED)
-        states[(decided & (outcomes != Outcome.POSTED)) | (steps.step == Step.RESERVE)] = State.REFUSED
-        prepared = np.flatnonzero((steps.step == Step.RESERVE) & (outcomes == Outcome.SECURED))
-        if len(prepared):
-            states[prepared] = self._read_prepared_states(
-                steps.transaction_id[prepared], steps.first_position[prepared]
+        is_decided = steps.step == Step.DECIDE
+        states[is_decided] = np.where(steps.has_reservation[is_decided], State.HELD, State.POSTED)
+        states[(is_decided & (outcomes != Outcome.POSTED)) | (steps.step == Step.RESERVE)] = State.REFUSED
+        prepared_indexes = np.flatnonzero((steps.step == Step.RESERVE) & (outcomes == Outcome.SECURED))
+        if len(prepared_indexes):
+            states[prepared_indexes] = self._read_prepared_states(
+                steps.transaction_id[prepared_indexes], steps.first_position[prepared_indexes]
             )
         return states if self._book.reshard_view is None else self._adjust_states_for_resharding(rows, steps, states)
 
     def _adjust_states_for_resharding(
         self, rows: Words, steps: StepRows, states: npt.NDArray[np.uint8]
     ) -> npt.NDArray[np.uint8]:
-        """Assign states to local rows whose accounts resharding has since separated.
+        """Assign cross-group transaction states to once-local transfers whose accounts resharding has since moved.
 
         A transaction that another group now coordinates counts as committed rather than posted.
         """
@@ -173,19 +174,24 @@ class TransactionStateReader:
         self, transaction_ids: Words, first_positions: npt.NDArray[np.int64]
     ) -> npt.NDArray[np.uint8]:
         states = np.full(len(transaction_ids), State.RESERVED, np.uint8)
-        ended = np.flatnonzero(self._book.find_transactions(transaction_ids) < 0)
-        if len(ended):
-            later_positions = self.find_later_step_positions(transaction_ids[ended])
-            lost = np.flatnonzero(later_positions < 0)
+        ended_indexes = np.flatnonzero(self._book.find_transactions(transaction_ids) < 0)
+        if len(ended_indexes):
+            later_positions = self.find_later_step_positions(transaction_ids[ended_indexes])
+            missing_indexes = np.flatnonzero(later_positions < 0)
             require(
-                not len(lost), ExitCode.APPLY_FAILED, _MISSING_OUTCOME_MESSAGE.format(first_positions[ended[lost[:1]]])
+                not len(missing_indexes),
+                ExitCode.APPLY_FAILED,
+                _MISSING_OUTCOME_MESSAGE.format(first_positions[ended_indexes[missing_indexes[:1]]]),
             )
             rows = self._journal.stored_rows_at(later_positions.astype(np.uint64)).rows
-            states[ended] = _STATE_BY_LATER_STEP[read_row_steps(rows)]
+            states[ended_indexes] = _STATE_BY_LATER_STEP[read_row_steps(rows)]
         return states
 
     def find_later_step_positions(self, transaction_ids: Words) -> npt.NDArray[np.int64]:
-        """Return the position of each transaction's COMMIT, HOLD or RELEASE step, or -1. The ids have shape (n, 2)."""
+        """Return the journal position at which each prepared transaction was committed or aborted, or -1.
+
+        That is the position of its COMMIT, HOLD or RELEASE step. The ids have shape (n, 2).
+        """
         matches = self._ids.find_ids(np.ascontiguousarray(transaction_ids))
         positions, index = np.unique(matches.entries[:, 1], return_inverse=True)
         rows = self._journal.stored_rows_at(positions).rows
@@ -198,7 +204,9 @@ class TransactionStateReader:
         return result_positions
 
     def find_first_positions(self, ids: Words) -> npt.NDArray[np.int64]:
-        """Return the position of the first row stored under each of `ids`, shape (n, 2), or -1 if there is none."""
+        """Return the position of the first journal row stored under each of `ids`, shape (n, 2), or -1 if there is
+        none.
+        """
         matches = self._ids.find_ids(np.ascontiguousarray(ids))
         positions, index = np.unique(matches.entries[:, 1], return_inverse=True)
         result_positions = match_rows_to_ids(
@@ -224,7 +232,7 @@ class TransactionStateReader:
         return self._build_full_state(step)
 
     def prepared_state_at(self, position: int) -> TransactionState:
-        """Return the state of a transaction that is known to be prepared and open, given its first row's position."""
+        """Return the state of the transaction that starts at a journal position. It must be prepared and still open."""
         return self._build_full_state(self._read_step(position), State.RESERVED)
 
     def _locate_row(self, position: int) -> tuple[Block, StepRecord | None, int]:
@@ -247,7 +255,10 @@ class TransactionStateReader:
         return _extract_step(block, record, row_index)
 
     def _build_full_state(self, step: _StoredStep, state: State | None = None) -> TransactionState:
-        """Return the full state of the transaction that `step` started. Pass `state` if it is already known."""
+        """Return the full state of a cross-group transaction, given its first two-phase commit step in this group.
+
+        Pass `state` if it is already known.
+        """
         transaction = _build_transaction(step)
         require(
             transaction.digest == step.digest,
@@ -274,10 +285,12 @@ class TransactionStateReader:
             return TransactionState(
                 transaction, state, reason=reason, leg=leg, position=position, timestamp_ns=timestamp_ns
             )
-        amounts, released = _words_to_amounts(step.rows[:, 6:8]), _words_to_amounts(step.released_amount)
+        amounts, released_amounts = _words_to_amounts(step.rows[:, 6:8]), _words_to_amounts(step.released_amount)
         if later_step is not None and state in (State.COMMITTED, State.HELD):
-            _overlay_decided_amounts(later_step, amounts, released)
-        stored_state = TransactionState(transaction, state, tuple(amounts), tuple(released) if any(released) else ())
+            _overlay_decided_amounts(later_step, amounts, released_amounts)
+        stored_state = TransactionState(
+            transaction, state, tuple(amounts), tuple(released_amounts) if any(released_amounts) else ()
+        )
         stored_state = stored_state._replace(position=position, timestamp_ns=timestamp_ns)
         return (
             stored_state._replace(reservations=self._read_transaction_reservations(transaction))
@@ -288,7 +301,7 @@ class TransactionStateReader:
     def _replan_after_resharding(
         self, reshard_history: ReshardView, rows: Words, position: int, transaction: PlannedTransaction
     ) -> PlannedTransaction:
-        """Return an old transaction with its plan updated for the cutovers since, as every group now interprets it."""
+        """Return a stored transaction with each leg assigned to the groups that own its accounts after resharding."""
         positions = np.arange(position, position + len(rows), dtype=np.uint64)
         stored_sides = np.array(transaction.plan.sides, np.uint16)
         sides = reshard_history.remap_sides(rows, positions, stored_sides)
@@ -300,7 +313,7 @@ class TransactionStateReader:
         )
 
     def _read_state_value(self, step: _StoredStep) -> int:
-        """Return the `State` value of the transaction that `step` started.
+        """Return the numeric `State` of a cross-group transaction, given its first two-phase commit step in this group.
 
         This uses the already decoded step, because looking it up again in a large block takes a millisecond and
         thousands of transactions may be open.
@@ -322,7 +335,11 @@ class TransactionStateReader:
         return int(self.read_states(first_row, details)[0])
 
     def _find_ending_step(self, step: _StoredStep) -> _StoredStep | None:
-        """Return the COMMIT, HOLD or RELEASE step of the transaction that `step` prepared, or None while it is open."""
+        """Given a transaction's prepare step, return the stored step that committed or aborted it, or None if it is
+        open.
+
+        The result is a COMMIT, HOLD or RELEASE step.
+        """
         if self._book.find_transactions(step.transaction_id)[0] >= 0:
             return None
         for position in self._ids.find_ids(step.transaction_id).entries[:, 1].tolist():
@@ -344,30 +361,30 @@ class TransactionStateReader:
             if not is_coordinator and self._group not in transaction.plan.sides[leg]:
                 reservations.append(ReservationState(State.NONE, 0))
                 continue
-            ended, remaining = int(totals.ended[index]), 0
+            end_state, remaining_amount = int(totals.ended[index]), 0
             if table_rows[index] >= 0:
                 row = self._book.tables.reservations[table_rows[index]]
-                ended, remaining = int(row[15]) - 1, _words_to_amount(row[6:8])
-            expired = _words_to_amount(totals.expired[index]) if ended == ReservationEnd.EXPIRED else 0
-            reservations.append(ReservationState(_ENDED_STATES[ended], remaining, expired))
+                end_state, remaining_amount = int(row[15]) - 1, _words_to_amount(row[6:8])
+            expired_amount = _words_to_amount(totals.expired[index]) if end_state == ReservationEnd.EXPIRED else 0
+            reservations.append(ReservationState(_ENDED_STATES[end_state], remaining_amount, expired_amount))
         return tuple(reservations)
 
     def read_reservation_states(self, rows: Words) -> npt.NDArray[np.void]:
-        """Return the states, dtype `STEP_RESERVATION`, of the cross-group reservations with the given rows, shape (n,
-        16).
+        """Return the current states, dtype `STEP_RESERVATION`, of cross-group reservations, given their journal rows.
 
-        Each reservation must be its transaction's only leg, and this group must own one of its accounts.
+        `rows` has shape (n, 16). Each reservation must be its transaction's only leg, and this group must own one of
+        its accounts.
         """
         ids = np.ascontiguousarray(rows[:, 0:2])
         table_rows, totals = self._book.find_reservations(ids), self._ids.read_dependent_totals(ids)
-        reservations, ended = np.zeros(len(rows), STEP_RESERVATION), totals.ended.copy()
+        reservations, end_states = np.zeros(len(rows), STEP_RESERVATION), totals.ended.copy()
         is_open = table_rows >= 0
         open_rows = self._book.tables.reservations[table_rows[is_open]]
-        ended[is_open] = open_rows[:, 15] - np.uint64(1)
+        end_states[is_open] = open_rows[:, 15] - np.uint64(1)
         reservations["rest_low"][is_open], reservations["rest_high"][is_open] = open_rows[:, 6], open_rows[:, 7]
-        expired = ended == ReservationEnd.EXPIRED
-        reservations["expired_low"][expired], reservations["expired_high"][expired] = totals.expired[expired].T
-        reservations["state"] = _STATE_BY_ENDED[ended]
+        is_expired = end_states == ReservationEnd.EXPIRED
+        reservations["expired_low"][is_expired], reservations["expired_high"][is_expired] = totals.expired[is_expired].T
+        reservations["state"] = _STATE_BY_ENDED[end_states]
         return reservations
 
     def _local_state(self, block: Block, row_index: int) -> TransactionState:
@@ -375,13 +392,14 @@ class TransactionStateReader:
         end = first + 1
         while end < len(block.rows) and has_next_leg(block.rows[end - 1 : end, 15], block.rows[end : end + 1, 15])[0]:
             end += 1
-        rows, requested = block.rows[first:end], _read_requested_amounts(block, first, end)
+        rows, requested_amounts = block.rows[first:end], _read_requested_amounts(block, first, end)
         position = block.header.first_position + first
         # These are the new legs of a chain that reused a stored id. Its other legs were not stored.
         is_partial_chain = bool(rows[-1, 15] & LINKED_BIT)
         group = self._group if is_partial_chain else self._book.group_at(position)
         transaction = build_transaction(
-            _encode_transfer_fields(rows, requested), TransactionPlan((LegGroups(group, group),) * len(rows), group)
+            _encode_transfer_fields(rows, requested_amounts),
+            TransactionPlan((LegGroups(group, group),) * len(rows), group),
         )
         if self._book.reshard_view is not None and not is_partial_chain:
             transaction = self._replan_after_resharding(self._book.reshard_view, rows, position, transaction)
@@ -404,10 +422,10 @@ _NON_FIRST_STEPS: Final = frozenset({Step.COMMIT, Step.HOLD, Step.RELEASE, Step.
 def match_rows_to_ids(
     ids: Words, id_indexes: npt.NDArray[np.int64], rows: Words, row_indexes: npt.NDArray[np.int64]
 ) -> npt.NDArray[np.int64]:
-    """Return, for each of `ids`, shape (n, 2), the index of the first candidate row that has that id, or -1.
+    """For each of `ids`, shape (n, 2), return the index of the first candidate journal row with that id, or -1.
 
-    Candidate i pairs the id at `id_indexes[i]` with the row at `row_indexes[i]`. Rows of COMMIT, HOLD and RELEASE steps
-    are ignored, because an earlier row always has the same id.
+    Candidate i pairs the id at `id_indexes[i]` with the row at `row_indexes[i]`. Rows of the two-phase commit steps
+    COMMIT, HOLD and RELEASE are ignored, because an earlier row always has the same id.
     """
     first_rows = np.full(len(ids), -1, np.int64)
     is_match = (rows[row_indexes, 0] == ids[id_indexes, 0]) & (rows[row_indexes, 1] == ids[id_indexes, 1])
@@ -428,16 +446,16 @@ def _extract_step(block: Block, record: StepRecord, row_index: int) -> _StoredSt
     step_index = int(np.searchsorted(steps["first_row"], row_index - local_row_count, side="right")) - 1
     first = int(steps[step_index]["first_row"])
     end = first + int(steps[step_index]["rows"])
-    rows, released = record.rows[first:end], np.zeros((end - first, 2), np.uint64)
+    rows, released_amounts = record.rows[first:end], np.zeros((end - first, 2), np.uint64)
     if len(record.amounts):
         low, high = np.searchsorted(record.amounts["row"], (first, end))
         for amount in record.amounts[low:high]:
-            released[int(amount["row"]) - first] = amount["given_back_low"], amount["given_back_high"]
+            released_amounts[int(amount["row"]) - first] = amount["given_back_low"], amount["given_back_high"]
     return _StoredStep(
         block.header.first_position + local_row_count + first,
         rows,
         _read_requested_amounts(block, local_row_count + first, local_row_count + end),
-        released,
+        released_amounts,
         record.sides[first:end],
         int(steps[step_index]["decider"]),
         ids_to_words(steps["chain_id"][step_index : step_index + 1]),
@@ -448,20 +466,23 @@ def _extract_step(block: Block, record: StepRecord, row_index: int) -> _StoredSt
 def _overlay_decided_amounts(later_step: _StoredStep, amounts: list[int], released: list[int]) -> None:
     """Overwrite the prepared amounts of this group's legs with the amounts that the coordinator decided."""
     legs = ((later_step.rows[:, 15] >> LEG_SHIFT) & LEG_MASK).tolist()
-    decided = zip(
+    decided_amounts = zip(
         legs, _words_to_amounts(later_step.rows[:, 6:8]), _words_to_amounts(later_step.released_amount), strict=True
     )
-    for leg, amount, given_back in decided:
-        amounts[leg], released[leg] = amount, given_back
+    for leg, amount, released_amount in decided_amounts:
+        amounts[leg], released[leg] = amount, released_amount
 
 
 def _read_requested_amounts(block: Block, first: int, end: int) -> Words:
-    """Return the amounts that a block's rows from `first` up to `end` requested, shape (end - first, 2)."""
-    requested = block.rows[first:end, 6:8].copy()
+    """Return the amounts originally requested by the transfers in rows `first` up to `end` of a journal block.
+
+    The result has shape (end - first, 2).
+    """
+    requested_amounts = block.rows[first:end, 6:8].copy()
     if len(block.requested_index):
         low, high = np.searchsorted(block.requested_index, (first, end))
-        requested[block.requested_index[low:high].astype(np.int64) - first] = block.requested_amount[low:high]
-    return requested
+        requested_amounts[block.requested_index[low:high].astype(np.int64) - first] = block.requested_amount[low:high]
+    return requested_amounts
 
 
 def _build_transaction(step: _StoredStep) -> PlannedTransaction:
@@ -472,9 +493,9 @@ def _build_transaction(step: _StoredStep) -> PlannedTransaction:
 
 
 def _encode_transfer_fields(rows: Words, requested: Words) -> bytes:
-    sent = rows.copy()
-    sent[:, 6:8] = requested
-    return rows_as_requested(sent)
+    request_rows = rows.copy()
+    request_rows[:, 6:8] = requested
+    return rows_as_requested(request_rows)
 
 
 def _find_deciding_outcome(rows: Words) -> tuple[int, int]:

@@ -1,7 +1,7 @@
-"""Remembers the prepare steps that this group refused, until their coordinators are known to have been informed.
+"""Remembers the two-phase commit prepare requests that this group refused, until their coordinators know of it.
 
-A refused RESERVE step leaves nothing open, and only the coordinator reports a refusal to callers. If the refusal never
-reached the coordinator, the transfer would have no outcome.
+A refused prepare (a RESERVE step) leaves nothing open, and only the coordinator reports a refusal to callers. If the
+refusal never reached the coordinator, the transfer would have no outcome.
 """
 
 from contextlib import closing
@@ -24,12 +24,15 @@ power failure.
 """
 ENTRY_WORDS: Final = 6
 POSITION_WORD: Final = 4
-"""Index of the entry word that holds the last leg's journal position.
+"""Index of the 64-bit word in a refusal's entry that holds the journal position of the transaction's last leg.
 
 The words before it hold that leg's id and its credit account's id.
 """
 COORDINATOR_WORD: Final = 5
-"""Index of the entry word that holds the coordinator's group plus 1, or 0 if it has not been looked up."""
+"""Index of the 64-bit word in a refusal's entry that holds the coordinator's group number plus 1.
+
+The word is 0 if the coordinator has not been looked up.
+"""
 _STEP_SHIFT: Final = int(STEP_SHIFT)
 _ZERO: Final = np.uint64(0)
 RefusalSlots = npt.NDArray[np.int64]
@@ -62,8 +65,9 @@ class UnreportedRefusals:
                 self.record_rows(block.rows, block.header.first_position)
 
     def list_refusals(self, first_position: int, until_ns: int) -> tuple[RefusalSlots, Words]:
-        """Return the slots, shape (n,), and the entries of the refusals from `first_position` on and up to
-        `until_ns`.
+        """Return the ring buffer indexes, shape (n,), and the entries of the unreported refusals.
+
+        Only refusals from journal position `first_position` on and up to time `until_ns` are returned.
         """
         times = self._times[: self._count]
         slots = np.flatnonzero((times != _ZERO) & (times <= np.uint64(until_ns)))
@@ -71,11 +75,11 @@ class UnreportedRefusals:
         return slots, self._entries[slots]
 
     def remove(self, slots: RefusalSlots, entries: Words) -> None:
-        """Remove the given refusals, skipping slots that have been overwritten since they were read."""
+        """Remove refusals from the ring buffer, skipping entries that have been overwritten since they were read."""
         self._times[slots[self._entries[slots, POSITION_WORD] == entries[:, POSITION_WORD]]] = _ZERO
 
     def set_coordinator(self, slot: int, entry: npt.NDArray[np.uint64], group: int) -> None:
-        """Store the coordinator of one refusal, unless its slot has been overwritten since it was read."""
+        """Store the coordinating group of a refused transaction, unless its ring buffer entry has been overwritten."""
         if self._entries[slot, POSITION_WORD] == entry[POSITION_WORD]:
             self._entries[slot, COORDINATOR_WORD] = group + 1
 
