@@ -54,27 +54,33 @@ def copy_row(into: Words, target_row: int, source: Words, source_row: int) -> No
 # can move, so they are copied.
 
 COPIED_BYTES_MAX: Final = 64 << 10
-"""Values up to this size are copied because they may move.
+"""LMDB values up to this size are copied before their address is used, because LMDB may move them.
 
 LMDB gives every value larger than half a page its own pages, and a page has at most 64 KiB.
 """
 
 
 class MappedWords(NamedTuple):
-    """An array of entries at a fixed address, either in LMDB's memory map or in a private copy."""
+    """An array of fixed-size index entries at a stable address, either in LMDB's memory map or in a private copy."""
 
     address: int
     entries: int
     first_key: int
-    """The first word of the array's first entry."""
+    """The sort key of the array's first entry, which is that entry's first 64-bit word."""
     owner: object
-    """The object that keeps a private copy alive, or None if the words are in LMDB's memory map."""
+    """The object that keeps a private copy of the array alive, or None if the array is in LMDB's memory map."""
     sparse_index: Words | None = None
-    """The sparse index of an array in LMDB's memory map. See `engine.storage.ids.runs`."""
+    """The first key and checksum of every 4 KiB block of an array in LMDB's memory map.
+
+    See `engine.storage.ids.runs`.
+    """
 
 
 def pin_words(value: "memoryview | bytes | Words", width: int) -> MappedWords:
-    """Return the address of a value's entries, each `width` words long. A value that LMDB may move is copied first."""
+    """Return a stable memory address for an array whose entries are each `width` 64-bit words long.
+
+    A small value, which LMDB may move, is copied first.
+    """
     words: npt.NDArray[np.uint64] = np.frombuffer(value, np.uint64).reshape(-1, width)
     owner = None
     if isinstance(value, np.ndarray):

@@ -72,8 +72,8 @@ def open_state_machine(
     For a group that resharding added, `source` is the group whose journal it starts with
     (`engine.core.reshard_history`).
     """
-    state, recovered = open_state(folder, group, limits, source)
-    return StateMachine(state), recovered
+    state, summary = open_state(folder, group, limits, source)
+    return StateMachine(state), summary
 
 
 def open_state(
@@ -83,15 +83,15 @@ def open_state(
 
     Raises `EngineStopped`, with DATA_DAMAGED if a block after the checkpoint breaks the hash chain.
     """
-    started = time.monotonic()
+    started_s = time.monotonic()
     try:
         with translate_storage_errors(folder.store):
-            state, recovered = _open(folder, group, limits, source)
+            state, summary = _open(folder, group, limits, source)
     except Exception as error:  # A damaged page can cause any kind of exception.
         if not isinstance(error, EngineStopped) or error.code == ExitCode.FAILED:
             check_pages(folder.store)
         raise
-    return state, recovered._replace(elapsed_s=time.monotonic() - started)
+    return state, summary._replace(elapsed_s=time.monotonic() - started_s)
 
 
 def _open(
@@ -109,9 +109,9 @@ def _open(
 
 def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState, RecoverySummary]:
     def load() -> tuple[Checkpoints, LedgerState]:
-        loaded = Checkpoints(store, journal_bytes=limits.checkpoint_journal_bytes)
-        loaded.delete_incomplete()
-        return loaded, loaded.load(group)
+        loaded_checkpoints = Checkpoints(store, journal_bytes=limits.checkpoint_journal_bytes)
+        loaded_checkpoints.delete_incomplete()
+        return loaded_checkpoints, loaded_checkpoints.load(group)
 
     def list_ids() -> IdempotencyIndex:
         store.delete_unlisted_runs()
@@ -141,9 +141,9 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
 
 
 def _read_verified_head(store: Store) -> JournalHead:
-    """Return the journal's head, after checking it against the last block.
+    """Return the stored end of the journal (log index, position and hash), after checking it against the last block.
 
-    The head has no checksum, and a wrong log index would skip records. If the head has the last block's hash or log
+    This `JournalHead` has no checksum, and a wrong log index would skip records. If it has the last block's hash or log
     index, it is repaired from that block. Otherwise this raises `EngineStopped(DATA_DAMAGED)`.
     """
     head, last_header = store.head(), store.journal.last_header()

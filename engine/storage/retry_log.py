@@ -37,9 +37,9 @@ class RetryLog:
         self._has_failed = False
 
     def append(self, positions: npt.NDArray[np.uint64], log_index: int) -> None:
-        """Log a retry of each row at `positions`, shape (n,).
+        """Log a retry of each transfer stored at the journal `positions`, shape (n,).
 
-        This never raises, because payments must not depend on it.
+        This never raises, because payments must not depend on the retry log.
         """
         entries = np.empty(len(positions), RETRY_ENTRY)
         entries["position"], entries["log_index"], entries["time_ns"] = positions, log_index, time.time_ns()
@@ -59,8 +59,9 @@ class RetryLog:
             self._has_failed = True
 
     def read(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[Any]:
-        """Return the logged retries of the rows at `positions`, dtype `RETRY_ENTRY`, oldest first and without
-        duplicates.
+        """Return the logged retries of the transfers at the journal `positions`, oldest first and without duplicates.
+
+        The result has dtype `RETRY_ENTRY`.
         """
         matches = [np.empty(0, RETRY_ENTRY)]
         for path in (self._old_file, self._file):
@@ -69,8 +70,8 @@ class RetryLog:
                 entries = np.frombuffer(data, RETRY_ENTRY, len(data) // RETRY_ENTRY.itemsize)
                 matches.append(entries[np.isin(entries["position"], positions)])
         entries = np.concatenate(matches)
-        _, first = np.unique(entries[["position", "log_index"]], return_index=True)
+        _, first_indexes = np.unique(entries[["position", "log_index"]], return_index=True)
         # A restart applies records again and logs their retries twice.
-        is_distinct = (entries["log_index"] == 0) | np.isin(np.arange(len(entries)), first)
-        distinct: npt.NDArray[Any] = entries[is_distinct]
-        return distinct
+        is_distinct = (entries["log_index"] == 0) | np.isin(np.arange(len(entries)), first_indexes)
+        distinct_entries: npt.NDArray[Any] = entries[is_distinct]
+        return distinct_entries

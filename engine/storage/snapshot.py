@@ -176,7 +176,9 @@ def _copy_and_hash(store: Store, file: IO[bytes], is_wanted: Callable[[], bool])
 
 
 def _read_copied_head(data_file: Path) -> JournalHead:
-    """Read the journal head from a copied data file, because the live store may have advanced since the copy."""
+    """Read where the journal ends in a copied LMDB data file, because the live store may have advanced since
+    the copy.
+    """
     with (
         lmdb.open(str(data_file), subdir=False, readonly=True, lock=False, max_dbs=DATABASES_MAX) as environment,
         environment.begin() as transaction,
@@ -187,8 +189,8 @@ def _read_copied_head(data_file: Path) -> JournalHead:
 def _pack_trailer(identity: FolderIdentity, head: JournalHead, data_bytes: int, digest: bytes) -> bytes:
     fields = (MAGIC, FORMAT_VERSION, 0, identity.group, data_bytes, head.log_index, head.term, head.next_position)
     cluster = identity.cluster_id.encode()
-    unsealed = TRAILER.pack(*fields, head.hash, cluster, digest, bytes(_DIGEST_BYTES))[:-_DIGEST_BYTES]
-    return unsealed + _digest(unsealed)
+    trailer_without_digest = TRAILER.pack(*fields, head.hash, cluster, digest, bytes(_DIGEST_BYTES))[:-_DIGEST_BYTES]
+    return trailer_without_digest + _digest(trailer_without_digest)
 
 
 def _digest(data: bytes) -> bytes:

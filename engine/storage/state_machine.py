@@ -85,18 +85,21 @@ from engine.storage.store import Store, StoreSpace
 
 
 class SaveBatch(NamedTuple):
-    """The journal blocks, id runs and checkpoint chunks that one LMDB transaction makes durable."""
+    """The journal blocks, id index writes and checkpoint chunks that one LMDB transaction makes durable."""
 
     store: Store
     head: JournalHead
-    """The journal head after the last block of this save."""
+    """The end of the journal (log index, position and hash) after the last block in this batch."""
     blocks: list[PackedBlock]
     journal_bytes: int
     runs: PendingRunWrites
     checkpoints: Checkpoints
 
     def write(self) -> None:
-        """Write and sync the save, on any thread. Raises `EngineStopped`, after which nothing more may be written."""
+        """Write this batch of journal blocks and derived data in one synced LMDB transaction, on any thread.
+
+        Raises `EngineStopped`, after which nothing more may be written.
+        """
         store = self.store
         with write_transaction(store.environment, store.folder) as transaction:
             store.append(transaction, self.blocks)
@@ -108,23 +111,24 @@ class SaveBatch(NamedTuple):
 
 
 class BackgroundSaver:
-    """Writes one save at a time on a background thread."""
+    """Writes batches of journal blocks and derived data to disk on a background thread, one batch at a time."""
 
     def __init__(self) -> None:
-        """Create the save thread, with no save in progress."""
+        """Create the thread that writes journal blocks to disk. It starts idle."""
         self._thread = threads.create_thread_pool("save", gives_way=True)
         self._save: SaveBatch | None = None
         self._write_future: Future[None] = Future()
 
     def begin(self, save: SaveBatch, on_done: Callable[[], None]) -> None:
-        """Start writing a save. The save thread calls `on_done` when the write ends, whether it succeeded or failed."""
+        """Start writing a batch to disk. The background thread calls `on_done` after the write succeeds or fails."""
         self._save, self._write_future = save, self._thread.submit(save.write)
         self._write_future.add_done_callback(lambda _: on_done())
 
     def collect(self, *, wait: bool) -> SaveBatch | None:
-        """Return the finished save, or None if there is none or if it is still running and `wait` is false.
+        """Return the batch that the background thread has finished writing to disk.
 
-        Raises `EngineStopped` if the write failed.
+        Returns None if there is no batch, or if the write is still running and `wait` is false. Raises `EngineStopped`
+        if the write failed.
         """
         if self._save is None or not (wait or self._write_future.done()):
             return None
@@ -133,7 +137,7 @@ class BackgroundSaver:
         return save
 
     def close(self) -> None:
-        """Wait for the save in progress to end, ignoring its result, and stop the thread."""
+        """Wait for the write to disk that is in progress, ignoring its result, and stop the background thread."""
         self._thread.shutdown()
 
 
@@ -144,38 +148,42 @@ class BackgroundSaver:
 
 
 class LoadedEvents(NamedTuple):
-    """An EVENTS record and the stored rows that it refers to, prepared as input for the kernel."""
+    """A log record of client requests (EVENTS) and the stored transfers that it refers to, ready for the kernel."""
 
     record: LogRecord
     buffer: BlockBuffer
-    """The buffer in which the record's rows are applied and become the journal block."""
+    """The buffer in which the log record's transfers are applied in place, and which then becomes the journal block."""
     lookup: BatchLookup
     kernel_input: StagedBatch
 
 
 class LoadedSteps(NamedTuple):
-    """A STEPS record and the stored rows that it refers to, prepared as input for the kernel."""
+    """A log record of two-phase commit steps and the stored transfers that it refers to, ready for the kernel."""
 
     record: LogRecord
     buffer: BlockBuffer
     lookup: BatchLookup | None
-    """The id index lookup to reuse when indexing the rows, or None if the rows must be indexed from scratch."""
+    """The id index lookup to reuse when the log record's transfer ids are indexed, or None to index them from
+    scratch.
+    """
     kinds: frozenset[int]
-    """The set of `Step` values that occur in the record."""
+    """The kinds of two-phase commit step (`Step` values) that occur in the log record."""
     kernel_input: StagedSteps
 
     @property
     def has_later_steps(self) -> bool:
-        """Whether the record has a COMMIT, HOLD or RELEASE step, which continues a transaction prepared earlier."""
+        """Whether the log record commits or aborts a transaction prepared earlier, with a COMMIT, HOLD or
+        RELEASE step.
+        """
         return not self.kinds.isdisjoint(LATER_STEPS)
 
 
 class PreloadedRecord(NamedTuple):
-    """A log record that was loaded before it was committed."""
+    """A log record whose stored transfers were looked up before Raft committed it, so that applying it is faster."""
 
     data: bytes | memoryview
     head: JournalHead
-    """The journal head at the time of loading."""
+    """The end of the journal when the record was preloaded. The preload is stale once the journal has advanced."""
     loaded: LoadedEvents | LoadedSteps
 
     def is_valid_for(self, data: bytes | memoryview, head: JournalHead) -> bool:
@@ -186,7 +194,7 @@ class PreloadedRecord(NamedTuple):
 def load_events(
     loader: BatchLoader, ids: IdempotencyIndex, record: LogRecord, *, is_preload: bool = False
 ) -> LoadedEvents:
-    """Load an EVENTS record for the kernel.
+    """Look up the stored transfers that a log record of client requests (EVENTS) refers to, and stage it for applying.
 
     If `is_preload` is true, the record may never be applied, so its ids are not added to the Bloom filter until
     `IdempotencyIndex.register` is called.
@@ -203,28 +211,33 @@ def load_events(
 
 
 def load_steps(loader: BatchLoader, record: LogRecord) -> LoadedSteps:
-    """Load the STEPS record that is applied next. Raises `StepsDecodeError`."""
+    """Look up the stored transfers that a log record of two-phase commit steps refers to, and stage it for applying.
+
+    The record must be the next to be applied. Raises `StepsDecodeError`.
+    """
     buffer, steps, summary = _read_steps(record)
-    known, lookup = loader.load_steps(steps, summary.kinds)
-    return LoadedSteps(record, buffer, lookup, summary.kinds, stage_steps(steps, known, summary))
+    stored_rows, lookup = loader.load_steps(steps, summary.kinds)
+    return LoadedSteps(record, buffer, lookup, summary.kinds, stage_steps(steps, stored_rows, summary))
 
 
 def preload_first_steps(loader: BatchLoader, ids: IdempotencyIndex, record: LogRecord) -> LoadedSteps | None:
-    """Preload a STEPS record that may never be applied, without adding its ids to the Bloom filter.
+    """Stage an uncommitted log record of two-phase commit steps, without adding its ids to the Bloom filter.
 
-    Returns None unless the record has only batched first steps. Later steps are not worth preloading, because no caller
-    waits for them. Raises `StepsDecodeError`.
+    Returns None unless all steps are batched and start a transaction in this group. Steps that end a prepared
+    transaction are not worth preloading, because no caller waits for them. Raises `StepsDecodeError`.
     """
     buffer, steps, summary = _read_steps(record)
     if not steps.compact or not summary.kinds <= FIRST_STEPS:
         return None
     lookup = ids.find(buffer.rows)
-    ready = stage_steps(steps, loader.load_from_lookup(buffer.rows, lookup), summary)
-    return LoadedSteps(record, buffer, lookup, summary.kinds, ready)
+    kernel_input = stage_steps(steps, loader.load_from_lookup(buffer.rows, lookup), summary)
+    return LoadedSteps(record, buffer, lookup, summary.kinds, kernel_input)
 
 
 def _read_steps(record: LogRecord) -> tuple[BlockBuffer, StepRecord, StepSummary]:
-    """Copy a STEPS record's rows into a new block buffer, and decode and summarize its steps."""
+    """Copy a log record's transfers into a new journal block buffer, and decode and summarize its two-phase commit
+    steps.
+    """
     buffer = allocate_block_buffer(len(record.preamble), len(record.rows), len(record.extra))
     buffer.rows[:] = record.rows
     steps = decode_steps(buffer.rows, record.extra)
@@ -251,7 +264,7 @@ def replay_block(book: LedgerState, block: Block) -> None:
 
 
 UNSAVED_BYTES_MAX: Final = 16 << 20
-"""If unsaved blocks exceed this size, applying a record blocks until they are saved."""
+"""If the unsaved journal blocks exceed this size, applying a log record waits until they are written to disk."""
 Results: TypeAlias = npt.NDArray[np.void] | StepResponses
 _NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
@@ -276,11 +289,11 @@ class PendingBlock(NamedTuple):
     record: LogRecord
     applied: BatchResult | StepBatchResult
     buffer: BlockBuffer | None = None
-    """The buffer in which the rows were applied, which becomes the block."""
+    """The buffer in which the log record's transfers were applied, which becomes the journal block."""
     later_steps: LaterSteps | None = None
     lookup: BatchLookup | None = None
     was_preloaded: bool = False
-    """Whether the record was preloaded, in which case its ids are not in the Bloom filter yet."""
+    """Whether the log record was loaded before Raft committed it, in which case its ids are not in the Bloom filter."""
 
 
 class StateMachine:
@@ -290,19 +303,19 @@ class StateMachine:
     """
 
     def __init__(self, state: StoredState) -> None:
-        """Start from a recovered state."""
+        """Start from the store, ledger state and id index that startup recovered."""
         self.on_rows: list[Callable[[Words], None]] = []
         """Callbacks that receive the journal rows of each applied record. They must not modify the rows or raise."""
         self.on_retries: list[Callable[[npt.NDArray[np.uint64], int], None]] = []
-        """Callbacks for retries.
+        """Callbacks that are called when a retried transfer is given its stored outcome.
 
-        They receive the positions of the stored rows that answered, and the log index of the record that carried the
+        They receive the journal positions of the stored transfers, and the log index of the record that carried the
         retry, or 0 if there was none.
         """
         self.switch_to_state(state)
 
     def switch_to_state(self, state: StoredState) -> None:
-        """Switch to another recovered state, after the current store was closed.
+        """Switch to a newly recovered store and ledger state, after the current store was closed.
 
         References to this object and registered callbacks stay valid.
         """
@@ -312,7 +325,7 @@ class StateMachine:
         self._unsaved_bytes = 0
         self._saver = BackgroundSaver()
         self._failed = False
-        """True after a failure, and also while an operation is half done.
+        """True after applying or saving has failed, and also while such an operation is half done.
 
         No new operation may start while it is set.
         """
@@ -335,7 +348,10 @@ class StateMachine:
 
     @property
     def state_hash(self) -> bytes:
-        """The state hash at `applied_index`. Replicas that differ at the same log index have diverged."""
+        """The hash of the journal up to the last applied record.
+
+        Replicas that differ at one log index have diverged.
+        """
         return self._head.hash
 
     @property
@@ -349,17 +365,18 @@ class StateMachine:
         return self._saved_head.log_index
 
     def apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
-        """Apply one committed record in memory, and return one `RESULT_DTYPE` per row or the responses to its steps.
+        """Apply one committed log record in memory, and return its results.
 
-        A record that was already applied, in this process or an earlier one, changes nothing and has no results. Raises
-        `EngineStopped`, after which the state machine is unusable.
+        The results are one `RESULT_DTYPE` per transfer, or one response per two-phase commit step. A record that was
+        already applied, in this process or an earlier one, changes nothing and has no results. Raises `EngineStopped`,
+        after which the state machine is unusable.
         """
         results = self.begin_apply(log_index, term, record)
         self.finish_apply()
         return results
 
     def set_origin(self, lineage: tuple[int, ...], *, is_live_copy: bool = True) -> None:
-        """Declare that this empty journal will start with the journals of other groups.
+        """Declare that this empty journal will start with the journals of the groups from which resharding derived it.
 
         `lineage` lists those groups in order and ends with this group. See `StoreOrigin` for `is_live_copy`.
         """
@@ -373,15 +390,15 @@ class StateMachine:
         continue the journal. The blocks before that one stay applied.
         """
         self._require_not_failed()
-        replayed = list[Block]()
+        replayed_blocks = list[Block]()
         try:
             for data in blocks:
                 if should_stop():
                     break
-                replayed.append(self._replay(data))
+                replayed_blocks.append(self._replay(data))
         finally:
             if not self._failed:
-                self._ids.add_replayed(replayed)
+                self._ids.add_replayed(replayed_blocks)
 
     def _replay(self, data: bytes) -> Block:
         try:
@@ -412,17 +429,17 @@ class StateMachine:
         """
         self._require_not_failed()
         kind, log_index = read_record_kind(record), self._head.log_index + 1
-        loaded: LoadedEvents | LoadedSteps | None = None
+        loaded_record: LoadedEvents | LoadedSteps | None = None
         if kind == RecordKind.EVENTS:
-            loaded = load_events(self.loader, self._ids, self._decode(log_index, record), is_preload=True)
+            loaded_record = load_events(self.loader, self._ids, self._decode(log_index, record), is_preload=True)
         elif kind == RecordKind.STEPS:
             with _translate_step_errors(log_index):
-                loaded = preload_first_steps(self.loader, self._ids, self._decode(log_index, record))
-        if loaded is not None:
-            self._preloaded = PreloadedRecord(record, self._head, loaded)
+                loaded_record = preload_first_steps(self.loader, self._ids, self._decode(log_index, record))
+        if loaded_record is not None:
+            self._preloaded = PreloadedRecord(record, self._head, loaded_record)
 
     def begin_apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
-        """Run the first half of `apply`, which changes the ledger state and returns the responses.
+        """Apply a committed log record to the ledger state and return its responses, as the first half of `apply`.
 
         Call `finish_apply` next, before reading this object or its ledger state. Any other operation raises
         `EngineStopped`.
@@ -436,12 +453,13 @@ class StateMachine:
         return results
 
     def finish_apply(self) -> None:
-        """Run the second half of `apply`: append the journal block if that is still pending, and copy part of a
-        checkpoint.
+        """Finish applying a log record after `begin_apply`, by appending its journal block if that is still pending.
+
+        This also copies a little more of the ledger state for any checkpoint in progress.
         """
-        pending, self._pending_block = self._pending_block, None
-        if pending is not None:
-            self._append_block(pending)
+        pending_block, self._pending_block = self._pending_block, None
+        if pending_block is not None:
+            self._append_block(pending_block)
             self._failed = False
         self._checkpoints.continue_copy(self.book, self._head)
         if self._unsaved_bytes > UNSAVED_BYTES_MAX:
@@ -450,7 +468,7 @@ class StateMachine:
                 self.save()
 
     def read_stored_responses(self, steps: StepRecord) -> StepResponses:
-        """Respond to steps of any kind with the stored state of their transactions, without writing to the log."""
+        """Respond to two-phase commit steps with the stored state of their transactions, without writing to the log."""
         responses = self.responder.respond_by_id(steps.steps)
         self._report_retried_steps(steps.steps, responses, 0)
         return responses
@@ -508,9 +526,10 @@ class StateMachine:
         return self._open_transactions.describe(references)
 
     def save(self) -> None:
-        """Make everything applied so far durable in one synced transaction, with a bounded share of background writes.
+        """Make everything applied so far durable in one synced LMDB transaction.
 
-        Raises `EngineStopped`, after which the state machine is unusable.
+        The transaction also writes a bounded amount of id index and checkpoint data. Raises `EngineStopped`, after
+        which the state machine is unusable.
         """
         save = self._plan_next_save()
         if save is not None:
@@ -520,10 +539,11 @@ class StateMachine:
         self._failed = False
 
     def begin_save(self, on_done: Callable[[], None]) -> bool:
-        """Start a save on the save thread, so that more records can be applied meanwhile.
+        """Start writing the applied records to disk on a background thread, so that more records can be applied
+        meanwhile.
 
-        A save also advances merges and checkpoints. The save thread calls `on_done` at the end, and the owner must then
-        call `end_save`. Returns False, and never calls `on_done`, if there is nothing to write.
+        The write also advances id index merges and checkpoints. The thread calls `on_done` at the end, and the owner
+        must then call `end_save`. Returns False, and never calls `on_done`, if there is nothing to write.
         """
         save = self._plan_next_save()
         self._failed = False
@@ -532,12 +552,15 @@ class StateMachine:
         return save is not None
 
     def end_save(self, *, wait: bool = False) -> None:
-        """Complete the background save if it has finished, or wait for it if `wait` is true. Raises `EngineStopped`."""
-        failed, self._failed = self._failed, True
+        """Record that the background write to disk has finished, if it has. If `wait` is true, wait for it first.
+
+        Raises `EngineStopped`.
+        """
+        was_failed, self._failed = self._failed, True
         save = self._saver.collect(wait=wait)
         if save is not None:
             self._complete_save(save)
-        self._failed = failed
+        self._failed = was_failed
 
     def checkpoint(self) -> None:
         """Save everything and write a checkpoint of the current state, so that the next startup has nothing to
@@ -566,7 +589,7 @@ class StateMachine:
         self._store.close()
 
     def space(self, disk_bytes_spare: int) -> StoreSpace:
-        """Return the store's disk and map usage. Any thread may call this."""
+        """Return the store's free disk space and its use of LMDB's memory map. Any thread may call this."""
         return self._store.space(disk_bytes_spare)
 
     @property
@@ -586,12 +609,12 @@ class StateMachine:
             ) from error
 
     def _apply_record(self, log_index: int, term: int, data: bytes | memoryview) -> Results:
-        preloaded = self._preloaded
-        if preloaded is not None and preloaded.is_valid_for(data, self._head):
-            self._preloaded, loaded = None, preloaded.loaded
-            if isinstance(loaded, LoadedSteps):
-                return self._apply_steps(log_index, term, loaded, was_preloaded=True)
-            return self._apply_events(log_index, term, loaded, was_preloaded=True)
+        preloaded_record = self._preloaded
+        if preloaded_record is not None and preloaded_record.is_valid_for(data, self._head):
+            self._preloaded, loaded_record = None, preloaded_record.loaded
+            if isinstance(loaded_record, LoadedSteps):
+                return self._apply_steps(log_index, term, loaded_record, was_preloaded=True)
+            return self._apply_events(log_index, term, loaded_record, was_preloaded=True)
         record = self._decode(log_index, data)
         if record.kind == RecordKind.EVENTS:
             return self._apply_events(log_index, term, load_events(self.loader, self._ids, record))
@@ -602,48 +625,55 @@ class StateMachine:
         return self._apply_control_record(log_index, term, record)
 
     def _apply_control_record(self, log_index: int, term: int, record: LogRecord) -> Results:
-        """Apply a record that has no transfer rows: settings, a change or texts."""
+        """Apply a log record without transfers: cluster settings, a settings or metadata change, or transfer
+        descriptions.
+        """
         if record.kind == RecordKind.SETTINGS:
-            applied = apply_settings(self.book, decode_settings(record.extra), record.timestamp_ns)
+            result = apply_settings(self.book, decode_settings(record.extra), record.timestamp_ns)
         elif record.kind == RecordKind.CHANGE:
             change = decode_change(record.extra)
             self._store.account_metadata.add_change(change)
-            applied = apply_change(self.book, change, record.timestamp_ns)
+            result = apply_change(self.book, change, record.timestamp_ns)
         else:
             self._store.texts.add_payload(record.extra)
-            applied = advance_time(self.book, record.timestamp_ns)
-        self._append_block(PendingBlock(log_index, term, record, applied))
-        return applied.results
+            result = advance_time(self.book, record.timestamp_ns)
+        self._append_block(PendingBlock(log_index, term, record, result))
+        return result.results
 
     def _apply_events(self, log_index: int, term: int, loaded: LoadedEvents, *, was_preloaded: bool = False) -> Results:
-        record, buffer, lookup, ready = loaded
-        applied = apply_staged_batch(self.book, ready, record.timestamp_ns, record.version)
-        self._pending_block = PendingBlock(log_index, term, record, applied, buffer, None, lookup, was_preloaded)
-        is_retry = applied.results["flags"] & _REPLAYED
+        record, buffer, lookup, kernel_input = loaded
+        result = apply_staged_batch(self.book, kernel_input, record.timestamp_ns, record.version)
+        self._pending_block = PendingBlock(log_index, term, record, result, buffer, None, lookup, was_preloaded)
+        is_retry = result.results["flags"] & _REPLAYED
         if is_retry.any():
-            self._report_retries(applied.results["position"][is_retry != 0], log_index)
-        return applied.results
+            self._report_retries(result.results["position"][is_retry != 0], log_index)
+        return result.results
 
     def _apply_steps(
         self, log_index: int, term: int, loaded: LoadedSteps, *, was_preloaded: bool = False
     ) -> StepResponses:
-        record, buffer, lookup, kinds, ready = loaded
-        applied, steps = apply_staged_steps(self.book, ready, record.timestamp_ns, record.version), ready.steps.steps
+        record, buffer, lookup, kinds, kernel_input = loaded
+        result, steps = (
+            apply_staged_steps(self.book, kernel_input, record.timestamp_ns, record.version),
+            kernel_input.steps.steps,
+        )
         later_steps = None
-        if loaded.has_later_steps and (lookup is None or not is_entire_batch(applied.rows, lookup)):
-            later_steps = select_later_steps(steps[applied.changed], self.book.next_position)
-        record = record._replace(extra=applied.extra)
-        pending = PendingBlock(log_index, term, record, applied, buffer, later_steps, lookup, was_preloaded)
-        if are_responses_complete(applied.changed, kinds):
-            self._pending_block = pending
-            return applied.responses
-        self._append_block(pending)  # Some responses are read from the journal, so it must have this record first.
-        responses = self.responder.complete_responses(steps, applied.responses, applied.changed, kinds)
+        if loaded.has_later_steps and (lookup is None or not is_entire_batch(result.rows, lookup)):
+            later_steps = select_later_steps(steps[result.changed], self.book.next_position)
+        record = record._replace(extra=result.extra)
+        pending_block = PendingBlock(log_index, term, record, result, buffer, later_steps, lookup, was_preloaded)
+        if are_responses_complete(result.changed, kinds):
+            self._pending_block = pending_block
+            return result.responses
+        self._append_block(
+            pending_block
+        )  # Some responses are read from the journal, so it must have this record first.
+        responses = self.responder.complete_responses(steps, result.responses, result.changed, kinds)
         self._report_retried_steps(steps, responses, log_index)
         return responses
 
     def _report_retried_steps(self, steps: npt.NDArray[np.void], responses: StepResponses, log_index: int) -> None:
-        """Report as retries the RESERVE and DECIDE steps that were answered from a stored state."""
+        """Notify the retry callbacks of the prepare (RESERVE) and DECIDE requests that were given a stored outcome."""
         step_responses = responses.entries
         is_retry = (
             np.isin(steps["step"], _OPENING_STEPS)
@@ -658,12 +688,12 @@ class StateMachine:
             callback(positions, log_index)
 
     def _append_block(self, pending: PendingBlock) -> None:
-        """Encode an applied record as the next journal block, index its ids and advance the head."""
-        log_index, term, record, applied, buffer, later_steps, lookup, was_preloaded = pending
-        rows, end = len(applied.rows), self.book.next_position
-        position = end - rows
+        """Encode an applied log record as the next journal block, index its ids and advance the end of the journal."""
+        log_index, term, record, result, buffer, later_steps, lookup, was_preloaded = pending
+        row_count, end = len(result.rows), self.book.next_position
+        position = end - row_count
         data, digest = encode_block(
-            applied,
+            result,
             preamble=record.preamble,
             extra=record.extra,
             log_index=log_index,
@@ -674,18 +704,18 @@ class StateMachine:
         )
         if was_preloaded and lookup is not None:
             self._ids.register(lookup)
-        self._ids.add(applied.rows, position, later_steps, lookup)
+        self._ids.add(result.rows, position, later_steps, lookup)
         for callback in self.on_rows:
-            callback(applied.rows)
-        self._recent.append(PackedBlock(position, log_index, data), rows)
+            callback(result.rows)
+        self._recent.append(PackedBlock(position, log_index, data), row_count)
         self._unsaved_bytes += len(data)
         self._head = JournalHead(log_index, term, end, digest)
 
     def _plan_next_save(self) -> SaveBatch | None:
-        """Wait for the previous save, and then choose the contents of the next. Return None if there is nothing to
-        write.
+        """Wait for the previous write to disk, then choose the journal blocks and derived data for the next one.
 
-        This leaves the state machine marked as failed, and the caller must clear the mark.
+        Returns None if there is nothing to write. This leaves the state machine marked as failed, and the caller must
+        clear the mark.
         """
         self._require_not_failed()
         self.end_save(wait=True)

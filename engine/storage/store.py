@@ -53,10 +53,13 @@ class ResidentMemoryLimiter:
         """Track the data file in `folder`. Pages that are already resident count toward the limit."""
         self._folder, self._bytes_max = folder, bytes_max
         self._other_files_bytes = 0
-        """The resident size of other mapped files, measured after this file's pages were last released."""
+        """The resident size of the process's other mapped files, measured when LMDB's pages were last released."""
 
     def enforce_limit(self) -> None:
-        """Release the file's pages if they exceed the limit. This is cheap enough to call after every save."""
+        """Release the resident pages of LMDB's data file if they exceed the limit.
+
+        It is cheap enough for every save.
+        """
         if _resident_bytes() - self._other_files_bytes > self._bytes_max:
             self.release_pages()
 
@@ -79,10 +82,10 @@ def _resident_bytes() -> int:
 MAP_BYTES_MAX: Final = 64 << 30
 """Default size limit of a store. It reserves address space, not disk space."""
 MAP_BYTES_SPARE: Final = 256 << 20
-"""New writes are refused once less than this much of the map is free, because records that are already in the log must
-still be saved.
+"""New writes are refused once less than this much of LMDB's memory map is free.
 
-For a small map, the reserve is a sixteenth of its size.
+The reserve is needed because records that are already in the Raft log must still be saved. For a small map, it is a
+sixteenth of the map's size.
 """
 DISK_BYTES_SPARE: Final = 256 << 20
 _SPARE_DIVISOR: Final = 16
@@ -90,13 +93,16 @@ STATE_DATABASE: Final = b"state"
 
 
 class StoreRole(NamedTuple):
-    """Identifies which group's ledger state a store holds at some point in its journal."""
+    """Identifies the group whose ledger state a store holds at some point in its journal.
+
+    That group can change, because a group that resharding added starts by replaying its source group's journal.
+    """
 
     group: int
     becomes: tuple[int, ...] = ()
-    """The groups that the ledger state passes to at later cutovers, in order.
+    """The groups that will take over this ledger state at later resharding cutovers, in order.
 
-    Empty unless the store is replaying a source group's journal.
+    It is empty unless the store is replaying a source group's journal.
     """
 
 
@@ -138,13 +144,14 @@ class Store:
             self.runs = IdRunStore(self.environment, self.state, folder)
 
     def head(self) -> JournalHead:
-        """Return the journal head as of the last save."""
+        """Return the end of the journal on disk: its last log index, next position and last block's hash."""
         with self.environment.begin() as transaction:
             return read_head(transaction, self.state)
 
     def resolve_role(self, settings: Settings | None, group: int) -> StoreRole:
-        """Return which group's ledger state this store holds under `settings`, or at the journal's start if that is
-        None.
+        """Return the group whose ledger state this store holds after the resharding cutovers that `settings` lists.
+
+        If `settings` is None, return the group at the start of the journal.
         """
         origin = self.read_origin()
         lineage = (group,) if origin is None else origin.lineage
@@ -152,29 +159,32 @@ class Store:
         return StoreRole(lineage[cutovers_done], lineage[cutovers_done + 1 :])
 
     def read_origin(self) -> StoreOrigin | None:
-        """Return the origin of a resharded group's store, or None if the store holds only the group's own journal."""
+        """Return the groups whose journals this store inherited through resharding, or None if it inherited none."""
         with self.environment.begin() as transaction:
             return read_origin(transaction, self.state)
 
     def set_origin(self, origin: StoreOrigin) -> None:
-        """Record that this empty store will start with another group's journal."""
+        """Record that this empty store will start with a copy of another group's journal, as resharding requires."""
         with write_transaction(self.environment, self.folder) as transaction:
             write_origin(transaction, self.state, origin)
 
     def rows_at(self, positions: npt.NDArray[np.uint64]) -> Words:
-        """Return the rows at `positions`, shape (m, 16), in the same order, with the callers' own references
-        restored.
+        """Return the journal rows at `positions` in the same order, shape (m, 16).
+
+        Each transfer's reference field is restored to the value that the caller sent.
         """
         return self.texts.restore_references(self.journal.rows_at(positions))
 
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
-        """Append blocks in order, together with their texts and account metadata, in the caller's transaction."""
+        """Append journal blocks, with their transfer descriptions and account metadata, in the caller's transaction."""
         self.journal.append(transaction, blocks)
         self.texts.save(transaction, blocks)
         self.account_metadata.save(transaction, blocks)
 
     def delete_unlisted_runs(self) -> None:
-        """Delete the id run parts that a crash left behind and that the manifest does not list."""
+        """Delete the partly written sorted runs of the id index that a crash left behind and the manifest does not
+        list.
+        """
         with write_transaction(self.environment, self.folder) as transaction:
             self.runs.delete_unlisted(transaction, self.runs.read_manifest())
 
@@ -184,12 +194,19 @@ class Store:
         Pages that LMDB could reuse count as used, which errs on the safe side. A store that was closed for a snapshot
         to replace it reports its last known usage.
         """
-        used, free = self._map_bytes_used(), disk_bytes_free(self.folder)
-        return StoreSpace(used, self.map_bytes_max, free, self._describe_shortage(used, free, disk_bytes_spare))
+        used_bytes, free_bytes = self._map_bytes_used(), disk_bytes_free(self.folder)
+        return StoreSpace(
+            used_bytes,
+            self.map_bytes_max,
+            free_bytes,
+            self._describe_shortage(used_bytes, free_bytes, disk_bytes_spare),
+        )
 
     @property
     def is_map_nearly_full(self) -> bool:
-        """Whether the rest of the map is reserved for journal blocks, so that merges and new checkpoints must wait."""
+        """Whether LMDB's memory map is so full that index merges and checkpoints must wait, to leave room for the
+        journal.
+        """
         return self.map_bytes_max - self._map_bytes_used() < self._map_bytes_spare
 
     def close(self) -> None:

@@ -62,10 +62,10 @@ class EntryFamily(IntEnum):
 
 
 ENTRY_WORDS: Final = {EntryFamily.IDS: 2, EntryFamily.FOLLOWED: 6}
-"""Number of u64 words in an entry of each family."""
+"""Number of 64-bit words in each kind of id index entry."""
 
 COMMITTED_KEY_OFFSET: Final = np.uint64(0x9E3779B97F4A7C15)
-"""Offset that turns a reservation's fingerprint into the key of its committed total.
+"""Offset added to the hash of a reservation's id to get the index key under which its committed amount is stored.
 
 It is odd and far from 0, so the two keys of one id always differ.
 """
@@ -86,14 +86,14 @@ if frozenset(range(Kind.COMMIT, Kind.REVERSE + 1)) != DEPENDENT_KINDS or min(DEP
 
 @helper
 def fingerprint(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
-    """Hash a 128-bit id to a 64-bit index key. The result is never 0, because 0 marks an empty slot."""
+    """Hash a 128-bit id to a 64-bit index key. The result is never 0, because 0 marks an empty hash table slot."""
     key = hash_id(low, high, seed)
     return key if key != ZERO else ONE
 
 
 @helper
 def committed_key(key: np.uint64) -> np.uint64:
-    """Return the index key of a reservation's committed total, given its fingerprint. The result is never 0."""
+    """Return the index key of a reservation's total committed amount, given the hash of its id. It is never 0."""
     shifted_key = key + COMMITTED_KEY_OFFSET
     return shifted_key if shifted_key != ZERO else ONE
 
@@ -105,7 +105,10 @@ def _has_own_id(kind: np.uint64) -> bool:
 
 @helper
 def _is_local_or_first_step(last_word: np.uint64) -> bool:
-    """Return whether a row is a local transfer, or belongs to a step that can start a cross-group transaction here."""
+    """Return whether a journal row is a local transfer or starts a cross-group transaction in this group.
+
+    `last_word` is the final 64-bit word of the row, which says which two-phase commit step stored it.
+    """
     step = last_word >> STEP_SHIFT
     return bool(step in (_STEP_NONE, STEP_RESERVE, STEP_DECIDE, STEP_ABORT))
 
@@ -114,9 +117,10 @@ def _is_local_or_first_step(last_word: np.uint64) -> bool:
 def fingerprint_batch(
     batch: Words, seed: np.uint64, own_keys: npt.NDArray[np.uint64], original_keys: npt.NDArray[np.uint64]
 ) -> tuple[int, int]:
-    """Compute the fingerprints of each row's own id and of its original transfer's id into two arrays of shape (n,).
+    """Hash each transfer's id into `own_keys`, and the id of the earlier transfer it refers to into `original_keys`.
 
-    A row whose kind has no such id gets 0. Returns the number of dependent transfers and of CREATE_ACCOUNT rows.
+    Both arrays have one element per row of the batch, and a row whose kind has no such id gets 0. Returns the number of
+    commits, releases and reversals, and the number of CREATE_ACCOUNT rows.
     """
     dependent_count, create_count = 0, 0
     for row in range(len(batch)):
@@ -132,14 +136,17 @@ def fingerprint_batch(
 
 @entry("void(u8[:, ::1], u8, u8[::1])")
 def fingerprint_ids(ids: Words, seed: np.uint64, keys: npt.NDArray[np.uint64]) -> None:
-    """Fill `keys`, shape (n,), with the fingerprints of `ids`, shape (n, 2)."""
+    """Fill `keys`, shape (n,), with the 64-bit hashes of the transfer ids in `ids`, shape (n, 2)."""
     for index in range(len(ids)):
         keys[index] = fingerprint(ids[index, 0], ids[index, 1], seed)
 
 
 @entry("i8(u8[:, ::1], u8, u8, u8[:, ::1])")
 def build_id_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries: Words) -> int:
-    """Write the `IDS` entries for a block's k rows into `entries`, shape (>= k, 2), and return their count."""
+    """Build the (id hash, journal position) index entries for the `k` rows of a journal block, and return their count.
+
+    They are written into `entries`, shape (>= k, 2).
+    """
     count = 0
     for row in range(len(rows)):
         if _has_own_id((rows[row, 15] >> KIND_SHIFT) & BYTE_MASK) and _is_local_or_first_step(rows[row, 15]):
@@ -151,10 +158,10 @@ def build_id_entries(rows: Words, first_position: np.uint64, seed: np.uint64, en
 
 @entry("i8(u8[:, ::1], u8, u8, u8[:, ::1])")
 def build_dependent_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries: Words) -> int:
-    """Write the `FOLLOWED` entries for a block's k rows into `entries`, shape (>= 2k, 6), and return their count.
+    """Build the index entries that record commits, releases, reversals and expiries under the original transfer's id.
 
-    Each EXPIRE and each dependent transfer that took effect gets one entry. A COMMIT gets a second entry for its
-    amount.
+    Each of those that took effect gets one `FOLLOWED` entry, and a COMMIT gets a second entry for its amount. For a
+    journal block of `k` rows, they are written into `entries`, shape (>= 2k, 6). Returns their count.
     """
     count = 0
     for row in range(len(rows)):
@@ -175,18 +182,18 @@ def build_dependent_entries(rows: Words, first_position: np.uint64, seed: np.uin
         low, high = (rows[row, 0], rows[row, 1]) if is_expiry else (rows[row, 8], rows[row, 9])
         entry = entries[count]
         entry[0], entry[1], entry[2], entry[3], entry[4] = fingerprint(low, high, seed), low, high, ZERO, ZERO
-        ended = _COMMITTED
+        end_state = _COMMITTED
         if is_expiry:
-            ended = _EXPIRED
+            end_state = _EXPIRED
             entry[3], entry[4] = rows[row, 6], rows[row, 7]
         elif kind == KIND_RELEASE:
-            ended = _RELEASED
+            end_state = _RELEASED
         elif kind == KIND_REVERSE:
-            ended = ZERO
+            end_state = ZERO
             entry[3], entry[4] = rows[row, 6], rows[row, 7]
-        entry[5] = ((first_position + np.uint64(row)) << POSITION_SHIFT) | ended
+        entry[5] = ((first_position + np.uint64(row)) << POSITION_SHIFT) | end_state
         count += 1
-        if ended == _COMMITTED:
+        if end_state == _COMMITTED:
             committed_entry = entries[count]
             committed_entry[0], committed_entry[1], committed_entry[2] = committed_key(entry[0]), low, high
             committed_entry[3], committed_entry[4] = rows[row, 6], rows[row, 7]

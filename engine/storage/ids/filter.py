@@ -20,9 +20,9 @@ from engine.storage.jit import SHIFT_32, entry
 
 KEYS_PER_BLOCK: Final = 16
 FIRST_SEGMENT_KEYS: Final = 1 << 22
-"""Capacity of the filter's first segment, which takes 16 MiB. The first few thousand ids make all of it resident.
+"""Number of ids that fit in the Bloom filter's first segment, which takes 16 MiB.
 
-Five segments hold 130 million ids.
+The first few thousand ids make all of it resident. Each later segment is twice as large, so five hold 130 million ids.
 """
 
 _WORDS_PER_BLOCK: Final = 8
@@ -38,9 +38,9 @@ _HUGE_PAGE_BYTES: Final = 2 << 20
 
 _BLOCKS_PER_PAGE: Final = mmap.PAGESIZE // (_WORDS_PER_BLOCK * _WORD_BYTES)
 _PREFAULT_FREE_DIVISOR: Final = 8
-"""The next segment's memory is faulted in gradually once less than 1/8 of the current segment is free.
+"""The Bloom filter starts to page in its next segment once less than 1/8 of the current segment is free.
 
-Otherwise the first record to use the new segment would stall all replicas at once, for 2 ms per MiB.
+Otherwise the first log record to use the new segment would stall all replicas at once, for 2 ms per MiB.
 """
 
 _SEGMENT_TYPE: Final = "u8[:, ::1]"
@@ -50,11 +50,11 @@ _KEYS_TYPE: Final = "u8[::1]"
 @entry(f"void({_SEGMENT_TYPE}, {_KEYS_TYPE})")
 def _insert(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64]) -> None:
     blocks = np.uint64(len(segment))
-    preloaded = _ZERO
+    preloaded_bits = _ZERO
     for start in range(0, len(keys), _PRELOAD_KEYS):
         end = min(start + _PRELOAD_KEYS, len(keys))
         for index in range(start, end):  # Preload the cache lines, as `_probe` does.
-            preloaded |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
+            preloaded_bits |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
         for index in range(start, end):
             key = keys[index]
             block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
@@ -62,19 +62,19 @@ def _insert(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64]) -> No
             for word in range(_WORDS_PER_BLOCK):
                 segment[block, word] |= ONE << (bits & _BIT_MASK)
                 bits >>= _BITS_PER_WORD_INDEX
-    if preloaded == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads. An extra bit is harmless.
+    if preloaded_bits == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads. An extra bit is harmless.
         segment[0, 0] |= ONE
 
 
 @entry(f"void({_SEGMENT_TYPE}, {_KEYS_TYPE}, b1[::1])")
 def _probe(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], may_contain: npt.NDArray[np.bool_]) -> None:
     blocks = np.uint64(len(segment))
-    preloaded = _ZERO
+    preloaded_bits = _ZERO
     for start in range(0, len(keys), _PRELOAD_KEYS):
         end = min(start + _PRELOAD_KEYS, len(keys))
         # Preload the cache lines. Independent loads overlap in the processor, which halves the cost of a probe.
         for index in range(start, end):
-            preloaded |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
+            preloaded_bits |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
         for index in range(start, end):
             key = keys[index]
             block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
@@ -84,7 +84,7 @@ def _probe(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], may_co
                 missing_bits |= ~(segment[block, word] >> (bits & _BIT_MASK)) & ONE
                 bits >>= _BITS_PER_WORD_INDEX
             may_contain[index] |= (missing_bits == _ZERO) & (key != _ZERO)
-    if preloaded == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads. A false positive is harmless.
+    if preloaded_bits == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads. A false positive is harmless.
         may_contain[0] = True
 
 
@@ -92,13 +92,16 @@ def _probe(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], may_co
 def _probe_and_insert(
     segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], may_contain: npt.NDArray[np.bool_]
 ) -> int:
-    """Mark the keys that may be in the segment and insert all keys in the same pass. Return how many keys were new."""
+    """Mark the keys that may already be in a Bloom filter segment, and insert all keys in the same pass.
+
+    Return how many keys were new.
+    """
     blocks = np.uint64(len(segment))
-    preloaded, inserted = _ZERO, 0
+    preloaded_bits, inserted_count = _ZERO, 0
     for start in range(0, len(keys), _PRELOAD_KEYS):
         end = min(start + _PRELOAD_KEYS, len(keys))
         for index in range(start, end):  # Preload the cache lines, as `_probe` does.
-            preloaded |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
+            preloaded_bits |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
         for index in range(start, end):
             key = keys[index]
             if key == _ZERO:
@@ -111,24 +114,24 @@ def _probe_and_insert(
                 missing_bits |= ~segment[block, word] & bit
                 segment[block, word] |= bit
                 bits >>= _BITS_PER_WORD_INDEX
-            inserted += int(missing_bits != _ZERO and not may_contain[index])
+            inserted_count += int(missing_bits != _ZERO and not may_contain[index])
             may_contain[index] |= missing_bits == _ZERO
-    if preloaded == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads.
+    if preloaded_bits == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads.
         segment[0, 0] |= ONE
-    return inserted
+    return inserted_count
 
 
 class IdFilter:
     """A growable Bloom filter of nonzero u64 keys. It has occasional false positives and no false negatives."""
 
     def __init__(self, expected_keys: int = 0, first_segment_keys: int = FIRST_SEGMENT_KEYS) -> None:
-        """Allocate a first segment with room for at least 1.5 times `expected_keys`."""
+        """Allocate an empty Bloom filter with room for at least 1.5 times `expected_keys`."""
         self._capacity = max(first_segment_keys, expected_keys + expected_keys // 2)
         self._segments = [_new_segment(self._capacity)]
         self._free_keys = self._capacity
         self._next_segment: npt.NDArray[np.uint64] | None = None
         self._prefaulted_blocks = 0
-        """Number of blocks of the next segment that have already been faulted into memory."""
+        """Number of 512-bit blocks of the Bloom filter's next segment that have already been paged into memory."""
 
     @property
     def segment_count(self) -> int:
@@ -169,7 +172,9 @@ class IdFilter:
         return may_contain.nonzero()[0]
 
     def _consume_capacity(self, key_count: int) -> None:
-        """Account for newly inserted keys, and fault in part of the next segment if the current one is nearly full."""
+        """Count newly inserted keys, and page in some of the Bloom filter's next segment if the current one is nearly
+        full.
+        """
         self._free_keys -= key_count
         if self._free_keys < (prefault_threshold := self._capacity // _PREFAULT_FREE_DIVISOR):
             next_segment = self._ensure_next_segment()

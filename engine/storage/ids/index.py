@@ -37,17 +37,20 @@ from engine.storage.journal.step_rows import decode_block_steps
 _SPARE_MATCH_SLOTS: Final = 64
 _REPLAY_BATCH_ROWS: Final = 512
 _STARTUP_RUN_SIZE_FACTOR: Final = 16
-"""Factor by which runs built during startup are larger than usual, so that fewer runs need searching and merging."""
+"""Factor by which the id index's sorted runs are larger than usual when they are built during startup.
+
+Larger runs mean that fewer runs need searching and merging.
+"""
 _NO_KEY: Final = np.uint64(0)
 _NO_KEYS: Final = np.empty(0, np.uint64)
 _LEG_MASK: Final = np.uint64((1 << int(STEP_SHIFT - LEG_SHIFT)) - 1)
 _STEP_SHIFT_FROM_LEG: Final = STEP_SHIFT - LEG_SHIFT
 _IS_FIRST_STEP: Final = np.isin(np.arange(len(Step)), [Step.RESERVE, Step.DECIDE, Step.ABORT])
-"""Lookup table by `Step` value: whether that step can start a cross-group transaction in this group."""
+"""For each two-phase commit `Step` value, whether that step can start a cross-group transaction in this group."""
 
 
 class IdIndexLimits(NamedTuple):
-    """Size limits of the id index. Tests make them tiny to force runs and merges."""
+    """Size limits of the id index. Tests make them tiny to force the index to write and merge sorted runs."""
 
     newest_entries: int = MEMTABLE_ENTRIES
     part_bytes: int = PART_BYTES
@@ -56,48 +59,55 @@ class IdIndexLimits(NamedTuple):
 
 
 class IndexMatches(NamedTuple):
-    """The r index entries that matched the keys of one lookup."""
+    """The id index entries that matched the keys of one lookup, each with the index of the key that it matched."""
 
     key_indexes: npt.NDArray[np.int64]
-    """Shape (r,): the index of the key that each entry matched."""
+    """For each of the `r` matching id index entries, the index of the search key that it matched. Shape (r,)."""
     entries: Words
-    """Shape (r, width): the matching entries."""
+    """The `r` id index entries that matched, each `width` 64-bit words long. Shape (r, width)."""
 
 
 class BatchLookup(NamedTuple):
-    """The result of looking up the ids of a batch of n rows in the id index."""
+    """The result of looking up the ids of a batch of `n` transfers in the id index."""
 
     own_matches: IndexMatches
-    """The `IDS` entries that match the rows' own ids. `key_indexes` are row numbers in the batch."""
+    """The id index entries that match the ids of the batch's transfers. `key_indexes` are indexes into the batch."""
     original_keys: npt.NDArray[np.uint64]
-    """Shape (n,): the fingerprint of each row's original transfer. Empty if the batch has no dependent transfer."""
+    """For each of the batch's `n` rows, the hash of the id of the earlier transfer that it refers to. Shape (n,).
+
+    It is empty if the batch has no commit, release or reversal.
+    """
     create_count: int
     """Number of CREATE_ACCOUNT rows in the batch. Their ids are account ids, which the index does not hold."""
     keys: npt.NDArray[np.uint64]
-    """Shape (n,): the fingerprint of each row's own id, or 0 for a kind of row that has no transfer id."""
+    """For each of the batch's `n` rows, the hash of its transfer id, or 0 if it has no such id. Shape (n,)."""
     dependent_count: int
     """Number of dependent transfers (COMMIT, RELEASE or REVERSE) in the batch."""
 
 
 class LaterSteps(NamedTuple):
-    """The s COMMIT, HOLD and RELEASE steps in a block, which continue cross-group transactions prepared earlier."""
+    """The two-phase commit steps in a journal block that commit or abort transactions prepared earlier.
+
+    These are the COMMIT, HOLD and RELEASE steps.
+    """
 
     transaction_ids: Words
-    """Shape (s, 2): the id of each step's transaction."""
+    """The cross-group transaction id of each of the `s` commit or abort steps. Shape (s, 2)."""
     positions: npt.NDArray[np.uint64]
-    """Shape (s,): the journal position of each step's first row."""
+    """The journal position of the first row of each of the `s` commit or abort steps. Shape (s,)."""
 
 
 class DependentTotals(NamedTuple):
     """The combined effect of reversals, commits, releases and expiries on n original transfers."""
 
     reversed: Words
-    """Shape (n, 2): the total amount reversed. Zero for reservations."""
+    """For each of the `n` transfers, the total amount reversed, which is zero for a reservation. Shape (n, 2)."""
     expired: Words
-    """Shape (n, 2): the amount that a reservation's expiry released. Zero for other transfers."""
+    """For each of the `n` transfers, the amount released if it is an expired reservation, or zero. Shape (n, 2)."""
     ended: npt.NDArray[np.uint8]
-    """Shape (n,): the `ReservationEnd` value set by a reservation's COMMIT, RELEASE or EXPIRE rows, or 0 if there are
-    none.
+    """For each of the `n` transfers, how its reservation ended, as a `ReservationEnd` value. Shape (n,).
+
+    The value is 0 if the transfer has no COMMIT, RELEASE or EXPIRE row.
     """
 
 
@@ -112,9 +122,10 @@ class IdempotencyIndex:
     def __init__(
         self, store: IdRunStore, limits: IdIndexLimits | None = None, rows_at: RowReader | None = None
     ) -> None:
-        """Open the saved runs. The caller must then pass the journal from `covered_position` on to `add_blocks`.
+        """Open the id index's saved sorted runs. The caller must then index the newer journal blocks with `add_blocks`.
 
-        `rows_at` reads journal rows. Without it, an id that is stored a second time gets a second entry.
+        Those start at `covered_position`. `rows_at` reads journal rows. Without it, an id that is stored a second time
+        gets a second entry.
         """
         limits, self._rows_at = limits or IdIndexLimits(), rows_at
         ids_max = store.count_parts(EntryFamily.IDS) * entries_per_part(EntryFamily.IDS, limits.part_bytes)
@@ -128,7 +139,7 @@ class IdempotencyIndex:
 
     @property
     def covered_position(self) -> int:
-        """The journal position below which every row is indexed in a saved run."""
+        """The journal position below which the ids of all rows are in the part of the index that is saved on disk."""
         return self.stored_runs.covered_position
 
     def close(self) -> None:
@@ -138,10 +149,11 @@ class IdempotencyIndex:
     def add(
         self, rows: Words, first_position: int, later_steps: LaterSteps | None = None, lookup: BatchLookup | None = None
     ) -> None:
-        """Index the rows of one block, shape (k, 16). Blocks must be added in journal order.
+        """Add the ids in one journal block's rows, shape (k, 16), to the index. Blocks must be added in journal order.
 
         `lookup` is the result of `find_and_register` for the batch that produced the rows, which come after any EXPIRE
-        rows. `later_steps` may be omitted if the rows are exactly the rows of that batch.
+        rows. `later_steps` lists the block's two-phase commit and abort steps. It may be omitted if the rows are
+        exactly the rows of that batch.
         """
         largest_count = max(self._memtables[EntryFamily.IDS].count, self._memtables[EntryFamily.FOLLOWED].count)
         if largest_count and largest_count + len(rows) > self._entries_max:
@@ -162,9 +174,9 @@ class IdempotencyIndex:
             self._memtables[EntryFamily.FOLLOWED].insert(dependent_entries, count)
 
     def add_blocks(self, blocks: Iterable[Block]) -> None:
-        """Index the journal from `covered_position` on during startup.
+        """During startup, index the journal blocks that the saved part of the id index does not cover.
 
-        Without saved runs, that is the whole journal.
+        Those start at `covered_position`. If nothing is saved, they are the whole journal.
         """
         entries_max, self._entries_max = self._entries_max, _STARTUP_RUN_SIZE_FACTOR * self._entries_max
         for block in blocks:
@@ -174,7 +186,7 @@ class IdempotencyIndex:
         self._entries_max = entries_max
 
     def add_replayed(self, blocks: Iterable[Block]) -> None:
-        """Index consecutive blocks copied from another replica.
+        """Add the ids in consecutive journal blocks that were copied from another replica to the index.
 
         Small blocks are combined, because the overhead of one call exceeds the cost of a hundred rows.
         """
@@ -192,10 +204,11 @@ class IdempotencyIndex:
             self.add(np.concatenate(rows), first_position, _concatenate_later_steps(later_steps))
 
     def find(self, batch: Words, skipped_rows: npt.NDArray[np.bool_] | None = None) -> BatchLookup:
-        """Look up the ids of a batch, shape (n, 16), without changing the index.
+        """Look up the ids of a batch of transfers, shape (n, 16), without changing the index.
 
-        Two ids can share a fingerprint, so the caller must compare the ids of the matching rows. `skipped_rows`, shape
-        (n,), marks rows whose own id needs no lookup. It is ignored if the batch has a dependent transfer.
+        Two ids can have the same hash, so the caller must compare the ids of the matching journal rows. `skipped_rows`,
+        shape (n,), marks rows whose own id needs no lookup. It is ignored if the batch has a commit, release or
+        reversal.
         """
         own_keys, original_keys = np.empty(len(batch), np.uint64), np.empty(len(batch), np.uint64)
         dependent_count, create_count = fingerprint_batch(batch, self._seed, own_keys, original_keys)
@@ -220,20 +233,23 @@ class IdempotencyIndex:
         )
 
     def register(self, lookup: BatchLookup) -> None:
-        """Add the ids of an earlier `find` to the Bloom filter.
+        """Add the transfer ids from an earlier read-only lookup (`find`) to the Bloom filter.
 
         Call this before `add`, and only if `find` skipped no rows.
         """
         self._filter.find_and_insert(lookup.keys)
 
     def find_keys(self, keys: npt.NDArray[np.uint64]) -> IndexMatches:
-        """Return the `IDS` entries that match fingerprints, shape (n,). A fingerprint of 0 matches nothing."""
+        """Return the (id hash, journal position) entries that match the id hashes in `keys`, shape (n,).
+
+        A key of 0 matches nothing.
+        """
         return self._search_candidates(keys, self._filter.find_candidates(keys))
 
     def find_ids(self, ids: Words) -> IndexMatches:
-        """Return the `IDS` entries that match `ids`, shape (n, 2).
+        """Return the (id hash, journal position) entries that match the hashes of `ids`, shape (n, 2).
 
-        The caller must compare the ids of the matching rows.
+        The caller must compare the full ids in the journal rows, because two ids can have the same hash.
         """
         return self.find_keys(self._fingerprint_ids(ids))
 
@@ -244,10 +260,12 @@ class IdempotencyIndex:
         self.require_undamaged(keys, EntryFamily.FOLLOWED)
         totals = np.zeros((len(ids), ENTRY_WORDS[EntryFamily.FOLLOWED]), np.uint64)
         _sum_dependent_entries(ids, matches.key_indexes, matches.entries, totals)
-        ended = (totals[:, 5] & ENDED_MASK).astype(np.uint8)
-        is_reservation, amounts = (ended != ReservationEnd.OPEN)[:, None], totals[:, 3:5]
+        end_states = (totals[:, 5] & ENDED_MASK).astype(np.uint8)
+        is_reservation, amounts = (end_states != ReservationEnd.OPEN)[:, None], totals[:, 3:5]
         zero = np.uint64(0)
-        return DependentTotals(np.where(is_reservation, zero, amounts), np.where(is_reservation, amounts, zero), ended)
+        return DependentTotals(
+            np.where(is_reservation, zero, amounts), np.where(is_reservation, amounts, zero), end_states
+        )
 
     def read_committed_amounts(self, ids: Words) -> Words:
         """Return the total committed amount, shape (n, 2), of each reservation in `ids`, shape (n, 2).
@@ -263,7 +281,7 @@ class IdempotencyIndex:
         return totals[:, 3:5]
 
     def require_undamaged(self, keys: npt.NDArray[np.uint64], family: EntryFamily = EntryFamily.IDS) -> None:
-        """Verify the checksums of the run pages that a search for `keys`, shape (k,), reads.
+        """Verify the checksums of the id index pages on disk that a search for `keys`, shape (k,), reads.
 
         Call this before trusting a miss, because a damaged entry would let a transfer be posted twice. Raises
         `EngineStopped(INDEX_DAMAGED)` on a mismatch.
@@ -272,7 +290,8 @@ class IdempotencyIndex:
             raise build_index_damaged_error()
 
     def _add_part_to_filter(self, family: int, part: MappedWords) -> None:
-        """Add the keys of a saved run part to the filter while the part is still cached.
+        """Add the id hashes in one stored part of a sorted run to the Bloom filter, while the part is in the page
+        cache.
 
         Reading the part later could fetch it from the disk page by page.
         """
@@ -330,8 +349,8 @@ class IdempotencyIndex:
         key_indexes, entries = self._search_family(EntryFamily.IDS, keys[candidates])
         key_indexes = candidates[key_indexes]
         order = np.lexsort((entries[:, 1], key_indexes))
-        matched_ids, oldest = np.unique(key_indexes[order], return_index=True)
-        positions, position_index = np.unique(entries[order[oldest], 1], return_inverse=True)
+        matched_ids, oldest_indexes = np.unique(key_indexes[order], return_index=True)
+        positions, position_index = np.unique(entries[order[oldest_indexes], 1], return_inverse=True)
         if len(matched_ids):
             is_same_id = (self._rows_at(positions)[position_index.reshape(-1), :2] == ids[matched_ids]).all(axis=1)
             is_duplicate |= np.isin(id_index.reshape(-1), matched_ids[is_same_id])
@@ -339,20 +358,25 @@ class IdempotencyIndex:
         return duplicate_rows
 
     def _add_later_steps(self, later_steps: LaterSteps | None) -> None:
-        """Index later steps under their transaction ids. The filter has held those ids since the prepare step."""
+        """Index the two-phase commit steps that commit or abort a transaction under that transaction's id.
+
+        The Bloom filter has held those ids since the prepare step.
+        """
         if later_steps is not None and len(later_steps.positions):
             entries = np.stack((self._fingerprint_ids(later_steps.transaction_ids), later_steps.positions), axis=1)
             self._memtables[EntryFamily.IDS].insert(entries, len(entries))
 
     def _search_candidates(self, keys: npt.NDArray[np.uint64], candidates: npt.NDArray[np.int64]) -> IndexMatches:
-        """Search the memtable and the runs for the `candidates`, which are the keys that passed the filter."""
+        """Search the memtable and the sorted runs for the `candidates`, which are the keys that passed the Bloom
+        filter.
+        """
         if not len(candidates):
             return NO_MATCHES
         key_indexes, entries = self._search_family(EntryFamily.IDS, keys[candidates])
-        missed = np.ones(len(candidates), np.bool_)
-        if _clear_found_keys(key_indexes, entries, np.uint64(self._end_position), missed):
+        is_missed = np.ones(len(candidates), np.bool_)
+        if _clear_found_keys(key_indexes, entries, np.uint64(self._end_position), is_missed):
             # Misses are rare: a false positive of the filter, or an id that occurs twice in one batch.
-            self.require_undamaged(np.unique(keys[candidates[missed]]))
+            self.require_undamaged(np.unique(keys[candidates[is_missed]]))
         return IndexMatches(candidates[key_indexes], entries)
 
     def _search_family(self, family: EntryFamily, keys: npt.NDArray[np.uint64]) -> IndexMatches:
@@ -376,11 +400,10 @@ def _concatenate_later_steps(later_steps: Sequence[LaterSteps]) -> LaterSteps | 
 
 
 def find_non_first_legs(rows: Words) -> npt.NDArray[np.int64]:
-    """Return the indexes of the rows, shape (k, 16), that are second or later legs of a cross-group transaction's first
-    step.
+    """Return the indexes of the journal rows that are a second or later leg of a new cross-group transaction.
 
-    These are the only rows that can repeat a stored id, because a transaction is stored with all its legs even if it is
-    refused for reusing an id.
+    `rows` has shape (k, 16). These are the only rows that can repeat a stored id, because a transaction is stored with
+    all its legs even if it is refused for reusing an id.
     """
     steps_and_legs = rows[:, LAST_WORD] >> LEG_SHIFT
     leg_rows = np.flatnonzero((steps_and_legs > _LEG_MASK) & (steps_and_legs & _LEG_MASK != _NO_KEY))
@@ -392,21 +415,26 @@ def find_non_first_legs(rows: Words) -> npt.NDArray[np.int64]:
 
 
 def is_entire_batch(rows: Words, lookup: BatchLookup) -> bool:
-    """Return whether `rows` are exactly the rows of the looked-up batch: all were stored, and no EXPIRE row precedes
-    them.
+    """Return whether a journal block's `rows` are exactly the batch of transfers that `lookup` was made for.
+
+    That is the case if every transfer was stored and no reservation expiry (EXPIRE row) precedes them.
     """
     return len(rows) == len(lookup.keys) > 0 and (int(rows[0, 15]) >> 16) & 0xFF != Kind.EXPIRE
 
 
 def read_later_steps(block: Block) -> LaterSteps | None:
-    """Return the COMMIT, HOLD and RELEASE steps of a block, or None if the block has no cross-group steps."""
+    """Return the two-phase commit steps in a journal block that commit or abort a prepared transaction.
+
+    These are COMMIT, HOLD and RELEASE. Returns None if the block has no two-phase commit steps at all.
+    """
     record = decode_block_steps(block)
     return None if record is None else select_later_steps(record.steps, block.header.end_position)
 
 
 def select_later_steps(changed_steps: npt.NDArray[np.void], end_position: int) -> LaterSteps:
-    """Return the COMMIT, HOLD and RELEASE steps among `changed_steps`, dtype `STEP`, whose rows end at
-    `end_position`.
+    """Select the two-phase commit steps that commit or abort a prepared transaction: COMMIT, HOLD and RELEASE.
+
+    `changed_steps` has dtype `STEP`, and the journal rows of those steps end at `end_position`.
     """
     steps = as_kernel_array(step_words(changed_steps), np.uint64)
     transaction_ids, positions = np.empty((len(steps), 2), np.uint64), np.empty(len(steps), np.uint64)
@@ -418,9 +446,10 @@ def select_later_steps(changed_steps: npt.NDArray[np.void], end_position: int) -
 def _list_later_steps(
     steps: Words, end_position: np.uint64, transaction_ids: Words, positions: npt.NDArray[np.uint64]
 ) -> int:
-    """Write the transaction id and first position of each COMMIT, HOLD and RELEASE step, and return their count.
+    """List the transaction id and journal position of each two-phase commit step that commits or aborts a transaction.
 
-    `steps` has shape (s, 8), and its rows end at `end_position`.
+    These are COMMIT, HOLD and RELEASE, and their count is returned. `steps` has shape (s, 8), and the journal rows of
+    those steps end at `end_position`.
     """
     count, position = 0, end_position
     for index in range(len(steps)):
@@ -439,9 +468,9 @@ def _list_later_steps(
 def _clear_found_keys(
     key_indexes: npt.NDArray[np.int64], entries: Words, end_position: np.uint64, missed: npt.NDArray[np.bool_]
 ) -> int:
-    """Clear `missed` for each key whose `IDS` entry has a plausible position.
+    """Clear the `missed` flag of each search key that matched an index entry whose position lies within the journal.
 
-    Return the number of keys still missed.
+    Return the number of keys that are still missed.
     """
     missed_count = len(missed)
     for match in range(len(key_indexes)):
@@ -453,14 +482,17 @@ def _clear_found_keys(
 
 @entry("void(u8[::1])")
 def _convert_to_committed_keys(keys: npt.NDArray[np.uint64]) -> None:
-    """Replace each reservation's fingerprint with the index key of its committed total."""
+    """Replace the hash of each reservation's id with the index key under which its committed amount is stored."""
     for index in range(len(keys)):
         keys[index] = committed_key(keys[index])
 
 
 @entry("void(u8[:, ::1], i8[::1], u8[:, ::1], u8[:, ::1])")
 def _sum_dependent_entries(ids: Words, key_indexes: npt.NDArray[np.int64], entries: Words, totals: Words) -> None:
-    """Add each `FOLLOWED` entry to its id's total, skipping entries of other ids that share the fingerprint."""
+    """Add up the index entries for commits, releases, reversals and expiries into one total per original transfer.
+
+    Entries of other ids that have the same hash are skipped.
+    """
     for match in range(len(key_indexes)):
         id_index = key_indexes[match]
         if entries[match, 1] == ids[id_index, 0] and entries[match, 2] == ids[id_index, 1]:

@@ -16,11 +16,11 @@ from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.jit import copy_row, entry, outlined
 
 MEMTABLE_ENTRIES: Final = 1 << 17
-"""Entries in a memtable before it becomes a sorted run, which is 2 MiB of `IDS` entries."""
+"""Number of id index entries that a memtable holds before it is flushed as a sorted run (2 MiB of id entries)."""
 _PREFETCH_DISTANCE: Final = 16
-"""Number of entries by which the prefetch of a slot runs ahead of the insert."""
+"""Number of entries that the hash table's insert loop looks ahead to prefetch their slots into the CPU cache."""
 _OVERFLOW_SLOTS: Final = 4096
-"""Extra slots after the last home slot, needed because probing never wraps around."""
+"""Extra slots at the end of the hash table for colliding entries, because linear probing never wraps around."""
 
 _WORDS_TYPE: Final = "u8[:, ::1]"
 _ENDED_MASK: Final = np.uint64(0xFF)
@@ -28,20 +28,21 @@ _ENDED_MASK: Final = np.uint64(0xFF)
 
 @outlined
 def combine_entries(into: npt.NDArray[np.uint64], entry: npt.NDArray[np.uint64]) -> None:
-    """Merge a `FOLLOWED` entry into another entry for the same id, adding the amounts and keeping the greater state.
+    """Merge two index entries that record commits, releases or reversals of the same original transfer.
 
-    The two amounts always mean the same thing, because a reservation is never reversed and a POST can only be reversed.
+    `into` receives the sum of the amounts and the greater `ReservationEnd` value. The two amounts always mean the same
+    thing, because a reservation is never reversed and a POST can only be reversed.
     """
     low = into[3] + entry[3]
     carry = ONE if low < entry[3] else ZERO
     into[3], into[4] = low, into[4] + entry[4] + carry
-    ended = max(into[5] & _ENDED_MASK, entry[5] & _ENDED_MASK)
-    into[5] = max(into[5] & ~_ENDED_MASK, entry[5] & ~_ENDED_MASK) | ended
+    end_state = max(into[5] & _ENDED_MASK, entry[5] & _ENDED_MASK)
+    into[5] = max(into[5] & ~_ENDED_MASK, entry[5] & ~_ENDED_MASK) | end_state
 
 
 @outlined
 def is_same_original(a: npt.NDArray[np.uint64], b: npt.NDArray[np.uint64]) -> bool:
-    """Return whether two `FOLLOWED` entries belong to the same original transfer."""
+    """Return whether two index entries for commits, releases or reversals refer to the same original transfer."""
     return bool(a[0] == b[0] and a[1] == b[1] and a[2] == b[2])
 
 
@@ -67,7 +68,10 @@ def _insert(slots: Words, shift: np.uint64, entries: Words, count: int) -> int:
 
 @entry(f"i8({_WORDS_TYPE}, u8, u8[::1], u8)")
 def _insert_ids(slots: Words, shift: np.uint64, keys: npt.NDArray[np.uint64], first_position: np.uint64) -> int:
-    """Insert `IDS` entries for consecutive journal positions, skipping keys that are 0. Return the number inserted."""
+    """Insert an (id hash, journal position) entry for each nonzero key, and return the number inserted.
+
+    The keys belong to consecutive journal rows from `first_position`.
+    """
     slots_used = 0
     for index in range(len(keys)):
         if index + _PREFETCH_DISTANCE < len(keys):
@@ -124,17 +128,17 @@ def _extract_sorted(slots: Words, entries: Words) -> None:
         target = index
         while target > 0 and entries[target - 1, 0] > entries[target, 0]:
             for word in range(width):
-                swapped = entries[target, word]
+                swapped_word = entries[target, word]
                 entries[target, word] = entries[target - 1, word]
-                entries[target - 1, word] = swapped
+                entries[target - 1, word] = swapped_word
             target -= 1
 
 
 class Memtable:
-    """A hash table that holds the newest id index entries of one family until they become a sorted run."""
+    """A hash table that holds the newest id index entries of one kind until they are flushed as a sorted run."""
 
     def __init__(self, family: EntryFamily, entries_max: int = MEMTABLE_ENTRIES) -> None:
-        """Allocate room for `entries_max` entries, a power of two. The table grows if a single block needs more."""
+        """Allocate room for `entries_max` entries, a power of two. The table grows if one journal block needs more."""
         self.entries_max = entries_max
         self.count = 0
         self._width = ENTRY_WORDS[family]
@@ -147,9 +151,9 @@ class Memtable:
         self.count += _insert(self._slots, self._shift, entries, count)
 
     def insert_ids(self, keys: npt.NDArray[np.uint64], first_position: int) -> None:
-        """Add an `IDS` entry for each nonzero key, shape (n,).
+        """Add an (id hash, journal position) entry for each nonzero id hash in `keys`, shape (n,).
 
-        The keys belong to consecutive rows from `first_position`.
+        The keys belong to consecutive journal rows from `first_position`.
         """
         self._ensure_capacity(len(keys))
         self.count += _insert_ids(self._slots, self._shift, keys, np.uint64(first_position))
@@ -157,7 +161,11 @@ class Memtable:
     def find(
         self, keys: npt.NDArray[np.uint64], key_indexes: npt.NDArray[np.int64], matches: Words, match_count: int
     ) -> int:
-        """Append the entries that match `keys` to `matches`, with the same contract as `runs.find_entries`."""
+        """Append the entries that match `keys` to `matches` and their keys' indexes to `key_indexes`.
+
+        Writing starts at `match_count`, and the new count is returned. Counting continues after the arrays are full, so
+        that the caller can retry with larger ones.
+        """
         return int(_find(self._slots, self._shift, keys, key_indexes, matches, match_count))
 
     def drain(self) -> Words:

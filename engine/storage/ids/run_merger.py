@@ -23,12 +23,12 @@ from engine.storage.jit import entry, helper, load_word, outlined
 from engine.storage.read_ahead import read_ahead
 
 RUNS_PER_MERGE: Final = 8
-"""Number of runs of one level that are merged into one run of the next level.
+"""Number of the id index's sorted runs on one LSM level that are merged into one run of the next level.
 
 More would be slower, because each output entry is chosen by scanning all input runs.
 """
 PRECOMPUTED_PARTS_MAX: Final = 8
-"""Number of merged parts that may be computed before they are written, which is 4 MiB."""
+"""Number of parts of a merged id index run that may wait in memory to be written to disk, which is 4 MiB."""
 
 _DAMAGED_MESSAGE: Final = "part {} of id run {} is damaged on this replica's disk: restore or replace this replica"
 
@@ -40,9 +40,9 @@ _ENTRY_BYTES: Final = np.uint64(16)
 
 @outlined
 def _find_same_id(out: Words, count: int, entry: npt.NDArray[np.uint64]) -> int:
-    """Return the index of the output entry that has the same id as `entry`, or -1.
+    """Return the index of the already merged entry in `out` that has the same transfer id as `entry`, or -1.
 
-    Only the trailing entries with the same fingerprint are searched.
+    Only the trailing entries with the same id hash are searched.
     """
     index = count - 1
     while index >= 0 and out[index, 0] == entry[0]:
@@ -54,9 +54,9 @@ def _find_same_id(out: Words, count: int, entry: npt.NDArray[np.uint64]) -> int:
 
 @helper
 def _append_entry(address: np.uint64, offset: int, entry: npt.NDArray[np.uint64], out: Words, count: int) -> int:
-    """Append the entry at word `offset` to `out`, or combine it with the entry for the same id.
+    """Append an id index entry to the merge output `out`, or combine it with the output entry for the same id.
 
-    Returns the new entry count, or -1 if `out` is full.
+    The entry is read `offset` 64-bit words after `address`. Returns the new entry count, or -1 if `out` is full.
     """
     width = out.shape[1]
     for word in range(width):
@@ -83,7 +83,7 @@ def _load_next_key(
     heads: Words,
     width: int,
 ) -> None:
-    """Load a run's next key into `heads`, or mark the run as exhausted."""
+    """Load the next key of one sorted input run into the merge's `heads` array, or mark that run as exhausted."""
     if part_cursors[run] < run_starts[run + 1]:
         heads[run, 0] = load_word(addresses[part_cursors[run]], entry_cursors[run] * width)
         heads[run, 1] = _ZERO
@@ -141,10 +141,11 @@ def _merge_ids(
     heads: Words,
     out: Words,
 ) -> int:
-    """Merge two-word `IDS` entries into `out`. This is a faster `_merge` for entries that never need combining.
+    """Merge the (id hash, journal position) entries of several sorted runs into `out`, and return the number written.
 
-    `heads`, shape (4, runs), is scratch space. For each unfinished run it holds the next key, that key's address, the
-    end address of the current part and the run's number.
+    This is a faster `_merge` for entries that never need combining. `heads`, shape (4, runs), is scratch space. For
+    each unfinished run it holds the next key, that key's address, the end address of the current part and the run's
+    number.
     """
     keys, read_addresses, ends, runs = heads[0], heads[1], heads[2], heads[3]
     active_runs, count = 0, 0
@@ -186,29 +187,34 @@ def _merge_ids(
 
 
 class RunMerge:
-    """A merge of sorted runs in progress. `next_part` returns the merged run one part at a time."""
+    """A merge of the id index's sorted runs in progress. `next_part` returns the output in parts of bounded size."""
 
     def __init__(
         self, family: EntryFamily, number: int, runs: list[IdRun], part_entries: int, executor: Executor
     ) -> None:
-        """Start merging `runs`, which share one level, into run `number` of the next level."""
+        """Start merging sorted `runs` of one LSM level into a run of the next level, which is identified by
+        `number`.
+        """
         self.family, self.number, self.runs = family, number, runs
         self.level = runs[0].level + 1
         self.written_parts = 0
-        """Number of merged parts handed to a save so far. The caller of `next_part` maintains it."""
+        """Number of parts of the merged run that have been queued for writing.
+
+        The caller of `next_part` maintains it.
+        """
         self._directory = build_directory(runs)
         self._part_cursors = self._directory.run_starts[:-1].copy()
         self._entry_cursors = np.zeros(len(runs), np.int64)
         self._part_entries = part_entries
         self._executor = executor
         self._first_unchecked_parts = self._part_cursors.tolist()
-        """For each input run, the index of the first part whose checksum has not been verified."""
+        """For each sorted run being merged, the index of its first stored part whose checksum has not been verified."""
         self._pending_parts: deque[Future[Words]] = deque(
             executor.submit(self._compute_part) for _ in range(PRECOMPUTED_PARTS_MAX)
         )
 
     def next_part(self, *, wait: bool) -> Words | None:
-        """Return the next merged part, or an empty array at the end.
+        """Return the next part of the merged run as an array of sorted entries, which is empty after the last part.
 
         Returns None if `wait` is false and no part is ready.
         """
@@ -234,9 +240,10 @@ class RunMerge:
         return out[: _merge(*merge_arguments, np.zeros((runs, 2), np.uint64), np.empty(width, np.uint64), out)]
 
     def _verify_parts(self, run: int, upcoming_parts: range) -> None:
-        """Verify the checksums of the input parts that are read next. Raises `EngineStopped(DATA_DAMAGED)`.
+        """Verify the checksums of the parts of a sorted input run that the merge reads next.
 
         Merging would give a damaged part a fresh checksum, and an id lost from that part could then be posted twice.
+        Raises `EngineStopped(DATA_DAMAGED)`.
         """
         first_part = int(self._directory.run_starts[run])
         for part_index in range(self._first_unchecked_parts[run], upcoming_parts.stop):
@@ -253,7 +260,7 @@ class RunMerge:
 
 
 def choose_runs_to_merge(runs: list[IdRun]) -> list[IdRun]:
-    """Return the oldest runs of the lowest level that has enough runs to merge, or an empty list."""
+    """Return the oldest sorted runs on the lowest LSM level that has enough runs to merge, or an empty list."""
     for level in sorted({run.level for run in runs}):
         level_runs = [run for run in runs if run.level == level]
         if len(level_runs) >= RUNS_PER_MERGE:

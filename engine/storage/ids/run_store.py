@@ -43,16 +43,16 @@ MANIFEST_VERSION: Final = 1
 
 
 READ_AHEAD_PARTS: Final = 16
-"""Number of run parts that the operating system is asked to read ahead during startup, which is 8 MiB."""
+"""Number of stored parts of an id index run that the operating system reads ahead during startup (8 MiB)."""
 
 RunKey = tuple[int, int]
-"""Identifies a run by its entry family and its number."""
+"""Identifies a sorted run of the id index by the kind of its entries (`EntryFamily`) and its sequence number."""
 PartCallback = Callable[[int, MappedWords], None]
-"""A callback that receives the entry family and the contents of one run part."""
+"""A callback that receives one stored part of an id index run: the kind of its entries, and the entries."""
 
 
 class RunEntry(msgspec.Struct, frozen=True):
-    """The manifest's description of one sorted run."""
+    """Describes one sorted run of the id index in the stored list of live runs."""
 
     family: int
     number: int
@@ -61,42 +61,46 @@ class RunEntry(msgspec.Struct, frozen=True):
 
 
 class IdRunManifest(msgspec.Struct, frozen=True):
-    """The stored list of live id runs, and the journal position that they cover."""
+    """The stored list of the id index's live sorted runs, and the journal position up to which they index the ids."""
 
     seed: int
-    """Seed of the fingerprint hash. It is drawn at random for each store, so that callers cannot craft collisions."""
+    """Seed for hashing transfer ids. It is drawn at random for each store, so that callers cannot craft collisions."""
     covered_position: int = 0
-    """Every journal row below this position has its entries in the listed runs."""
+    """The journal position below which every row's id is indexed in the sorted runs that this manifest lists."""
     runs: tuple[RunEntry, ...] = ()
     version: int = MANIFEST_VERSION
 
 
 class IdRunStore:
-    """Reads and writes the id index's run parts and manifest in LMDB."""
+    """Reads and writes the id index's sorted runs, and the manifest that lists them, in LMDB."""
 
     def __init__(self, environment: lmdb.Environment, state: "_Database", folder: Path) -> None:
-        """Open the database of run parts. `state` is the database of small values that holds the manifest."""
+        """Open the LMDB database of the id index's sorted runs. `state` is the database that holds their manifest."""
         self._environment, self._folder = environment, folder
         self._state = state
         self._database = environment.open_db(DATABASE, create=not environment.flags()["readonly"])
         self._prefetcher = ValuePrefetcher(environment)
         self._unmapped_parts: list[tuple[RunKey, int]] = []
-        """Parts written by the latest transaction that have not been mapped yet."""
+        """The parts of sorted runs that the latest LMDB transaction wrote and whose memory addresses are not recorded
+        yet.
+        """
         self._pending_run_parts: dict[RunKey, list[MappedWords]] = {}
-        """Mapped parts of runs that are not live yet."""
+        """The memory-mapped parts of sorted runs that are written but not yet listed in the manifest, by run."""
 
     def read_manifest(self) -> IdRunManifest:
-        """Return the last committed manifest, or an empty manifest with a new seed for a new store."""
+        """Return the stored list of the id index's sorted runs, or an empty one with a new hash seed for a new
+        store.
+        """
         with self._environment.begin() as transaction:
-            sealed = transaction.get(MANIFEST_KEY, db=self._state)
-        return _new_manifest() if sealed is None else unseal(sealed, IdRunManifest, self._folder)
+            sealed_manifest = transaction.get(MANIFEST_KEY, db=self._state)
+        return _new_manifest() if sealed_manifest is None else unseal(sealed_manifest, IdRunManifest, self._folder)
 
     def count_parts(self, family: EntryFamily) -> int:
-        """Return the total number of parts in a family's saved runs."""
+        """Return the total number of LMDB values that make up the saved sorted runs for one kind of id index entry."""
         return sum(entry.parts for entry in self.read_manifest().runs if entry.family == family)
 
     def put_manifest(self, transaction: lmdb.Transaction, manifest: IdRunManifest) -> None:
-        """Write the manifest. After the transaction commits, exactly the listed runs are live."""
+        """Write the list of the id index's sorted runs. After the commit, the index uses exactly the listed runs."""
         transaction.put(MANIFEST_KEY, seal(manifest), db=self._state)
 
     @property
@@ -105,35 +109,35 @@ class IdRunStore:
         return bool(self._environment.flags()["readonly"])
 
     def write_transaction(self) -> AbstractContextManager[lmdb.Transaction]:
-        """Open a write transaction for saving runs outside the store's regular saves."""
+        """Open an LMDB write transaction for saving the id index's sorted runs separately from journal blocks."""
         return write_transaction(self._environment, self._folder)
 
     def put_part(
         self, transaction: lmdb.Transaction, family: EntryFamily, number: int, part: int, entries: Words
     ) -> None:
-        """Write one part of a run that is not live yet."""
+        """Write one part of a sorted id index run as an LMDB value. The run is not used until the manifest lists it."""
         transaction.put(KEY.pack(family, number, part), with_checksum(entries.tobytes()), db=self._database)
         self._unmapped_parts.append(((family, number), part))
 
     def map_written(self) -> None:
-        """Record the addresses of the parts that the last transaction wrote. Call this after the commit.
+        """Record the memory addresses of the sorted run parts that the last LMDB transaction wrote, after its commit.
 
         Getting a value from LMDB touches all its pages. The pages are cached now, but they may have been evicted by the
         end of a merge of several gigabytes, and payments would then wait for the disk.
         """
-        written, self._unmapped_parts = self._unmapped_parts, []
+        written_parts, self._unmapped_parts = self._unmapped_parts, []
         with self._environment.begin(db=self._database, buffers=True) as transaction:
-            for (family, number), part in written:
-                value = transaction.get(KEY.pack(family, number, part))
+            for (family, number), part_index in written_parts:
+                value = transaction.get(KEY.pack(family, number, part_index))
                 self._pending_run_parts.setdefault((family, number), []).append(_map_part(value or b"", family))
 
     def delete(self, transaction: lmdb.Transaction, entry: RunEntry) -> None:
-        """Delete a run's parts. Their addresses must not be used after the commit."""
-        for part in range(entry.parts):
-            transaction.delete(KEY.pack(entry.family, entry.number, part), db=self._database)
+        """Delete a sorted run of the id index from LMDB. Its memory-mapped parts must not be used after the commit."""
+        for part_index in range(entry.parts):
+            transaction.delete(KEY.pack(entry.family, entry.number, part_index), db=self._database)
 
     def load(self, entry: RunEntry, on_part: PartCallback) -> IdRun:
-        """Return a committed run with its parts mapped. Raises `DerivedDataDamaged`.
+        """Return a saved sorted run of the id index, with its parts memory-mapped. Raises `DerivedDataDamaged`.
 
         If an earlier process wrote the run, each part's checksum is verified and the part is passed to `on_part` at
         once, because later parts may evict it from the page cache.
@@ -147,22 +151,22 @@ class IdRunStore:
     def _read_verified_parts(
         self, transaction: lmdb.Transaction, entry: RunEntry, on_part: PartCallback
     ) -> Iterator[MappedWords]:
-        keys = [KEY.pack(entry.family, entry.number, part) for part in range(entry.parts)]
+        keys = [KEY.pack(entry.family, entry.number, part_index) for part_index in range(entry.parts)]
         cursor, prefetched_count = transaction.cursor(), 0
-        for part, key in enumerate(keys):
-            for upcoming_key in keys[prefetched_count : part + READ_AHEAD_PARTS]:
+        for part_index, key in enumerate(keys):
+            for upcoming_key in keys[prefetched_count : part_index + READ_AHEAD_PARTS]:
                 if cursor.set_key(upcoming_key):
                     self._prefetcher.prefetch(cursor)
                 prefetched_count += 1
             value = transaction.get(key)
             if value is None or not has_valid_checksum(value):
-                raise DerivedDataDamaged(f"part {part} of id run {entry.number} in {self._folder} is damaged")
+                raise DerivedDataDamaged(f"part {part_index} of id run {entry.number} in {self._folder} is damaged")
             mapped_part = _map_part(value, entry.family)
             on_part(entry.family, mapped_part)
             yield mapped_part
 
     def delete_all(self) -> None:
-        """Delete all runs, so that the index is rebuilt from the journal when it is next opened."""
+        """Delete all sorted runs of the id index, so that it is rebuilt from the journal when it is next opened."""
         manifest = _new_manifest()
         with self.write_transaction() as transaction:
             self.delete_unlisted(transaction, manifest)
@@ -172,7 +176,7 @@ class IdRunStore:
             self.put_manifest(transaction, manifest)
 
     def delete_unlisted(self, transaction: lmdb.Transaction, manifest: IdRunManifest) -> None:
-        """Delete the parts of runs that the manifest does not list, and any manifest in the former format."""
+        """Delete the id index's sorted runs that the manifest does not list, and any manifest in the former format."""
         transaction.delete(FORMER_MANIFEST_KEY, db=self._state)
         live_runs = {(entry.family, entry.number) for entry in manifest.runs}
         cursor = transaction.cursor(db=self._database)

@@ -27,9 +27,9 @@ _CHECKSUM_MULTIPLIER: Final = np.uint64(0x9E3779B97F4A7C15)
 
 @helper
 def checksum_entries(address: np.uint64, width: int, first: int, end: int) -> np.uint64:
-    """Return a checksum of the entries from `first` up to `end`.
+    """Return a checksum of the id index entries from index `first` up to `end` in the array at `address`.
 
-    Changing one word always changes the checksum, and changing several almost certainly does.
+    Changing one 64-bit word always changes the checksum, and changing several almost certainly does.
     """
     even, odd = _CHECKSUM_MULTIPLIER, _CHECKSUM_MULTIPLIER
     for word in range(first * width, end * width, 2):  # Two independent sums run in parallel in the processor.
@@ -52,7 +52,10 @@ def scale_span(span: int, part: np.uint64, total: np.uint64) -> int:
 
 @helper
 def find_start_block(sparse_index: np.uint64, blocks: int, key: np.uint64) -> int:
-    """Return the block where a search for `key` starts: the last block whose first key is smaller, or block 0."""
+    """Return the 4 KiB block of a sorted array at which a search for `key` starts, using the array's sparse index.
+
+    That is the last block whose first key is smaller than `key`, or block 0.
+    """
     first, last = load_word(sparse_index, 0), load_word(sparse_index, 2 * (blocks - 1))
     if key <= first:
         return 0
@@ -78,7 +81,10 @@ def _build_sparse_index(address: np.uint64, width: int, entries: int, sparse_ind
 
 
 def add_sparse_index(part: MappedWords, width: int) -> MappedWords:
-    """Return the run part with its sparse index attached. A part that was copied into memory needs none."""
+    """Attach a sparse index to one part of a sorted run, with the first key and a checksum of every 4 KiB block.
+
+    A part that was copied into memory needs none and is returned unchanged.
+    """
     if part.owner is not None:
         return part
     sparse_index = np.empty((-(-part.entries // (BLOCK_WORDS // width)), 2), np.uint64)
@@ -95,34 +101,39 @@ _INTERPOLATION_STEPS_MAX: Final = 6
 
 
 class IdRun(NamedTuple):
-    """An immutable, sorted sequence of id index entries, split into parts."""
+    """A sorted run: an immutable, sorted sequence of id index entries, stored in parts of bounded size."""
 
     number: int
-    """The number that identifies the run within its family, in LMDB keys and in the manifest."""
+    """The number that identifies this sorted run among those with the same kind of entry, in LMDB and in the
+    manifest.
+    """
     level: int
-    """The number of merges that the run's entries have been through."""
+    """The LSM level of this sorted run, which is the number of merges that its entries have been through."""
     parts: tuple[MappedWords, ...]
 
     @property
     def entry_count(self) -> int:
-        """The total number of entries in the run."""
+        """The total number of id index entries in this sorted run."""
         return sum(part.entries for part in self.parts)
 
 
 class RunDirectory(NamedTuple):
-    """The addresses and first keys of all parts of several runs, as flat arrays for compiled loops."""
+    """The memory addresses and first keys of all parts of several sorted runs, as flat arrays for compiled searches."""
 
     run_starts: npt.NDArray[np.int64]
-    """Shape (runs + 1,): the index of each run's first part, followed by the total number of parts."""
+    """For each sorted run, the index at which its parts start in the directory's other arrays. Shape (runs + 1,).
+
+    The last element is the total number of parts.
+    """
     first_keys: npt.NDArray[np.uint64]
     addresses: npt.NDArray[np.uint64]
     entries: npt.NDArray[np.int64]
     sparse_indexes: npt.NDArray[np.uint64]
-    """The address of each part's sparse index, or 0 for a part that was copied into memory."""
+    """For each part of the sorted runs, the memory address of its sparse index, or 0 if it is an in-memory copy."""
 
 
 def build_directory(runs: Sequence[IdRun]) -> RunDirectory:
-    """Build the directory that lists the parts of `runs` in order."""
+    """Build flat arrays with the memory addresses and first keys of all parts of the sorted `runs`, in order."""
     parts = [part for run in runs for part in run.parts]
     return RunDirectory(
         np.cumsum([0, *(len(run.parts) for run in runs)], dtype=np.int64),
@@ -135,7 +146,10 @@ def build_directory(runs: Sequence[IdRun]) -> RunDirectory:
 
 @helper
 def _find_start_part(first_keys: npt.NDArray[np.uint64], start: int, end: int, key: np.uint64) -> int:
-    """Return the part where a search for `key` starts: the last part whose first key is smaller, or `start`."""
+    """Return the index of the part of a sorted run at which a search for `key` starts.
+
+    That is the last part whose first key is smaller than `key`, or `start` if there is none.
+    """
     low, high = start, end
     while high - low > 1:
         middle = (low + high) // 2
@@ -195,15 +209,15 @@ def _find(
     for run in range(len(run_starts) - 1):
         end = run_starts[run + 1]
         for index in range(len(keys)):
-            part = _find_start_part(first_keys, run_starts[run], end, keys[index])
+            part_index = _find_start_part(first_keys, run_starts[run], end, keys[index])
             entry = -1
-            while part < end:
-                address, count = addresses[part], entries[part]
+            while part_index < end:
+                address, count = addresses[part_index], entries[part_index]
                 if entry < 0:
                     low, high = 0, count
-                    if sparse_indexes[part] != ZERO:
+                    if sparse_indexes[part_index] != ZERO:
                         low = block_entries * find_start_block(
-                            sparse_indexes[part], (count + block_entries - 1) // block_entries, keys[index]
+                            sparse_indexes[part_index], (count + block_entries - 1) // block_entries, keys[index]
                         )
                         high = min(low + block_entries, count)
                     entry = _lower_bound(address, width, low, high, keys[index])
@@ -216,7 +230,7 @@ def _find(
                     entry += 1
                 if entry < count:
                     break
-                part, entry = part + 1, 0
+                part_index, entry = part_index + 1, 0
     return match_count
 
 
@@ -227,10 +241,11 @@ def find_entries(
     matches: Words,
     match_count: int,
 ) -> int:
-    """Append each run entry that matches one of `keys`, shape (k,), to `matches`, shape (r, width).
+    """Search the id index's sorted runs for `keys`, shape (k,), and append the matching entries to `matches`.
 
-    The key's index goes to `key_indexes`, shape (r,). Writing starts at `match_count`, and the new count is returned.
-    Counting continues past r, so that the caller can retry with larger arrays.
+    `matches` has shape (r, width), and each key's index goes to `key_indexes`, shape (r,). Writing starts at
+    `match_count`, and the new count is returned. Counting continues past r, so that the caller can retry with larger
+    arrays.
     """
     if not len(directory.entries):
         return match_count
@@ -250,24 +265,24 @@ def _has_damaged_block(
     block_entries = BLOCK_WORDS // width
     for run in range(len(run_starts) - 1):
         for key in keys:
-            part = _find_start_part(first_keys, run_starts[run], run_starts[run + 1], key)
-            while part < run_starts[run + 1] and first_keys[part] <= key:
-                sparse_index, count = sparse_indexes[part], entries[part]
+            part_index = _find_start_part(first_keys, run_starts[run], run_starts[run + 1], key)
+            while part_index < run_starts[run + 1] and first_keys[part_index] <= key:
+                sparse_index, count = sparse_indexes[part_index], entries[part_index]
                 blocks = (count + block_entries - 1) // block_entries if sparse_index != ZERO else 0
                 block = find_start_block(sparse_index, blocks, key) if blocks else 0
                 while block < blocks and load_word(sparse_index, 2 * block) <= key:
                     end = min((block + 1) * block_entries, count)
-                    if checksum_entries(addresses[part], width, block * block_entries, end) != load_word(
+                    if checksum_entries(addresses[part_index], width, block * block_entries, end) != load_word(
                         sparse_index, 2 * block + 1
                     ):
                         return True
                     block += 1
-                part += 1
+                part_index += 1
     return False
 
 
 def is_search_path_damaged(directory: RunDirectory, keys: npt.NDArray[np.uint64], family: EntryFamily) -> bool:
-    """Return whether any block that a search for `keys`, shape (k,), reads has failed its checksum."""
+    """Return whether a search of the sorted runs for `keys`, shape (k,), reads a 4 KiB block with a wrong checksum."""
     return len(directory.entries) > 0 and bool(_has_damaged_block(*directory, keys, ENTRY_WORDS[family]))
 
 
@@ -278,12 +293,12 @@ def _copy_keys(address: np.uint64, width: int, keys: npt.NDArray[np.uint64]) -> 
 
 
 def read_part_keys(part: MappedWords) -> npt.NDArray[np.uint64]:
-    """Return a copy of the keys in one part of an `IDS` run."""
+    """Return a copy of the transfer id hashes in one stored part of a sorted run."""
     keys = np.empty(part.entries, np.uint64)
     _copy_keys(np.uint64(part.address), ENTRY_WORDS[EntryFamily.IDS], keys)
     return keys
 
 
 def entries_per_part(family: EntryFamily, part_bytes: int = PART_BYTES) -> int:
-    """Return the number of entries in a full run part."""
+    """Return how many id index entries of the given kind fit in one stored part of a sorted run."""
     return max(1, part_bytes // (8 * ENTRY_WORDS[family]))

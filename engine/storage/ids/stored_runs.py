@@ -19,28 +19,32 @@ from engine.storage.ids.runs import PART_BYTES, IdRun, RunDirectory, build_direc
 from engine.storage.jit import pin_words
 
 PARTS_PER_SAVE: Final = 2
-"""Number of new run parts, and also of merged parts, that one save writes along with its journal blocks (1 MiB
-each).
+"""Number of parts of sorted id index runs (1 MiB in total) written to disk with each batch of journal blocks.
+
+The limit applies separately to new runs and to the output of merges.
 """
 PARTS_PER_SAVE_MAX: Final = 8
-"""Number of merged parts that one save writes while merging lags."""
+"""Number of parts of merged id index runs written with each batch of journal blocks while merging lags."""
 MERGE_LAG_RUNS: Final = 24
-"""Merging counts as lagging if a family has more runs than this. A lookup of a stored id searches every run."""
+"""Merging counts as lagging if the id index has more sorted runs than this for one kind of entry.
+
+A lookup of a stored id searches every run.
+"""
 WAITING_RUNS_MAX: Final = 4
-"""If more new runs than this wait in memory, the next save writes all of them."""
+"""If more new sorted runs of the id index than this wait in memory, the next write to disk stores all of them."""
 UNMERGED_RUNS_MAX: Final = 32
-"""If a family has more runs than this, a save waits for the merge thread."""
+"""If the id index has more sorted runs than this for one kind of entry, writes to disk wait for the merge thread."""
 _UNLIMITED: Final = 1 << 30
 
 
 def build_index_damaged_error() -> EngineStopped:
-    """Build the error for an id run that was damaged on disk after startup had verified it."""
+    """Build the error for a sorted run of the id index that was damaged on disk after startup had verified it."""
     message = "the id index is damaged on disk: restart this replica, which rebuilds the index from the journal"
     return EngineStopped(ExitCode.INDEX_DAMAGED, message)
 
 
 class UnsavedRun(NamedTuple):
-    """The sorted contents of both memtables up to a journal position, waiting to be saved."""
+    """The id index entries flushed from the memtables up to a journal position, sorted and waiting to be saved."""
 
     end_position: int
     entries: dict[EntryFamily, Words]
@@ -48,21 +52,24 @@ class UnsavedRun(NamedTuple):
 
 
 class PendingRunWrites(NamedTuple):
-    """The id index writes that the store's next save must perform."""
+    """The id index writes to perform in the LMDB transaction that saves the next journal blocks."""
 
     writes: tuple[Callable[[lmdb.Transaction], None], ...]
-    """The writes, which must run in order. Any thread may run them."""
+    """The functions that write id index data in an LMDB transaction. They must run in order, on any thread."""
     changes_manifest: bool
-    """Whether the writes change the set of live runs. If so, call `StoredRuns.load_live_runs` after the commit."""
+    """Whether these writes change which sorted runs make up the id index.
+
+    If so, call `StoredRuns.load_live_runs` after the commit.
+    """
 
     def write(self, transaction: lmdb.Transaction) -> None:
-        """Perform all the writes in `transaction`."""
+        """Perform all pending id index writes in the LMDB `transaction`."""
         for write in self.writes:
             write(transaction)
 
 
 class StoredRuns:
-    """Tracks the id index's unsaved runs, live runs and merges in progress. Use it only on the apply thread."""
+    """Tracks the id index's sorted runs, saved or not, and the merges in progress. Use it only on the apply thread."""
 
     def __init__(
         self,
@@ -71,41 +78,42 @@ class StoredRuns:
         unmerged_runs_max: int = UNMERGED_RUNS_MAX,
         on_part: PartCallback = lambda _, __: None,
     ) -> None:
-        """Map the saved runs, and pass each of their parts to `on_part`."""
+        """Memory-map the id index's saved sorted runs, and pass each stored part of them to the callback `on_part`."""
         self._store, self._part_bytes, self._unmerged_runs_max = store, part_bytes, unmerged_runs_max
         self._manifest = store.read_manifest()
         self._next_number = 1 + max((entry.number for entry in self._manifest.runs), default=0)
         self._runs: dict[EntryFamily, list[IdRun]] = {family: [] for family in EntryFamily}
         self._unsaved_runs: list[UnsavedRun] = []
         self._committing_runs: list[UnsavedRun] = []
-        """Runs whose save has not committed yet. Lookups search them in memory until it does."""
+        """Sorted runs of the id index whose LMDB transaction has not committed yet. Lookups search them in memory."""
         self._writes: list[Callable[[lmdb.Transaction], None]] = []
         self._written_parts = 0
         self._merges: list[RunMerge] = []
-        """Merges in progress, lowest level first, so that short merges do not wait for merges of millions of
-        entries.
+        """The merges of sorted runs that are in progress, lowest LSM level first.
+
+        That order keeps short merges from waiting for merges of millions of entries.
         """
         self._executor = threads.create_thread_pool("merge-ids", gives_way=True)
         self.load_live_runs(on_part)
 
     @property
     def seed(self) -> int:
-        """The seed of the fingerprint hash."""
+        """The seed with which transfer ids are hashed to index keys."""
         return self._manifest.seed
 
     @property
     def covered_position(self) -> int:
-        """The journal position below which every row is indexed in a saved run."""
+        """The journal position below which the ids of all rows are in sorted runs that are saved on disk."""
         return self._manifest.covered_position
 
     @property
     def runs(self) -> dict[EntryFamily, list[IdRun]]:
-        """The saved runs of each family, oldest first."""
+        """The id index's saved sorted runs for each kind of entry, oldest first."""
         return self._runs
 
     @property
     def is_idle(self) -> bool:
-        """Whether no run is waiting to be saved or merged."""
+        """Whether no sorted run of the id index is waiting to be saved or merged."""
         return (
             not self._unsaved_runs
             and not self._merges
@@ -113,18 +121,21 @@ class StoredRuns:
         )
 
     def directory(self, family: EntryFamily) -> RunDirectory:
-        """Return the directory of all runs of a family, including runs that are not saved yet."""
+        """Return the memory addresses and first keys needed to search all sorted runs for one kind of id index entry.
+
+        Runs that are not saved yet are included.
+        """
         return self._directories[family]
 
     def close(self) -> None:
-        """Stop the merge thread and discard the merged parts that were not written."""
+        """Stop the thread that merges the id index's sorted runs, and discard any output that was not written."""
         self._executor.shutdown(wait=True, cancel_futures=True)
         self._merges.clear()
 
     def queue(self, entries: dict[EntryFamily, Words], end_position: int) -> None:
-        """Queue sorted entries as new runs.
+        """Queue sorted id index entries to be written to disk as new sorted runs.
 
-        They must cover all rows between the previous call's end and `end_position`.
+        They must cover all journal rows between the previous call's `end_position` and this one's.
         """
         entries = {family: family_entries for family, family_entries in entries.items() if len(family_entries)}
         self._unsaved_runs.append(
@@ -133,7 +144,10 @@ class StoredRuns:
         self._rebuild_directories()
 
     def take_pending_writes(self, *, merge: bool = True) -> PendingRunWrites:
-        """Return a bounded set of writes for the store's next save. If `merge` is false, merges make no progress."""
+        """Return a bounded set of id index writes to perform along with the next journal blocks that are saved.
+
+        If `merge` is false, merges of sorted runs make no progress.
+        """
         previous_manifest = self._manifest
         for _ in range(PARTS_PER_SAVE if len(self._unsaved_runs) <= WAITING_RUNS_MAX else _UNLIMITED):
             if not self._unsaved_runs:
@@ -152,7 +166,10 @@ class StoredRuns:
         return PendingRunWrites(writes, self._manifest is not previous_manifest)
 
     def load_live_runs(self, on_part: PartCallback = lambda _, __: None) -> None:
-        """Map the runs that are now live. Call this after committing `PendingRunWrites` that changed the manifest."""
+        """Memory-map the sorted runs that the id index's manifest now lists.
+
+        Call this after committing `PendingRunWrites` that changed the manifest.
+        """
         self._committing_runs.clear()
         for family in EntryFamily:
             mapped_already = {run.number: run for run in self._runs[family]}
@@ -163,18 +180,19 @@ class StoredRuns:
         self._rebuild_directories()
 
     def spill(self) -> None:
-        """Save the waiting runs during startup if there are many, because a full rebuild could otherwise exhaust
-        memory.
+        """During startup, write the id index's unsaved sorted runs to disk if there are many.
+
+        A full rebuild of the index could otherwise exhaust memory.
         """
         if len(self._unsaved_runs) <= WAITING_RUNS_MAX or self._store.is_readonly:
             return
         # Do not merge, because the open read transaction on the journal keeps LMDB from reusing the pages that merges
         # free.
-        pending = self.take_pending_writes(merge=False)
+        pending_writes = self.take_pending_writes(merge=False)
         with self._store.write_transaction() as transaction:
-            pending.write(transaction)
+            pending_writes.write(transaction)
         self._store.map_written()
-        if pending.changes_manifest:
+        if pending_writes.changes_manifest:
             self.load_live_runs()
 
     def _allocate_run_number(self) -> int:
@@ -194,20 +212,27 @@ class StoredRuns:
         ]
 
     def _write_new_part(self) -> None:
-        """Queue the write of the oldest waiting run's next part. After its last part, add the run to the manifest."""
+        """Queue the next part of the oldest unsaved sorted run for writing.
+
+        After its last part, add the run to the id index's manifest.
+        """
         new_run = self._unsaved_runs[0]
-        parts = [(family, part) for family in new_run.entries for part in range(self._count_parts(new_run, family))]
+        parts = [
+            (family, part_index)
+            for family in new_run.entries
+            for part_index in range(self._count_parts(new_run, family))
+        ]
         if self._written_parts < len(parts):
             self._put_new_part(new_run, *parts[self._written_parts])
             self._written_parts += 1
         if self._written_parts >= len(parts):
             self._committing_runs.append(self._unsaved_runs.pop(0))
             self._written_parts = 0
-            added = (
+            added_runs = (
                 RunEntry(family, new_run.run_numbers[family], 0, self._count_parts(new_run, family))
                 for family in new_run.entries
             )
-            runs = (*self._manifest.runs, *added)
+            runs = (*self._manifest.runs, *added_runs)
             self._manifest = IdRunManifest(self.seed, new_run.end_position, runs)
 
     def _put_new_part(self, new_run: UnsavedRun, family: EntryFamily, part: int) -> None:
@@ -223,20 +248,26 @@ class StoredRuns:
         return -(-len(new_run.entries[family]) // entries_per_part(family, self._part_bytes))
 
     def _begin_merges(self) -> None:
-        """Start a merge for each family that needs one, if its level is below that of the family's running merges."""
+        """Start merging sorted runs for each kind of id index entry that has enough runs on one LSM level.
+
+        A merge starts only if its level is below that of all running merges for the same kind of entry.
+        """
         for family, runs in self._runs.items():
-            running = [merge for merge in self._merges if merge.family == family]
-            merging_runs = {run.number for merge in running for run in merge.runs}
-            chosen = choose_runs_to_merge([run for run in runs if run.number not in merging_runs])
-            if chosen and all(merge.level > chosen[0].level + 1 for merge in running):
+            running_merges = [merge for merge in self._merges if merge.family == family]
+            merging_runs = {run.number for merge in running_merges for run in merge.runs}
+            chosen_runs = choose_runs_to_merge([run for run in runs if run.number not in merging_runs])
+            if chosen_runs and all(merge.level > chosen_runs[0].level + 1 for merge in running_merges):
                 part_capacity = entries_per_part(family, self._part_bytes)
                 self._merges.append(
-                    RunMerge(family, self._allocate_run_number(), chosen, part_capacity, self._executor)
+                    RunMerge(family, self._allocate_run_number(), chosen_runs, part_capacity, self._executor)
                 )
         self._merges.sort(key=lambda merge: merge.level)
 
     def _write_merged_part(self, merge: RunMerge) -> bool:
-        """Queue the write of a merge's next part. Return False if no part is ready or the merge has finished."""
+        """Queue the next part of a merged sorted run for writing.
+
+        Return False if no part is ready or the merge is done.
+        """
         try:
             part = merge.next_part(wait=len(self._runs[merge.family]) > self._unmerged_runs_max)
         except EngineStopped as error:
@@ -251,12 +282,12 @@ class StoredRuns:
         return True
 
     def _end_merge(self, merge: RunMerge) -> None:
-        """Replace a finished merge's input runs with the merged run in the manifest."""
+        """Replace the sorted runs that a finished merge consumed with the merged run in the id index's manifest."""
         sources = {(merge.family, run.number) for run in merge.runs}
-        remaining = [entry for entry in self._manifest.runs if (entry.family, entry.number) not in sources]
+        remaining_runs = [entry for entry in self._manifest.runs if (entry.family, entry.number) not in sources]
         for entry in self._manifest.runs:
-            if entry not in remaining:
+            if entry not in remaining_runs:
                 self._writes.append(partial(self._store.delete, entry=entry))
-        merged = RunEntry(merge.family, merge.number, merge.level, merge.written_parts)
-        self._manifest = IdRunManifest(self.seed, self.covered_position, (*remaining, merged))
+        merged_run = RunEntry(merge.family, merge.number, merge.level, merge.written_parts)
+        self._manifest = IdRunManifest(self.seed, self.covered_position, (*remaining_runs, merged_run))
         self._merges.remove(merge)

@@ -47,9 +47,13 @@ HEADER_BYTES: Final = 128
 HASH_OFFSET: Final = 96
 HASH_BYTES: Final = 32
 GENESIS_HASH: Final = bytes(HASH_BYTES)
-"""The value that the first block stores as the hash of its predecessor."""
+"""The value that the first journal block stores as the hash of its predecessor."""
 BLOCK_BYTES_MAX: Final = 2 * (LOG_RECORD_BYTES_MAX + EXPIRIES_PER_RECORD_MAX * RECORD_BYTES)
-"""Upper bound on a block's length. The record's rows and the EXPIRE rows take more space than all other sections."""
+"""Upper bound on a journal block's length in bytes.
+
+It is twice the space for the log record and for the reservation expiries that it can trigger, because their rows take
+more space than all other sections.
+"""
 _ALIGNMENT: Final = 8
 
 if HEADER.size != HEADER_BYTES:
@@ -78,27 +82,31 @@ class BlockHeader(NamedTuple):
 
     @property
     def rows_offset(self) -> int:
-        """The byte offset of the rows within the block."""
+        """The byte offset at which the 128-byte transfer rows start within the journal block."""
         return HEADER_BYTES + self.preamble_bytes
 
     @property
     def requested_offset(self) -> int:
-        """The byte offset of the indexes of rows whose requested amount differs from the amount moved."""
+        """The byte offset, within the journal block, of the list of transfers that moved a different amount than
+        requested.
+        """
         return self.rows_offset + self.row_count * RECORD_BYTES
 
     @property
     def amounts_offset(self) -> int:
-        """The byte offset of the requested amounts within the block."""
+        """The byte offset, within the journal block, of the requested amounts that differ from the amounts moved."""
         return self.requested_offset + self.requested_count * 4 + _padding_bytes(self.requested_count * 4)
 
     @property
     def origins_offset(self) -> int:
-        """The byte offset of the origins section within the block."""
+        """The byte offset of the journal block's section that lists the reversals that restored a velocity limit."""
         return self.amounts_offset + self.requested_count * 16
 
     @property
     def extra_offset(self) -> int:
-        """The byte offset of the extra section within the block."""
+        """The byte offset of the journal block's last section, which holds the log record's payload, such as
+        settings.
+        """
         return self.origins_offset + self.origin_count * 16
 
     @property
@@ -113,19 +121,20 @@ class Block(NamedTuple):
     header: BlockHeader
     preamble: bytes
     rows: Words
-    """Shape (k, 16): the block's rows, with their outcomes."""
+    """The journal block's `k` rows of 128 bytes, such as transfers, with their outcomes. Shape (k, 16)."""
     requested_index: npt.NDArray[np.uint32]
-    """Shape (r,): the indexes of the rows whose requested amount differs from the amount that moved."""
+    """The indexes of the block's `r` transfers that moved a different amount than they requested. Shape (r,)."""
     requested_amount: Words
-    """Shape (r, 2): the amounts that the rows in `requested_index` requested."""
+    """The amounts requested by the block's `r` transfers that moved a different amount. Shape (r, 2)."""
     extra: bytes
     origins: Words = NO_ORIGINS
-    """Shape (o, 2): for each reversal that restored a velocity limit, its row index and the time that it counts
-    toward.
+    """For each of the block's `o` reversals that restored a velocity limit, its row index and a time. Shape (o, 2).
+
+    The time determines the limit period that the reversal counts toward.
     """
 
     def requested_amounts(self) -> Words:
-        """Return the amount that each row requested, as a writable array of shape (k, 2)."""
+        """Return the amount that each of the block's `k` transfers requested, as a writable array of shape (k, 2)."""
         amounts = self.rows[:, 6:8].copy()
         amounts[self.requested_index] = self.requested_amount
         return amounts
@@ -149,17 +158,17 @@ class BlockLayout(NamedTuple):
 
     @property
     def rows_offset(self) -> int:
-        """The byte offset of the rows within the block."""
+        """The byte offset at which the 128-byte transfer rows start within the journal block."""
         return HEADER_BYTES + self.preamble_bytes
 
     @property
     def requested_offset(self) -> int:
-        """The byte offset at which the rows end and the section of requested amounts starts."""
+        """The byte offset within the journal block at which the transfer rows end and the requested amounts start."""
         return self.rows_offset + self.row_count * RECORD_BYTES
 
 
 def read_block_layout(data: bytes | memoryview) -> BlockLayout:
-    """Read the location of a stored block's rows, without validating the rest of the header."""
+    """Read the header fields that locate an encoded journal block's rows, without validating the rest of the header."""
     return BlockLayout._make(_LAYOUT_STRUCT.unpack_from(data))
 
 
@@ -174,13 +183,15 @@ class BlockBuffer(NamedTuple):
     """A buffer for one journal block. The kernel applies rows in place in the buffer, so they need not be copied."""
 
     data: npt.NDArray[np.uint8]
-    """The whole buffer: header, preamble, rows and extra section."""
+    """The bytes of the whole journal block: its header, the log record's header and callers, the rows and the
+    payload.
+    """
     rows: Words
-    """Shape (n, 16): a writable view of the rows within `data`."""
+    """A writable view of the `n` transfer rows of 128 bytes within the block buffer `data`. Shape (n, 16)."""
 
 
 def allocate_block_buffer(preamble_bytes: int, row_count: int, extra_bytes: int = 0) -> BlockBuffer:
-    """Allocate a buffer for a block with up to `row_count` rows and `extra_bytes` of extra section."""
+    """Allocate a buffer for a journal block with up to `row_count` rows and `extra_bytes` of log record payload."""
     rows_offset = HEADER_BYTES + preamble_bytes
     end = rows_offset + row_count * RECORD_BYTES
     data = np.empty(end + extra_bytes, np.uint8)
@@ -200,8 +211,8 @@ def encode_block(
 ) -> tuple[bytes | memoryview, bytes]:
     """Encode the effects of a log record as a journal block, and return the block's bytes and hash.
 
-    The block is completed in place in `buffer` if the rows are already at its start, the extra section fits, and there
-    are no differing requested amounts and no origins.
+    The block is completed in place in `buffer` if the rows are already at its start, the payload `extra` fits, and the
+    optional sections are empty. Those list differing requested amounts, and reversals that restored a velocity limit.
     """
     rows, requested_indexes = applied.rows, applied.requested_index.tobytes()
     preamble_bytes, extra_bytes, origin_count = len(preamble), len(extra), len(applied.origins)
@@ -247,14 +258,15 @@ def encode_block(
 
 
 def _fills_buffer(buffer: BlockBuffer, rows: Words) -> bool:
-    """Return whether `rows` start at the buffer's first row and fill at least 7/8 of it, so that little memory is
-    wasted.
+    """Return whether a journal block can be built in place in `buffer` without wasting much memory.
+
+    That is the case if `rows` start at the buffer's first row and fill at least 7/8 of it.
     """
     return 8 * rows.nbytes >= 7 * buffer.rows.nbytes and np.may_share_memory(rows[:1], buffer.rows[:1])
 
 
 def _finish_in_place(data: memoryview, header_prefix: bytes, preamble: bytes, extra: bytes) -> tuple[memoryview, bytes]:
-    """Write the header, preamble and extra section around rows already in `data`.
+    """Complete a journal block whose rows are already in `data` by writing its other sections around them.
 
     Return the read-only block and its hash.
     """
@@ -319,7 +331,7 @@ def decode_block(data: bytes | memoryview) -> Block:
 
 
 def view_block_rows(data: memoryview, header: BlockHeader) -> Words:
-    """Return a read-only view of a block's rows, shape (k, 16)."""
+    """Return a read-only view of the `k` rows of 128 bytes in an encoded journal block, shape (k, 16)."""
     return np.frombuffer(data[header.rows_offset : header.requested_offset], "<u8").reshape(-1, RECORD_WORDS)
 
 

@@ -81,7 +81,7 @@ class PageChecksums:
         self._environment = environment
         self._database = open_optional_database(environment, PAGE_CHECKSUMS_DATABASE)
         self._cache: dict[bytes, tuple[bytes, bytearray]] = {}
-        """Cache by block key: the block's checksums, and a flag for each page that has been verified."""
+        """For each journal block, by LMDB key: its page checksums, and a flag per page that says if it was verified."""
 
     def append(self, transaction: lmdb.Transaction, key: bytes, data: memoryview) -> None:
         """Write the page checksums of a block that is being appended in `transaction`."""
@@ -93,17 +93,19 @@ class PageChecksums:
         transaction.put(key, checksums, db=self._database, append=True)
 
     def reset_verified_pages(self) -> None:
-        """Forget which pages were verified, so that each page is verified again on its next read."""
+        """Forget which pages of journal blocks passed their checksums, so that each is verified again on its
+        next read.
+        """
         self._cache.clear()
 
     def has_damaged_page(self, key: bytes, data: memoryview, pages: Iterable[int]) -> bool:
         """Return whether any of the given pages of a block fails its checksum. Pages without a checksum pass."""
-        if (cached := self._cache.get(key)) is None:
+        if (cache_entry := self._cache.get(key)) is None:
             if len(self._cache) >= CACHED_CHECKSUM_BLOCKS_MAX:
                 self._cache.clear()
             checksums = self._read(key)
-            cached = self._cache[key] = checksums, bytearray(len(checksums) // PAGE_CHECKSUM_BYTES)
-        checksums, is_verified = cached
+            cache_entry = self._cache[key] = checksums, bytearray(len(checksums) // PAGE_CHECKSUM_BYTES)
+        checksums, is_verified = cache_entry
         for page in pages:
             if page < len(is_verified) and not is_verified[page]:
                 if (
@@ -115,9 +117,9 @@ class PageChecksums:
         return False
 
     def ignore_checksums(self, key: bytes) -> None:
-        """Stop using a block's page checksums.
+        """Stop using the page checksums of a journal block.
 
-        Call this if the block's hash is correct, so the checksums must be damaged.
+        Call this if a checksum fails although the block's hash is correct, because the checksums must then be damaged.
         """
         self._cache[key] = b"", bytearray()
 
@@ -134,14 +136,14 @@ def page_of_offset(offset: int) -> int:
 
 
 def pages_between(first: int, end: int) -> range:
-    """Return the pages of a block that hold the bytes from `first` up to `end`."""
+    """Return the numbers of the LMDB pages, within a journal block, that hold the bytes from `first` up to `end`."""
     return range(page_of_offset(first), page_of_offset(end - 1) + 1) if first < end else range(0)
 
 
 def pages_covering(offsets: npt.NDArray[np.int64], size: int, end: int) -> list[int]:
-    """Return the pages that hold `size` bytes at each of `offsets`, shape (n,).
+    """Return the numbers of the LMDB pages, within a journal block, that hold `size` bytes at each of `offsets`.
 
-    `size` must be less than a page, and bytes from `end` on are ignored.
+    `offsets` has shape (n,). `size` must be less than a page, and bytes from `end` on are ignored.
     """
     last = np.minimum(offsets + (size - 1), end - 1)
     pages: list[int] = np.unique((np.concatenate((offsets, last)) + PAGE_HEADER_BYTES) // PAGE_BYTES).tolist()
@@ -158,7 +160,7 @@ BLOCKS_PER_READ_TRANSACTION: Final = 1024
 """Maximum number of blocks that a long scan reads per transaction, because a reader keeps LMDB from reusing pages."""
 KEY: Final = struct.Struct(">QQ")
 CACHED_BLOCK_ADDRESSES_MAX: Final = 1 << 16
-"""Maximum number of large blocks whose addresses are cached, which takes about 20 MB."""
+"""Maximum number of large journal blocks whose memory-mapped addresses are cached, which takes about 20 MB."""
 SPARSE_READ_ROWS_MAX: Final = 8
 """A read of up to this many rows fetches only the pages that hold them.
 
@@ -182,7 +184,9 @@ class Journal:
         self._prefetcher = ValuePrefetcher(environment)
         self._block_views: dict[bytes, memoryview] = {}
         self._lazy_block_views: dict[bytes, tuple[memoryview, int]] = {}
-        """Cache of large blocks that were located without reading all their pages, each with its address."""
+        """Cached views and memory addresses of large journal blocks that were located without reading all their
+        pages.
+        """
         self._page_checksums = PageChecksums(environment)
         self.recent = RecentBlocks(1 << 63, 1 << 63)
         """The in-memory cache of the newest blocks. It stays empty unless a state machine appends to this journal."""
@@ -224,9 +228,9 @@ class Journal:
 
     def blocks_after(self, position: int, log_index: int) -> Generator[Block, None, None]:
         """Yield the saved blocks after `log_index`. `position` is the end of the journal as of that log index."""
-        recent = self.recent.saved_blocks_after(log_index)
-        if recent is not None:
-            yield from (decode_block(block.data) for block in recent)
+        recent_blocks = self.recent.saved_blocks_after(log_index)
+        if recent_blocks is not None:
+            yield from (decode_block(block.data) for block in recent_blocks)
             return
         for _, data in self.raw_blocks_after(position, log_index):
             yield self._decode(data)
@@ -247,9 +251,9 @@ class Journal:
             blocks = self.blocks_after(last_header.end_position, last_header.log_index)
 
     def applied_blocks_from(self, position: int) -> Generator[Block, None, None]:
-        """Yield the blocks from `position` on, including applied blocks that are not saved yet.
+        """Yield the journal blocks from `position` on, including applied blocks that are not saved yet.
 
-        Those are safe to expose, because a majority has their records in its logs.
+        Unsaved blocks are safe to expose, because a majority of the replicas has their records in the Raft log.
         """
         end = log_index = 0
         for block in self.blocks_from(position):
@@ -273,14 +277,14 @@ class Journal:
         `position` is the end of the journal as of that log index.
         """
         # Repeat if the cache has dropped more blocks in the meantime.
-        while (unsaved := self.recent.blocks_after(log_index)) is None:
+        while (unsaved_blocks := self.recent.blocks_after(log_index)) is None:
             start_index = log_index
             for block in self.blocks_after(position, log_index):
                 position, log_index = block.header.end_position, block.header.log_index
                 yield block
             if log_index == start_index:
                 return  # No state machine appends to this journal.
-        yield from (decode_block(block.data) for block in unsaved)
+        yield from (decode_block(block.data) for block in unsaved_blocks)
 
     def raw_blocks_after(self, position: int, log_index: int) -> RawBlocks:
         """Yield the encoded, unverified blocks after `log_index`.
@@ -291,8 +295,9 @@ class Journal:
         return self.raw_blocks(lambda cursor: bool(cursor.set_range(first_key)))
 
     def raw_blocks(self, seek: Callable[[lmdb.Cursor], bool]) -> RawBlocks:
-        """Yield ((first position, log index), bytes) for each block from where `seek` puts the cursor, without
-        verifying.
+        """Yield ((first position, log index), bytes) for each stored journal block, without verifying it.
+
+        The function `seek` moves the LMDB cursor to the block to start from.
         """
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             cursor = transaction.cursor()
@@ -311,9 +316,9 @@ class Journal:
 
         The block stays valid after the call.
         """
-        cached = self.recent.cached
-        if cached.start <= position < self.recent.end:
-            return decode_block_at(cached.locate_block, position)
+        cached_blocks = self.recent.cached
+        if cached_blocks.start <= position < self.recent.end:
+            return decode_block_at(cached_blocks.locate_block, position)
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             cursor = transaction.cursor()
             if not _seek(cursor, position):
@@ -323,10 +328,10 @@ class Journal:
 
     def verify_blocks_at(self, positions: npt.NDArray[np.uint64]) -> None:
         """Verify the hashes of the saved blocks that hold the rows at `positions`. Raises `JournalDamaged`."""
-        saved = positions[positions < np.uint64(self.recent.cached.start)]
+        saved_positions = positions[positions < np.uint64(self.recent.cached.start)]
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             cursor = transaction.cursor()
-            for position in saved.tolist():
+            for position in saved_positions.tolist():
                 _seek(cursor, position)
                 self._verify_hash(memoryview(cursor.value()))
 
@@ -350,8 +355,8 @@ class Journal:
             return self._read_exact_block(cursor, low, log_index)
 
     def _read_exact_block(self, cursor: lmdb.Cursor, first_position: int, log_index: int) -> Block | None:
-        found = cursor.set_range(KEY.pack(first_position, log_index))
-        if not found or KEY.unpack(cursor.key()) != (first_position, log_index):
+        has_block = cursor.set_range(KEY.pack(first_position, log_index))
+        if not has_block or KEY.unpack(cursor.key()) != (first_position, log_index):
             return None
         return self._decode(memoryview(bytes(cursor.value())))
 
@@ -385,32 +390,42 @@ class Journal:
             return self._decode_header(cursor.value()) if cursor.last() else None
 
     def read(self, positions: npt.NDArray[np.uint64], into: StoredRows, targets: npt.NDArray[np.int64]) -> None:
-        """Copy the rows at `positions`, shape (m,), into `into` at the indexes `targets`, shape (m,).
+        """Copy the journal rows at `positions` into the arrays of `into`, at the indexes `targets`. Both have shape
+        (m,).
 
         Rows that are not saved yet are also found. Raises `EngineStopped(DATA_DAMAGED)` if no block holds a position.
         """
-        ascending, sorted_targets = positions, targets
+        sorted_positions, sorted_targets = positions, targets
         if (positions[1:] < positions[:-1]).any():
             order = np.argsort(positions, kind="stable")
-            ascending, sorted_targets = positions[order], targets[order]
-        locate_block = self._locate_block_sparse if len(ascending) <= SPARSE_READ_ROWS_MAX else self._locate_block
+            sorted_positions, sorted_targets = positions[order], targets[order]
+        locate_block = (
+            self._locate_block_sparse if len(sorted_positions) <= SPARSE_READ_ROWS_MAX else self._locate_block
+        )
         self._visit(
-            ascending,
-            lambda locator, part: read_rows(locator, ascending[part], sorted_targets[part], into),
+            sorted_positions,
+            lambda locator, position_slice: read_rows(
+                locator, sorted_positions[position_slice], sorted_targets[position_slice], into
+            ),
             locate_block,
         )
 
     def fill_steps(self, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], into: StepRows) -> None:
-        """Fill `into` at the indexes `targets` with the cross-group details of the rows at the ascending `positions`.
+        """Read the two-phase commit details, such as transaction id and coordinator, of the journal rows at
+        `positions`.
 
-        Both arrays have shape (k,).
+        They are written into `into` at the indexes `targets`. Both arrays have shape (k,), and `positions` must be
+        ascending.
         """
         self._visit(
-            positions, lambda locate_block, part: fill_steps(locate_block, positions[part], targets[part], into)
+            positions,
+            lambda locate_block, position_slice: fill_steps(
+                locate_block, positions[position_slice], targets[position_slice], into
+            ),
         )
 
     def versions_at(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-        """Return the format version of the log record that produced each row at the ascending `positions`,
+        """Return the format version of the log record behind each journal row at the ascending `positions`,
         shape (m,).
         """
         versions = np.empty(len(positions), np.int64)
@@ -423,20 +438,20 @@ class Journal:
         return versions
 
     def rows_with_booking_times(self, positions: npt.NDArray[np.uint64]) -> Words:
-        """Return the rows at `positions`, shape (m,), with each timestamp replaced by the row's booking time.
+        """Return the journal rows at `positions`, shape (m,), with each timestamp replaced by the row's booking time.
 
-        The two differ for rows that another group decided
-        (`engine.storage.journal.read_step_details.read_booking_times`).
+        The two differ if another group coordinated the transfer, which is booked at the time of that group's decision
+        (`engine.storage.journal.step_rows.read_booking_times`).
         """
         rows = self.rows_at(positions)
-        decided_elsewhere = np.flatnonzero(np.isin(read_row_steps(rows), DECISION_DELIVERY_STEPS))
-        if len(decided_elsewhere):
-            decided_elsewhere = decided_elsewhere[np.argsort(positions[decided_elsewhere], kind="stable")]
-            times, ascending = rows[:, 13].copy(), positions[decided_elsewhere]
+        remotely_decided_rows = np.flatnonzero(np.isin(read_row_steps(rows), DECISION_DELIVERY_STEPS))
+        if len(remotely_decided_rows):
+            remotely_decided_rows = remotely_decided_rows[np.argsort(positions[remotely_decided_rows], kind="stable")]
+            times, sorted_positions = rows[:, 13].copy(), positions[remotely_decided_rows]
             self._visit(
-                ascending,
-                lambda locate_block, part: fill_booking_times(
-                    locate_block, ascending[part], decided_elsewhere[part], times
+                sorted_positions,
+                lambda locate_block, position_slice: fill_booking_times(
+                    locate_block, sorted_positions[position_slice], remotely_decided_rows[position_slice], times
                 ),
             )
             rows[:, 13] = times
@@ -449,14 +464,14 @@ class Journal:
         locate_block: Callable[["lmdb.Cursor", int, npt.NDArray[np.uint64]], tuple[BlockLayout, memoryview]]
         | None = None,
     ) -> None:
-        """Call `visit` for the positions that are only in LMDB, and then for the positions in the cache of recent
-        blocks.
+        """Call `visit` with the slice of journal positions that must be read from LMDB, and then with the cached slice.
 
-        `locate_block` overrides how blocks are located in LMDB.
+        Each call also receives a function that locates a position's block. `locate_block` overrides how blocks are
+        located in LMDB.
         """
         locate_block = locate_block or self._locate_block
-        cached = self.recent.cached
-        uncached_count, count = int(np.searchsorted(ascending, np.uint64(cached.start))), len(ascending)
+        cached_blocks = self.recent.cached
+        uncached_count, count = int(np.searchsorted(ascending, np.uint64(cached_blocks.start))), len(ascending)
         if uncached_count:
             with self._environment.begin(db=self._database, buffers=True) as transaction:
                 cursor = transaction.cursor()
@@ -466,19 +481,20 @@ class Journal:
                 )
         if uncached_count < count:
             self._require_position_exists(int(ascending[-1]), self.recent.end)
-            visit(cached.locate_block, slice(uncached_count, count))
+            visit(cached_blocks.locate_block, slice(uncached_count, count))
 
     def rows_at(self, positions: npt.NDArray[np.uint64]) -> Words:
         """Return the rows at `positions`, shape (m,), as an array of shape (m, 16) in the same order."""
         return self.stored_rows_at(positions).rows
 
     def requested_amounts_at(self, positions: npt.NDArray[np.uint64]) -> Words:
-        """Return the amounts, shape (m, 2), that the rows at `positions`, shape (m,), requested."""
+        """Return the amounts, shape (m, 2), originally requested by the transfers at the `m` journal `positions`."""
         return self.stored_rows_at(positions).requested
 
     def stored_rows_at(self, positions: npt.NDArray[np.uint64]) -> StoredRows:
-        """Return the rows at `positions`, shape (m,), with their requested amounts and end-of-chain flags, in the same
-        order.
+        """Return the journal rows at `positions`, shape (m,), in the same order.
+
+        Each comes with its requested amount and with whether it is the last leg of its chain of linked transfers.
         """
         into = allocate_stored_rows(len(positions))
         self.read(positions, into, np.arange(len(positions)))
@@ -498,8 +514,9 @@ class Journal:
     def _locate_block_sparse(
         self, cursor: lmdb.Cursor, position: int, ascending: npt.NDArray[np.uint64]
     ) -> tuple[BlockLayout, memoryview]:
-        """Locate and verify the block that holds `position`, fetching only the pages of the wanted rows and their
-        successors.
+        """Locate and verify the journal block that holds `position`, reading as few of its pages from disk as possible.
+
+        Of the rows, only the wanted ones and the row after each are fetched.
         """
         if not _seek(cursor, position):
             self._require_position_exists(position, 0)
@@ -539,23 +556,23 @@ class Journal:
     def _map_block_lazily(self, cursor: lmdb.Cursor) -> tuple[memoryview, int]:
         """Return the encoded block under the cursor and its address, reading only the block's first page."""
         key = bytes(cursor.key())
-        located = self._lazy_block_views.get(key)
-        if located is None:
+        view_and_address = self._lazy_block_views.get(key)
+        if view_and_address is None:
             data = self._prefetcher.lazy_value(cursor)
-            located = data, np.frombuffer(data, np.uint8).ctypes.data
+            view_and_address = data, np.frombuffer(data, np.uint8).ctypes.data
             if len(data) > COPIED_BYTES_MAX:
                 if len(self._lazy_block_views) >= CACHED_BLOCK_ADDRESSES_MAX:
                     self._lazy_block_views.clear()
-                self._lazy_block_views[key] = located
-        return located
+                self._lazy_block_views[key] = view_and_address
+        return view_and_address
 
     def _verify_pages(
         self, key: bytes, data: memoryview, layout: BlockLayout, ascending: npt.NDArray[np.uint64], end: int
     ) -> None:
-        """Verify the parts of a block that a read of the rows at `ascending` uses. Raises `JournalDamaged`.
+        """Verify the bytes of a journal block that are needed to read the rows at the positions in `ascending`.
 
-        Those parts are the header, each row and its successor, and the sections after the rows up to byte `end`. One
-        flipped bit could otherwise change an amount or a payment's id.
+        Those are the header, each row and its successor, and the sections after the rows up to byte `end`. One flipped
+        bit could otherwise change an amount or a payment's id. Raises `JournalDamaged`.
         """
         if len(data) <= COPIED_BYTES_MAX:
             self._verify_hash(data)
@@ -615,45 +632,50 @@ _HEAD_STRUCT: Final = struct.Struct("<QQQ32s")
 
 
 class JournalHead(NamedTuple):
-    """The end of the journal: the last applied log record, the next row position and the state hash."""
+    """The end of the journal: the last applied log record, the next row's position and the last block's hash."""
 
     log_index: int = 0
     term: int = 0
     next_position: int = 0
     """The journal position that the next row will get."""
     hash: bytes = GENESIS_HASH
-    """The state hash, which is the hash of the last block."""
+    """The hash of the last journal block, which covers all earlier blocks and so serves as the replica's state hash."""
 
 
 def read_head(transaction: lmdb.Transaction, state: "_Database") -> JournalHead:
-    """Return the saved journal head, or the head of an empty journal for a new store."""
+    """Return the saved end of the journal (log index, position and hash), or that of an empty journal for a new
+    store.
+    """
     value = transaction.get(HEAD_KEY, db=state)
     return JournalHead() if value is None else JournalHead._make(_HEAD_STRUCT.unpack(value))
 
 
 def write_head(transaction: lmdb.Transaction, state: "_Database", head: JournalHead) -> None:
-    """Write the journal head in the caller's transaction."""
+    """Store the end of the journal (log index, position and hash) in the caller's LMDB transaction."""
     transaction.put(HEAD_KEY, _HEAD_STRUCT.pack(*head), db=state)
 
 
 class StoreOrigin(NamedTuple):
-    """Records which groups' journals a resharded group's journal starts with (`engine.core.reshard_history`)."""
+    """For a group that resharding added, lists the groups whose journals its own journal starts with.
+
+    See `engine.core.reshard_history`.
+    """
 
     lineage: tuple[int, ...]
     """The groups whose journals make up this journal, oldest first, ending with this group."""
     is_live_copy: bool
-    """True if the replicas copied the source journal while running their own Raft log.
+    """True if this new group's replicas copied their source group's journal while running their own Raft log.
 
     False if the store was built from an archive, in which case the log continues after the archive's last index.
     """
 
 
 def read_origin(transaction: lmdb.Transaction, state: "_Database") -> StoreOrigin | None:
-    """Return the origin of a resharded group's store, or None if the store holds only the group's own journal."""
+    """Return the groups whose journals this store inherited through resharding, or None if it inherited none."""
     value = transaction.get(ORIGIN_KEY, db=state)
     return None if value is None else StoreOrigin(tuple(np.frombuffer(value, "<u2", offset=1).tolist()), bool(value[0]))
 
 
 def write_origin(transaction: lmdb.Transaction, state: "_Database", origin: StoreOrigin) -> None:
-    """Record the store's origin. The journal must still be empty."""
+    """Record the groups whose journals this store inherits through resharding. Its journal must still be empty."""
     transaction.put(ORIGIN_KEY, bytes([origin.is_live_copy]) + np.array(origin.lineage, "<u2").tobytes(), db=state)

@@ -15,7 +15,7 @@ class JournalCopyCursor(NamedTuple):
     """Marks how much of a journal a copying reader has received."""
 
     log_index: int = 0
-    """The log index of the last complete block received, or 0 if there is none."""
+    """The Raft log index of the last complete journal block that the copying reader received, or 0 if there is none."""
     position: int = 0
     """The journal position after the last complete block received."""
     skip_bytes: int = 0
@@ -26,11 +26,11 @@ class JournalPage(NamedTuple):
     """A bounded piece of the saved journal, together with the journal's end at the time of the read."""
 
     blocks: list[memoryview]
-    """Complete blocks, or part of one large block. The views are valid only inside the `open_page` context."""
+    """Complete encoded journal blocks, or a piece of one large block. They are valid only inside `open_page`."""
     saved_log_index: int
-    """The log index of the last saved block when the page was read."""
+    """The Raft log index of the last saved journal block at the time that this piece of the journal was read."""
     saved_position: int
-    """The position after the last saved block when the page was read."""
+    """The journal position after the last saved block at the time that this piece of the journal was read."""
 
 
 @contextmanager
@@ -39,21 +39,21 @@ def open_page(journal: Journal, cursor: JournalCopyCursor, bytes_max: int) -> It
     block.
     """
     last_header, skip_bytes, bytes_left = journal.last_header(), cursor.skip_bytes, bytes_max
-    parts: list[memoryview] = []
+    pieces: list[memoryview] = []
     with closing(journal.raw_blocks_after(cursor.position, cursor.log_index)) as blocks:
         for _, block in blocks:
-            part = block[skip_bytes:]
+            piece = block[skip_bytes:]
             skip_bytes = max(0, skip_bytes - len(block))
-            if len(part) > bytes_left:
-                parts += () if parts else (part[:bytes_left],)
+            if len(piece) > bytes_left:
+                pieces += () if pieces else (piece[:bytes_left],)
                 break
-            if part:
-                parts.append(part)
-                bytes_left -= len(part)
+            if piece:
+                pieces.append(piece)
+                bytes_left -= len(piece)
         yield (
-            JournalPage(parts, 0, 0)
+            JournalPage(pieces, 0, 0)
             if last_header is None
-            else JournalPage(parts, last_header.log_index, last_header.end_position)
+            else JournalPage(pieces, last_header.log_index, last_header.end_position)
         )
 
 
@@ -65,9 +65,9 @@ class ScrubCursor(NamedTuple):
 
     position: int
     log_index: int = -1
-    """The log index of the previous block, or -1 if it is unknown."""
+    """The Raft log index of the last journal block that the scrub verified, or -1 if it is unknown."""
     hash: bytes | None = None
-    """The hash of the previous block, or None if the scrub has not read that block."""
+    """The hash of the journal block before the scrub's position, or None if the scrub has not read that block."""
     read_bytes: int = 0
     """The total number of bytes that the scrub has read so far."""
     is_end: bool = False

@@ -22,11 +22,17 @@ class StoredRows(NamedTuple):
     """The result of reading m journal rows by position, in the order requested."""
 
     rows: Words
-    """Shape (m, 16): the rows as stored."""
+    """The `m` journal rows that were read, exactly as stored. Shape (m, 16)."""
     requested: Words
-    """Shape (m, 2): the amount that each row requested, which may differ from the amount that moved."""
+    """The amount that each of the `m` transfers requested, which may differ from the amount that moved.
+
+    Shape (m, 2).
+    """
     is_last_leg: npt.NDArray[np.bool_]
-    """Shape (m,): whether the row is a single transfer or the last leg of its chain or step."""
+    """For each of the `m` journal rows, whether it is a single transfer or a last leg. Shape (m,).
+
+    A last leg ends a chain of linked transfers, or the rows of one two-phase commit step.
+    """
 
     def select(self, indexes: npt.NDArray[np.int64]) -> "StoredRows":
         """Return the subset of the rows at the given indexes."""
@@ -47,28 +53,26 @@ def allocate_stored_rows(count: int) -> StoredRows:
 def read_rows(
     locate_block: BlockLocator, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], into: StoredRows
 ) -> None:
-    """Copy the rows at the ascending `positions`, shape (m,), into `into` at the indexes `targets`, shape (m,).
+    """Copy the journal rows at the ascending `positions` into the arrays of `into`, at the indexes `targets`.
 
-    Each block is located once, however many of its rows are read.
+    `positions` and `targets` have shape (m,). Each block is located once, however many of its rows are read.
     """
     start, last_words, next_last_words = 0, np.empty(len(positions), np.uint64), np.empty(len(positions), np.uint64)
     blocks_with_requested = list[tuple[Block, slice]]()
     while start < len(positions):
         layout, data = locate_block(int(positions[start]))
-        part = _copy_block_rows(layout, data, positions, targets, start, into, last_words, next_last_words)
+        position_slice = _copy_block_rows(layout, data, positions, targets, start, into, last_words, next_last_words)
         if layout.requested_count:
-            blocks_with_requested.append((decode_block(data), part))
-        start = part.stop
+            blocks_with_requested.append((decode_block(data), position_slice))
+        start = position_slice.stop
     into.is_last_leg[targets] = ~has_next_leg(last_words, next_last_words)
-    for block, part in blocks_with_requested:
-        row_indexes = (positions[part] - np.uint64(block.header.first_position)).astype(np.int64)
-        _overlay_requested_amounts(block, row_indexes, targets[part], into.requested)
+    for block, position_slice in blocks_with_requested:
+        row_indexes = (positions[position_slice] - np.uint64(block.header.first_position)).astype(np.int64)
+        _overlay_requested_amounts(block, row_indexes, targets[position_slice], into.requested)
 
 
 def group_by_block(locate_block: BlockLocator, positions: npt.NDArray[np.uint64]) -> Iterator[tuple[memoryview, slice]]:
-    """Yield each block that holds any of the ascending `positions`, shape (m,), with the slice of positions it
-    holds.
-    """
+    """Group the ascending journal `positions`, shape (m,), by block, and yield each block with its slice of them."""
     start = 0
     while start < len(positions):
         layout, data = locate_block(int(positions[start]))
@@ -92,11 +96,10 @@ def _copy_block_rows(
     last_words: npt.NDArray[np.uint64],
     next_last_words: npt.NDArray[np.uint64],
 ) -> slice:
-    """Copy the rows of one block that `positions` selects from index `start` on, and return the slice of positions
-    copied.
+    """Copy the wanted rows of one journal block into `into`, and return the slice of `positions` that it covered.
 
-    `read_last_log_line` receives the last word of each row. `next_last_words` receives the last word of the row after
-    it, or the row's own at the end of the block.
+    The slice begins at index `start`. `last_words` receives the final 64-bit word of each row. `next_last_words`
+    receives that word of the following row, or the row's own at the end of the block.
     """
     end = start + 1
     if end < len(positions) and positions[end] < layout.end_position:
@@ -123,9 +126,9 @@ def _copy_block_rows(
 
 
 def has_next_leg(last_words: npt.NDArray[np.uint64], next_last_words: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
-    """Return, for each row, whether the next row is a later leg of the same chain.
+    """Return, for each journal row, whether the next row is a later leg of the same chain of linked transfers.
 
-    Rows are given by their last words.
+    Each row is represented by its final 64-bit word, which holds its leg number.
     """
     step_and_leg, next_step_and_leg = last_words >> _LEG_SHIFT, next_last_words >> _LEG_SHIFT
     continues: npt.NDArray[np.bool_] = (step_and_leg >> _STEP_SHIFT == next_step_and_leg >> _STEP_SHIFT) & (
@@ -137,8 +140,9 @@ def has_next_leg(last_words: npt.NDArray[np.uint64], next_last_words: npt.NDArra
 def _overlay_requested_amounts(
     block: Block, row_indexes: npt.NDArray[np.int64], targets: npt.NDArray[np.int64], requested: Words
 ) -> None:
-    """Overwrite `requested` for those of the block's `row_indexes` whose requested amount differs from the amount
-    moved.
+    """Write into `requested` the original amounts of the selected transfers that moved a different amount.
+
+    `row_indexes` selects rows of the journal block, and `targets` gives their indexes in `requested`.
     """
     slots = np.searchsorted(block.requested_index, row_indexes)
     slots[slots == len(block.requested_index)] = 0
@@ -154,13 +158,12 @@ def _overlay_requested_amounts(
 # shortened.
 
 RECENT_ROWS: Final = 1 << 18
-"""Number of rows in the cache of recent blocks, about 36 MiB. That covers half a second at peak load for views that
-lag.
+"""Number of rows in the in-memory cache of recent journal blocks, about 36 MiB.
 
-Unsaved blocks are kept even beyond this limit.
+That covers half a second at peak load for read models that lag. Unsaved blocks are kept even beyond this limit.
 """
 BLOCK_OVERHEAD_ROWS: Final = 4
-"""The memory overhead of one cached block, expressed in rows, so that blocks without rows also count."""
+"""The memory overhead of one cached journal block, expressed in 128-byte rows, so that empty blocks also count."""
 
 
 class PackedBlock(NamedTuple):
@@ -180,7 +183,7 @@ class CachedBlocks(NamedTuple):
 
     blocks: list[PackedBlock]
     first_positions: list[int]
-    """The first position of each block. A block without rows has the same value as its successor."""
+    """The journal position at which each cached block starts. A block without rows has the same value as the next."""
     weights: list[int]
     preceding_log_index: int
     """The log index of the block that precedes the first cached block."""
@@ -194,7 +197,7 @@ class CachedBlocks(NamedTuple):
 
 
 class RecentBlocks:
-    """Caches all unsaved blocks and the blocks of the last `capacity` rows.
+    """Caches all unsaved journal blocks and the blocks that hold the newest `capacity` rows.
 
     Only the apply thread may write, and any thread may read.
     """
@@ -214,10 +217,10 @@ class RecentBlocks:
 
     def append(self, block: PackedBlock, row_count: int) -> None:
         """Add the journal's next block, which has `row_count` rows."""
-        cached, weight = self.cached, row_count + BLOCK_OVERHEAD_ROWS
-        cached.blocks.append(block)
-        cached.first_positions.append(block.first_position)
-        cached.weights.append(weight)
+        cached_blocks, weight = self.cached, row_count + BLOCK_OVERHEAD_ROWS
+        cached_blocks.blocks.append(block)
+        cached_blocks.first_positions.append(block.first_position)
+        cached_blocks.weights.append(weight)
         self._weight += weight
         self.end = block.first_position + row_count
 
@@ -231,20 +234,20 @@ class RecentBlocks:
     def mark_saved(self, log_index: int) -> None:
         """Record that all blocks up to `log_index` are saved, and evict the oldest saved blocks beyond the capacity."""
         self.saved_index = log_index
-        cached, dropped = self.cached, 0
-        while dropped < len(cached.blocks) and cached.blocks[dropped].log_index <= log_index:
-            if self._weight - cached.weights[dropped] < self._capacity:
+        cached_blocks, dropped_count = self.cached, 0
+        while dropped_count < len(cached_blocks.blocks) and cached_blocks.blocks[dropped_count].log_index <= log_index:
+            if self._weight - cached_blocks.weights[dropped_count] < self._capacity:
                 break
-            self._weight -= cached.weights[dropped]
-            dropped += 1
-        if dropped:
-            remaining = cached.blocks[dropped:]
+            self._weight -= cached_blocks.weights[dropped_count]
+            dropped_count += 1
+        if dropped_count:
+            remaining_blocks = cached_blocks.blocks[dropped_count:]
             self.cached = CachedBlocks(
-                remaining,
-                cached.first_positions[dropped:],
-                cached.weights[dropped:],
-                cached.blocks[dropped - 1].log_index,
-                remaining[0].first_position if remaining else self.end,
+                remaining_blocks,
+                cached_blocks.first_positions[dropped_count:],
+                cached_blocks.weights[dropped_count:],
+                cached_blocks.blocks[dropped_count - 1].log_index,
+                remaining_blocks[0].first_position if remaining_blocks else self.end,
             )
 
     def saved_blocks_after(self, log_index: int) -> list[PackedBlock] | None:
@@ -255,10 +258,10 @@ class RecentBlocks:
 
     def blocks_after(self, log_index: int) -> list[PackedBlock] | None:
         """Return all blocks after `log_index`, saved or not, or None if some of them have been evicted."""
-        cached = self.cached
-        if log_index < cached.preceding_log_index:
+        cached_blocks = self.cached
+        if log_index < cached_blocks.preceding_log_index:
             return None
-        return cached.blocks[bisect_right(cached.blocks, log_index, key=_log_index) :]
+        return cached_blocks.blocks[bisect_right(cached_blocks.blocks, log_index, key=_log_index) :]
 
 
 def _log_index(block: PackedBlock) -> int:

@@ -43,48 +43,60 @@ from engine.storage.journal.rows import BlockLocator, group_by_block
 
 LEG_MASK: Final = np.uint64(0x1FFF)
 LATER_STEPS: Final = frozenset({int(step) for step in (Step.COMMIT, Step.RELEASE, Step.HOLD)})
-"""The steps that continue a cross-group transaction that this group has already recorded under its id."""
+"""The two-phase commit steps that commit or abort a transaction that this group prepared earlier."""
 FIRST_STEPS: Final = frozenset({int(step) for step in (Step.RESERVE, Step.DECIDE, Step.ABORT)})
-"""The steps through which a group can first learn of a cross-group transaction."""
+"""The two-phase commit steps through which a group can first learn of a cross-group transaction."""
 IS_LATER_STEP: Final = np.isin(np.arange(256), list(LATER_STEPS))
-"""Lookup table by `Step` value, shape (256,): whether the step is in `LATER_STEPS`."""
+"""For each two-phase commit `Step` value, whether it commits or aborts a prepared transaction. Shape (256,)."""
 DECISION_DELIVERY_STEPS: Final = np.array([Step.COMMIT, Step.HOLD], np.uint8)
-"""The steps that deliver the coordinator's decision to post, and its time, to a participant."""
+"""The two-phase commit steps that deliver the coordinator's decision to commit, and its time, to a participant."""
 _FIRST_ROW_MASK: Final = np.uint64(0xFFFFFFFF)
 _ROW_COUNT_OFFSET: Final = 8
-"""The byte offset of the row count within a STEPS payload."""
+"""The byte offset of the transfer row count within the payload of a log record of two-phase commit steps."""
 
 
 class StepRows(NamedTuple):
-    """The cross-group details of m journal rows, which are stored in the block's payload rather than in the rows."""
+    """The two-phase commit details of `m` journal rows, such as transaction id and coordinator.
+
+    They are stored in the journal block's payload rather than in the rows.
+    """
 
     step: npt.NDArray[np.uint8]
-    """Shape (m,): the `Step` that stored the row, or NONE for a local row."""
+    """For each of the `m` journal rows, the two-phase commit `Step` that stored it, or NONE if local. Shape (m,)."""
     first_position: npt.NDArray[np.int64]
-    """Shape (m,): the position of the step's first row. For a local row, the position of its chain's first leg."""
+    """For each of the `m` journal rows, the position of the first row of its two-phase commit step. Shape (m,).
+
+    For a local transfer, it is the position of the first leg in its chain of linked transfers.
+    """
     transaction_id: Words
-    """Shape (m, 2): the id of the row's cross-group transaction, or zeros for a local row."""
+    """For each of the `m` journal rows, its cross-group transaction's id, or zeros if it is local. Shape (m, 2)."""
     digest: Words
-    """Shape (m, 2): the digest of the row's cross-group transaction, or zeros for a local row."""
+    """For each of the `m` journal rows, the hash of its cross-group transaction's contents. Shape (m, 2).
+
+    It is zeros for a local transfer.
+    """
     sides: npt.NDArray[np.uint16]
-    """Shape (m, 2): the groups that own the row's debit account and credit account."""
+    """For each of the `m` transfers, the groups that own its debit account and its credit account. Shape (m, 2)."""
     coordinator: npt.NDArray[np.uint16]
-    """Shape (m,): the group that coordinates the row's transaction."""
+    """For each of the `m` journal rows, the group that coordinates its transaction. Shape (m,)."""
     leg_count: npt.NDArray[np.uint16]
-    """Shape (m,): the number of legs in the whole transaction, or 0 for a local row."""
+    """For each of the `m` journal rows, the number of legs in its cross-group transaction, or 0 if local.
+
+    Shape (m,).
+    """
     has_reservation: npt.NDArray[np.bool_]
-    """Shape (m,): whether any row of the same step is a reservation."""
+    """For each of the `m` journal rows, whether any leg of its two-phase commit step is a reservation. Shape (m,)."""
     released_amount: Words
-    """Shape (m, 2): the amount that the row released from a reservation."""
+    """For each of the `m` transfers, the amount that it released from a reservation. Shape (m, 2)."""
 
 
 def read_row_steps(rows: Words) -> npt.NDArray[np.uint8]:
-    """Return the `Step` that stored each of the rows, shape (m, 16)."""
+    """Return the two-phase commit `Step` that stored each journal row, or NONE if local. `rows` has shape (m, 16)."""
     return (rows[:, 15] >> STEP_SHIFT).astype(np.uint8)
 
 
 def decode_block_steps(block: Block) -> StepRecord | None:
-    """Decode the cross-group steps recorded in a block, or return None if it has none.
+    """Decode the two-phase commit steps recorded in a journal block, or return None if it has none.
 
     The steps' rows are views of the block's last rows. Raises `EngineStopped(DATA_DAMAGED)`.
     """
@@ -97,9 +109,10 @@ def decode_block_steps(block: Block) -> StepRecord | None:
 
 
 def read_block_sides(block: Block) -> Sides | None:
-    """Return the debit and credit groups, shape (n, 2), of a block's step rows, which are its last n rows.
+    """Return the groups that own the debit and credit accounts of each cross-group transfer in a journal block.
 
-    Returns None if the block has no steps. Raises `EngineStopped(DATA_DAMAGED)`.
+    The result has shape (n, 2) and describes the block's last n rows. It is None if the block has no two-phase commit
+    steps. Raises `EngineStopped(DATA_DAMAGED)`.
     """
     if not block.extra or read_record_kind(block.preamble) != RecordKind.STEPS:
         return None
@@ -147,7 +160,10 @@ def _build_damaged_error(block: Block, error: StepsDecodeError) -> EngineStopped
 
 
 def describe_local_rows(rows: Words, positions: npt.NDArray[np.uint64], group: int) -> StepRows:
-    """Return the `StepRows` that describe all `rows` as local. The caller may then overwrite the cross-group rows."""
+    """Return two-phase commit details that mark all journal `rows` as local transfers within `group`.
+
+    The caller may then overwrite the details of the cross-group rows.
+    """
     count = len(rows)
     leg = (rows[:, 15] >> LEG_SHIFT) & LEG_MASK
     return StepRows(
@@ -166,12 +182,13 @@ def describe_local_rows(rows: Words, positions: npt.NDArray[np.uint64], group: i
 def fill_steps(
     locate_block: BlockLocator, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], into: StepRows
 ) -> None:
-    """Fill `into` at the indexes `targets` with the details of the step rows at the ascending `positions`.
+    """Read the two-phase commit details, such as transaction id and coordinator, of the journal rows at `positions`.
 
-    Both arrays have shape (k,).
+    They are written into `into` at the indexes `targets`. Both arrays have shape (k,), and `positions` must be
+    ascending.
     """
-    for data, part in group_by_block(locate_block, positions):
-        _fill_from_block(decode_block(data), positions[part].astype(np.int64), targets[part], into)
+    for data, position_slice in group_by_block(locate_block, positions):
+        _fill_from_block(decode_block(data), positions[position_slice].astype(np.int64), targets[position_slice], into)
 
 
 def fill_booking_times(
@@ -180,15 +197,17 @@ def fill_booking_times(
     targets: npt.NDArray[np.int64],
     into: npt.NDArray[np.uint64],
 ) -> None:
-    """Write the booking times of the rows at the ascending `positions` to `into` at the indexes `targets`.
+    """Write the booking times of the journal rows at the ascending `positions` to `into` at the indexes `targets`.
 
     Both arrays have shape (k,). Blocks whose rows are all booked at their own timestamps are skipped.
     """
-    for data, part in group_by_block(locate_block, positions):
+    for data, position_slice in group_by_block(locate_block, positions):
         block = decode_block(data)
         booking_times = read_booking_times(block)
         if booking_times is not None:
-            into[targets[part]] = booking_times[positions[part].astype(np.int64) - block.header.first_position]
+            into[targets[position_slice]] = booking_times[
+                positions[position_slice].astype(np.int64) - block.header.first_position
+            ]
 
 
 def _fill_from_block(
@@ -236,8 +255,9 @@ def _copy_step_details(
     legs: npt.NDArray[np.uint16],
     has_reservation: npt.NDArray[np.bool_],
 ) -> None:
-    """Copy the details of the ascending `row_indexes` from a block's `steps`, shape (s, 8), into the `StepRows`
-    arrays.
+    """For the selected journal rows, copy the details of their two-phase commit steps into the output arrays.
+
+    `row_indexes` must be ascending, and `steps` has shape (s, 8). The output arrays are the fields of `StepRows`.
     """
     step_index = 0
     for index in range(len(row_indexes)):
@@ -258,7 +278,10 @@ def _copy_step_details(
 
 
 def steps_with_reservations(record: StepRecord) -> npt.NDArray[np.bool_]:
-    """Return, for each step, whether any of its rows is a reservation. The shape is (s,)."""
+    """For each of the record's `s` two-phase commit steps, return whether any of its legs is a reservation.
+
+    Shape (s,).
+    """
     is_reservation = (record.rows[:, 15] >> KIND_SHIFT) & BYTE_MASK == Kind.RESERVE
     if not is_reservation.any():
         return np.zeros(len(record.steps), np.bool_)
@@ -269,25 +292,25 @@ def steps_with_reservations(record: StepRecord) -> npt.NDArray[np.bool_]:
 
 
 def ids_to_words(ids: npt.NDArray[np.void]) -> Words:
-    """Convert ids or digests of dtype V16, shape (s,), to a new u64 array of shape (s, 2)."""
+    """Convert `s` ids or hashes of 16 bytes each (dtype V16) to a new array of 64-bit words, shape (s, 2)."""
     return np.array(ids, order="C").view(np.uint64).reshape(-1, 2)
 
 
 # Some steps carry a timestamp from another group. Those timestamps put the records of all groups in one order.
 
 _CARRIES_TIME: Final = np.isin(np.arange(256), [int(step) for step in (Step.DECIDE, Step.COMMIT, Step.HOLD)])
-"""Lookup table by `Step` value, shape (256,): whether the step carries another group's timestamp."""
+"""For each two-phase commit `Step` value, whether that step carries another group's timestamp. Shape (256,)."""
 _NO_TIMES: Final = np.empty(0, np.uint64)
 
 
 def carries_remote_time(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
-    """Return, for each of the steps, shape (s,), whether it carries another group's timestamp."""
+    """For each two-phase commit step in `steps`, shape (s,), return whether it carries another group's timestamp."""
     carries_time: npt.NDArray[np.bool_] = _CARRIES_TIME[steps["step"]]
     return carries_time
 
 
 def read_remote_times(record: StepRecord) -> npt.NDArray[np.uint64]:
-    """Return the other groups' timestamps that this record's time must not precede.
+    """Return the other groups' timestamps in a log record's two-phase commit steps, which its time must not precede.
 
     For a coordinator, that is when the transaction was prepared. For a participant, it is when the last leg was
     decided.

@@ -40,12 +40,17 @@ class StoredTexts(RecordPayloadStore[bytes]):
         super().__init__(environment, DATABASE, folder)
 
     def add_payload(self, payload: bytes) -> None:
-        """Add the texts of a log record that is being applied. Raises `EngineStopped(DATA_DAMAGED)`."""
+        """Keep a log record's descriptions and text references in memory until they are saved.
+
+        Raises `EngineStopped(DATA_DAMAGED)`.
+        """
         self._unsaved.update(self._decode_payload(payload))
         self.has_any = True
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
-        """Write the texts of the blocks that are being appended, in the caller's transaction."""
+        """Write the descriptions and text references in the given journal blocks, within the caller's LMDB
+        transaction.
+        """
         items = [item for block in blocks for item in self._extract_texts(block.data)]
         if items:
             self.has_any = True
@@ -53,30 +58,35 @@ class StoredTexts(RecordPayloadStore[bytes]):
                 cursor.putmulti(sorted(items))
 
     def read_stored_values(self, references: Collection[bytes]) -> dict[bytes, bytes]:
-        """Return the stored values for `references`, keyed by reference.
+        """Return the encoded descriptions and text references that are stored under the 16-byte `references`.
 
-        If a description was stored with a caller's reference, the result also includes the value for that reference.
+        The result is keyed by reference. If a description was stored with a caller's reference, the result also
+        includes the value for that reference.
         """
         values = self._read_values(references)
         linked_references = {extract_reference(value) for value in values.values()} - {NO_ID} - values.keys()
         return values | self._read_values(linked_references) if linked_references else values
 
     def read_texts(self, references: Iterable[bytes]) -> dict[bytes, ResolvedReference]:
-        """Return the decoded texts for `references`, keyed by reference. References without a text are omitted."""
-        requested = set(references)
-        values = self.read_stored_values(requested)
-        return {reference: resolve_reference(reference, values) for reference in values.keys() & requested}
+        """Return the description and text reference behind each of the 16-byte `references`, keyed by reference.
+
+        References that have neither are omitted.
+        """
+        requested_references = set(references)
+        values = self.read_stored_values(requested_references)
+        return {reference: resolve_reference(reference, values) for reference in values.keys() & requested_references}
 
     def read_row_texts(self, rows: Words) -> dict[bytes, ResolvedReference]:
-        """Return the decoded texts for the references in `rows`, shape (n, 16), keyed by reference."""
+        """Return the descriptions and text references of the transfers in `rows`, shape (n, 16), keyed by reference."""
         text_keys = list_text_keys(rows) if self.has_any else []
         return self.read_texts(text_keys) if text_keys else {}
 
     def restore_references(self, rows: Words) -> Words:
-        """Return `rows`, shape (n, 16), with the references that callers supplied and that searches use.
+        """Return the transfer `rows`, shape (n, 16), with each reference field restored to the value that the caller
+        sent.
 
-        A row with a description stores the key of that description in its reference field, so this looks up the
-        original.
+        A transfer with a description stores the key of that description in its reference field. Searches use the
+        caller's value.
         """
         values = self._read_values(list_text_keys(rows)) if self.has_any else {}
         caller_references = {
@@ -92,20 +102,22 @@ class StoredTexts(RecordPayloadStore[bytes]):
         return restored_rows
 
     def restore_block_references(self, block: Block) -> Block:
-        """Return the block with the callers' own references restored in its rows."""
+        """Return the journal block with each transfer's reference field restored to the value that the caller sent."""
         rows = self.restore_references(block.rows)
         return block if rows is block.rows else block._replace(rows=rows)
 
     def has_block_texts(self, block: Block) -> bool:
-        """Return whether every text that a block introduced is stored here unchanged."""
+        """Return whether every description and text reference that a journal block introduced is stored here
+        unchanged.
+        """
         if read_record_kind(block.preamble) != RecordKind.TEXTS:
             return True
         block_texts = dict(self._decode_payload(block.extra))
         return self._read_values(block_texts) == block_texts
 
     def _read_values(self, text_keys: Collection[bytes]) -> dict[bytes, bytes]:
-        values, saved = self._look_up(text_keys)
-        values.update(saved)
+        values, saved_items = self._look_up(text_keys)
+        values.update(saved_items)
         return values
 
     def _extract_texts(self, block: bytes | memoryview) -> list[tuple[bytes, bytes]]:
