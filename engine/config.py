@@ -78,7 +78,10 @@ def _require_bounded_size(events: Iterable[Any]) -> None:
 
 
 def _find_pitfalls_in_node(node: Any, seen: set[int]) -> Iterator[str]:
-    """Yield the YAML pitfalls in `node` and its children. Each node is visited once, even if it has several aliases."""
+    """Yield a message for each duplicate key or non-decimal integer in a YAML node and its children.
+
+    Each node is visited once, even if it has several aliases.
+    """
     if node is None or id(node) in seen:
         return
     seen.add(id(node))
@@ -545,7 +548,9 @@ def parse_config(data: bytes, *, folder: Path, name: str = "cluster.yml") -> Clu
 
 
 def initial_settings(config: ClusterConfig) -> Settings:
-    """Return the settings that each group writes to its log in its genesis record."""
+    """Return the initial cluster settings from cluster.yml, which each group writes to its first (genesis) log
+    record.
+    """
     return Settings(
         cluster_id=config.cluster_id,
         hash_seed=config.hash_seed,
@@ -556,7 +561,10 @@ def initial_settings(config: ClusterConfig) -> Settings:
 
 
 def slot_ranges(groups: tuple[GroupConfig, ...]) -> tuple[SlotRange, ...]:
-    """Return the slot ranges that the groups list, or equal shares in group order if no group lists any."""
+    """Return each group's ranges of account placement slots.
+
+    If no group lists its slots in cluster.yml, the slots are divided equally in group order.
+    """
     if any(group.slots for group in groups):
         return tuple(SlotRange(group.group, first, last) for group in groups for first, last in group.slots)
     numbers = sorted(group.group for group in groups if group.splits is None)
@@ -565,7 +573,7 @@ def slot_ranges(groups: tuple[GroupConfig, ...]) -> tuple[SlotRange, ...]:
 
 
 def group_config(config: ClusterConfig, group: int) -> GroupConfig:
-    """Return one group's section; raises `EngineStopped(CONFIG_INVALID)`."""
+    """Return the cluster.yml section of one group. Raises `EngineStopped(CONFIG_INVALID)` if there is none."""
     for section in config.groups:
         if section.group == group:
             return section
@@ -574,7 +582,7 @@ def group_config(config: ClusterConfig, group: int) -> GroupConfig:
 
 
 def replica_config(config: ClusterConfig, group: int, replica: str) -> ReplicaConfig:
-    """Return one replica's section; raises `EngineStopped(CONFIG_INVALID)`."""
+    """Return the cluster.yml section of one replica. Raises `EngineStopped(CONFIG_INVALID)` if there is none."""
     replicas = group_config(config, group).replicas
     for section in replicas:
         if section.id == replica:
@@ -695,7 +703,10 @@ def _address_problems(config: ClusterConfig) -> Iterator[str]:
 
 
 def _needs_shell_expansion(folder: str) -> bool:
-    """Return whether a shell would expand part of the path. A part that follows `./` is taken literally."""
+    """Return whether a folder path contains `~` or a `$` variable that a shell would expand.
+
+    A path component that follows `./` is taken literally.
+    """
     parts = folder.split("/")
     expandable_parts = (part for previous_part, part in zip(["", *parts], parts, strict=False) if previous_part != ".")
     return folder.startswith("~") or any(_SHELL_VARIABLE.search(part) for part in expandable_parts)
@@ -758,9 +769,9 @@ def _with_absolute_folders(config: ClusterConfig, folder: Path) -> ClusterConfig
 # Differences between cluster.yml and the settings in the log. The log always wins.
 
 LEDGERS_ADDED_PREFIX: Final = "ledgers in cluster.yml lack what was added since"
-"""Prefix of the note about ledgers that were added at run time.
+"""Prefix of the warning that cluster.yml is missing ledgers that were added to the running cluster.
 
-The note needs no action, so `describe` hides it. Commands of earlier releases match on this text, so it must not
+The warning needs no action, so `describe` hides it. Commands of earlier releases match on this text, so it must not
 change.
 """
 
@@ -781,7 +792,7 @@ def _accepts_tokens_without_issuer(config: ClusterConfig) -> bool:
 
 
 def settings_differences(config: ClusterConfig, logged: Settings) -> list[str]:
-    """Return a warning, with advice, for each difference between cluster.yml and the logged settings.
+    """Return a warning, with advice, for each difference between cluster.yml and the settings in the replicated log.
 
     The differences are only reported. The file never overrides the log.
     """
@@ -791,38 +802,40 @@ def settings_differences(config: ClusterConfig, logged: Settings) -> list[str]:
         ("hash_seed", file_settings.hash_seed, logged.hash_seed),
         ("slots", file_settings.slots, file_settings.slots if logged.cuts else logged.slots),
     )
-    differing = [key for key, in_file, in_log in pairs if in_file != in_log]
-    missing_groups = sorted({one.group for one in logged.slots} - {one.group for one in config.groups})
+    differing_keys = [key for key, in_file, in_log in pairs if in_file != in_log]
+    missing_groups = sorted({entry.group for entry in logged.slots} - {entry.group for entry in config.groups})
     has_roles_without_tls = logged.roles.policy is not Policy.OFF and not isinstance(config.security, SecurityConfig)
     return [
         *([ROLES_NOT_ENFORCED] if has_roles_without_tls else []),
         *([TOKEN_ISSUER_MISSING] if _accepts_tokens_without_issuer(config) else []),
         *(
-            f"cluster.yml lacks group {one}, which has accounts: bring it up to date, and reload it"
-            for one in missing_groups
+            f"cluster.yml lacks group {group}, which has accounts: bring it up to date, and reload it"
+            for group in missing_groups
         ),
         *(
             f"{key} in cluster.yml differs from the cluster's logged setting, which stays in effect"
-            for key in differing
+            for key in differing_keys
         ),
         *_ledger_differences(
-            {one.ledger: one for one in file_settings.ledgers}, {one.ledger: one for one in logged.ledgers}
+            {ledger.ledger: ledger for ledger in file_settings.ledgers},
+            {ledger.ledger: ledger for ledger in logged.ledgers},
         ),
     ]
 
 
 def _ledger_differences(in_file: dict[int, Ledger], in_log: dict[int, Ledger]) -> Iterator[str]:
-    """Yield one warning for each kind of difference between the ledgers in the file and those in the log."""
-    if missing := [ledger for number, ledger in in_log.items() if number not in in_file]:
-        yield f"{LEDGERS_ADDED_PREFIX}: {', '.join(map(format_ledger_entry, missing))}"
-    if unknown := [ledger for number, ledger in in_file.items() if number not in in_log]:
-        codes = ", ".join(ledger.code for ledger in unknown)
+    """Yield one warning per kind of difference between the ledgers in cluster.yml and those in the replicated log."""
+    if missing_ledgers := [ledger for number, ledger in in_log.items() if number not in in_file]:
+        yield f"{LEDGERS_ADDED_PREFIX}: {', '.join(map(format_ledger_entry, missing_ledgers))}"
+    if unknown_ledgers := [ledger for number, ledger in in_file.items() if number not in in_log]:
+        codes = ", ".join(ledger.code for ledger in unknown_ledgers)
         commands = ", ".join(
-            f"`posting-engine ledgers add {ledger.code}:{ledger.scale} --number {ledger.ledger}`" for ledger in unknown
+            f"`posting-engine ledgers add {ledger.code}:{ledger.scale} --number {ledger.ledger}`"
+            for ledger in unknown_ledgers
         )
         yield f"ledgers in cluster.yml name {codes}, which the cluster lacks: the file adds none, use {commands}"
-    if differing := [ledger for number, ledger in in_file.items() if in_log.get(number, ledger) != ledger]:
-        entries = ", ".join(format_ledger_entry(in_log[ledger.ledger]) for ledger in differing)
+    if differing_ledgers := [ledger for number, ledger in in_file.items() if in_log.get(number, ledger) != ledger]:
+        entries = ", ".join(format_ledger_entry(in_log[ledger.ledger]) for ledger in differing_ledgers)
         yield f"ledgers in cluster.yml differ from the logged ledgers, which stay in effect: {entries}"
 
 

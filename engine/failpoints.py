@@ -51,14 +51,14 @@ class Failpoint(StrEnum):
 
 
 class _ArmedFailpoint:
-    """The failpoint that is armed in this process, and how many more times it may be passed before the crash."""
+    """The crash-test failpoint that is armed in this process, and how often it may still be passed before the crash."""
 
     name: Failpoint | None = None
     passes = 0
 
 
 def arm(environment: MutableMapping[str, str] = os.environ) -> None:
-    """Arm the failpoint that the environment names, and remove the variable.
+    """Arm the crash-test failpoint named by `POSTING_ENGINE_FAILPOINT`, and remove that environment variable.
 
     Raises `EngineStopped` (CONFIG_INVALID) if the value is malformed.
     """
@@ -81,7 +81,10 @@ def is_armed() -> bool:
 
 
 def reach(point: Failpoint | None) -> None:
-    """Kill this process if `point` is the armed failpoint and its count is used up. Does nothing for None."""
+    """Kill this process if `point` is the armed failpoint and has now been reached the configured number of times.
+
+    Does nothing if `point` is None.
+    """
     if _ArmedFailpoint.name is None or point is not _ArmedFailpoint.name:
         return
     if _ArmedFailpoint.passes:

@@ -33,7 +33,7 @@ class TimeSlicer:
         self._since_s = time.perf_counter()
 
     def pause_if_due(self) -> None:
-        """Sleep briefly if the current time slice is used up."""
+        """Sleep briefly if this background thread has used up its time slice, so that request threads can run."""
         if time.perf_counter() - self._since_s >= TIME_SLICE_S:
             time.sleep(PAUSE_S)
             self._since_s = time.perf_counter()
@@ -58,7 +58,7 @@ def create_thread_pool(name: str, threads: int = 1, *, gives_way: bool = False) 
 
 
 def set_batch_scheduling(gives_way: bool) -> None:
-    """Turn batch scheduling on or off for the calling thread.
+    """Turn Linux batch scheduling (`SCHED_BATCH`) on or off for the calling thread.
 
     A batch thread waits for its turn instead of preempting others. Its CPU share stays the same, because with a lower
     priority it could starve while it holds the GIL.

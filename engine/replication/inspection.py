@@ -1,4 +1,4 @@
-"""Offline tools for a stopped replica's log: verify it against the store, or create it after a restore."""
+"""Offline tools for a stopped replica's log: verify it against the ledger store, or create it after a restore."""
 
 import asyncio
 import os
@@ -33,11 +33,14 @@ class LogReport(NamedTuple):
     """The index range and term found by inspecting a replica's log."""
 
     first_index: int
-    """The lowest log index still in the log. The store contains all earlier records."""
+    """The lowest log index still in the log. The ledger store has already applied all earlier records."""
     last_index: int
     term: int
     dropped_records: int
-    """Number of valid records after the end of the log that no sync confirmed. The next start discards them."""
+    """Number of valid records found past the end of the log that were never confirmed as synced to disk.
+
+    The next start discards them.
+    """
 
 
 class ReadOnlyDisk(Disk):
@@ -88,7 +91,7 @@ def inspect_log(folder: Path, applied_index: int) -> LogReport:
 
 
 def is_unused(folder: Path) -> bool:
-    """Return whether a `log` folder has never held a record or belonged to a voter, so that it equals a new one.
+    """Return whether a replica's `log` folder is as good as new: it never held a record or belonged to a Raft voter.
 
     Raises `EngineStopped` if the folder is damaged.
     """
@@ -100,7 +103,10 @@ def is_unused(folder: Path) -> bool:
 
 
 def records_folder(folder: Path) -> Path:
-    """Return the folder that holds the segments. A single-replica log keeps them directly in its `log` folder."""
+    """Return the folder that holds a replica's log segment files.
+
+    A single-replica log keeps them directly in its `log` folder.
+    """
     return folder / LOG_FOLDER if (folder / LOG_FOLDER).is_dir() else folder
 
 
@@ -111,11 +117,14 @@ def _inspect_segments(records: Path, newest: Path) -> LogReport:
         raise EngineStopped(ExitCode.DATA_DAMAGED, message)
     files = SegmentFiles(ReadOnlyDisk(), records, header.identity, SEGMENT_BYTES_DEFAULT)
     try:
-        recovered = recover(files)
+        recovered_log = recover(files)
     finally:
         files.close()
     return LogReport(
-        recovered.index.base_index + 1, recovered.index.last_index, recovered.term, recovered.dropped.records
+        recovered_log.index.base_index + 1,
+        recovered_log.index.last_index,
+        recovered_log.term,
+        recovered_log.dropped.records,
     )
 
 
@@ -128,7 +137,7 @@ def _is_installing(folder: Path) -> bool:
 # Creating the logs of a restored group. Each log is empty and starts after the store's last applied record.
 
 NO_VOTE: Final = None
-"""The vote stored in a restored log, whose group has not yet held an election."""
+"""The Raft vote stored in a log restored from backup: none, because the group has not yet held an election."""
 
 
 def create_restored_logs(

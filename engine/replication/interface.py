@@ -21,9 +21,10 @@ class Role(Enum):
 
 
 class NotProposed(Exception):
-    """The record was definitely not appended, because this replica is not the leader or too many are in flight.
+    """Raised if a proposed log record was definitely not appended.
 
-    `leader` is the id of the replica to try instead, if known. `full` is true if a capacity limit was the reason.
+    Either this replica is not the leader, or too many records are in flight. `leader` is the id of the replica to try
+    instead, if known. `full` is true if a capacity limit was the reason.
     """
 
     def __init__(self, message: str, *, leader: str | None = None, full: bool = False) -> None:
@@ -51,15 +52,16 @@ class ReplicaHealth(NamedTuple):
 
     @property
     def is_full(self) -> bool:
-        """Whether the replica would refuse writes if it were the leader."""
+        """Whether the replica is so low on disk space that it would refuse writes if it were the leader."""
         return self.severity >= HealthSeverity.FULL
 
 
 NEVER_HEARD_S: Final = 1e9
 FORMAT_LEVEL: Final = 1
-"""Tells peers which log records this release can apply. Raise it when a release logs records that stop earlier ones.
+"""Version number that tells peer replicas which kinds of log records this release can apply.
 
-Level 1 added LIMIT_EXEMPT transfers and the time zones of limits.
+Raise it when a release logs records that would stop earlier releases. Level 1 added LIMIT_EXEMPT transfers and the time
+zones of velocity limits.
 """
 
 
@@ -77,7 +79,10 @@ class ReplicaStatus(NamedTuple):
     trouble: ReplicaHealth = ReplicaHealth()
     """The health problem that the replica reported. A replica that reports nothing counts as healthy."""
     format_level: int = 0
-    """The `FORMAT_LEVEL` that a peer reported last, even before this process started; 0 if it never reported one."""
+    """The log format version (`FORMAT_LEVEL`) that the peer last reported, or 0 if it never reported one.
+
+    The report may date from before this process started.
+    """
 
 
 class MembershipChangeRefused(Exception):
@@ -85,11 +90,11 @@ class MembershipChangeRefused(Exception):
 
 
 class VoterChange(NamedTuple):
-    """The progress of a membership change."""
+    """The progress of a change to the group's set of voting replicas."""
 
     voters: tuple[str, ...]
     waits_for: str
-    """The condition that the next step is waiting for, or empty if the change is complete."""
+    """The condition that the membership change is waiting for, or an empty string if the change is complete."""
 
 
 class LogStatus(NamedTuple):
@@ -103,7 +108,7 @@ class LogStatus(NamedTuple):
     last_index: int
     commit_index: int
     delivered_index: int
-    """Every record up to this index has been delivered to `apply`, except for the log's own no-ops."""
+    """The log index up to which all records, except Raft no-ops, have been passed to the service's `apply` callback."""
     durable_index: int
     log_bytes: int
     peers: tuple[ReplicaStatus, ...]
@@ -117,7 +122,7 @@ class ClockReading(NamedTuple):
     wall_ns: int
     """The wall clock of the replica's machine."""
     group_ns: int
-    """The timestamp that the replica would assign to a new record, or 0 if it does not know the group's time."""
+    """The timestamp that the replica would assign to a new log record, or 0 if it does not know the group's time."""
 
 
 class ComparedClock(Protocol):
@@ -130,7 +135,10 @@ class ComparedClock(Protocol):
         """Return the current readings of this replica's clocks."""
 
     def record_peer_reading(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
-        """Record a peer's response to the request sent at monotonic time `asked_ns`. `leads` marks the leader."""
+        """Record the clock reading that a peer returned for the request sent at monotonic time `asked_ns`.
+
+        `leads` is true if that peer is the leader.
+        """
 
 
 class KnownAddresses(Protocol):
@@ -141,10 +149,10 @@ class KnownAddresses(Protocol):
 
     @property
     def own(self) -> Sequence[str]:
-        """The addresses that this replica announces to its peers."""
+        """The service addresses that this replica announces to its peers."""
 
     def record_peer_addresses(self, peer: str, addresses: Sequence[str]) -> None:
-        """Record the addresses that a peer announced."""
+        """Record the service addresses that a peer replica announced."""
 
     def on_peer_disconnected(self, peer: str) -> None:
         """Note that a peer disconnected. It may reconnect from a different address."""
@@ -173,9 +181,9 @@ class ReplicatedLog(Protocol):
     """This replica's copy of its group's replicated log."""
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
-        """Recover the log and start delivering the records that follow `applied_index`.
+        """Recover the log from disk and start passing the committed records after `applied_index` to `apply`.
 
-        `applied_index` is the last index that the store has durably applied. Raises `EngineStopped`.
+        `applied_index` is the last index that the ledger store has durably applied. Raises `EngineStopped`.
         """
 
     async def stop(self) -> None:
@@ -188,15 +196,16 @@ class ReplicatedLog(Protocol):
         """
 
     def barrier(self, done: ProposalCallback) -> None:
-        """Call `done(index)` after a quorum has confirmed this leader and all earlier records have been delivered.
+        """Request a read barrier, on which linearizable reads are built.
 
-        Linearizable reads are built on this. Concurrent barriers share one confirmation. Raises `NotProposed`.
+        `done(index)` is called after a quorum has confirmed this leader and all earlier log records have been passed to
+        `apply`. Concurrent barriers share one confirmation. Raises `NotProposed`.
         """
 
     def truncate_below(self, log_index: int) -> None:
-        """Allow the log to discard records up to and including `log_index`, which the store has synced.
+        """Allow the log to discard records up to and including `log_index`, whose effects the ledger store has synced.
 
-        Disk space is freed only in whole segments.
+        Disk space is freed only in whole segment files.
         """
 
     def transfer_leadership(self, *among: str) -> str:
@@ -207,15 +216,16 @@ class ReplicatedLog(Protocol):
         """
 
     def records_after(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
-        """Return the service's records that follow `log_index`, whether committed or not.
+        """Return the log records that follow `log_index`, whether committed or not, without Raft no-ops.
 
         The result is limited to `bytes_max` bytes, but it includes at least one record if any exists.
         """
 
     def change_voters(self, wanted: Collection[str]) -> VoterChange:
-        """Take the next possible step towards the `wanted` voters. Call this repeatedly until the change is complete.
+        """Take the next possible step towards making `wanted` the group's voting replicas.
 
-        Raises `NotProposed` if this replica is not the leader, and `MembershipChangeRefused` if the change is unsafe.
+        Call this repeatedly until the change is complete. Raises `NotProposed` if this replica is not the leader, and
+        `MembershipChangeRefused` if the change is unsafe.
         """
 
     def status(self) -> LogStatus:
@@ -225,7 +235,7 @@ class ReplicatedLog(Protocol):
         """Register a callback that receives the role and term after each role change."""
 
     def pause_applying(self) -> None:
-        """Stop delivering records until `resume_applying`, because the receiver's queue is full.
+        """Stop passing committed records to the service until `resume_applying`, because the service's queue is full.
 
         An implementation that already bounds its undelivered records may ignore this call.
         """
@@ -234,9 +244,10 @@ class ReplicatedLog(Protocol):
         """Resume delivering committed records after `pause_applying`."""
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
-        """Record the store's running hash after it applied `log_index`. Call this for every record, in order.
+        """Record the running hash of the ledger state after the record at `log_index` was applied.
 
-        Followers compare their hashes with the leader's, and a mismatch stops the process with HASH_DIVERGED.
+        Call this for every record, in order. Followers compare their hashes with the leader's, and a mismatch stops the
+        process with HASH_DIVERGED.
         """
 
     def report_health(self, trouble: ReplicaHealth) -> None:
@@ -246,7 +257,7 @@ class ReplicatedLog(Protocol):
         """
 
     def staleness_s(self) -> float | None:
-        """Return the seconds since this replica last had applied everything that the leader had committed.
+        """Return how many seconds ago this replica was last up to date with the leader's committed records.
 
         This is an upper bound on the age of its state. Returns None before the first contact with a leader.
         """
@@ -263,7 +274,7 @@ class RecordSource(Protocol):
 
     @property
     def base_index(self) -> int:
-        """The index just before the first retained record."""
+        """The log index just before the oldest record that the log still retains."""
 
     @property
     def last_index(self) -> int:

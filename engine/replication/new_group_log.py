@@ -23,7 +23,10 @@ from engine.replication.interface import (
 from engine.replication.raft.snapshot import Snapshot, SnapshotStore
 
 BUFFERED_BYTES_MAX: Final = 16 << 20
-"""Maximum bytes of committed records buffered in memory during the copy. Further records wait in the log."""
+"""Maximum bytes of a new group's committed records to buffer while it copies the source group's journal.
+
+Further records wait in the log.
+"""
 
 
 def first_index(group: int) -> int:
@@ -32,22 +35,26 @@ def first_index(group: int) -> int:
 
 
 class NewGroupLog:
-    """A `ReplicatedLog` that shifts another log's indexes and delays delivery until the journal copy is complete."""
+    """The `ReplicatedLog` of a group created by resharding.
+
+    It adds an offset to the wrapped log's indexes, and holds back committed records until the source group's journal
+    has been copied.
+    """
 
     def __init__(self, log: ReplicatedLog, group: int) -> None:
-        """Wrap `log`, whose indexes start at 1. No record is delivered before `release` is called."""
+        """Wrap `log`, whose indexes start at 1. No committed record reaches the service before `release` is called."""
         self._log, self._index_offset = log, first_index(group)
         self._apply: ApplyRecord | None = None
         self._buffered: list[tuple[int, int, bytes | memoryview]] | None = []
         self._buffered_bytes, self._is_paused = 0, False
         self.copy_progress = ""
-        """One sentence that describes the progress of the journal copy, or empty after the copy has finished."""
+        """A sentence on the progress of copying the source group's journal, or empty after the copy has finished."""
 
     def release(self) -> None:
-        """Mark the copy as complete, deliver the buffered records, and deliver later records directly."""
-        buffered, self._buffered, self.copy_progress = self._buffered, None, ""
-        if self._apply is not None and buffered:
-            for entry in buffered:
+        """Mark the source group's journal as copied, and pass buffered and future log records to the service."""
+        buffered_records, self._buffered, self.copy_progress = self._buffered, None, ""
+        if self._apply is not None and buffered_records:
+            for entry in buffered_records:
                 self._apply(*entry)
         if self._is_paused:
             self._is_paused = False
@@ -74,16 +81,22 @@ class NewGroupLog:
         await self._log.stop()
 
     def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
-        """Propose a record to the wrapped log, and return its shifted log index and its term."""
+        """Propose a record to the wrapped log.
+
+        Return its log index, with the new group's offset added, and its term.
+        """
         log_index, term = self._log.propose(record, self._wrap_callback(proposed))
         return log_index + self._index_offset, term
 
     def barrier(self, done: ProposalCallback) -> None:
-        """Request a read barrier. `done` receives the shifted log index."""
+        """Request a barrier for a linearizable read.
+
+        `done` receives the log index with the new group's offset added.
+        """
         self._log.barrier(self._wrap_callback(done))
 
     def truncate_below(self, log_index: int) -> None:
-        """Allow the wrapped log to discard records up to the shifted `log_index`."""
+        """Allow the wrapped log to discard records up to `log_index`, which includes the new group's index offset."""
         if log_index > self._index_offset:
             self._log.truncate_below(log_index - self._index_offset)
 
@@ -96,20 +109,22 @@ class NewGroupLog:
         return self._log.change_voters(wanted)
 
     def records_after(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
-        """Return the records that follow `log_index`, with shifted indexes."""
+        """Return the log records that follow `log_index`. All indexes include the new group's index offset."""
         records = self._log.records_after(self._to_inner_index(log_index), bytes_max)
         return [record._replace(log_index=record.log_index + self._index_offset) for record in records]
 
     def status(self) -> LogStatus:
-        """Return the wrapped log's status with every index shifted."""
-        inner = self._log.status()
-        return inner._replace(
-            first_index=inner.first_index + self._index_offset,
-            last_index=inner.last_index + self._index_offset,
-            commit_index=inner.commit_index + self._index_offset,
-            delivered_index=inner.delivered_index + self._index_offset,
-            durable_index=inner.durable_index + self._index_offset,
-            peers=tuple(peer._replace(match_index=peer.match_index + self._index_offset) for peer in inner.peers),
+        """Return the wrapped log's status, with the new group's index offset added to every log index."""
+        inner_status = self._log.status()
+        return inner_status._replace(
+            first_index=inner_status.first_index + self._index_offset,
+            last_index=inner_status.last_index + self._index_offset,
+            commit_index=inner_status.commit_index + self._index_offset,
+            delivered_index=inner_status.delivered_index + self._index_offset,
+            durable_index=inner_status.durable_index + self._index_offset,
+            peers=tuple(
+                peer._replace(match_index=peer.match_index + self._index_offset) for peer in inner_status.peers
+            ),
         )
 
     def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
@@ -125,7 +140,10 @@ class NewGroupLog:
         self._log.resume_applying()
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
-        """Pass on the state hash of one of the group's own records. Hashes of copied records are ignored."""
+        """Pass the ledger state hash at `log_index` to the wrapped log.
+
+        Hashes of records that were copied from the source group are ignored.
+        """
         if log_index > self._index_offset:
             self._log.note_state_hash(log_index - self._index_offset, state_hash)
 
@@ -145,19 +163,19 @@ class NewGroupLog:
 
 
 class NewGroupSnapshotStore:
-    """A `SnapshotStore` that converts between a new group's shifted log indexes and those of its Raft log."""
+    """A `SnapshotStore` for a group created by resharding, whose store's log indexes are offset from Raft's."""
 
     def __init__(self, snapshots: SnapshotStore, group: int) -> None:
         """Wrap `snapshots`, using the same index offset as the group's `NewGroupLog`."""
         self._snapshots, self._index_offset = snapshots, first_index(group)
 
     async def make(self) -> Snapshot:
-        """Create a snapshot, and return it with its unshifted log index."""
+        """Create a snapshot of the store, and return it with the new group's offset subtracted from its log index."""
         snapshot = await self._snapshots.make()
         return snapshot._replace(log_index=max(0, snapshot.log_index - self._index_offset))
 
     async def install(self, path: Path, index: int, term: int) -> None:
-        """Install a snapshot at the shifted log index."""
+        """Install a received snapshot, adding the new group's offset to its Raft log index."""
         await self._snapshots.install(path, index + self._index_offset, term)
 
     def discard(self, snapshot: Snapshot) -> None:

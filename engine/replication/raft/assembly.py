@@ -147,7 +147,7 @@ def _build_fast_quorum(core: RaftCore, electorate: VoterRegistry, dependencies: 
 def _apply_voter_change(
     core: RaftCore, sender: AppendSender, electorate: VoterRegistry, turn_soon: Callable[[], None]
 ) -> None:
-    """Update the core and the sender after the set of voters has changed."""
+    """Pass the new set of voting replicas to the Raft state machine and to the sender of log records."""
     for peer in electorate.other_voters:
         core.register_peer(peer)
     core.set_voters(electorate.other_voters)

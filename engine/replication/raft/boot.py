@@ -50,7 +50,7 @@ class ReplicaPlacement(NamedTuple):
 
 
 class HostEnvironment(NamedTuple):
-    """The disk, threads, clocks and randomness that the log uses. The simulation substitutes its own."""
+    """The disk, threads, clocks and randomness that the Raft log uses. Simulation tests substitute their own."""
 
     disk: Disk
     make_worker: Callable[[], Worker]
@@ -109,7 +109,10 @@ def open_log(
     machine: HostEnvironment,
     stop: Callable[[EngineStopped], None],
 ) -> OpenedLog:
-    """Open the log, identity and voter files, and check them against the store. Raises `EngineStopped`."""
+    """Open a replica's Raft log, identity file and voter file, and check them against the ledger store.
+
+    Raises `EngineStopped`.
+    """
     machine.disk.make_folder(folder)
     files = DiskFiles(machine.disk, folder, machine.run_blocking)
     log = SegmentedLog.open(
@@ -141,7 +144,10 @@ def open_log(
 
 
 def require_log_covers_store(base_index: int, last_index: int, applied_index: int) -> None:
-    """Raise DATA_MISSING unless the store's applied index lies between the log's base and its last record."""
+    """Raise DATA_MISSING unless the log can continue from the last record that the ledger store has applied.
+
+    `applied_index` must lie between `base_index` (just before the first retained record) and `last_index`.
+    """
     require(
         applied_index >= base_index,
         ExitCode.DATA_MISSING,
@@ -157,14 +163,14 @@ def require_log_covers_store(base_index: int, last_index: int, applied_index: in
 
 
 def _require_majority(voters: VoterSet | None, placement: ReplicaPlacement) -> None:
-    """Refuse to start unless cluster.yml lists a majority of the voters, because no quorum could be reached."""
+    """Refuse to start if cluster.yml lists no majority of the voting replicas, because no quorum could be reached."""
     voter_ids = () if voters is None else voters.members
-    configured = [voter for voter in voter_ids if voter in placement.members]
+    configured_voters = [voter for voter in voter_ids if voter in placement.members]
     require(
-        not voter_ids or 2 * len(configured) > len(voter_ids),
+        not voter_ids or 2 * len(configured_voters) > len(voter_ids),
         ExitCode.CONFIG_INVALID,
         f"of the replicas {', '.join(voter_ids)}, which vote in group {placement.group}, cluster.yml names only "
-        f"{', '.join(configured) or 'none'}: name the others again, and take their votes first, "
+        f"{', '.join(configured_voters) or 'none'}: name the others again, and take their votes first, "
         f"by `posting-engine replicas {' '.join(placement.members)} --group {placement.group}`; if that was done "
         "while this replica was down, replace it",
     )
@@ -208,11 +214,11 @@ def _finish_installation(
     If the store was already replaced, the log is reset to start after the snapshot. Otherwise the old store and log
     remain valid.
     """
-    installing = identity.installing
-    if installing is None:
+    installation = identity.installing
+    if installation is None:
         return identity
-    if applied_index >= installing.index and not _has_record(log, installing.index, installing.term):
-        log.reset(installing.index, installing.term)
+    if applied_index >= installation.index and not _has_record(log, installation.index, installation.term):
+        log.reset(installation.index, installation.term)
     identity = msgspec.structs.replace(identity, installing=None)
     files.replace_file(IDENTITY_FILE, encode_identity(identity))
     return identity
@@ -226,7 +232,10 @@ def _has_record(log: SegmentedLog, log_index: int, term: int) -> bool:
 # Converting a single-replica log into a Raft log when the group gains replicas.
 
 CONVERSION_FOLDER: Final = "log-alone"
-"""Temporary folder for the segments during conversion. After a crash, the next start resumes from it."""
+"""Temporary folder for the segment files while a single-replica log is converted to a Raft log.
+
+After a crash, the next start resumes the conversion from this folder.
+"""
 
 
 def has_peers(folder: Path) -> bool:
@@ -239,17 +248,17 @@ def convert_to_raft_log(placement: ReplicaPlacement, folder: Path, disk: Disk) -
 
     The replica remains the only voter until a membership change adds others.
     """
-    staging = folder.with_name(CONVERSION_FOLDER)
-    if not staging.exists():
+    staging_folder = folder.with_name(CONVERSION_FOLDER)
+    if not staging_folder.exists():
         if has_peers(folder) or not (folder.exists() and any(folder.glob("segment-*"))):
             return
-        disk.rename(folder, staging)
+        disk.rename(folder, staging_folder)
         disk.sync_folder(folder.parent)
     disk.make_folder(folder)
     if not (folder / IDENTITY_FILE).exists():
         identity = make_identity(placement.cluster, placement.group, placement.replica, now_ns=time.time_ns())
-        encoded = encode_identity(msgspec.structs.replace(identity, voter=True))
-        DiskFiles(disk, folder, asyncio.to_thread).replace_file(IDENTITY_FILE, encoded)
-    disk.rename(staging, folder / LOG_FOLDER)
+        identity_bytes = encode_identity(msgspec.structs.replace(identity, voter=True))
+        DiskFiles(disk, folder, asyncio.to_thread).replace_file(IDENTITY_FILE, identity_bytes)
+    disk.rename(staging_folder, folder / LOG_FOLDER)
     disk.sync_folder(folder)
     disk.sync_folder(folder.parent)

@@ -42,7 +42,7 @@ class AdaptiveElectionTimeout:
     """Stretches a follower's election timeout according to recent gaps between its leader's messages."""
 
     def __init__(self, timeout_s_min: float, timeout_s_max: float) -> None:
-        """The arguments give the range of the election timeout when the leader's messages arrive on time."""
+        """Store the range of the election timeout that applies while the leader's messages arrive on time."""
         self._timeout_s_min, self._timeout_s_max = timeout_s_min, timeout_s_max
         self._significant_gap_s = timeout_s_min / GAP_MULTIPLIER
         self._term, self._last_message_s = -1, 0.0
@@ -70,7 +70,10 @@ class AdaptiveElectionTimeout:
 
 
 NO_OP: Final = b"\x01"
-"""The record that PySyncObj appends at the start of a term. Barriers use it too. `apply` never receives it."""
+"""The no-op log record that PySyncObj appends at the start of a term.
+
+Read barriers use it too. The service's `apply` callback never receives it.
+"""
 UNREACHABLE_LIMIT: Final = 1 << 60
 ROLES: Final = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)
 """The Raft roles, indexed by PySyncObj's state numbers."""
@@ -85,17 +88,23 @@ class CoreOwner(Protocol):
         """Send a message that PySyncObj produced to a peer."""
 
     def send_heartbeats(self) -> None:
-        """Send each follower the records that fit its window, or an empty append. Called once per heartbeat period."""
+        """Send each follower the log records that fit its send window, or an empty append message.
+
+        This is called once per heartbeat period.
+        """
 
     @property
     def quorum_index(self) -> int:
         """The highest log index that is durable on a quorum."""
 
     def apply_committed(self) -> None:
-        """Deliver the records that are committed and locally durable."""
+        """Pass the log records that are committed and durable on the local disk to the service."""
 
     def role_changed(self, role: Role) -> None:
-        """Record a role change. This is called in the middle of the change, so listeners must be notified later."""
+        """Record that this replica's Raft role changed.
+
+        This is called in the middle of the change, so listeners must be notified later.
+        """
 
     def on_elected(self) -> None:
         """Prepare for a new term as leader. This is called before the term's no-op is appended or anything is sent."""
@@ -168,7 +177,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         rng: random.Random,
         now: Callable[[], float],
     ) -> None:
-        """`now` must be the same clock that `pysyncobj.syncobj.monotonicTime` reads."""
+        """Set up PySyncObj for this replica. `now` must be the clock that `pysyncobj.syncobj.monotonicTime` reads."""
         self._owner = owner
         self._rng = rng
         self._now = now
@@ -177,7 +186,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         """The factor by which election timeouts are stretched (see `AdaptiveElectionTimeout`)."""
         self._woke_at_s = -inf
         self.wal = wal
-        self.nodes = {other: _PeerNode(other) for other in sorted(others)}
+        self.nodes = {peer: _PeerNode(peer) for peer in sorted(others)}
         self._messenger = _ForwardingTransport(owner)
         super().__init__(
             _PeerNode(replica),
@@ -205,7 +214,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     @property
     def applied_index(self) -> int:
-        """The highest log index delivered to the service."""
+        """The highest log index whose record has been passed to the service to be applied."""
         return int(self._SyncObj__raftLastApplied)
 
     @applied_index.setter
@@ -262,7 +271,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self._woke_at_s = self._now()
 
     def campaign_within(self, seconds: float) -> None:
-        """Make the election timer expire within `seconds`. This never delays it."""
+        """Make the election timer expire within `seconds`. A timer that would expire sooner is left unchanged."""
         self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, self._now() + seconds)
 
     def campaign_at_next_tick(self) -> None:
@@ -296,10 +305,10 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         If the set changes during a campaign, the votes received so far are voided and the candidate must campaign again
         in a new term.
         """
-        others = {self.nodes[peer] for peer in sorted(peers)}
-        if self.role is Role.CANDIDATE and others != self.otherNodes:
+        voter_nodes = {self.nodes[peer] for peer in sorted(peers)}
+        if self.role is Role.CANDIDATE and voter_nodes != self.otherNodes:
             self._SyncObj__votesCount = -UNREACHABLE_LIMIT
-        self._SyncObj__otherNodes = others
+        self._SyncObj__otherNodes = voter_nodes
         for node in self._SyncObj__otherNodes:
             self._SyncObj__raftMatchIndex.setdefault(node, 0)
             self._SyncObj__lastResponseTime.setdefault(node, self._now())
@@ -322,7 +331,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
             self._SyncObj__raftElectionDeadline = due_s
 
     def commit(self, quorum_index: int) -> None:
-        """Commit up to `quorum_index` if the record there belongs to the current term (Raft §5.4.2).
+        """Advance the commit index to `quorum_index` if the record there belongs to the current term (Raft §5.4.2).
 
         This is PySyncObj's commit rule without the cost of a full tick.
         """
@@ -330,7 +339,9 @@ class RaftCore(SyncObj):  # type: ignore[misc]
             self._SyncObj__raftCommitIndex = self._SyncObj__leaderCommitIndex = quorum_index
 
     def is_following(self, peer: str, term: int) -> bool:
-        """Return whether this replica already follows `peer` in `term` and has not been asked to take over."""
+        """Return whether this replica follows `peer` as the leader of `term` and has not been asked to take over from
+        it.
+        """
         return bool(
             term == self._SyncObj__raftCurrentTerm
             and self._SyncObj__raftState == FOLLOWER
@@ -369,7 +380,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
             self._SyncObj__setState(0)
 
     def handle_timeout_now(self, peer: str, term: int) -> None:
-        """Handle the leader's request that this follower campaign immediately."""
+        """Handle the leader's TimeoutNow message, which asks this follower to start an election immediately."""
         if term == self.term and self.leader == peer:
             self.deliver(peer, {"type": "timeout_now", "term": term})
 

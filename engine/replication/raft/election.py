@@ -16,7 +16,7 @@ from engine.replication.raft.voters import VoterRegistry
 from engine.replication.transport.messages import AnyMessage, PreVote, PreVoteRequest
 
 DISCONNECT_TIMEOUT_FRACTION: Final = 0.3
-"""Fraction of an election timeout that a follower waits after the connection to its leader breaks.
+"""Fraction of an election timeout that a follower waits to start a pre-vote after its leader disconnects.
 
 A broken connection usually means that the leader's process has died.
 """
@@ -26,10 +26,10 @@ OLDER_RELEASE_PRIORITY_S: Final = 1.0
 An older leader logs only records that older replicas can read, so the upgrade can still be rolled back.
 """
 BACKLOG_CAMPAIGN_DELAY_S_MAX: Final = 1.0
-"""How long a replica with a large apply backlog delays its campaign in favor of a peer that could serve sooner.
+"""Longest time for which a replica with many unapplied log records delays its election campaign.
 
-The delay is limited because that peer may be missing records and unable to win. If the lagging replica wins, it
-transfers leadership later (see `leadership_transfer`).
+The delay favors a peer that could serve requests sooner. It is limited because that peer may be missing records and
+unable to win. If the lagging replica wins, it transfers leadership later (see `leadership_transfer`).
 """
 LONG_AGO_S: Final = -1e18
 
@@ -135,7 +135,7 @@ class Election:
 
     def handle_pre_vote_request(self, peer: str, request: PreVoteRequest) -> PreVote:
         """Return the response to a peer's pre-vote request."""
-        granted = (
+        is_granted = (
             self._may_vote()
             and request.term > self._core.term
             and not self._core.is_leader
@@ -143,7 +143,7 @@ class Election:
             and (request.last_term, request.last_index) >= self._last_record()
             and self._electorate.has_current_voters(peer)
         )
-        return PreVote(self._core.term, request.round, granted)
+        return PreVote(self._core.term, request.round, is_granted)
 
     def handle_pre_vote(self, peer: str, response: PreVote) -> None:
         """Count a pre-vote of the current round, and campaign once a quorum including this replica has granted it."""

@@ -13,7 +13,7 @@ from engine.replication.transport.messages import Ack
 
 
 class MatchedPrefix(NamedTuple):
-    """Records that this log matches the log of `leader` in `term` up to `log_index`."""
+    """States that this follower's log is identical, up to `log_index`, to the log of `leader` in `term`."""
 
     leader: str
     term: int
@@ -21,10 +21,16 @@ class MatchedPrefix(NamedTuple):
 
 
 class AckTracker:
-    """Decides when a follower acknowledges. Acknowledgements are cumulative, so at most one is sent per turn."""
+    """Decides when a follower acknowledges log records to the leader.
+
+    Acknowledgements are cumulative, so at most one is sent per pass of the Raft event loop.
+    """
 
     def __init__(self, learner: Callable[[], bool]) -> None:
-        """`learner()` returns whether this replica is a learner, whose acknowledgements count towards no quorum."""
+        """Start with nothing acknowledged. `learner()` returns whether this replica is a non-voting learner.
+
+        A learner's acknowledgements count towards no quorum.
+        """
         self._learner = learner
         self._matched = MatchedPrefix("", 0, 0)
         self._acknowledged_index = 0
@@ -48,20 +54,23 @@ class AckTracker:
             self._response_due = True
 
     def take_due_ack(self, term: int, durable_index: int) -> tuple[str, Ack] | None:
-        """Return the leader and the `Ack` to send it, if a response is owed or more matched records are durable."""
-        matched = self._matched
-        log_index = min(matched.log_index, durable_index)
-        if matched.term != term or not (self._response_due or log_index > self._acknowledged_index):
+        """Return the leader's id and the acknowledgement to send to it, or None if none is due.
+
+        An acknowledgement is due if a response is owed, or if more of the leader's records have become durable here.
+        """
+        matched_prefix = self._matched
+        log_index = min(matched_prefix.log_index, durable_index)
+        if matched_prefix.term != term or not (self._response_due or log_index > self._acknowledged_index):
             return None
         self._response_due, self._acknowledged_index = False, log_index
-        return matched.leader, Ack(term, log_index + 1, reset=False, success=True, learner=self._learner())
+        return matched_prefix.leader, Ack(term, log_index + 1, reset=False, success=True, learner=self._learner())
 
 
 # Staleness, which a stale read reports to its caller.
 
 
 class StalenessTracker:
-    """Tracks how long ago this replica had applied everything that the leader had committed."""
+    """Tracks how many seconds ago this replica was last up to date with the leader's committed records."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         """Start with unknown staleness. `now` returns monotonic time in seconds."""
@@ -70,11 +79,17 @@ class StalenessTracker:
         self._target: tuple[int, float] | None = None
 
     def would_record(self, at_s: float) -> bool:
-        """Return whether a commit index observed at `at_s` would be recorded. Only one is tracked at a time."""
+        """Return whether `record_commit` would keep a leader's commit index that was observed at time `at_s`.
+
+        Only one commit index is tracked at a time, until this replica has applied it.
+        """
         return self._target is None and at_s > self._fresh_at_s
 
     def record_commit(self, commit_index: int, at_s: float) -> None:
-        """Record that no index above `commit_index` was committed at time `at_s`."""
+        """Note that the group's commit index was at most `commit_index` at time `at_s`.
+
+        After this replica has applied that index, its staleness is measured from `at_s`.
+        """
         if self.would_record(at_s):
             self._target = commit_index, at_s
 
@@ -84,7 +99,9 @@ class StalenessTracker:
             self._fresh_at_s, self._target = self._target[1], None
 
     def age_s(self) -> float | None:
-        """Return the staleness in seconds, or None if this replica has not yet caught up with any leader."""
+        """Return the seconds since this replica was last up to date, or None if it has never caught up with a
+        leader.
+        """
         return None if self._fresh_at_s == -inf else self._now() - self._fresh_at_s
 
 
@@ -98,32 +115,41 @@ class StateHashes:
     """
 
     def __init__(self, pairs_max: int) -> None:
-        """Keep at most `pairs_max` (log index, hash) pairs per side, dropping the oldest first."""
+        """Keep at most `pairs_max` local and `pairs_max` leader (log index, state hash) pairs, dropping the oldest."""
         self._pairs_max = pairs_max
         self._local_hashes: OrderedDict[int, bytes] = OrderedDict()
         self._leader_hashes: OrderedDict[int, bytes] = OrderedDict()
 
     def newest(self) -> tuple[int, bytes]:
-        """Return the newest (log index, hash) for the leader's heartbeats, or (0, b"") if there is none."""
+        """Return this replica's newest (log index, state hash), or (0, b"") if there is none.
+
+        A leader sends this pair in its heartbeats.
+        """
         return next(reversed(self._local_hashes.items())) if self._local_hashes else (0, b"")
 
     def record_local(self, log_index: int, state_hash: bytes) -> None:
-        """Record the local hash at `log_index`. Raises `EngineStopped(HASH_DIVERGED)` if the leader's differs."""
+        """Record this replica's state hash at `log_index`.
+
+        Raises `EngineStopped(HASH_DIVERGED)` if the leader's hash at that index differs.
+        """
         self._keep(self._local_hashes, log_index, state_hash)
-        expected = self._leader_hashes.pop(log_index, None)
-        if expected is not None:
-            _require_equal_hashes(log_index, state_hash, expected)
+        leader_hash = self._leader_hashes.pop(log_index, None)
+        if leader_hash is not None:
+            _require_equal_hashes(log_index, state_hash, leader_hash)
 
     def record_from_leader(self, log_index: int, state_hash: bytes) -> None:
-        """Record the leader's hash at `log_index`. Raises `EngineStopped(HASH_DIVERGED)` if the local one differs."""
-        own = self._local_hashes.get(log_index)
-        if own is not None:
-            _require_equal_hashes(log_index, own, state_hash)
+        """Record the leader's state hash at `log_index`.
+
+        Raises `EngineStopped(HASH_DIVERGED)` if this replica's hash at that index differs.
+        """
+        local_hash = self._local_hashes.get(log_index)
+        if local_hash is not None:
+            _require_equal_hashes(log_index, local_hash, state_hash)
         elif log_index > self.newest()[0]:
             self._keep(self._leader_hashes, log_index, state_hash)
 
     def forget(self) -> None:
-        """Discard all hashes, because a snapshot has replaced the store."""
+        """Discard all recorded state hashes, because a snapshot has replaced the ledger store."""
         self._local_hashes.clear()
         self._leader_hashes.clear()
 

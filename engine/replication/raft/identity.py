@@ -45,9 +45,10 @@ from engine.replication.wal.disk import BytesLike, Disk
 IDENTITY_FILE: Final = "identity"
 IDENTITY_VERSION: Final = 1
 FEATURE_TAGS: Final = (CLOCKS_FEATURE_TAG, VOTERS_FEATURE_TAG, ADDRESSES_FEATURE_TAG, PROGRESS_FEATURE_TAG)
-"""The feature tags that this release advertises in `Hello.boot`, listed from the end of that field backwards.
+"""Tags for the optional replication features that this release advertises in its handshake.
 
-Each release supports all features of earlier releases.
+They are listed in the order in which they appear from the end of the `Hello.boot` field backwards. Each release
+supports all features of earlier releases.
 """
 _FEATURE_SUFFIXES: Final = tuple(accumulate(FEATURE_TAGS, lambda end, word: word + end))
 CHECKSUM_BYTES: Final = 4
@@ -60,9 +61,15 @@ class KnownPeer(msgspec.Struct, array_like=True, frozen=True):
     incarnation: bytes
     made_at_ns: int
     knows: int = 0
-    """How many of `FEATURE_TAGS` the peer last advertised. Older releases neither read nor write this field."""
+    """How many of the optional replication features (`FEATURE_TAGS`) the peer last advertised.
+
+    Older releases neither read nor write this field.
+    """
     format_level: int = 0
-    """The `interface.FORMAT_LEVEL` that the peer last reported. Older releases neither read nor write this field."""
+    """The log format version (`interface.FORMAT_LEVEL`) that the peer last reported.
+
+    Older releases neither read nor write this field.
+    """
 
 
 class SnapshotInstallation(msgspec.Struct, array_like=True, frozen=True):
@@ -100,7 +107,10 @@ class IdentityStorage(Protocol):
 def make_identity(
     cluster: str, group: int, replica: str, *, now_ns: int, replaces: bool = False, nonce: bytes | None = None
 ) -> ReplicaIdentity:
-    """Create the identity of a new data folder, with a random incarnation unless `nonce` is given."""
+    """Create the identity of a replica's new data folder.
+
+    Its incarnation, the id that distinguishes it from the replica's earlier folders, is random unless `nonce` is given.
+    """
     return ReplicaIdentity(cluster, group, replica, nonce or secrets.token_bytes(16), now_ns, replaces=replaces)
 
 
@@ -146,7 +156,10 @@ class Membership:
         blank: Callable[[], bool],
         stop: Callable[[EngineStopped], None],
     ) -> None:
-        """`blank()` returns whether the log never stored a term or a record. `stop` stops the process."""
+        """Start from the replica's stored identity.
+
+        `blank()` returns whether the log never stored a term or a record. `stop` stops the process.
+        """
         self._storage = storage
         self._identity = identity
         self._members = frozenset(members)
@@ -154,10 +167,13 @@ class Membership:
         self._stop = stop
         self._boot = _FEATURE_SUFFIXES[-1]
         self._peer_features: dict[str, bytes] = {}
-        """Per peer, the `boot` field of its last `Hello`, which lists the features that it supports."""
+        """Per peer, the `boot` field of its last handshake message, which lists the features that the peer supports."""
         self._blank_peers: set[str] = set()
         self.provisional_peers: dict[str, Hello] = {}
-        """Replacement peers that are accepted provisionally and are not yet stored in the identity file."""
+        """The handshakes of peers that connected with a replacement data folder that is not yet stored as theirs.
+
+        Until it is stored in the identity file, the peer's previous folder may still return.
+        """
         if len(self._members) == 1 and not identity.voter:
             self._become_voter()
 
@@ -184,7 +200,9 @@ class Membership:
         return self._supports(peer, ADDRESSES_FEATURE_TAG)
 
     def supports_progress_reports(self, peer: str) -> bool:
-        """Return whether the peer supports progress reports."""
+        """Return whether the peer's release supports messages that report how many log records a replica has
+        applied.
+        """
         return self._supports(peer, PROGRESS_FEATURE_TAG)
 
     def is_older_release(self, peer: str) -> bool:
@@ -197,19 +215,22 @@ class Membership:
         return stored_peer is not None and stored_peer.knows < len(FEATURE_TAGS)
 
     def format_level(self, peer: str) -> int:
-        """Return the format level that a peer reported last, or 0 if it never reported one."""
-        known = self._identity.peers.get(peer)
-        return 0 if known is None or self.is_older_release(peer) else known.format_level
+        """Return the log format version that a peer last reported, or 0 if it never reported one."""
+        stored_peer = self._identity.peers.get(peer)
+        return 0 if stored_peer is None or self.is_older_release(peer) else stored_peer.format_level
 
     def note_format_level(self, peer: str, level: int) -> None:
-        """Store a peer's format level, so that new features stay usable if this replica restarts while it is down."""
-        known = self._identity.peers.get(peer)
-        if known is not None and known.format_level != level:
-            peers = {**self._identity.peers, peer: msgspec.structs.replace(known, format_level=level)}
+        """Durably store the log format version that a peer reported.
+
+        New features then stay usable if this replica restarts while the peer is down.
+        """
+        stored_peer = self._identity.peers.get(peer)
+        if stored_peer is not None and stored_peer.format_level != level:
+            peers = {**self._identity.peers, peer: msgspec.structs.replace(stored_peer, format_level=level)}
             self._save(msgspec.structs.replace(self._identity, peers=peers))
 
     def hello(self) -> Hello:
-        """Build the `Hello` that introduces this replica to a peer."""
+        """Build the handshake message that introduces this replica to a peer."""
         identity = self._identity
         return Hello(
             PROTOCOL_VERSION,
@@ -224,9 +245,10 @@ class Membership:
         )
 
     def validate_hello(self, hello: Hello) -> HelloRefusal | None:
-        """Validate a peer's `Hello`, and return a `HelloRefusal` or None.
+        """Validate a peer's handshake message. Return a `HelloRefusal`, or None if the peer may connect.
 
-        An accepted peer's incarnation is stored durably before this returns, unless it is a provisional replacement.
+        The id of an accepted peer's data folder (its incarnation) is stored durably before this returns, unless that
+        folder is a provisionally accepted replacement.
         """
         reason = self._find_mismatch(hello)
         if reason is not None:
@@ -249,7 +271,7 @@ class Membership:
         return None
 
     def confirm_replacement(self, peer: str) -> None:
-        """Durably accept a provisional replacement, so that the peer's previous folder is refused from now on."""
+        """Durably accept a peer's replacement data folder, so that its previous folder is refused from now on."""
         if (hello := self.provisional_peers.pop(peer, None)) is not None:
             self._store_peer(hello)
 
@@ -266,7 +288,7 @@ class Membership:
             )
 
     def promote(self) -> None:
-        """Durably make this learner a voter, after the leader has confirmed that it has all required records."""
+        """Durably turn this non-voting replica into a voter, after the leader has confirmed that it has caught up."""
         if not self._identity.voter:
             self._become_voter()
 
@@ -312,8 +334,8 @@ class Membership:
             self._blank_peers.discard(hello.replica)
             return
         self._blank_peers.add(hello.replica)
-        newborn = len(self._blank_peers) == len(self._members) - 1 and self._blank()
-        if newborn and not self._identity.voter and not self._identity.replaces:
+        is_new_group = len(self._blank_peers) == len(self._members) - 1 and self._blank()
+        if is_new_group and not self._identity.voter and not self._identity.replaces:
             self._become_voter()
 
     def _become_voter(self) -> None:
@@ -325,7 +347,7 @@ class Membership:
 
 
 def _count_features(boot: bytes) -> int:
-    """Return how many of `FEATURE_TAGS` the `boot` field of a `Hello` advertises."""
+    """Return how many optional replication features (`FEATURE_TAGS`) a handshake's `boot` field advertises."""
     return sum(map(boot.endswith, _FEATURE_SUFFIXES))
 
 
@@ -347,7 +369,7 @@ class DiskFiles:
     """Implements `IdentityStorage` and `SnapshotFiles` for one data folder."""
 
     def __init__(self, disk: Disk, folder: Path, run_blocking: RunBlocking) -> None:
-        """`folder` must exist and holds the identity file. Snapshot files are addressed by their full path."""
+        """Access the identity file in `folder`, which must exist. Snapshot files are addressed by their full path."""
         self._disk = disk
         self._folder = folder
         self._run_blocking = run_blocking
@@ -364,16 +386,16 @@ class DiskFiles:
 
     def replace_file(self, name: str, data: bytes) -> None:
         """Replace a file atomically: write a temporary file, sync it, rename it and sync the folder."""
-        new = self._folder / f"{name}.new"
-        if new.name in self._disk.list_names(self._folder):
-            self._disk.remove(new)
-        descriptor = self._disk.open(new, create=True)
+        temporary_path = self._folder / f"{name}.new"
+        if temporary_path.name in self._disk.list_names(self._folder):
+            self._disk.remove(temporary_path)
+        descriptor = self._disk.open(temporary_path, create=True)
         try:
             self._disk.pwrite(descriptor, [data], 0)
             self._disk.sync(descriptor)
         finally:
             self._disk.close(descriptor)
-        self._disk.rename(new, self._folder / name)
+        self._disk.rename(temporary_path, self._folder / name)
         self._disk.sync_folder(self._folder)
 
     def read(self, path: Path, offset: int, size: int) -> bytes:

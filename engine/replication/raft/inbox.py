@@ -29,7 +29,7 @@ from engine.replication.transport.messages import (
 )
 
 UNCONFIRMED_S_MAX: Final = 1e9
-"""The unconfirmed time that a leader reports if no majority has confirmed it yet."""
+"""The time since its last confirmation by a majority that a leader reports if no majority has confirmed it yet."""
 
 
 def _is_from_blank_replica(message: AnyMessage) -> bool:
@@ -45,11 +45,13 @@ class MessageDispatcher:
     """Routes incoming peer messages to the Raft components, one message at a time."""
 
     def __init__(self, components: RaftComponents, freshness: StalenessTracker) -> None:
-        """`freshness` receives the commit indexes that leaders report."""
+        """Set up a handler per Raft message type. `freshness` receives the commit indexes that leaders report."""
         self._components = components
         self.freshness = freshness
         self._followed_at_s: dict[str, float] = {}
-        """Per voter, the latest time at which it is known to have had no later term than this replica."""
+        """Per voting peer, the latest time at which its Raft term is known to have been no higher than this
+        replica's.
+        """
         self._handlers: dict[type, Callable[[str, Any, memoryview], None]] = {
             Append: self._handle_append,
             Ack: self._handle_ack,
@@ -70,7 +72,7 @@ class MessageDispatcher:
         }
 
     def dispatch(self, peer: str, message: AnyMessage, payload: memoryview) -> None:
-        """Handle one message.
+        """Pass one message from a peer replica to the handler for its type.
 
         Raises `FrameRefused` for a corrupt payload, or `EngineStopped` for a safety violation.
         """
@@ -93,9 +95,11 @@ class MessageDispatcher:
 
     def _confirmed_at_s(self) -> float:
         """Return when a majority last confirmed this leader. Another leader may have been elected since then."""
-        followed_s = sorted(self._followed_at_s.get(peer, -inf) for peer in self._components.electorate.other_voters)
-        needed = (len(followed_s) + 1) // 2
-        return followed_s[-needed] if needed else self._components.now()
+        confirmation_times_s = sorted(
+            self._followed_at_s.get(peer, -inf) for peer in self._components.electorate.other_voters
+        )
+        peers_needed = (len(confirmation_times_s) + 1) // 2
+        return confirmation_times_s[-peers_needed] if peers_needed else self._components.now()
 
     def _note_committed(self, commit_index: int, at_s: float) -> None:
         """Pass a commit index to the staleness tracker, if it covers a record of the current term.
@@ -109,7 +113,7 @@ class MessageDispatcher:
                 self.freshness.record_commit(commit_index, at_s)
 
     def _check_provisional_peer(self, peer: str, message: AnyMessage) -> None:
-        """Confirm a provisional replacement before any of its messages can count towards a decision.
+        """Durably accept a peer's replacement data folder before any of its messages can affect an election or commit.
 
         An idle replacement reaches this check too, because it sends a clock request every second.
         """
@@ -137,17 +141,22 @@ class MessageDispatcher:
     def _extends_log(self, peer: str, append: Append) -> bool:
         """Return whether an append comes from the current leader and starts at the end of this log, as most do."""
         wal = self._components.wal
-        fits = append.previous_index == wal.last_index and append.previous_term == wal.last_term
-        return fits and self._components.core.is_following(peer, append.term)
+        starts_at_log_end = append.previous_index == wal.last_index and append.previous_term == wal.last_term
+        return starts_at_log_end and self._components.core.is_following(peer, append.term)
 
     def _filter_and_deliver(self, peer: str, append: Append, records: list[ReceivedRecord]) -> None:
-        """Filter an append that does not simply extend the log, and pass the remainder to PySyncObj."""
-        filtered = self._components.message_filter.filter_append(peer, append, records)
-        self._components.core.deliver(peer, filtered.deliver)
-        if filtered.response is not None and filtered.response.success:
-            self._components.acks.record_match(peer, self._components.core.term, filtered.response.next_index - 1)
-        elif filtered.response is not None:
-            self.reject_append(peer, filtered.response.next_index, reset=filtered.response.reset)
+        """Handle an append message that does not start at the end of this log or comes from a new leader.
+
+        Records that this log already has are removed, and the remainder is passed to PySyncObj.
+        """
+        filtered_append = self._components.message_filter.filter_append(peer, append, records)
+        self._components.core.deliver(peer, filtered_append.deliver)
+        if filtered_append.response is not None and filtered_append.response.success:
+            self._components.acks.record_match(
+                peer, self._components.core.term, filtered_append.response.next_index - 1
+            )
+        elif filtered_append.response is not None:
+            self.reject_append(peer, filtered_append.response.next_index, reset=filtered_append.response.reset)
 
     def _handle_ack(self, peer: str, ack: Ack, _: memoryview) -> None:
         if self._components.message_filter.counts_ack(ack, self._components.core.term):
@@ -174,10 +183,10 @@ class MessageDispatcher:
             self._components.core.handle_timeout_now(peer, message.term)
 
     def _handle_promote(self, peer: str, promote: Promote, _: memoryview) -> None:
-        current = promote.term == self._components.core.term and peer == self._components.core.leader
+        is_from_current_leader = promote.term == self._components.core.term and peer == self._components.core.leader
         electorate = self._components.electorate
         knows_voters = electorate.is_known or not self._components.membership.supports_voter_changes(peer)
-        if current and knows_voters and self._components.wal.durable_index >= promote.index:
+        if is_from_current_leader and knows_voters and self._components.wal.durable_index >= promote.index:
             self._components.membership.promote()
 
     def _handle_snapshot_piece(self, peer: str, piece: SnapshotPiece, payload: memoryview) -> None:
@@ -194,10 +203,10 @@ class MessageDispatcher:
 
     def _handle_snapshot_ack(self, peer: str, ack: SnapshotAck, _: memoryview) -> None:
         if ack.term == self._components.core.term and self._components.core.is_leader:
-            installed = self._components.snapshots_out.handle_ack(peer, ack)
-            if installed is not None:
-                self._components.sender.resume_after_snapshot(peer, installed)
-                self._components.catch_up_retention.track_follower(peer, installed)
+            installed_index = self._components.snapshots_out.handle_ack(peer, ack)
+            if installed_index is not None:
+                self._components.sender.resume_after_snapshot(peer, installed_index)
+                self._components.catch_up_retention.track_follower(peer, installed_index)
 
     def _handle_stale_term(self, _: str, message: StaleTerm, __: memoryview) -> None:
         self._components.core.adopt_term(message.term)

@@ -24,26 +24,32 @@ from engine.replication.transport.transport import Transport
 
 PROGRESS_REPORT_INTERVAL_S: Final = 0.1
 CAUGHT_UP_LAG_S: Final = 0.5
-"""A replica counts as caught up if it has applied everything that was committed this long ago."""
+"""A replica counts as caught up if it has applied every log record that was committed this many seconds ago."""
 SIGNIFICANT_LEAD_RECORDS: Final = 256
-"""A replica that has applied this many more records than another could start serving noticeably sooner."""
+"""A replica that has applied this many more log records than another could start serving noticeably sooner."""
 HEALTH_MESSAGE_CHARACTERS_MAX: Final = 1000
 
 
 class ApplyProgress:
-    """Tracks the apply progress and health of this replica and its peers. Use it only on the event loop."""
+    """Tracks how many log records this replica and its peers have applied, and the health of each replica.
+
+    Use it only on the event loop.
+    """
 
     def __init__(
         self, replica: str, transport: Transport, knows: Callable[[str], bool], now: Callable[[], float]
     ) -> None:
-        """`knows(peer)` returns whether a peer supports `ReplicaProgress`. `now` returns monotonic seconds."""
+        """Start with no progress recorded.
+
+        `knows(peer)` returns whether a peer supports `ReplicaProgress` messages. `now` returns monotonic seconds.
+        """
         self._transport, self._is_supported_by, self._now = transport, knows, now
         self._delivered_index = self._processed_index = self._store_index = 0
         self._last_report, self._next_report_s = ReplicaProgress(0), 0.0
         self._replica, self._health = replica, {replica: ReplicaHealth()}
         self._peers: dict[str, int] = {}
         self.unconfirmed_s: dict[str, float] = {}
-        """Per peer, the `unconfirmed_ms` of its latest progress report, in seconds."""
+        """Per peer, the seconds since a majority last confirmed it as leader, from its latest progress report."""
         self._committed: deque[tuple[float, int]] = deque()
         """Samples of (time, commit index) from the last `CAUGHT_UP_LAG_S` seconds."""
         self._caught_up_index = 0
@@ -52,11 +58,14 @@ class ApplyProgress:
     # This replica's progress.
 
     def begin(self, applied_index: int) -> None:
-        """Reset the progress to the store's applied index, at startup or after installing a snapshot."""
+        """Reset this replica's progress to the store's applied log index, at startup or after installing a snapshot."""
         self._delivered_index = self._processed_index = self._store_index = applied_index
 
     def record_delivered(self, log_index: int, through: int) -> None:
-        """Record that records up to `log_index` were delivered, followed only by no-ops up to `through`."""
+        """Note that the log records up to `log_index` were passed to the service.
+
+        The records after them, up to index `through`, are all Raft no-ops.
+        """
         self._delivered_index, self._processed_index = max(self._delivered_index, log_index), through
 
     def record_applied(self, log_index: int) -> None:
@@ -70,7 +79,9 @@ class ApplyProgress:
 
     @property
     def unapplied(self) -> tuple[int, int] | None:
-        """The pair (last applied index, last delivered index), or None if every delivered record is applied."""
+        """The last log index that the service has applied and the last one passed to it, or None if it has
+        caught up.
+        """
         return (self._store_index, self._delivered_index) if self._store_index < self._delivered_index else None
 
     @property
@@ -83,7 +94,10 @@ class ApplyProgress:
         self._health[self._replica] = trouble
 
     def step(self, commit_index: int) -> None:
-        """Sample the commit index, and report any new progress to the peers. Call this once per tick."""
+        """Sample the commit index, and send the peers this replica's applied index and health if they have changed.
+
+        Call this once per Raft timer tick.
+        """
         now_s = self._now()
         self._committed.append((now_s, commit_index))
         while self._committed[0][0] <= now_s - CAUGHT_UP_LAG_S:
@@ -94,7 +108,7 @@ class ApplyProgress:
                 self.send_report(peer)
 
     def send_report(self, peer: str, unconfirmed_ms: int = 0) -> None:
-        """Send a progress report to a peer, if the peer supports it."""
+        """Send this replica's applied log index and health to a peer, if the peer's release supports such reports."""
         if self._is_supported_by(peer):
             self._transport.send(peer, self._build_report(unconfirmed_ms))
 
@@ -125,38 +139,45 @@ class ApplyProgress:
         return self._peers.get(peer)
 
     def describe_progress(self, peer: str, match_index: int, last_index: int) -> str:
-        """Describe a peer's replication progress, using its applied index until it has acknowledged to this leader."""
+        """Describe how much of the log a peer has, for a status message.
+
+        The peer's applied index is used until the peer has sent this leader an acknowledgement.
+        """
         return f"it has record {match_index or self._peers.get(peer, 0)} of {last_index}"
 
     def can_serve(self, peer: str) -> bool:
-        """Return whether a peer is caught up, or has applied as much as this replica.
+        """Return whether a peer has applied enough log records to serve requests as leader.
 
-        A peer that does not report its progress is assumed to be caught up.
+        It must be caught up, or have applied as many records as this replica. A peer that does not report its progress
+        is assumed to be caught up.
         """
-        applied = self._peers.get(peer)
-        return applied is None or applied >= min(self._caught_up_index, self.applied_index)
+        peer_applied_index = self._peers.get(peer)
+        return peer_applied_index is None or peer_applied_index >= min(self._caught_up_index, self.applied_index)
 
     def is_far_behind(self, peer: str) -> bool:
-        """Return whether a peer has applied so much more that it could serve noticeably sooner than this replica."""
+        """Return whether a peer has applied so many more log records than this replica that it could serve sooner."""
         return self._peers.get(peer, 0) >= self.applied_index + SIGNIFICANT_LEAD_RECORDS
 
 
 SUCCESSOR_LAG_RECORDS_MAX: Final = 256
-"""Maximum number of records that a successor may be missing, because writes pause while it catches up."""
+"""Maximum number of log records that the next leader may be missing, because writes pause while it catches up."""
 SUCCESSOR_SILENCE_S_MAX: Final = 0.3
-"""A follower that has not responded for this long (ten heartbeats) is not chosen as successor."""
+"""A follower that has not responded for this long (ten heartbeats) is not chosen as the next leader."""
 TRANSFER_RETRY_DELAY_S: Final = 1.0
-"""Minimum delay after a failed transfer before writes may be paused for another attempt."""
+"""Minimum delay after a failed leadership transfer before writes may be paused for another attempt."""
 INHERITED_BACKLOG_S_MAX: Final = 0.3
-"""A new leader that has not applied its inherited backlog within this time transfers to a peer that is far ahead."""
+"""Time that a new leader has to apply the log records from before its election.
+
+After this time, it transfers leadership to a peer that has applied far more records, if there is one.
+"""
 APPLY_STALL_S_MAX: Final = 0.2
-"""A leader transfers leadership if it applies nothing for this long while a follower is already past it.
+"""A leader transfers leadership if it applies no log record for this long while a follower is ahead of it.
 
 Load that slows all replicas equally does not trigger this. The time is counted in ticks, so it excludes periods in
 which the process gets no CPU.
 """
 STALL_BACKOFF_WINDOW_S: Final = 600.0
-"""Each transfer for a stalled apply thread within this window doubles the next stall timeout.
+"""Period for which each leadership transfer caused by a stalled apply thread doubles the stall timeout.
 
 Leadership would otherwise rotate endlessly if the workload stalls whichever replica leads.
 """
@@ -165,7 +186,7 @@ log = logging.getLogger(__name__)
 
 
 class LeadershipTransfer:
-    """Chooses a successor and transfers leadership to it. Proposals are refused while `active` is true."""
+    """Chooses a follower and transfers Raft leadership to it. New log records are refused while `active` is true."""
 
     def __init__(
         self,
@@ -178,7 +199,7 @@ class LeadershipTransfer:
         *,
         now: Callable[[], float],
     ) -> None:
-        """`now` returns monotonic time in seconds."""
+        """Start with no leadership transfer in progress. `now` returns monotonic time in seconds."""
         self._core = core
         self._wal = wal
         self._sender = sender
@@ -195,9 +216,11 @@ class LeadershipTransfer:
         self._inherited_backlog: tuple[int, float] | None = None
         """The last log index and the time at this leader's election. Cleared after that index is applied."""
         self._stuck: tuple[int, int] | None = None
-        """The value of `ApplyProgress.unapplied` when this leader last made progress."""
+        """The last applied and last delivered log indexes at the time when this leader last applied a record."""
         self._stuck_s = 0.0
-        """Seconds for which a follower has been past the records that this leader is stalled on."""
+        """Seconds for which this leader has applied no log record while a follower has already applied the waiting
+        ones.
+        """
         self._stall_transfer_times_s: list[float] = []
 
     @property
@@ -206,7 +229,7 @@ class LeadershipTransfer:
         return self._deadline_s is not None
 
     def begin(self, *among: str) -> str:
-        """Start a transfer to the best follower in `among`, or to the best of all followers if `among` is empty.
+        """Start a leadership transfer to the best follower in `among`, or to the best of all if `among` is empty.
 
         Returns the unmet condition if the transfer cannot start yet, and otherwise an empty string. An attempt lasts at
         most `transfer_s_max`. The call has no effect on a follower or during a transfer.
@@ -215,11 +238,13 @@ class LeadershipTransfer:
             return ""
         peer = self._choose_successor(among)
         if peer is None:
-            connected = [replica for replica in among if replica in self._transport.peers()]
-            candidates = " or ".join(f"replica {replica}" for replica in connected or among) or "another replica"
-            return f"{candidates} to {'have a vote' if connected else 'be up'}"
-        if waits_for := self._unmet_condition(peer):
-            return f"replica {peer} to {waits_for}"
+            connected_candidates = [replica for replica in among if replica in self._transport.peers()]
+            candidates = (
+                " or ".join(f"replica {replica}" for replica in connected_candidates or among) or "another replica"
+            )
+            return f"{candidates} to {'have a vote' if connected_candidates else 'be up'}"
+        if unmet_condition := self._unmet_condition(peer):
+            return f"replica {peer} to {unmet_condition}"
         self._deadline_s, self._timeout_now_sent, self._candidates = (
             self._now() + self._settings.transfer_s_max,
             False,
@@ -228,12 +253,14 @@ class LeadershipTransfer:
         return ""
 
     def begin_term(self) -> None:
-        """Reset the state after this replica has been elected."""
+        """Reset the leadership transfer state after this replica has been elected leader."""
         self.end()
         self._inherited_backlog, self._retry_at_s = (self._wal.last_index, self._now()), 0.0
 
     def end(self) -> None:
-        """Cancel any transfer and reset the health checks after a role change."""
+        """Cancel any leadership transfer and reset the leader's health checks, after this replica's Raft role
+        changed.
+        """
         self._deadline_s = self._disk_lag = self._inherited_backlog = self._stuck = None
 
     def step(self) -> None:
@@ -257,7 +284,9 @@ class LeadershipTransfer:
             self._timeout_now_sent = True
 
     def _choose_successor(self, among: tuple[str, ...]) -> str | None:
-        """Return the best successor, preferring a ready follower, then a healthy one, then the longest log."""
+        """Return the best follower to become leader, preferring a ready one, then a healthy one, then the
+        longest log.
+        """
         voters = [peer for peer in self._transport.peers() if self._sender.most_advanced([peer])]
         ranks = {
             peer: (bool(self._unmet_condition(peer)), self._backlog.get_health(peer).severity)
@@ -267,7 +296,7 @@ class LeadershipTransfer:
         return self._sender.most_advanced([peer for peer, rank in ranks.items() if rank == min(ranks.values())])
 
     def _unmet_condition(self, peer: str) -> str:
-        """Return the condition a follower must meet before writes pause for it, or "" if it can take over now."""
+        """Return the condition that a follower must meet before it can become leader, or "" if it can take over now."""
         last_index, match_index = self._wal.last_index, self._sender.followers[peer].match_index
         if self._now() - (self._core.last_response_at_s(peer) or 0.0) > SUCCESSOR_SILENCE_S_MAX:
             return "answer"
@@ -297,7 +326,7 @@ class LeadershipTransfer:
                 log.warning("this leader's disk is behind its followers': handing over")
 
     def _check_inherited_backlog(self) -> None:
-        """Transfer leadership if this replica was elected with a large apply backlog and a peer could serve sooner."""
+        """Transfer leadership if this replica was elected with many unapplied log records and a peer is far ahead."""
         if self._inherited_backlog is None or self._backlog.applied_index >= self._inherited_backlog[0]:
             self._inherited_backlog = None
         elif self._now() - self._inherited_backlog[1] > INHERITED_BACKLOG_S_MAX:

@@ -58,7 +58,7 @@ from engine.replication.transport.transport import Transport
 
 
 class PendingRecord(NamedTuple):
-    """An uncommitted record, with the callback of its proposal or those of the barriers that share it."""
+    """An uncommitted log record, with the callback of its proposal or of the read barriers that wait for it."""
 
     log_index: int
     term: int
@@ -67,10 +67,13 @@ class PendingRecord(NamedTuple):
 
 
 class PendingProposals:
-    """Tracks uncommitted proposals and barriers. Their callbacks run only in `run_callbacks`, at the end of a turn."""
+    """Tracks proposed log records and read barriers until they commit.
+
+    Their callbacks run only in `run_callbacks`, at the end of a pass of the Raft event loop.
+    """
 
     def __init__(self, settings: RaftSettings) -> None:
-        """`settings.proposals_max` and `settings.proposal_bytes_max` limit the number and size of pending records."""
+        """Start empty. `settings.proposals_max` and `settings.proposal_bytes_max` limit the uncommitted records."""
         self._settings = settings
         self._waiting: deque[PendingRecord] = deque()
         self._settled: list[tuple[ProposalCallback, int | None]] = []
@@ -79,11 +82,13 @@ class PendingProposals:
         self._last_barrier_index = 0
 
     def __len__(self) -> int:
-        """Return the number of pending records plus the barriers that are not yet attached to a record."""
+        """Return the number of uncommitted log records plus the read barriers that are not yet attached to a record."""
         return len(self._waiting) + len(self._barriers)
 
     def require_capacity(self, size: int) -> None:
-        """Raise `NotProposed(full=True)` if another record of `size` bytes would exceed the limits."""
+        """Raise `NotProposed(full=True)` if a new record of `size` bytes would exceed the limits on uncommitted
+        records.
+        """
         # `len(self)`, inlined for speed
         if len(self._waiting) + len(self._barriers) >= self._settings.proposals_max:
             raise NotProposed(f"{len(self)} records are waiting for their commit, the most allowed", full=True)
@@ -98,64 +103,77 @@ class PendingProposals:
         self._bytes += size
 
     def add_barrier(self, done: ProposalCallback, last_index: int) -> None:
-        """Register a barrier that was requested while the log ended at `last_index`."""
+        """Register a read barrier that was requested while the log ended at `last_index`."""
         self._barriers.append(done)
         self._last_barrier_index = last_index
 
     @property
     def has_barriers(self) -> bool:
-        """Whether any barrier is not yet attached to a record or to a ReadIndex round."""
+        """Whether any read barrier is still waiting to be attached to a log record or to a Raft ReadIndex round."""
         return bool(self._barriers)
 
     def barriers_need_record(self, last_index: int) -> bool:
-        """Return whether no record has been appended since the latest barrier request."""
+        """Return whether no log record has been appended since the latest read barrier was requested."""
         return last_index <= self._last_barrier_index
 
     def attach_barriers(self, last_index: int, term: int) -> None:
-        """Attach all waiting barriers to the newest record, which must have been appended after their requests."""
+        """Make all waiting read barriers complete when the newest log record commits.
+
+        That record must have been appended after the barriers were requested.
+        """
         if self._barriers:
             self.add(last_index, term, 0, *self._barriers)
             self._barriers.clear()
 
     def take_barriers(self) -> tuple[ProposalCallback, ...]:
-        """Remove and return the waiting barriers, so that a ReadIndex round can serve them."""
+        """Remove and return the callbacks of the waiting read barriers, so that a Raft ReadIndex round can
+        serve them.
+        """
         barriers, self._barriers = tuple(self._barriers), []
         return barriers
 
     def end_barriers(self, callbacks: Iterable[ProposalCallback], log_index: int | None) -> None:
-        """Complete barriers from a ReadIndex round with `log_index`, or with None if the round was cancelled."""
+        """Complete the read barriers of a Raft ReadIndex round with `log_index`, or with None if it was cancelled."""
         self._settled.extend((callback, log_index) for callback in callbacks)
 
     def settle(self, log_index: int, term: int) -> None:
-        """Resolve the pending records up to `log_index`, after the record with this index and term was delivered."""
+        """Resolve the proposals up to `log_index`, after the record with this index and term was passed to the
+        service.
+        """
         while self._waiting and self._waiting[0].log_index <= log_index:
-            waiting = self._waiting.popleft()
-            self._bytes -= waiting.size
-            is_same_record = waiting.log_index == log_index and waiting.term == term
-            for callback in waiting.callbacks:
+            pending_record = self._waiting.popleft()
+            self._bytes -= pending_record.size
+            is_same_record = pending_record.log_index == log_index and pending_record.term == term
+            for callback in pending_record.callbacks:
                 self._settled.append((callback, log_index if is_same_record else None))
 
     def abandon_all(self) -> None:
-        """Resolve everything pending as unknown, because this replica lost leadership or is stopping."""
-        for waiting in self._waiting:
-            self._settled.extend((callback, None) for callback in waiting.callbacks)
+        """Report an unknown outcome for all pending proposals and read barriers.
+
+        Call this if this replica lost leadership or is stopping.
+        """
+        for pending_record in self._waiting:
+            self._settled.extend((callback, None) for callback in pending_record.callbacks)
         self._settled.extend((callback, None) for callback in self._barriers)
         self._waiting.clear()
         self._barriers.clear()
         self._bytes = 0
 
     def run_callbacks(self) -> None:
-        """Run the callbacks of resolved proposals. A callback may propose again."""
+        """Run the callbacks of the proposals whose result is now settled. A callback may propose another log record."""
         while self._settled:
-            settled, self._settled = self._settled, []
-            for callback, log_index in settled:
+            settled_callbacks, self._settled = self._settled, []
+            for callback, log_index in settled_callbacks:
                 callback(log_index)
 
 
 # Delivering records to the service.
 
 DELIVERED_PER_TURN_MAX: Final = 1024
-"""Maximum records delivered per turn, so that a replica keeps handling messages while it catches up."""
+"""Maximum number of log records passed to the service per pass of the Raft event loop.
+
+The limit lets a replica keep handling messages while it catches up.
+"""
 
 
 class RecordDelivery:
@@ -172,14 +190,20 @@ class RecordDelivery:
         apply: ApplyRecord,
         turn_soon: Callable[[], None],
     ) -> None:
-        """`apply` is the service's callback. `pending` and `freshness` are updated as records are delivered."""
+        """Prepare to pass committed log records to the service's `apply` callback.
+
+        `pending` and `freshness` are updated as records are delivered.
+        """
         self._core, self._wal, self._installer = components.core, components.wal, components.installer
         self._backlog = components.backlog
         self._pending, self._freshness, self._apply, self._turn_soon = pending, freshness, apply, turn_soon
         self.paused = False
 
     def advance(self) -> None:
-        """Deliver up to `DELIVERED_PER_TURN_MAX` records, and schedule another turn if more may be ready."""
+        """Pass up to `DELIVERED_PER_TURN_MAX` committed log records to the service.
+
+        Another pass of the Raft event loop is scheduled if more records may be ready.
+        """
         core, wal = self._core, self._wal
         log_index = core.applied_index
         limit = min(core.commit_index, wal.durable_index, log_index + DELIVERED_PER_TURN_MAX)
@@ -228,7 +252,7 @@ def build_log_status(
     `silent_s` maps each peer to the seconds since its last message.
     """
     replica = electorate.replica
-    own = ReplicaStatus(replica, core.role, wal.durable_index, 0.0, trouble=trouble_of(replica))
+    own_status = ReplicaStatus(replica, core.role, wal.durable_index, 0.0, trouble=trouble_of(replica))
     peers = [
         ReplicaStatus(
             peer,
@@ -252,7 +276,7 @@ def build_log_status(
         core.applied_index,
         wal.durable_index,
         wal.log_bytes,
-        (own, *peers),
+        (own_status, *peers),
         electorate.voters.members if electorate.is_known else (),
     )
 
@@ -260,38 +284,47 @@ def build_log_status(
 # Scheduling of turns.
 
 STALL_TICKS: Final = 4
-"""A tick delayed by more than this many intervals means that this process was paused, not that the leader died."""
+"""If a timer tick is late by more than this many intervals, this process was paused.
+
+The leader's silence during such a pause does not mean that the leader died.
+"""
 
 log = logging.getLogger(__name__)
 
 
 class TurnScheduler:
-    """Runs one turn (`advance`) per tick and soon after each request. Requests made before a turn are coalesced."""
+    """Schedules turns, which are passes of the Raft event loop (`advance`).
+
+    A turn runs on each timer tick and soon after each request. Requests made before a turn are coalesced.
+    """
 
     def __init__(
         self, advance: Callable[[], None], stop_process: Callable[[EngineStopped], None], now: Callable[[], float]
     ) -> None:
-        """`now` returns monotonic time in seconds."""
+        """Create a stopped scheduler that calls `advance` for each pass of the Raft event loop.
+
+        `now` returns monotonic time in seconds.
+        """
         self._advance, self._stop_process, self._now = advance, stop_process, now
         self.running = False
-        """Whether turns run. This is true from `begin` until `end` or `halt`."""
+        """Whether the Raft event loop is running. This is true from `begin` until `end` or `halt`."""
         self._halted = self._due = self._tick_is_due = False
         self._turned_at_s = now()
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
-        """Start running requested turns on the current event loop."""
+        """Start running Raft processing passes on the current asyncio event loop whenever they are requested."""
         self._loop = asyncio.get_running_loop()
         self.running = True
 
     def tick(self) -> None:
-        """Mark a tick as due, request a turn, and schedule the next tick."""
+        """Mark Raft's timers as due for a check, request a pass of the Raft event loop, and schedule the next tick."""
         self._timer = self._loop.call_later(TICK_S, self.tick)
         self._tick_is_due = True
         self.request_turn()
 
     def request_turn(self) -> None:
-        """Request a turn, unless one is already scheduled."""
+        """Schedule a pass of the Raft event loop, unless one is already scheduled."""
         if not self._due and self.running:
             self._due = True
             self._loop.call_soon(self._turn)
@@ -301,15 +334,15 @@ class TurnScheduler:
         return self._loop.call_later(seconds, callback, log_index)
 
     def end(self) -> None:
-        """Stop running turns and cancel the tick timer."""
+        """Stop the Raft event loop and cancel its tick timer."""
         self.running = False
         if self._timer is not None:
             self._timer.cancel()
 
     def take_tick(self) -> bool:
-        """Return whether a tick is due, and clear that flag."""
-        due, self._tick_is_due = self._tick_is_due, False
-        return due
+        """Return whether Raft's timers are due for a check, and clear that flag."""
+        is_due, self._tick_is_due = self._tick_is_due, False
+        return is_due
 
     def detect_pause(self) -> bool:
         """Return whether the time since the previous call shows that the process was paused.
@@ -317,9 +350,9 @@ class TurnScheduler:
         Call this once per tick.
         """
         now = self._now()
-        late = now - self._turned_at_s > STALL_TICKS * TICK_S
+        was_paused = now - self._turned_at_s > STALL_TICKS * TICK_S
         self._turned_at_s = now
-        return late
+        return was_paused
 
     def halt(self, stopped: EngineStopped) -> None:
         """Stop all sending, writing and applying, and stop the process. Only the first error is reported."""
@@ -351,7 +384,10 @@ class TurnScheduler:
 
 
 class TransportListener:
-    """Implements `transport.Receiver`. Every event schedules a turn, except acknowledgements that change nothing."""
+    """Receives peer connection events and messages for the Raft log. Implements `transport.Receiver`.
+
+    Every event schedules a pass of the Raft event loop, except acknowledgements that change nothing.
+    """
 
     def __init__(self, components: RaftComponents, inbox: MessageDispatcher, scheduler: TurnScheduler) -> None:
         """Keep the components that transport events are forwarded to."""
@@ -396,7 +432,7 @@ class TransportListener:
         self._scheduler.request_turn()
 
     def drained(self, peer: str) -> None:
-        """Schedule a turn, because the peer's write buffer has room again."""
+        """Schedule a pass of the Raft event loop, because the peer's write buffer has room for more messages."""
         self._scheduler.request_turn()
 
     def received(self, peer: str, message: AnyMessage, payload: memoryview) -> None:
@@ -417,7 +453,10 @@ class TransportListener:
             self._scheduler.request_turn()
 
     def _needs_no_turn(self, peer: str, message: AnyMessage) -> bool:
-        """Return whether the message is an acknowledgement that changes nothing, as the slower follower's often is."""
+        """Return whether a message is an acknowledgement that leaves the leader nothing to commit or send.
+
+        The slower follower's acknowledgements are often of this kind.
+        """
         if not isinstance(message, Ack) or not self._core.is_leader or self._leadership_transfer.active:
             return False
         return self._sender.ack_changes_nothing(peer, message)
@@ -441,7 +480,7 @@ class RaftLog:
         settings: RaftSettings | None = None,
         machine: HostEnvironment | None = None,
     ) -> None:
-        """`folder` belongs to this log alone. No file or socket is opened until `start`."""
+        """Create the Raft log without opening any file or socket until `start`. `folder` belongs to this log alone."""
         self._placement = placement
         self._folder = folder
         self._transport = transport
@@ -461,9 +500,9 @@ class RaftLog:
     # Starting and stopping.
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
-        """Open and validate the log, connect to the peers and start ticking. Raises `EngineStopped`."""
+        """Open and validate the log, connect to the peers and start the Raft timers. Raises `EngineStopped`."""
         library.monotonicTime = self._now
-        booted = open_log(
+        opened_log = open_log(
             self._placement,
             self._folder,
             applied_index,
@@ -471,13 +510,13 @@ class RaftLog:
             machine=self._machine,
             stop=self._scheduler.halt,
         )
-        self._build(booted, apply)
+        self._build(opened_log, apply)
         self._built = True
         self._core.restart_at(applied_index)
         self._backlog.begin(applied_index)
         self._wal.on_durable(self._became_durable, self._scheduler.halt)
         self._scheduler.begin()
-        await self._transport.start(self._transport_listener, booted.membership)
+        await self._transport.start(self._transport_listener, opened_log.membership)
         self._scheduler.tick()
 
     async def stop(self) -> None:
@@ -546,7 +585,11 @@ class RaftLog:
         return log_index, term
 
     def barrier(self, done: ProposalCallback) -> None:
-        """Call `done` after a quorum has confirmed this leader and all earlier records have been delivered."""
+        """Request a barrier for a linearizable read.
+
+        `done` is called after a quorum has confirmed this leader and all earlier log records have been passed to the
+        service.
+        """
         self._require_leading()
         self._pending.require_capacity(0)
         self._pending.add_barrier(done, self._wal.last_index)
@@ -576,17 +619,20 @@ class RaftLog:
 
         Once the transfer starts, proposals are refused until a follower takes over or `transfer_s_max` has passed.
         """
-        waits_for = self._leadership_transfer.begin(*among)
+        unmet_condition = self._leadership_transfer.begin(*among)
         self._scheduler.request_turn()
-        return waits_for
+        return unmet_condition
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
-        """Record the store's hash at `log_index`. A leader sends it to its followers, which compare it with theirs."""
+        """Record the ledger state hash at `log_index`.
+
+        A leader sends it to its followers, which compare it with theirs.
+        """
         self._backlog.record_applied(log_index)
         try:
             self._hashes.record_local(log_index, state_hash)
-        except EngineStopped as stopped:
-            self._scheduler.halt(stopped)
+        except EngineStopped as error:
+            self._scheduler.halt(error)
 
     def change_voters(self, wanted: Collection[str]) -> VoterChange:
         """Take the next step of a membership change (see `ReplicatedLog.change_voters`)."""
@@ -648,7 +694,7 @@ class RaftLog:
 
     @property
     def _has_deliverable_records(self) -> bool:
-        """Whether any committed and locally durable record has not been delivered yet."""
+        """Whether any committed and locally durable log record has not been passed to the service yet."""
         core = self._core
         return core.applied_index < min(core.commit_index, self._wal.durable_index)
 
@@ -668,9 +714,10 @@ class RaftLog:
         self._election.after_tick()
 
     def _run_leader_turn(self, is_tick: bool) -> None:
-        """Run a leader's turn, starting with the work that clients are waiting for.
+        """Run the leader's pass of the Raft event loop: commit, deliver, serve reads, and send and sync new records.
 
-        Commits bypass PySyncObj's tick, because a tick costs more than a typical turn.
+        The work that clients are waiting for comes first. Commits bypass PySyncObj's tick, because a tick costs more
+        than a typical pass.
         """
         self._core.commit(self._sender.quorum_index)
         if self._has_deliverable_records:
@@ -687,11 +734,15 @@ class RaftLog:
         self._wal.start_sync()
 
     def _serve_barriers(self) -> None:
-        """Serve waiting barriers with a newer record if there is one, else with ReadIndex, else with a no-op."""
+        """Confirm this replica's leadership for the waiting linearizable reads.
+
+        The reads wait for the commit of a log record that was appended after them, if there is one. Otherwise they use
+        a ReadIndex round. If that is not possible, a no-op record is appended for them.
+        """
         pending, read_index, wal, term = self._pending, self._read_index, self._wal, self._core.term
-        confirmed = read_index.take_confirmed(self._core.applied_index)
-        if confirmed is not None:
-            pending.end_barriers(confirmed.callbacks, confirmed.log_index)
+        confirmed_reads = read_index.take_confirmed(self._core.applied_index)
+        if confirmed_reads is not None:
+            pending.end_barriers(confirmed_reads.callbacks, confirmed_reads.log_index)
         if pending.has_barriers and not pending.barriers_need_record(wal.last_index):
             pending.attach_barriers(wal.last_index, term)
         elif not read_index.can_begin():
@@ -704,7 +755,11 @@ class RaftLog:
             read_index.begin(pending.take_barriers())
 
     def _run_follower_turn(self) -> None:
-        """Run a follower's turn, writing and acknowledging first because the leader is waiting for that."""
+        """Run a follower's pass of the Raft event loop.
+
+        It writes and acknowledges new records before it delivers committed ones, because the leader is waiting for
+        that.
+        """
         self._writes_in_turn = True
         self._wal.start_sync()
         self._writes_in_turn = False
@@ -741,7 +796,7 @@ class RaftLog:
             raise EngineStopped(ExitCode.FAILED, f"the Raft library wants to send {kind!r}: report this as a bug")
 
     def send_heartbeats(self) -> None:
-        """Send every follower its next records or an empty append."""
+        """Send every follower its next log records, or an empty append message as a heartbeat."""
         self._sender.send_heartbeats()
 
     @property
@@ -750,7 +805,7 @@ class RaftLog:
         return self._sender.quorum_index
 
     def apply_committed(self) -> None:
-        """Deliver the records that are committed and locally durable."""
+        """Pass the log records that are committed and durable on the local disk to the service."""
         self._delivery.advance()
 
     def role_changed(self, role: Role) -> None:

@@ -14,7 +14,10 @@ from engine.replication.transport.frames import ReceivedRecord
 from engine.replication.transport.messages import Ack, Append
 
 REJECTION_REPEAT_S: Final = 0.25
-"""Interval at which a rejection is repeated in case it was lost. Pipelined appends share one rejection."""
+"""Interval at which a follower repeats its rejection of the leader's append, in case the rejection was lost.
+
+Pipelined appends share one rejection.
+"""
 
 PySyncObjMessage = dict[str, Any]
 """A message in PySyncObj's dictionary format."""
@@ -25,7 +28,7 @@ class FilteredLogView(Protocol):
 
     @property
     def base_index(self) -> int:
-        """The oldest index whose term is known. All records up to it are committed."""
+        """The oldest log index whose Raft term is still known. All records up to it are committed."""
 
     @property
     def last_index(self) -> int:
@@ -40,7 +43,7 @@ class FilteredLogView(Protocol):
 
 
 class AppendResponse(NamedTuple):
-    """The response to an append: an `Ack` without the term, which is added when it is sent."""
+    """A follower's response to an append message: an `Ack` without the term, which is added when it is sent."""
 
     next_index: int
     reset: bool
@@ -64,14 +67,14 @@ class MessageFilter:
     """Trims or rejects appends, and drops stale acknowledgements and duplicate votes, before PySyncObj sees them."""
 
     def __init__(self, log: FilteredLogView, now: Callable[[], float]) -> None:
-        """`now` returns monotonic time in seconds."""
+        """Start with no remembered rejections or votes. `now` returns monotonic time in seconds."""
         self._log = log
         self._now = now
         self._rejections: dict[str, _Rejection] = {}
         self._voters: set[tuple[int, str]] = set()
 
     def forget(self, peer: str) -> None:
-        """Forget the outstanding rejection for `peer`, after a disconnect or an accepted append."""
+        """Forget that an append message from `peer` was rejected, after a disconnect or an accepted append."""
         self._rejections.pop(peer, None)
 
     def counts_vote(self, peer: str, term: int, current_term: int) -> bool:
@@ -87,18 +90,26 @@ class MessageFilter:
         return ack.term == current_term
 
     def filter_append(self, peer: str, append: Append, records: list[ReceivedRecord]) -> FilteredAppend:
-        """Trim the current leader's `Append` to its new records (flaw 1), or reject it once with a hint (flaw 2)."""
+        """Reduce the leader's append message to the records that this log is missing (PySyncObj flaw 1).
+
+        If the message does not match this log, reject it once with the index to resend from (PySyncObj flaw 2).
+        """
         log = self._log
-        previous = append.previous_index
-        if previous > log.last_index or (previous >= log.base_index and log.term_at(previous) != append.previous_term):
+        previous_index = append.previous_index
+        if previous_index > log.last_index or (
+            previous_index >= log.base_index and log.term_at(previous_index) != append.previous_term
+        ):
             return self._reject(peer, append)
         self._rejections.pop(peer, None)
-        if previous < log.base_index:
+        if previous_index < log.base_index:
             return self._trim_below_base(append, records)
-        return self._trim(append, previous, append.previous_term, records)
+        return self._trim(append, previous_index, append.previous_term, records)
 
     def _trim_below_base(self, append: Append, records: list[ReceivedRecord]) -> FilteredAppend:
-        """Skip the records at or below the log's base, which are committed and must equal the leader's."""
+        """Remove from an append message the records that this log has already discarded.
+
+        Those records are committed, so they must equal the leader's.
+        """
         log = self._log
         skipped_count = log.base_index - append.previous_index
         if len(records) <= skipped_count:
@@ -109,17 +120,17 @@ class MessageFilter:
 
     def _trim(self, append: Append, previous: int, previous_term: int, records: list[ReceivedRecord]) -> FilteredAppend:
         log = self._log
-        last, matching_count = log.last_index, 0
+        last_index, matching_count = log.last_index, 0
         for record in records:
-            if record.log_index > last or log.term_at(record.log_index) != record.term:
+            if record.log_index > last_index or log.term_at(record.log_index) != record.term:
                 break
             previous, previous_term, matching_count = record.log_index, record.term, matching_count + 1
         records = records[matching_count:] if matching_count else records
-        if previous < last and not records:
+        if previous < last_index and not records:
             return self._reduce_to_heartbeat(
                 append, min(append.commit_index, previous), AppendResponse(previous + 1, False, True)
             )
-        if previous < last and previous < log.commit_index:
+        if previous < last_index and previous < log.commit_index:
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED,
                 f"the leader wants to replace record {previous + 1}, but all up to {log.commit_index} are committed "
@@ -144,20 +155,25 @@ class MessageFilter:
         return self._reduce_to_heartbeat(append, commit_index, AppendResponse(hint, reset=True, success=False))
 
     def _find_resend_index(self, previous: int) -> int:
-        """Return the index from which the leader should resend: after this log's end, or the conflicting term's
-        start.
+        """Return the log index from which the leader should resend after a rejected append.
+
+        If this log is too short, that is the index after its end. Otherwise it is the first uncommitted index of the
+        conflicting term.
         """
         log = self._log
         if previous > log.last_index:
             return log.last_index + 1
-        conflicting, hint = log.term_at(previous), previous
+        conflicting_term, hint = log.term_at(previous), previous
         floor = max(log.commit_index, log.base_index) + 1
-        while hint > floor and log.term_at(hint - 1) == conflicting:
+        while hint > floor and log.term_at(hint - 1) == conflicting_term:
             hint -= 1
         return hint
 
     def _reduce_to_heartbeat(self, append: Append, commit_index: int, response: AppendResponse) -> FilteredAppend:
-        """Reduce an append to a heartbeat whose commit index covers only verified records (flaw 3)."""
+        """Replace an append message with a heartbeat that commits only records known to match the leader's log.
+
+        This works around PySyncObj flaw 3.
+        """
         commit_index = max(commit_index, self._log.commit_index)
         return FilteredAppend({"type": "append_entries", "term": append.term, "commit_index": commit_index}, response)
 

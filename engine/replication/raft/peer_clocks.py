@@ -17,7 +17,10 @@ from engine.replication.transport.transport import Transport
 
 CLOCK_POLL_INTERVAL_S: Final = 1.0
 LEADER_CLOCK_POLL_INTERVAL_S: Final = 0.1
-"""Polling interval between a leader and its followers. Reported staleness may be too high by this much."""
+"""Interval at which a leader and its followers poll each other's clocks.
+
+The staleness that a replica reports may be too high by this much.
+"""
 
 
 class PeerClocks:
@@ -32,7 +35,10 @@ class PeerClocks:
         leader: Callable[[], str | None],
         now: Callable[[], float],
     ) -> None:
-        """`clock` is None if clocks are not compared. `knows(peer)` returns whether a peer supports clock messages."""
+        """Prepare to poll the peers' clocks.
+
+        `clock` is None if clocks are not compared. `knows(peer)` returns whether a peer supports clock messages.
+        """
         self._clock, self._transport, self._is_supported_by, self._leader, self._now = (
             clock,
             transport,
@@ -55,13 +61,16 @@ class PeerClocks:
         """
         if self._clock is None or not self._is_supported_by(peer):
             return None
-        asked_ns = max(self._clock.steady_ns(), self._last_request_ns + 1 if unique else 0)
-        self._last_request_ns = max(self._last_request_ns, asked_ns)
-        self._transport.send(peer, ClockRequest(asked_ns))
-        return asked_ns
+        request_time_ns = max(self._clock.steady_ns(), self._last_request_ns + 1 if unique else 0)
+        self._last_request_ns = max(self._last_request_ns, request_time_ns)
+        self._transport.send(peer, ClockRequest(request_time_ns))
+        return request_time_ns
 
     def step(self, *, leads: bool) -> None:
-        """Send the clock requests that are due. Call this once per tick."""
+        """Request the clock readings of the peers whose polling interval has passed.
+
+        Call this once per Raft timer tick.
+        """
         now_s = self._now()
         if now_s < self._next_leader_poll_s:
             return
@@ -73,9 +82,9 @@ class PeerClocks:
                 self.send_request(peer)
 
     def earliest_send_time_s(self, peer: str) -> float:
-        """Return the earliest time at which the message now being read from `peer` can have been current.
+        """Return a lower bound on the monotonic time at which the contents of `peer`'s current message were up to date.
 
-        For a peer without clock messages, the best available estimate is the current time.
+        For a peer that does not support clock messages, the best available estimate is the current time.
         """
         if self._clock is None or not self._is_supported_by(peer):
             return self._now()
@@ -87,7 +96,7 @@ class PeerClocks:
             self._transport.send(peer, ClockResponse(request.asked_ns, *self._clock.reading()))
 
     def handle_response(self, peer: str, response: ClockResponse, unconfirmed_s: float) -> None:
-        """Pass a peer's readings to the service, and update the bound on the age of the peer's messages.
+        """Pass a peer's clock readings to the service, and update the bound on the age of that peer's messages.
 
         For `unconfirmed_s`, see `ReplicaProgress.unconfirmed_ms`.
         """
@@ -107,7 +116,10 @@ class AddressExchange:
     """Exchanges service addresses with peers when they connect."""
 
     def __init__(self, known: KnownAddresses | None, transport: Transport, knows: Callable[[str], bool]) -> None:
-        """`knows(peer)` returns whether a peer supports address announcements."""
+        """Prepare to exchange service addresses.
+
+        `knows(peer)` returns whether a peer supports address announcements.
+        """
         self._addresses, self._transport, self._is_supported_by = known, transport, knows
 
     def announce_to(self, peer: str) -> None:

@@ -27,7 +27,7 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
     """Adapts a `SegmentedLog` to PySyncObj's `Journal` interface. Use it only on the event loop."""
 
     def __init__(self, log: SegmentedLog, commit_index: Callable[[], int] = lambda: 0) -> None:
-        """`commit_index` is used to protect committed records from truncation (see `set_commit_source`)."""
+        """Wrap `log`. `commit_index` is used to protect committed records from truncation (see `set_commit_source`)."""
         self._log, self._index = log, log.index
         self._commit_index = commit_index
 
@@ -42,7 +42,7 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
 
     @property
     def base_index(self) -> int:
-        """The index just before the first retained record. Its term is still known."""
+        """The log index just before the oldest retained record. The Raft term at this index is still known."""
         return self._index.base_index
 
     @property
@@ -66,7 +66,7 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         return self._index.payload_bytes
 
     def term_at(self, log_index: int) -> int:
-        """Return the term of a retained record or of the base."""
+        """Return the Raft term at `log_index`, which may be a retained record or the one just before the oldest."""
         return self._index.term_at(log_index)
 
     def entry_at(self, log_index: int) -> LogEntry:
@@ -78,7 +78,7 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         return self._log.length_at(log_index)
 
     def measure_batch(self, first: int, count_max: int, bytes_max: int) -> tuple[int, int]:
-        """Return the (count, bytes) of the records from `first` onwards that fit the limits.
+        """Return the count and total bytes of the log records from index `first` onwards that fit both limits.
 
         The count is at least 1.
         """
@@ -146,7 +146,10 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         raise EngineStopped(ExitCode.FAILED, "the Raft library wants to clear the log: report this as a bug")
 
     def __getitem__(self, item: int | slice) -> JournalRow | list[JournalRow]:
-        """Return the row or rows at a list position, where position 0 is the base."""
+        """Return PySyncObj's (command, log index, term) tuple for a list position, or a list of them for a slice.
+
+        Position 0 is the record just before the oldest retained one.
+        """
         if item == -1:
             return NO_COMMAND, self._index.last_index, self._index.last_term
         if isinstance(item, slice):
@@ -154,7 +157,7 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         return self._row(item)
 
     def __len__(self) -> int:
-        """Return the number of retained records, plus one for the base."""
+        """Return the number of retained log records, plus one for the placeholder that precedes the oldest of them."""
         return self._index.last_index - self._index.base_index + 1
 
     def _row(self, position: int) -> JournalRow:
@@ -165,7 +168,7 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         """Do nothing. After a restart, the store's applied index serves as the known commit index."""
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
-        """Return the base index, because the commit index is not persisted."""
+        """Return the index just before the oldest retained record, because the real commit index is not persisted."""
         return self._log.base_index
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803

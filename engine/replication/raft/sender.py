@@ -27,23 +27,26 @@ from engine.replication.transport.transport import Transport
 # succession go to all followers at once.
 
 SMALL_RECORD_BYTES_MAX: Final = LOG_RECORD_BYTES_TARGET
-"""Largest record that may go to the fastest followers first.
+"""Size of the largest log record that may be sent to the fastest followers before the others.
 
 A larger record indicates bulk load, so it goes to all followers at once to keep them from lagging.
 """
 DEFERRED_BYTES_MAX: Final = 512 << 10
-"""After this many bytes have been deferred, the next record goes to all followers along with their backlog.
+"""Maximum bytes of log records to hold back from the slower followers before sending them everything.
 
-A heartbeat carries only one append, so the deferred followers would otherwise fall behind.
+A heartbeat carries only one append, so those followers would otherwise fall behind.
 """
 DEFERRAL_S_MAX: Final = 0.01
-"""Longest wait for a commit before a deferred record is sent to the remaining followers."""
+"""Longest wait for the fastest followers to commit a log record before it is also sent to the slower ones."""
 DEFERRAL_S_MIN: Final = 0.002
-"""Shortest wait for a commit before a deferred record is sent to the remaining followers."""
+"""Shortest wait for the fastest followers to commit a log record before it is also sent to the slower ones."""
 DEFERRAL_MULTIPLIER: Final = 3
-"""The deferral lasts this multiple of the average response time, so one stalled disk barely delays a commit."""
+"""A log record is held back from the slower followers for this multiple of the fastest one's average response time.
+
+One stalled disk therefore barely delays a commit.
+"""
 RESPONSE_AVERAGE_RECORDS: Final = 16
-"""Approximate number of records over which the response time is averaged."""
+"""Approximate number of log records over which the fastest follower's response time is averaged."""
 
 
 class FastQuorum:
@@ -58,9 +61,10 @@ class FastQuorum:
         turn_soon: Callable[[], None],
         now: Callable[[], float],
     ) -> None:
-        """`call_later(seconds, callback, log_index)` sets a timer.
+        """Start with no log record held back from the slower followers.
 
-        `schedule_turn` requests a turn to send deferred records.
+        `call_later(seconds, callback, log_index)` sets a timer. `turn_soon` requests a pass of the Raft event loop,
+        which sends the held-back records.
         """
         self.fastest: tuple[str, ...] = ()
         """The fastest followers, just enough to form a quorum with the leader."""
@@ -74,13 +78,13 @@ class FastQuorum:
         """Moving average of the fastest follower's response time, in seconds."""
 
     def set_voters(self, peers: Collection[str]) -> None:
-        """Set the peers that vote together with this replica, and reset their ranking."""
+        """Set the peers that vote together with this replica, and reset their ranking by response speed."""
         self._order = tuple(sorted(peers))
         self._needed = (len(self._order) + 1) // 2
         self.fastest = self._order[: self._needed]
 
     def begin_term(self) -> None:
-        """Clear any deferral that is left from an earlier term."""
+        """Stop holding back log records from the slower followers, because a new Raft term has begun."""
         self._deferred_index = self._ranked_index = 0
 
     def record_ack(self, peer: str, log_index: int, last_index: int) -> None:
@@ -92,13 +96,13 @@ class FastQuorum:
                 self._average_response_s += (response_s - self._average_response_s) / RESPONSE_AVERAGE_RECORDS
             if peer in self.fastest:
                 return
-            self._order = (peer, *(other for other in self._order if other != peer))
+            self._order = (peer, *(voter for voter in self._order if voter != peer))
             self.fastest = self._order[: self._needed]
 
     def defer(self, last_index: int, size: int) -> None:
-        """Defer the record at `last_index` (`size` bytes) for the slower followers, unless too much is deferred.
+        """Briefly hold back the log record at `last_index` (`size` bytes) from the slower followers.
 
-        All earlier records must be committed.
+        The record is not held back if too many bytes already are. All earlier records must be committed.
         """
         if last_index <= self._deferred_index:
             return
@@ -113,7 +117,7 @@ class FastQuorum:
         self._deferral_timer = self._call_later(wait_s, self._end_deferral, last_index)
 
     def is_deferred(self, peer: str, last_index: int) -> bool:
-        """Return whether sending the records up to `last_index` to this follower is currently deferred."""
+        """Return whether the log records up to `last_index` are being held back from this follower as a slower one."""
         return last_index <= self._deferred_index and peer not in self.fastest
 
     def _end_deferral(self, log_index: int) -> None:
@@ -153,17 +157,17 @@ class FollowerState:
         """The commit index most recently sent to the follower."""
         self.learner = False
         self.has_responded = False
-        """Whether the follower has responded as a voter since PySyncObj's last tick."""
+        """Whether the follower has responded as a voting replica since PySyncObj last checked its timers."""
         self.window: deque[InFlightAppend] = deque()
         self.window_bytes = 0
 
     def clear_window(self) -> None:
-        """Clear the window of unacknowledged appends."""
+        """Forget the append messages that were sent to this follower and are not yet acknowledged."""
         self.window.clear()
         self.window_bytes = 0
 
     def record_ack(self, log_index: int) -> None:
-        """Record that the follower has made all records up to `log_index` durable, and free its window."""
+        """Note that the follower has synced all records up to `log_index`, and remove them from its send window."""
         self.match_index = max(self.match_index, log_index)
         while self.window and self.window[0].last_index <= log_index:
             self.window_bytes -= self.window.popleft().size
@@ -184,7 +188,10 @@ class AppendSender:
         precedence: FastQuorum,
         electorate: VoterRegistry,
     ) -> None:
-        """`behind(peer)` is called when a follower needs records that the log has already discarded."""
+        """Prepare to replicate log records to the followers.
+
+        `behind(peer)` is called when a follower needs records that the log has already discarded.
+        """
         self._core = core
         self._wal = wal
         self._transport = transport
@@ -219,7 +226,7 @@ class AppendSender:
             self.followers[peer] = FollowerState(self._wal.last_index + 1)
 
     def connection_changed(self, peer: str) -> None:
-        """Reset a follower's window and match index after it connects or disconnects.
+        """Reset a follower's send window and match index after it connects or disconnects.
 
         Its earlier acknowledgements no longer count, because it may return with a different disk in the same term.
         """
@@ -238,14 +245,14 @@ class AppendSender:
         self._announce_commit()
 
     def send_heartbeats(self) -> None:
-        """Send each follower the next records that fit its window, or an empty append."""
+        """Send each follower the next log records that fit its send window, or an empty append as a heartbeat."""
         state_hash, last_index = self._newest_hash(), self._wal.last_index
         for peer in list(self._transport.peers()):
             if not self._send_next(peer, last_index, state_hash):
                 self._send_append(peer, 0, state_hash)
 
     def send_heartbeat(self, peer: str) -> None:
-        """Send one follower an empty append, which makes it report any later term."""
+        """Send one follower an empty append message, to which it responds with its Raft term if that is higher."""
         self._send_append(peer, 0, (0, b""))
 
     @property
@@ -283,13 +290,16 @@ class AppendSender:
     def update_quorum_index(self) -> None:
         """Recompute `quorum_index` from the durable index of each voter."""
         followers = self.followers
-        copies = [0 if followers[peer].learner else followers[peer].match_index for peer in self._voters]
-        copies.append(self._wal.durable_index)
-        copies.sort(reverse=True)
-        self.quorum_index = copies[len(copies) // 2]
+        durable_indexes = [0 if followers[peer].learner else followers[peer].match_index for peer in self._voters]
+        durable_indexes.append(self._wal.durable_index)
+        durable_indexes.sort(reverse=True)
+        self.quorum_index = durable_indexes[len(durable_indexes) // 2]
 
     def before_tick(self) -> None:
-        """Report recent responses and match indexes to PySyncObj, capping each match at the quorum index."""
+        """Report the followers' recent responses and match indexes to PySyncObj.
+
+        Each match index is capped at the highest log index that is durable on a quorum.
+        """
         for peer, follower in self.followers.items():
             match_index = 0 if follower.learner else follower.match_index
             self._core.set_match_index(peer, min(match_index, self.quorum_index))
@@ -346,30 +356,36 @@ class AppendSender:
         return True
 
     def _promote(self, peer: str, follower: FollowerState) -> None:
-        """Promote a learner that has every committed record, if the latest commit belongs to the current term."""
+        """Make a non-voting follower a voter if it has every committed log record.
+
+        The latest committed record must belong to the current term.
+        """
         commit_index = self._core.commit_index
         if follower.match_index >= commit_index and self._wal.term_at(commit_index) == self._core.term:
             self._electorate.send_voters(peer)
             self._transport.send(peer, Promote(self._core.term, commit_index))
 
     def _send_next(self, peer: str, last_index: int, state_hash: tuple[int, bytes] = (0, b"")) -> bool:
-        """Send one append if the follower needs records and its window has room. Return whether one was sent."""
+        """Send one append message if the follower is missing records and its send window has room.
+
+        Returns whether a message was sent.
+        """
         wal, follower = self._wal, self.followers[peer]
-        first = follower.next_index
-        if first > last_index:
+        first_index = follower.next_index
+        if first_index > last_index:
             return False
-        room = self._settings.window_bytes_max - follower.window_bytes
-        if room <= 0:
+        free_window_bytes = self._settings.window_bytes_max - follower.window_bytes
+        if free_window_bytes <= 0:
             return False
-        if first <= wal.base_index:
+        if first_index <= wal.base_index:
             self._request_snapshot(peer)
             return False
         if not self._transport.writable(peer):
             return False
-        count, size = wal.measure_batch(first, APPEND_RECORDS_MAX, min(APPEND_BYTES_MAX, room))
+        count, size = wal.measure_batch(first_index, APPEND_RECORDS_MAX, min(APPEND_BYTES_MAX, free_window_bytes))
         self._send_append(peer, count, state_hash)
-        follower.next_index = first + count
-        follower.window.append(InFlightAppend(first + count - 1, size))
+        follower.next_index = first_index + count
+        follower.window.append(InFlightAppend(first_index + count - 1, size))
         follower.window_bytes += size
         return True
 
@@ -379,15 +395,17 @@ class AppendSender:
         A follower that needs a snapshot does not have the preceding record, so it will reject the heartbeat.
         """
         wal, core = self._wal, self._core
-        previous = max(self.followers[peer].next_index - 1, wal.base_index)
-        batch = self._load_batch(previous + 1, count)
+        previous_index = max(self.followers[peer].next_index - 1, wal.base_index)
+        batch = self._load_batch(previous_index + 1, count)
         self.followers[peer].sent_commit_index = core.commit_index
         record_fields = (batch.terms, batch.lengths, batch.checksums)
-        message = Append(core.term, core.commit_index, previous, wal.term_at(previous), *record_fields, *state_hash)
+        message = Append(
+            core.term, core.commit_index, previous_index, wal.term_at(previous_index), *record_fields, *state_hash
+        )
         self._transport.send(peer, message, batch.payload)
 
     def _load_batch(self, first: int, count: int) -> AppendBatch:
-        """Return `count` records starting at `first`. The result is cached for followers at the same index."""
+        """Return `count` log records starting at index `first`, cached for other followers that need the same ones."""
         if (first, count) != (self._cached_batch.first, len(self._cached_batch.terms)):
             self._cached_batch = batch = AppendBatch(first, [], [], [], [])
             for log_index in range(first, first + count):

@@ -25,16 +25,19 @@ class RaftSettings(NamedTuple):
     transfer_s_max: float = 0.6
     """Longest time for which a leadership transfer may pause proposals."""
     own_disk_lag_s_max: float = 0.4
-    """A leader transfers leadership if its own disk lags the quorum by this long, because it cannot apply meanwhile."""
+    """A leader transfers leadership if its own disk writes lag behind the quorum's for this many seconds.
+
+    The leader cannot apply a record until that record is on its own disk.
+    """
     window_bytes_max: int = 8 << 20
     """Maximum bytes sent to one follower and not yet acknowledged."""
     proposals_max: int = 8192
-    """Maximum number of uncommitted proposals. A waiting barrier counts as one."""
+    """Maximum number of proposed log records that are not yet committed. A waiting read barrier counts as one."""
     proposal_bytes_max: int = 64 << 20
     cached_bytes_max: int = 16 << 20
     """Bytes of durable records cached in memory, so that slightly lagging followers are served without disk reads."""
     retained_bytes_min: int = 64 << 20
-    """Minimum bytes of log retained even after the store has synced them, for followers that reconnect."""
+    """Minimum bytes of log kept for followers that reconnect, even after the ledger store has synced those records."""
     retained_bytes_max: int = 1 << 30
     """Above this log size, records are no longer retained for a lagging follower, which then needs a snapshot."""
     snapshot_piece_bytes: int = SNAPSHOT_PIECE_BYTES
