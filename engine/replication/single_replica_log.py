@@ -116,7 +116,10 @@ class SingleReplicaLog:
         await asyncio.shield(self._stopping)
 
     def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
-        """Append a record, and call `proposed` after it is durable and delivered. Raises `NotProposed`."""
+        """Append a log record, and call `proposed` after it is synced and passed to the service.
+
+        Raises `NotProposed`.
+        """
         log = self._require_running_log()
         self._check_capacity(log, len(record))
         index = log.append(log.term, record)
@@ -128,7 +131,10 @@ class SingleReplicaLog:
         return index, log.term
 
     def barrier(self, done: ProposalCallback) -> None:
-        """Call `done(index)` after all earlier proposals have been delivered. Raises `NotProposed`."""
+        """Call `done(index)` after all log records proposed so far have been passed to the service.
+
+        Raises `NotProposed`.
+        """
         log = self._require_running_log()
         if not self._in_flight:
             self._loop.call_soon(done, self._commit_index)
@@ -138,7 +144,7 @@ class SingleReplicaLog:
         self._barriers.append((log.last_index, done))
 
     def truncate_below(self, log_index: int) -> None:
-        """Discard the segments that hold no record above `log_index`, which the store has synced."""
+        """Delete the log segment files that hold only records up to `log_index`, whose effects the store has synced."""
         log, index = self._log, min(log_index, self._commit_index)
         if log is not None and log.failure is None and log.frees_segments(index):
             log.discard_through(index)
@@ -152,7 +158,10 @@ class SingleReplicaLog:
         return "another replica, of which this group has none"
 
     def change_voters(self, wanted: Collection[str]) -> VoterChange:
-        """Accept only the current single voter. Raises `MembershipChangeRefused` for any other set."""
+        """Confirm that `wanted` names only this replica as voter.
+
+        Raises `MembershipChangeRefused` for any other set.
+        """
         if set(wanted) == {self._identity.replica}:
             return VoterChange((self._identity.replica,), "")
         reason = f"cluster.yml gave it {self._identity.replica} alone when that was started"
@@ -165,7 +174,7 @@ class SingleReplicaLog:
         replica, log = self._identity.replica, self._log
         if log is None:
             return LogStatus(replica, self._role, None, 0, 0, 0, 0, 0, 0, 0, ())
-        own = ReplicaStatus(replica, self._role, log.durable_index, 0.0)
+        own_status = ReplicaStatus(replica, self._role, log.durable_index, 0.0)
         return LogStatus(
             replica,
             self._role,
@@ -177,7 +186,7 @@ class SingleReplicaLog:
             self._commit_index,
             log.durable_index,
             log.payload_bytes,
-            (own,),
+            (own_status,),
         )
 
     def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
@@ -185,13 +194,15 @@ class SingleReplicaLog:
         self._role_changed.append(changed)
 
     def pause_applying(self) -> None:
-        """Do nothing, because the in-flight limits already bound the records that await delivery."""
+        """Do nothing, because the limits on uncommitted records already bound how many can be waiting for the
+        service.
+        """
 
     def resume_applying(self) -> None:
         """Do nothing, because this log never pauses delivery."""
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
-        """Ignore the hash, because there is no peer to compare it with."""
+        """Ignore the ledger state hash, because there is no peer to compare it with."""
 
     def report_health(self, trouble: ReplicaHealth) -> None:
         """Ignore the health problem, because no other replica could take over."""
@@ -204,7 +215,7 @@ class SingleReplicaLog:
 
     async def _open_log(self) -> SegmentedLog:
         worker = ThreadWorker(self._loop)
-        opening = partial(
+        open_segmented_log = partial(
             SegmentedLog.open,
             self._folder,
             self._identity,
@@ -214,13 +225,16 @@ class SingleReplicaLog:
             cache_bytes=self._limits.cache_bytes,
         )
         try:
-            return await self._loop.run_in_executor(None, opening)
+            return await self._loop.run_in_executor(None, open_segmented_log)
         except BaseException:
             worker.stop()
             raise
 
     async def _replay(self, log: SegmentedLog, applied_index: int) -> None:
-        """Deliver every recovered record after `applied_index`. Without peers, every durable record is committed."""
+        """Pass every recovered log record after `applied_index` to the service.
+
+        Without peers, every durable record is committed.
+        """
         turn_bytes = 0
         for index in range(applied_index + 1, log.last_index + 1):
             entry = log.entry_at(index)
@@ -281,7 +295,9 @@ class SingleReplicaLog:
             self._log.start_sync()
 
     def _commit(self) -> None:
-        """Deliver the newly durable records in order, then complete the barriers that were waiting for them."""
+        """Pass the newly synced log records to the service in order, then complete the read barriers that waited for
+        them.
+        """
         log = self._log
         if log is None or log.failure is not None:
             return
@@ -323,24 +339,27 @@ class SingleReplicaLog:
         self._maintenance_timer = self._loop.call_later(MAINTENANCE_INTERVAL_S, self._run_maintenance)
 
     def _fail(self, failure: EngineStopped) -> None:
-        """Handle a fatal error: report in-flight proposals as unknown, then stop the process."""
+        """Handle a fatal error: report an unknown outcome for all uncommitted proposals, then stop the process."""
         self._running = False
         self._maintenance_timer.cancel()
         self._abandon_pending()
         self._on_fatal_error(failure)
 
     def _abandon_pending(self) -> None:
-        waiting = [proposal.proposed for proposal in self._in_flight] + [done for _, done in self._barriers]
+        pending_callbacks = [proposal.proposed for proposal in self._in_flight] + [done for _, done in self._barriers]
         self._in_flight.clear()
         self._barriers.clear()
         self._in_flight_bytes = 0
         self._drained.set()
-        for callback in waiting:
+        for callback in pending_callbacks:
             callback(None)
 
 
 def _require_log_covers_store(log: SegmentedLog, applied_index: int, folder: Path) -> None:
-    """Raise DATA_MISSING unless the log covers `applied_index`, because a gap would lose acknowledged writes."""
+    """Raise DATA_MISSING unless the log can continue from the last record that the store has applied.
+
+    A gap between the store and the log would lose acknowledged writes.
+    """
     require(
         log.base_index <= applied_index,
         ExitCode.DATA_MISSING,

@@ -17,15 +17,18 @@ JobCallback = Callable[[EngineStopped | None], None]
 WAIT_S_MAX: Final = 60.0
 """How long the event loop may block on the disk, for example to persist a vote, before the disk counts as failed."""
 FAST_JOB_S_MAX: Final = 0.002
-"""A job that finishes within this time counts as fast."""
+"""A disk job, such as a write with its sync, counts as fast if it finishes within this many seconds."""
 SLOW_JOB_S_MIN: Final = 0.01
 """A job that takes at least this long indicates a slow disk rather than a busy CPU."""
 FAST_JOBS_AFTER_SLOW_JOB: Final = 16
-"""Consecutive fast jobs required, at startup or after a slow job, before a job may run on the event loop."""
+"""Number of consecutive fast disk jobs required before one may run on the event loop instead of a thread.
+
+This applies at startup and after a slow job.
+"""
 FAST_JOBS_AFTER_MEDIUM_JOB: Final = 2
-"""Fast jobs required before running inline again after a job that was neither fast nor slow."""
+"""Number of fast disk jobs required before one may run on the event loop again, after a medium-speed job."""
 DISK_IDLE_S_MIN: Final = 0.0005
-"""Minimum idle time of the disk before a job may run inline.
+"""Minimum idle time of the disk before a disk job may run on the event loop instead of the worker thread.
 
 A shorter gap indicates concurrent requests, which the event loop should serve instead of blocking. Requests from a
 single sequential caller arrive further apart.
@@ -60,7 +63,9 @@ class DiskSpeedTracker:
         self._fast_jobs_needed, self._ended_s = FAST_JOBS_AFTER_SLOW_JOB, 0.0
 
     def can_run_inline(self) -> bool:
-        """Return whether recent jobs were fast and the disk is idle."""
+        """Return whether the next small disk job may run on the event loop: recent jobs were fast and the disk
+        is idle.
+        """
         return not self._fast_jobs_needed and time.monotonic() - self._ended_s >= DISK_IDLE_S_MIN
 
     def run(self, job: DiskJob) -> EngineStopped | None:
@@ -72,7 +77,9 @@ class DiskSpeedTracker:
         return failure
 
     def _count_fast_jobs_needed(self, duration_s: float) -> int:
-        """Return how many fast jobs are required before running inline, given the latest job's duration."""
+        """Return how many more disk jobs must be fast before one may run on the event loop, given the latest
+        duration.
+        """
         if duration_s <= FAST_JOB_S_MAX:
             return max(0, self._fast_jobs_needed - 1)
         return max(
@@ -98,7 +105,7 @@ class ThreadWorker:
         self._thread.start()
 
     def submit(self, job: DiskJob, done: JobCallback, *, brief: bool = False) -> None:
-        """Queue a job, or run it inline if it is brief and the disk is fast and idle.
+        """Queue a disk job for the worker thread, or run it right here if it is brief and the disk is fast and idle.
 
         The log bounds the queue: it submits one write batch, one spare segment and one recycling job at a time.
         """
@@ -127,8 +134,8 @@ class ThreadWorker:
             self._thread.join(WAIT_S_MAX)
 
     def _run(self) -> None:
-        while (item := self._jobs.get()) is not None:
-            job, done = item
+        while (queued_job := self._jobs.get()) is not None:
+            job, done = queued_job
             self._finished.put((done, self._disk_speed.run(job)))
             try:
                 self._loop.call_soon_threadsafe(self._deliver)
@@ -138,10 +145,10 @@ class ThreadWorker:
     def _deliver(self) -> None:
         while True:
             try:
-                item = self._finished.get_nowait()
+                job_result = self._finished.get_nowait()
             except queue.Empty:
                 return
-            self._finish(item)
+            self._finish(job_result)
 
     def _finish(self, item: tuple[JobCallback, EngineStopped | None]) -> None:
         done, failure = item
@@ -169,8 +176,8 @@ class ImmediateWorker:
 
     def run_soon(self) -> None:
         """Run the callbacks deferred by `call_soon`."""
-        soon, self._deferred = self._deferred, []
-        for callback in soon:
+        callbacks, self._deferred = self._deferred, []
+        for callback in callbacks:
             callback()
 
     def stop(self) -> None:
@@ -180,8 +187,8 @@ class ImmediateWorker:
 def _run_catching_failure(job: DiskJob) -> EngineStopped | None:
     try:
         job()
-    except EngineStopped as stopped:
-        return stopped
+    except EngineStopped as fatal_error:
+        return fatal_error
     except Exception as error:  # a bug must stop the whole process, not just this thread
         return EngineStopped(ExitCode.FAILED, f"the log's thread failed: {error!r}; report this and start again")
     return None

@@ -13,8 +13,9 @@ USUAL_CALLER_TIMEOUT_S: Final = 15.0
 
 
 def unresponsive_wait_s(allowed_s: float) -> float:
-    """Return how much of a caller's timeout may be spent waiting for unresponsive groups, which may only be slow or
-    starting.
+    """Return how many seconds of a caller's timeout may be spent waiting for groups that do not respond.
+
+    Such groups may only be slow or starting.
     """
     return max(0.0, allowed_s - USUAL_CALLER_TIMEOUT_S) / 2
 

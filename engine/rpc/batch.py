@@ -26,9 +26,9 @@ _BATCH_TAGS: Final = frozenset({_PACKED_TAG, _ATTEMPT_TAG, _SHARED_TAG})
 _LENGTH_DELIMITED: Final = 2
 _VARINT_BITS_MAX: Final = 70
 _SINGLE_RECORD_PREFIX: Final = b"\x12\x80\x01"
-"""The first bytes of a request with a single packed record, as clients and routers encode it.
+"""The protobuf bytes that begin a PostTransfers request with exactly one packed 128-byte transfer record.
 
-The attempt number follows the record.
+Clients and routers encode such a request this way. The attempt number follows the record.
 """
 _SINGLE_RECORD_OFFSET: Final = len(_SINGLE_RECORD_PREFIX)
 _SINGLE_RECORD_REQUEST_BYTES: Final = _SINGLE_RECORD_OFFSET + RECORD_BYTES + 2
@@ -36,28 +36,34 @@ _BYTES: Final = tuple(bytes((byte,)) for byte in range(256))
 _WORD: Final = np.dtype("<u8")
 ATTEMPT_MAX: Final = 65535
 SHARED_BATCH_GRACE_S: Final = 0.05
-"""Minimum time for which the finished items of a shared batch wait for its delayed items."""
+"""Minimum time for which finished transfers wait for delayed ones before a partial response is sent.
+
+This applies to a shared batch, whose transfers are independent of each other.
+"""
 SHARED_BATCH_WAIT_S: Final = 0.25
-"""How long the response to a shared batch waits for its first outcome if a group is unresponsive."""
+"""How long a batch of independent transfers waits for its first outcome if a group is unresponsive."""
 
 
 class Batch(msgspec.Struct, frozen=True):
     """A parsed PostTransfers request: the transfer rows and the request's options."""
 
     words: Words
-    """The transfer rows, shape (n, 16). The array is C-contiguous, aligned, writable and owned by this batch."""
+    """The batch's `n` transfers as 128-byte rows of sixteen 64-bit words, shape (n, 16).
+
+    The array is C-contiguous, aligned, writable and owned by this batch.
+    """
     is_packed: bool
-    """Whether the request was packed, in which case the response is packed too."""
+    """Whether the request sent its transfers as packed 128-byte records, in which case the response is packed too."""
     attempt: int
     faults: list[Fault]
-    """Faults of typed items that could not be converted to rows, by ascending index.
+    """The errors of protobuf transfers that could not be converted to 128-byte rows, by ascending batch index.
 
-    The rows of these items are zero except for the LINKED flag.
+    The rows of these transfers are zero except for the LINKED flag.
     """
     is_shared: bool = False
-    """Whether the items are independent, so that a delayed item must not hold up the response to the others."""
+    """Whether the batch's transfers are independent, so that a delayed one must not hold up the others' response."""
     texts: Texts = {}
-    """The reference texts and descriptions that the rows refer to."""
+    """The text references and descriptions that belong to the batch's transfers."""
 
 
 def read_batch(data: bytes) -> Batch:
@@ -96,9 +102,10 @@ def batch_from_request(request: PostTransfersRequest) -> Batch:
 
 
 def rows_from_packed(packed: bytes | memoryview) -> Words:
-    """Return packed records as writable rows, shape (n, 16), copying only if necessary.
+    """Return packed 128-byte transfer records as a writable array of 64-bit words, shape (n, 16).
 
-    Raises `CallFailed` if there are no records, too many records or a partial record.
+    The bytes are copied only if necessary. Raises `CallFailed` if there are no records, too many records or a partial
+    record.
     """
     size = len(packed)
     records = size // RECORD_BYTES
@@ -122,7 +129,7 @@ def require_count(items: int, field: str) -> None:
 
 
 def clamp_attempt(attempt: int) -> int:
-    """Clamp an attempt number to the valid range. Zero, the value of an absent field, means the first attempt."""
+    """Clamp a request's retry attempt number to the valid range. Zero (an absent field) means the first attempt."""
     if 1 <= attempt <= ATTEMPT_MAX:
         return attempt
     return ATTEMPT_MAX if attempt else 1

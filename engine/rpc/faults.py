@@ -163,7 +163,10 @@ class Logged(StrEnum):
 
 
 class Fault(NamedTuple):
-    """An error that leaves a call or an item without an outcome. `code` is the number of a gRPC status code."""
+    """An error that leaves an RPC, or one item of a batch, without a permanent outcome.
+
+    `code` is the number of a gRPC status code.
+    """
 
     code: int
     reason: str
@@ -243,7 +246,7 @@ def refused(reason: Reason, message: str) -> Fault:
 
 
 def stale_placement(message: str) -> Fault:
-    """Return the fault for a request that was routed with an outdated placement epoch. Nothing was logged."""
+    """Return the fault for a request that was routed with an outdated map of accounts to groups. Nothing was logged."""
     return Fault(ABORTED, Reason.PLACEMENT_STALE, message, retry_after_ms=0)
 
 
@@ -253,7 +256,7 @@ def outcome_unknown(message: str) -> Fault:
 
 
 def after_unknown(fault: Fault) -> Fault:
-    """Adjust a fault for a request whose earlier attempt may have been logged.
+    """Mark a retried request's fault as "outcome unknown", because an earlier attempt may have been logged.
 
     A later attempt cannot prove that nothing was logged, so `logged` becomes "unknown". INVALID_ARGUMENT is unchanged,
     because the earlier attempt was invalid too.
@@ -267,11 +270,14 @@ def after_unknown(fault: Fault) -> Fault:
 
 
 def mark_status_unknown(status: Status) -> bool:
-    """Apply `after_unknown` to an engine status in place, and return whether the status changed."""
+    """Mark an error status in place as "outcome unknown", because an earlier attempt may have been logged.
+
+    Returns whether the status changed. See `after_unknown` for the rules.
+    """
     fault = fault_from_status(status)
-    if fault is None or (adjusted := after_unknown(fault)) == fault:
+    if fault is None or (adjusted_fault := after_unknown(fault)) == fault:
         return False
-    status.CopyFrom(fault_to_status(adjusted))
+    status.CopyFrom(fault_to_status(adjusted_fault))
     return True
 
 
@@ -287,7 +293,7 @@ NOT_FROZEN: Final = refused(
 CALLER_CANCELLED: Final = Fault(
     status_code_number(grpc.StatusCode.CANCELLED), "GIVEN_UP", "the caller stopped waiting for the response"
 )
-"""The fault of a request that its caller cancelled. It is reported to request observers and never sent."""
+"""The fault of a request that its caller cancelled. It is only passed to this server's observers, never sent."""
 INTERNAL_ERROR: Final = outcome_unknown("the server has a bug; retry with the same ids")
 
 
@@ -359,9 +365,9 @@ def _build_error_metadata(fault: Fault) -> dict[str, str]:
 
 
 def _pack_detail(message: ErrorInfo | RetryInfo) -> Any:
-    packed = Any()
-    packed.Pack(message)
-    return packed
+    packed_detail = Any()
+    packed_detail.Pack(message)
+    return packed_detail
 
 
 def _fault_from_error_info(status: Status, info: ErrorInfo) -> Fault:
@@ -391,9 +397,9 @@ def _retry_after_ms(status: Status) -> int | None:
 # timeout.
 
 DEADLINE_MARGIN_FRACTION: Final = 0.2
-"""Fraction of the caller's remaining time that is set aside for sending a fault."""
+"""Fraction of the time until a caller's deadline that the server reserves for sending an error response."""
 DEADLINE_MARGIN_S_MAX: Final = 0.25
-"""Upper bound of the time that is set aside for sending a fault."""
+"""Maximum seconds before a caller's deadline that the server reserves for sending an error response."""
 
 
 def time_to_answer_s(left_s: float) -> float:

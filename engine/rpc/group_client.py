@@ -102,9 +102,9 @@ class LeaderWatch:
     def _check_replicas(self) -> None:
         loop = asyncio.get_running_loop()
         self._check_timer = loop.call_later(LEADER_CHECK_INTERVAL_S, self._check_replicas) if self._waiting else None
-        unresponsive = self._find_unresponsive(loop.time() - REPLICA_UNRESPONSIVE_S)
-        if unresponsive and (self._query_task is None or self._query_task.done()):
-            self._query_task = loop.create_task(self._switch_to_new_leader(unresponsive))
+        unresponsive_addresses = self._find_unresponsive(loop.time() - REPLICA_UNRESPONSIVE_S)
+        if unresponsive_addresses and (self._query_task is None or self._query_task.done()):
+            self._query_task = loop.create_task(self._switch_to_new_leader(unresponsive_addresses))
 
     def _find_unresponsive(self, since_s: float) -> set[str]:
         return {
@@ -114,18 +114,20 @@ class LeaderWatch:
         }
 
     async def _switch_to_new_leader(self, unresponsive: set[str]) -> None:
-        newest = max((claim for claim in await self._collect_claims(unresponsive) if claim.address), default=None)
-        if newest is None or newest.address in unresponsive or newest.address not in self.addresses:
+        newest_claim = max((claim for claim in await self._collect_claims(unresponsive) if claim.address), default=None)
+        if newest_claim is None or newest_claim.address in unresponsive or newest_claim.address not in self.addresses:
             return
-        self._on_new_leader(newest.address)
-        for timeout in [pending for pending, (address, _) in self._waiting.items() if address in unresponsive]:
+        self._on_new_leader(newest_claim.address)
+        for timeout in [
+            pending_timeout for pending_timeout, (address, _) in self._waiting.items() if address in unresponsive
+        ]:
             del self._waiting[timeout]
             timeout.reschedule(0.0)
 
     async def _collect_claims(self, unresponsive: set[str]) -> list[LeaderClaim]:
-        """Collect leader claims from the responsive replicas.
+        """Ask the responsive replicas which replica leads the group, and return their responses.
 
-        Slow replicas are awaited only until the first claim arrives.
+        Slow replicas are awaited only until the first response arrives.
         """
         queries = [
             asyncio.ensure_future(self._query_leader(address))
@@ -133,11 +135,12 @@ class LeaderWatch:
             if address not in unresponsive
         ]
         try:
-            waiting = (await asyncio.wait(queries, timeout=LEADER_QUERY_TIMEOUT_S))[1] if queries else set()
+            pending_queries = (await asyncio.wait(queries, timeout=LEADER_QUERY_TIMEOUT_S))[1] if queries else set()
             while (
-                not (claims := [claim for query in queries if query.done() and (claim := query.result())]) and waiting
+                not (claims := [claim for query in queries if query.done() and (claim := query.result())])
+                and pending_queries
             ):
-                _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+                _, pending_queries = await asyncio.wait(pending_queries, return_when=asyncio.FIRST_COMPLETED)
             return claims
         finally:
             for query in queries:
@@ -145,7 +148,7 @@ class LeaderWatch:
 
 
 def extract_leader_claim(description: DescribeClusterResponse, group: int, address: str) -> LeaderClaim | None:
-    """Extract the leader claim of the replica at `address` from its DescribeCluster response."""
+    """Return the term and leader that the replica at `address` reports in its DescribeCluster response."""
     for section in description.groups:
         if section.group == group:
             addresses = {replica.replica: replica.address for replica in section.replicas}
@@ -227,14 +230,14 @@ The value must exceed `SHARED_BATCH_WAIT_S`.
 _NOT_SENT: Final = re.compile("failed to connect to all addresses.*Connection refused", re.DOTALL)
 """Matches gRPC's error for a call that was never sent because the connection was refused."""
 _OLD_EPOCH: Final = re.compile(r"placement epoch \d+ is old")
-"""Matches the message that groups of all releases return after accounts have moved.
+"""Matches the error message with which a group rejects a request whose accounts have moved to another group.
 
-A cutover that is only pending has another message, because it may still be abandoned.
+All releases use this text. A cutover that is only pending has another message, because it may still be abandoned.
 """
 ATTEMPT_S_MIN: Final = 0.01
 """No new attempt starts with less time left than this, because the attempt would only make the outcome unknown."""
 RETRY_ELSEWHERE_REASONS: Final = frozenset({Reason.NOT_LEADER, Reason.NOT_READY, Reason.STOPPING})
-"""Fault reasons which guarantee that the replica logged nothing.
+"""Fault reasons which guarantee that the replica wrote nothing to its log.
 
 The request may succeed later or on another replica.
 """
@@ -245,7 +248,10 @@ class LeaderResponse(NamedTuple):
 
     data: bytes
     follows_lost_attempt: bool
-    """Whether an earlier attempt may have been logged, regardless of what this response says about its items."""
+    """Whether an earlier attempt at this request got no definite response and may have been logged.
+
+    This holds regardless of what this response says about the request's items.
+    """
 
 
 class GroupClient:
@@ -258,8 +264,9 @@ class GroupClient:
     cluster_id = ""
     """The expected cluster id, if known. No requests are sent to a server that has reported another cluster id."""
     _pending_count, _served_s = 0, 0.0
-    """The number of pending `expect_prompt_response` blocks, and the time at which the latest one finished or the first
-    one started.
+    """The number of pending requests that should be answered quickly, and when the group last made progress on them.
+
+    The time is when the latest `expect_prompt_response` block finished or the first one started.
     """
 
     def __init__(
@@ -300,9 +307,9 @@ class GroupClient:
             {address: open_channel(address, credentials) for address in self.addresses},
         )
         for channel in old_channels.values():
-            retiring = asyncio.get_running_loop().create_task(channel.close(CHANNEL_DRAIN_S_MAX))
-            self._retiring.add(retiring)
-            retiring.add_done_callback(self._retiring.discard)
+            close_task = asyncio.get_running_loop().create_task(channel.close(CHANNEL_DRAIN_S_MAX))
+            self._retiring.add(close_task)
+            close_task.add_done_callback(self._retiring.discard)
 
     async def close(self) -> None:
         """Close every channel."""
@@ -317,12 +324,12 @@ class GroupClient:
 
     def set_replica_addresses(self, replica: str, endpoints: ServedAt) -> None:
         """Record the addresses of a replica. They come from cluster.yml at first, and later from the replica itself."""
-        previous, self._endpoints[replica] = self._endpoints.get(replica), endpoints
+        previous_endpoints, self._endpoints[replica] = self._endpoints.get(replica), endpoints
         if self._links is not None:
             self._links.set_transport_address(endpoints.api, endpoints.link)
         if endpoints.api in self.addresses:
             return
-        old_address = None if previous is None else previous.api
+        old_address = None if previous_endpoints is None else previous_endpoints.api
         new_addresses = [address for address in self.addresses if address != old_address]
         new_addresses.insert(
             self.addresses.index(old_address) if old_address in self.addresses else len(new_addresses), endpoints.api
@@ -334,17 +341,20 @@ class GroupClient:
 
     @property
     def direct_post_addresses(self) -> list[str]:
-        """The addresses on which the replicas accept direct posts from clients while they lead."""
+        """The addresses on which each replica, while it is the leader, accepts posts from clients without a router."""
         return [endpoints.callers for endpoints in self._endpoints.values() if endpoints.callers]
 
     @property
     def is_unresponsive(self) -> bool:
-        """Whether prompt responses are pending and none has arrived for `GROUP_UNRESPONSIVE_S`."""
+        """Whether requests that are normally fast are pending, and none was answered for `GROUP_UNRESPONSIVE_S`."""
         return self._pending_count > 0 and time.monotonic() - self._served_s >= GROUP_UNRESPONSIVE_S
 
     @contextmanager
     def expect_prompt_response(self) -> Iterator[None]:
-        """Mark a block in which a healthy group responds quickly, even if it is waiting for other groups."""
+        """Wrap requests that a healthy group answers quickly, so that `is_unresponsive` can detect a delay.
+
+        A healthy group answers such requests quickly even if it is waiting for other groups.
+        """
         if not self._pending_count:
             self._served_s = time.monotonic()
         self._pending_count += 1
@@ -355,7 +365,7 @@ class GroupClient:
             self._pending_count -= 1
 
     async def call(self, method: str, request: bytes, deadline_s: float, metadata: Metadata = ()) -> bytes:
-        """Send a request like `request`, and return only the response bytes."""
+        """Send a request to the group's leader, retrying until the deadline, and return only the response bytes."""
         return (await self.request(method, request, deadline_s, metadata)).data
 
     async def request(self, method: str, request: bytes, deadline_s: float, metadata: Metadata = ()) -> LeaderResponse:
@@ -393,8 +403,8 @@ class GroupClient:
             except grpc.aio.AioRpcError as error:
                 fault = faults.fault_from_rpc_error(error)
                 is_sent = _NOT_SENT.match(error.details() or "") is None
-            except TransportCallFailed as failed:
-                fault = failed.fault
+            except TransportCallFailed as transport_error:
+                fault = transport_error.fault
             except TimeoutError:  # The replica is unresponsive, and another replica has become leader.
                 may_be_logged = True
                 continue
@@ -508,9 +518,9 @@ class GroupClient:
     def _send(
         self, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata
     ) -> Coroutine[None, None, bytes]:
-        link = None if self._links is None else self._links.get_ready_connection(address, method)
-        if link is not None:
-            return link.call(method, request, timeout_s, metadata)
+        connection = None if self._links is None else self._links.get_ready_connection(address, method)
+        if connection is not None:
+            return connection.call(method, request, timeout_s, metadata)
         return self._send_by_grpc(address, method, request, timeout_s, metadata)
 
     async def _send_by_grpc(
@@ -528,8 +538,7 @@ class GroupClient:
             raise TransportCallFailed(None) from None
 
     async def _verify_cluster(self, address: str, timeout_s: float) -> None:
-        """Check that the server at `address` no longer belongs to another cluster, which would book our posts as its
-        own.
+        """Check that the server at `address` no longer belongs to another cluster, which would book our transfers.
 
         Raises `TransportCallFailed` if the check fails. The request has not been sent in that case.
         """
@@ -551,7 +560,7 @@ class GroupClient:
         self._leader = leader
 
     def update_leader_from_fault(self, fault: Fault) -> None:
-        """Update the leader guess from an item's fault, which may show that the replica is not the leader."""
+        """Update which replica is believed to be the leader, using the fault returned for one item of a batch."""
         if fault.leader in self.addresses:
             self._leader = fault.leader
         elif fault.reason in RETRY_ELSEWHERE_REASONS:
@@ -577,7 +586,7 @@ class GroupClient:
         return False
 
     def _refresh_if_unknown(self, leader: str) -> None:
-        """Refresh the replica addresses in the background if `leader` is an unknown address."""
+        """Refresh the replica addresses in the background if a replica named a leader whose address is unknown here."""
         if leader and leader not in self.addresses and (self._refresh_task is None or self._refresh_task.done()):
             self._refresh_task = asyncio.get_running_loop().create_task(self.refresh_addresses())
 
@@ -617,8 +626,8 @@ def create_group_client(
     if security is None:
         client = factory(section.group, addresses, ReplicaConnectionPool(handshake, {}))
     else:
-        links = ReplicaConnectionPool(handshake, {}, security.client_context)
-        client = factory(section.group, addresses, links, security.channel_credentials)
+        connection_pool = ReplicaConnectionPool(handshake, {}, security.client_context)
+        client = factory(section.group, addresses, connection_pool, security.channel_credentials)
         security.on_renewal.append(client.reconnect)
     client.cluster_id = config.cluster_id
     for replica in section.replicas:
@@ -629,10 +638,10 @@ def create_group_client(
 
 
 def _after_lost_attempt(fault: Fault, *, is_read: bool) -> Fault:
-    """Adjust a fault for a request whose earlier attempt may have been logged.
+    """Mark a retried request's fault as "outcome unknown", because an earlier attempt may have been logged.
 
-    Raises `CallFailed` if the placement is outdated, because the same request would be rejected until its deadline. The
-    caller's own retry is routed with the new placement.
+    Raises `CallFailed` if the request was routed with an outdated account placement, because the same request would be
+    rejected until its deadline. The caller's own retry is routed with the new placement.
     """
     if is_read and fault.reason == Reason.PLACEMENT_STALE:
         return fault
@@ -648,15 +657,16 @@ def _is_retryable(fault: Fault) -> bool:
 # Request metadata that tells a group how a request was routed, and the test for read-only methods.
 
 EPOCH_KEY: Final = "postingengine-placement-epoch"
-"""Metadata key for the placement epoch, in decimal digits, with which a router routed a post or a read across groups.
+"""gRPC metadata key for the version (epoch) of the account placement with which a router routed a request.
 
-A group with a newer epoch responds with ABORTED and PLACEMENT_STALE.
+The value is in decimal digits, and is sent with posts and with reads across groups. A group with a newer epoch responds
+with ABORTED and PLACEMENT_STALE.
 """
 SPLIT_EPOCH_KEY: Final = "split-epoch"
-"""Metadata key that marks a post with rows routed by the directory of split accounts.
+"""gRPC metadata key that marks a post with transfers that the router directed to buckets of split accounts.
 
-The value is the directory's newest epoch in decimal digits. If the group has no bucket for an item, it rejects the item
-with FAILED_PRECONDITION and BUCKET_MISSING before logging anything.
+The value is the newest version (epoch) of the router's directory of split accounts, in decimal digits. If the group has
+no bucket for a transfer, it rejects the transfer with FAILED_PRECONDITION and BUCKET_MISSING before logging anything.
 """
 SNAPSHOT_TIME_KEY: Final = "postingengine-moment"
 """Metadata key for the point in time at which a router reads balances from several groups, in nanoseconds UTC as
@@ -671,5 +681,5 @@ def is_read_only(method: str) -> bool:
 
 
 def epoch_metadata(epoch: int) -> Metadata:
-    """Return the request metadata that carries a placement epoch."""
+    """Return the request metadata that tells a group which version (epoch) of the account placement the router used."""
     return ((EPOCH_KEY, str(epoch)),)

@@ -1,4 +1,4 @@
-"""Converts typed protobuf messages to rows.
+"""Converts protobuf transfers and account commands to the engine's 128-byte rows.
 
 It handles one item at a time, so it suits interactive use and low rates.
 """
@@ -26,13 +26,16 @@ LIMIT_FIELDS: Final = ("payment_max", "day_max", "month_max")
 ZONE_FIELD: Final = "limits_time_zone"
 
 ZoneNumbers: TypeAlias = Mapping[str, int | Fault]
-"""Maps each time zone name in a batch of commands to its number in the group, or to the fault that rejects it."""
+"""Maps each time zone name in a batch of account commands to the number under which the group stores that zone.
+
+A name that cannot be used maps to the fault that rejects it.
+"""
 
 Item = TypeVar("Item")
 
 
 class _UnencodableField(Exception):
-    """Raised when a field of an item cannot be encoded in the fixed-size record."""
+    """Raised when a field of a transfer or account command cannot be encoded in its 128-byte record."""
 
     def __init__(self, reason: Reason, field: str, message: str) -> None:
         super().__init__(message)
@@ -41,25 +44,25 @@ class _UnencodableField(Exception):
 
 
 def transfers_to_rows(transfers: Sequence[Transfer], texts: Texts) -> tuple[Words, list[Fault]]:
-    """Convert transfers to rows, shape (n, 16), and return the faults of transfers that cannot be converted.
+    """Convert `n` protobuf transfers to 128-byte rows, and return the rows with a fault per unconvertible transfer.
 
-    The texts that the rows refer to are added to `texts`.
+    The rows have shape (n, 16). Descriptions and text references are added to `texts`.
     """
     return _items_to_rows(transfers, lambda transfer: _encode_transfer(transfer, texts), _linked_flag)
 
 
 def accounts_to_rows(accounts: Sequence[Account], texts: Texts, zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
-    """Convert accounts to CREATE_ACCOUNT rows, shape (n, 16), and return the faults of accounts that cannot be
-    converted.
+    """Convert `n` protobuf accounts to 128-byte CREATE_ACCOUNT rows, and return them with any conversion faults.
 
-    The texts that the rows refer to are added to `texts`.
+    The rows have shape (n, 16). Descriptions and text references are added to `texts`.
     """
     return _items_to_rows(accounts, lambda account: _encode_account(account, texts, zones), lambda _: 0)
 
 
 def updates_to_rows(updates: Sequence[AccountUpdate], zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
-    """Convert account updates to UPDATE_ACCOUNT rows, shape (n, 16), and return the faults of updates that cannot be
-    converted.
+    """Convert `n` account updates to 128-byte UPDATE_ACCOUNT rows, and return them with any conversion faults.
+
+    The rows have shape (n, 16).
     """
     return _items_to_rows(updates, lambda update: _encode_update(update, zones), lambda _: 0)
 
@@ -81,8 +84,8 @@ def _items_to_rows(
     for index, item in enumerate(items):
         try:
             record = encode_item(item)
-        except _UnencodableField as problem:
-            faults.append(invalid(problem.reason, str(problem), field=problem.field, item=index))
+        except _UnencodableField as error:
+            faults.append(invalid(error.reason, str(error), field=error.field, item=index))
             record = RECORD_STRUCT.pack(
                 NO_ID, NO_ID, NO_ID, 0, 0, NO_ID, NO_ID, 0, 0, 0, 0, 0, 0, fallback_flags(item), 0, 0
             )
@@ -163,7 +166,7 @@ def _encode_update(update: AccountUpdate, zones: ZoneNumbers) -> bytes:
 
 
 def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNumbers) -> bytes:
-    """Add the velocity limits of an account command to its record."""
+    """Return the 128-byte record of an account creation or update with the account's velocity limits added."""
     if not (command.HasField("debit_limits") or command.HasField("credit_limits") or command.limits_time_zone):
         return record
     zone = zones[command.limits_time_zone] if command.limits_time_zone else 0
@@ -186,9 +189,9 @@ def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNum
 
 
 def _linked_flag(transfer: Transfer) -> int:
-    """Return only the LINKED flag of a transfer.
+    """Return the LINKED flag if a transfer has it, or else 0.
 
-    An invalid item keeps this flag, so that its own chain fails with it and neighboring chains do not.
+    An invalid transfer keeps this flag, so that its own chain fails with it and neighboring chains do not.
     """
     return int(Flag.LINKED) if TransferFlag.TRANSFER_FLAG_LINKED in transfer.flags else 0
 
@@ -199,8 +202,8 @@ def _encode_reference(item: Transfer | Account, texts: Texts) -> bytes:
         return reference
     try:
         return register_item_texts(reference, item, texts)
-    except TextRefused as refused:
-        raise _UnencodableField(Reason.TEXT_INVALID, refused.field, str(refused)) from refused
+    except TextRefused as error:
+        raise _UnencodableField(Reason.TEXT_INVALID, error.field, str(error)) from error
 
 
 def _check_name(name: str) -> None:

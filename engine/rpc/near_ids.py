@@ -26,7 +26,10 @@ _NS_PER_MS: Final = 10**6
 
 
 def make_ids(settings: Settings, request: MakeIdsRequest) -> MakeIdsResponse:
-    """Serve one MakeIds call, which takes a few milliseconds per hundred ids. Raises `CallFailed`."""
+    """Generate account ids that are placed in the same group as the account `request.near`.
+
+    This takes a few milliseconds per hundred ids. Raises `CallFailed`.
+    """
     if len(request.near) != ID_BYTES:
         message = f"near has {len(request.near)} bytes; an id has {ID_BYTES}"
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="near"))

@@ -26,7 +26,7 @@ def make_token(arguments: tuple[object, ...], state: tuple[object, ...]) -> str:
 
 
 def read_token(token: str, arguments: tuple[object, ...]) -> list[object]:
-    """Return the state stored in a token.
+    """Return the cursor state stored in a page token, from which a listing resumes.
 
     Raises `CallFailed` (PAGE_TOKEN_INVALID) if the token is malformed or was made for other arguments.
     """

@@ -57,8 +57,10 @@ class VoterChanger:
         if wanted != self._wanted and self._now() < self._locked_until_s:
             reason = f"somebody else is changing the replicas that vote to {', '.join(self._wanted)}"
             raise MembershipChangeRefused(f"{reason}: wait until that has ended, then look at `describe`")
-        if unknown_replicas := [replica for replica in wanted if replica not in self._electorate.configured_replicas]:
-            reason = f"the leader, {self._electorate.replica}, has no replica {', '.join(unknown_replicas)} in its cluster.yml"
+        if unknown_ids := [replica for replica in wanted if replica not in self._electorate.configured_replicas]:
+            reason = (
+                f"the leader, {self._electorate.replica}, has no replica {', '.join(unknown_ids)} in its cluster.yml"
+            )
             raise MembershipChangeRefused(
                 f"{reason}: add it there on every machine, and restart the group's replicas one by one"
             )

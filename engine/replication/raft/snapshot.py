@@ -33,9 +33,12 @@ from engine.replication.transport.transport import Transport
 DISK_CHECK_INTERVAL_S: Final = 1.0
 """Interval between checks that the disk still has room for the current snapshot."""
 FOLLOWER_SILENCE_S_MAX: Final = 60.0
-"""The leader abandons a transfer, and releases its file and retained log, after this long without a response."""
+"""The leader abandons a snapshot transfer after the follower has not responded for this long.
+
+That releases the snapshot file and the log records that were retained for it.
+"""
 TRANSFER_GRACE_S: Final = 60.0
-"""A transfer is not abandoned for log growth until its snapshot is at least this old."""
+"""Minimum age of a snapshot before its transfer may be abandoned because the log has grown too large."""
 SNAPSHOT_RETRY_DELAY_S: Final = 30.0
 """Initial delay before the leader tries another snapshot after a lack of disk space on either side."""
 
@@ -52,7 +55,7 @@ class Snapshot(NamedTuple):
 
     path: Path
     log_index: int
-    """The last log index applied in the snapshot.
+    """The index of the last log record whose effects the snapshot contains.
 
     It is at least the store's synced index at the time of the request.
     """
@@ -76,7 +79,7 @@ class SnapshotStore(Protocol):
         """
 
     async def install(self, path: Path, index: int, term: int) -> None:
-        """Durably replace the store with the verified file. `apply` is not called during the installation."""
+        """Durably replace the ledger store with a verified snapshot file. No log record is applied in the meantime."""
 
     def discard(self, snapshot: Snapshot) -> None:
         """Delete the file of a snapshot that is no longer needed."""
@@ -116,7 +119,7 @@ class SnapshotTransfer:
         self.sent = 0
         self.progressed_at_s = self.responded_at_s = now_s
         self.offered_at_s: float | None = None
-        """When the first piece was sent, or None before that."""
+        """The monotonic time at which the first piece of the snapshot was sent to the follower, or None before that."""
 
 
 class SnapshotSender:
@@ -133,7 +136,10 @@ class SnapshotSender:
         stop: Callable[[EngineStopped], None],
         ready: Callable[[], None],
     ) -> None:
-        """`ready()` is called after a snapshot has been created, to request the turn that starts sending it."""
+        """Start with no snapshot.
+
+        `ready()` is called after a snapshot has been created, so that the Raft event loop starts sending it.
+        """
         self._store = store
         self._files = files
         self._transport = transport
@@ -144,18 +150,24 @@ class SnapshotSender:
         self._snapshot: Snapshot | None = None
         self._creation_task: asyncio.Task[None] | None = None
         self._creation_base_index = 0
-        """The log's base index when the pending snapshot was requested. The snapshot will be at or after this index."""
+        """The index just before the oldest retained log record at the time when the pending snapshot was requested.
+
+        The snapshot will be at or after this index.
+        """
         self._transfers: dict[str, SnapshotTransfer] = {}
         self._next_attempt_s, self._pause_s = 0.0, SNAPSHOT_RETRY_DELAY_S
         """The earliest time for the next snapshot, and the delay to apply after the next abandoned attempt."""
         self._next_disk_check_s = self._made_at_s = 0.0
 
     def start_transfer(self, peer: str, base_index: int) -> None:
-        """Start a transfer to a follower that needs records at or below `base_index`, creating a snapshot if needed."""
-        usable = self._snapshot is not None and self._snapshot.log_index >= base_index
-        if peer not in self._transfers and (usable or self._creation_task is not None):
+        """Start sending a snapshot to a follower that needs discarded log records (up to `base_index`).
+
+        A snapshot is created first if no usable one exists.
+        """
+        has_usable_snapshot = self._snapshot is not None and self._snapshot.log_index >= base_index
+        if peer not in self._transfers and (has_usable_snapshot or self._creation_task is not None):
             self._transfers[peer] = SnapshotTransfer(self._now())
-        elif not usable and self._creation_task is None and self._now() >= self._next_attempt_s:
+        elif not has_usable_snapshot and self._creation_task is None and self._now() >= self._next_attempt_s:
             self._discard()
             self._transfers, self._creation_base_index = {peer: SnapshotTransfer(self._now())}, base_index
             self._creation_task = asyncio.get_running_loop().create_task(self._make())
@@ -183,7 +195,7 @@ class SnapshotSender:
             self.end_term()
 
     def pinned_index(self) -> int | None:
-        """Return the index after which the log must be retained for the current or pending snapshot, or None.
+        """Return the log index after which records must be kept for the current or pending snapshot, or None.
 
         Without this, sustained load would trim the records after each snapshot before the follower could use it.
         """
@@ -192,7 +204,10 @@ class SnapshotSender:
         return None if self._creation_task is None else self._creation_base_index
 
     def send_pieces(self, term: int) -> None:
-        """Fill the send window of every transfer. Call this at the end of a turn."""
+        """Send each follower as many snapshot pieces as its send window allows.
+
+        Call this at the end of each pass of the Raft event loop.
+        """
         for peer, transfer in list(self._transfers.items()):
             if self._snapshot is not None:
                 self._fill_window(peer, transfer, self._snapshot, term)
@@ -215,15 +230,13 @@ class SnapshotSender:
         return None
 
     def connection_changed(self, peer: str) -> None:
-        """Rewind a peer's transfer to the last acknowledged offset, because in-flight pieces are lost on
-        reconnection.
-        """
+        """Rewind a peer's snapshot transfer to the last acknowledged offset, because a reconnection loses pieces."""
         self._next_attempt_s, self._pause_s = 0.0, SNAPSHOT_RETRY_DELAY_S
         if (transfer := self._transfers.get(peer)) is not None:
             transfer.sent = transfer.acknowledged
 
     def end_term(self) -> None:
-        """Cancel all transfers and delete the snapshot, for example after losing leadership.
+        """Cancel all snapshot transfers and delete the snapshot, for example after losing leadership.
 
         A former leader may soon need to install a snapshot itself, which requires that its store is not being copied.
         """
@@ -241,11 +254,11 @@ class SnapshotSender:
     async def _make(self) -> None:
         try:
             snapshot = await self._store.make()
-        except EngineStopped as stopped:
-            if stopped.code is not ExitCode.DISK_FULL:
-                return self._stop(stopped)
+        except EngineStopped as error:
+            if error.code is not ExitCode.DISK_FULL:
+                return self._stop(error)
             followers = " and ".join(self._transfers)
-            log.warning("replica %s waits for a snapshot, for which this one has no room: %s", followers, stopped)
+            log.warning("replica %s waits for a snapshot, for which this one has no room: %s", followers, error)
             self._next_attempt_s = self._now() + SNAPSHOT_RETRY_DELAY_S
             return self._transfers.clear()
         finally:
@@ -315,7 +328,7 @@ class SnapshotReceiver:
         installed: Callable[[int, int], None],
         now: Callable[[], float],
     ) -> None:
-        """Store the callbacks that bracket an installation.
+        """Store the callbacks that run before and after a snapshot is installed.
 
         `begin_install(index, term)` records the installation durably and pauses `apply`, or returns False if the
         snapshot is no longer needed. `installed(index, term)` restarts the log after the snapshot.
@@ -337,7 +350,7 @@ class SnapshotReceiver:
         return self._install_task is not None
 
     def handle_piece(self, piece: SnapshotPiece, payload: memoryview) -> SnapshotAck:
-        """Store one piece and return the acknowledgement. Raises `FrameRefused` if the piece is corrupt."""
+        """Store one piece of a snapshot file and return the acknowledgement. Raises `FrameRefused` if it is corrupt."""
         if crc32c(payload) != piece.checksum or piece.offset + len(payload) > piece.size:
             raise FrameRefused(f"a piece of the snapshot at {piece.index} was damaged on the way")
         self._last_piece_at_s = self._now()
@@ -362,9 +375,9 @@ class SnapshotReceiver:
     # Private methods.
 
     def _collect(self, piece: SnapshotPiece, payload: memoryview) -> None:
-        incoming = IncomingSnapshot(piece.index, piece.index_term, piece.size, piece.digest)
-        if incoming != self._incoming:
-            self._incoming, self._next_offset = incoming, 0
+        incoming_snapshot = IncomingSnapshot(piece.index, piece.index_term, piece.size, piece.digest)
+        if incoming_snapshot != self._incoming:
+            self._incoming, self._next_offset = incoming_snapshot, 0
         if piece.offset != self._next_offset or (not piece.offset and self._is_out_of_space(piece.size)):
             return
         if piece.offset and (reason := self._store.explain_required_cleanup()):
@@ -374,7 +387,7 @@ class SnapshotReceiver:
         self._files.write(self._store.incoming_path(), piece.offset, payload)
         self._next_offset += len(payload)
         if self._next_offset == piece.size:
-            self._install_task = asyncio.get_running_loop().create_task(self._finish(incoming))
+            self._install_task = asyncio.get_running_loop().create_task(self._finish(incoming_snapshot))
 
     def _forget(self) -> None:
         self._incoming, self._next_offset = None, 0
@@ -389,8 +402,8 @@ class SnapshotReceiver:
     async def _finish(self, incoming: IncomingSnapshot) -> None:
         try:
             await self._check_and_install(incoming)
-        except EngineStopped as stopped:
-            self._stop(stopped)
+        except EngineStopped as fatal_error:
+            self._stop(fatal_error)
         except Exception as error:  # the store may be unusable, so stop instead of hanging silently
             message = f"a snapshot could not be installed ({error!r}): check the disk, then restart this replica"
             self._stop(EngineStopped(ExitCode.FAILED, message))
@@ -458,7 +471,10 @@ class SnapshotInstaller:
         return log_index <= wal.last_index and wal.term_at(log_index) == term
 
     def begin(self, log_index: int, term: int) -> bool:
-        """Durably record the start of an installation. Return False if the log has caught up in the meantime."""
+        """Durably record that a snapshot installation is starting.
+
+        Returns False, and records nothing, if the log has caught up in the meantime so that the snapshot is not needed.
+        """
         if self.has_record(log_index, term):
             return False
         self._membership.note_installation(SnapshotInstallation(log_index, term))
@@ -466,7 +482,9 @@ class SnapshotInstaller:
         return True
 
     def finish(self, log_index: int, term: int) -> None:
-        """Restart the log after the snapshot, once the snapshot has durably replaced the store."""
+        """Make the log continue from the snapshot's index and term, after the snapshot has replaced the store
+        on disk.
+        """
         self._wal.restart_at(log_index, term)
         self._core.restart_at(log_index)
         self._hashes.forget()
@@ -481,9 +499,12 @@ class SnapshotInstaller:
 # never catch up.
 
 LOG_GROWTH_FACTOR_MAX: Final = 2
-"""Factor by which the log may grow while a follower catches up. A follower slower than the load loses its retention."""
+"""Factor by which the leader's log may grow while it keeps records for a follower that has installed a snapshot.
+
+If the follower is slower than the load and the log outgrows this limit, the records are no longer kept for it.
+"""
 CATCH_UP_STALL_S_MAX: Final = 20.0
-"""Records are no longer retained for a catching-up follower that makes no progress for this long."""
+"""The leader stops keeping log records for a follower that is catching up if it makes no progress for this long."""
 
 
 class _CatchUpProgress(NamedTuple):
@@ -491,7 +512,9 @@ class _CatchUpProgress(NamedTuple):
 
     match_index: int
     target_index: int
-    """The log index at which the follower counts as caught up and normal retention applies again."""
+    """The log index at which the follower counts as caught up, so that the leader stops keeping extra records
+    for it.
+    """
     log_bytes_max: int
     progressed_at_s: float
 
@@ -520,16 +543,22 @@ class CatchUpRetention:
         self._followers.clear()
 
     def pinned_index(self) -> int | None:
-        """Return the lowest match index of the catching-up followers, after which the log must be retained, or None."""
+        """Return the log index after which records must be kept for followers that are catching up, or None.
+
+        This is the lowest index that any of those followers has acknowledged.
+        """
         self._followers = {
-            peer: updated
+            peer: updated_progress
             for peer, follower in self._followers.items()
-            if (updated := self._refresh_progress(peer, follower)) is not None
+            if (updated_progress := self._refresh_progress(peer, follower)) is not None
         }
         return min((follower.match_index for follower in self._followers.values()), default=None)
 
     def _refresh_progress(self, peer: str, follower: _CatchUpProgress) -> _CatchUpProgress | None:
-        """Return a follower's updated progress, or None if it has caught up, stalled or exceeded the size limit."""
+        """Return the updated progress of a follower that is catching up after a snapshot.
+
+        Returns None if the follower has caught up or stalled, or if the log kept for it has exceeded its size limit.
+        """
         match_index, now_s = self._sender.followers[peer].match_index, self._now()
         if match_index > follower.match_index:
             follower = follower._replace(match_index=match_index, progressed_at_s=now_s)

@@ -30,7 +30,7 @@ class VoterSet(msgspec.Struct, array_like=True, frozen=True):
     """A versioned set of voters, as stored in the `voters` file."""
 
     term: int
-    """The term of the leader that created or reissued this set."""
+    """The Raft term of the leader that created or reissued this set of voting replicas."""
     number: int
     """The number of membership changes so far, or 0 for the group's initial voters."""
     members: tuple[str, ...]
@@ -87,8 +87,9 @@ class VoterRegistry:
         named: Collection[str],
         term: Callable[[], int],
     ) -> None:
-        """`voters` comes from `read_voters`, `named` lists the replicas in cluster.yml, and `term()` is the
-        local term.
+        """Start from the stored set of voting replicas (`voters`, from `read_voters`).
+
+        `named` lists the replicas in cluster.yml, and `term()` returns this replica's Raft term.
         """
         self._storage, self._membership, self._transport, self._term = storage, membership, transport, term
         self._voters, self.configured_replicas = voters, tuple(sorted(named))
@@ -108,7 +109,7 @@ class VoterRegistry:
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this replica is in the voter set and is not a learner."""
+        """Whether this replica may stand for election: it is in the voter set and is not a non-voting learner."""
         return self._membership.voter and self.replica in self.voters.members
 
     @property
@@ -120,7 +121,7 @@ class VoterRegistry:
 
     @property
     def has_older_voter(self) -> bool:
-        """Whether a voter of an older release without membership changes is connected."""
+        """Whether any connected voter runs an older release that does not support membership changes."""
         peers = self._transport.peers()
         return any(voter in peers and not self._membership.supports_voter_changes(voter) for voter in self.other_voters)
 
@@ -133,8 +134,9 @@ class VoterRegistry:
         self._listeners.append(changed)
 
     def begin_term(self) -> None:
-        """Reissue a changed voter set after an election, to supersede sets that earlier leaders only partly
-        distributed.
+        """After an election, reissue the voter set under the new term if the group's voters have ever changed.
+
+        This supersedes sets that earlier leaders distributed only partly.
         """
         if self.voters.number:
             self.reissue()
@@ -176,7 +178,10 @@ class VoterRegistry:
             self.send_voters(peer)
 
     def forget(self, peer: str) -> None:
-        """Discard a peer's report after it connects or disconnects, because it may return with a different folder."""
+        """Forget which voter set a peer reported, after it connects or disconnects.
+
+        The peer may return with a different data folder.
+        """
         self._peer_reports.pop(peer, None)
 
     def has_current_voters(self, candidate: str) -> bool:
@@ -193,6 +198,8 @@ class VoterRegistry:
     @property
     def is_settled(self) -> bool:
         """Whether a majority has confirmed the current voter set in this replica's term."""
-        term, age = self._term(), self.voters.version
-        agreed = [voter for voter in self.other_voters if self._peer_reports.get(voter) == _PeerVoterReport(age, term)]
-        return age[0] == term and self.is_majority(len(agreed) + 1)
+        term, version = self._term(), self.voters.version
+        confirming_voters = [
+            voter for voter in self.other_voters if self._peer_reports.get(voter) == _PeerVoterReport(version, term)
+        ]
+        return version[0] == term and self.is_majority(len(confirming_voters) + 1)

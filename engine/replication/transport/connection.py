@@ -39,13 +39,13 @@ class ConnectionOwner(Protocol):
         """Handle a newly opened socket."""
 
     def on_handshake(self, connection: "PeerConnection", message: AnyMessage) -> None:
-        """Handle a frame that arrived before the peer was accepted, which should be its `Hello`."""
+        """Handle a message that arrived before the peer was accepted, which should be its `Hello` handshake."""
 
     def received(self, connection: "PeerConnection", message: AnyMessage, payload: memoryview) -> None:
         """Handle a frame from an accepted peer."""
 
     def drained(self, connection: "PeerConnection") -> None:
-        """Handle a write buffer that has room again."""
+        """Handle the event that a connection's write buffer, which was full, has room again."""
 
     def refused(self, connection: "PeerConnection", reason: str) -> None:
         """Report that the connection is being closed because of `reason`."""
@@ -80,14 +80,14 @@ class PeerConnection(asyncio.BufferedProtocol):
     # Callbacks from asyncio.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Configure the new socket and notify the owner."""
+        """Configure the new socket and notify the transport that owns this connection."""
         self._socket = cast(asyncio.Transport, transport)
         self.last_received_at_s = self._now()
         self._socket.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self._owner.on_opened(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Discard unsent frames and notify the owner."""
+        """Discard unsent frames and notify the transport that the socket has closed."""
         self._closing = True
         self._outgoing.clear()
         self._owner.on_closed(self)
@@ -97,7 +97,7 @@ class PeerConnection(asyncio.BufferedProtocol):
         self.paused = True
 
     def resume_writing(self) -> None:
-        """Mark the connection as writable again and notify the owner."""
+        """Mark the connection as writable again and notify the transport that owns it."""
         self.paused = False
         self._owner.drained(self)
 
@@ -118,8 +118,8 @@ class PeerConnection(asyncio.BufferedProtocol):
                 self._parse_frames()
             else:
                 self._fill_large(nbytes)
-        except FrameRefused as refused:
-            self.refuse(f"{refused}; {UNKNOWN_PEER_ADVICE if self.peer is None else CORRUPT_FRAME_ADVICE}")
+        except FrameRefused as error:
+            self.refuse(f"{error}; {UNKNOWN_PEER_ADVICE if self.peer is None else CORRUPT_FRAME_ADVICE}")
 
     # Methods that the transport calls.
 
@@ -222,16 +222,16 @@ class PeerConnection(asyncio.BufferedProtocol):
 
 def join_small_buffers(buffers: list[Buffer]) -> list[Buffer]:
     """Concatenate adjacent small buffers, because copying them is cheaper than writing each separately."""
-    result: list[Buffer] = []
-    small: list[Buffer] = []
+    joined_buffers: list[Buffer] = []
+    small_buffers: list[Buffer] = []
     for buffer in buffers:
         if len(buffer) < JOIN_BYTES_MAX:
-            small.append(buffer)
+            small_buffers.append(buffer)
             continue
-        if small:
-            result.append(b"".join(small))
-            small.clear()
-        result.append(buffer)
-    if small:
-        result.append(b"".join(small))
-    return result
+        if small_buffers:
+            joined_buffers.append(b"".join(small_buffers))
+            small_buffers.clear()
+        joined_buffers.append(buffer)
+    if small_buffers:
+        joined_buffers.append(b"".join(small_buffers))
+    return joined_buffers

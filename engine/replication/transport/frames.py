@@ -32,7 +32,7 @@ SNAPSHOT_PIECE_BYTES: Final = 256 << 10
 HEADER_BYTES_MAX: Final = 60_000
 FRAME_BYTES_MAX: Final = APPEND_BYTES_MAX + LOG_RECORD_BYTES_MAX + HEADER_BYTES_MAX
 HELLO_BYTES_MAX: Final = 2048
-"""Maximum frame size before the handshake, which limits the memory that an unknown peer can consume."""
+"""Maximum size of a frame received before the handshake, which limits the memory that an unknown peer can use."""
 
 
 class FrameRefused(ValueError):
@@ -100,7 +100,10 @@ def decode_frame(frame: Buffer, length_max: int = FRAME_BYTES_MAX) -> tuple[AnyM
 
 
 def split_records(append: Append, payload: memoryview) -> list[ReceivedRecord]:
-    """Split an append's payload into records. Raises `FrameRefused` if a length or checksum does not match."""
+    """Split the payload of an `Append` message into log records.
+
+    Raises `FrameRefused` if a length or checksum does not match.
+    """
     if not len(append.lengths) == len(append.terms) == len(append.checksums) <= APPEND_RECORDS_MAX:
         raise FrameRefused("an append does not describe its records")
     if sum(append.lengths) != len(payload):

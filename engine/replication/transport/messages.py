@@ -8,17 +8,26 @@ PROTOCOL_VERSION: Final = 1
 """The peer protocol version. Other versions are refused, so a release that raises it must support both."""
 HELLO_TEXT_MAX: Final = 256
 CLOCKS_FEATURE_TAG: Final = b"clk1"
-"""Feature tag at the end of `Hello.boot`, which shows that the sender supports `ClockRequest`.
+"""Tag at the end of the handshake's `boot` field, which shows that the sender supports `ClockRequest` messages.
 
 Older releases close the connection on an unknown message or field. `boot` is the only part of a `Hello` that they do
 not inspect, so features are advertised there.
 """
 VOTERS_FEATURE_TAG: Final = b"vot1"
-"""Feature tag for `VoterAnnouncement`. It precedes the clock tag in `Hello.boot`."""
+"""Handshake tag that shows that the sender supports `VoterAnnouncement` messages.
+
+It precedes the clock tag in `Hello.boot`.
+"""
 ADDRESSES_FEATURE_TAG: Final = b"adr1"
-"""Feature tag for `AddressAnnouncement`. It precedes the voter tag in `Hello.boot`."""
+"""Handshake tag that shows that the sender supports `AddressAnnouncement` messages.
+
+It precedes the voter tag in `Hello.boot`.
+"""
 PROGRESS_FEATURE_TAG: Final = b"apl1"
-"""Feature tag for `ReplicaProgress`. It fills `Hello.boot`, so later features must add fields to that message."""
+"""Handshake tag that shows that the sender supports `ReplicaProgress` messages.
+
+It takes the last free bytes of `Hello.boot`, so later features must add fields to `ReplicaProgress` instead.
+"""
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 Text = Annotated[str, msgspec.Meta(max_length=HELLO_TEXT_MAX)]
@@ -44,15 +53,18 @@ class Hello(Message, tag=1):
     made_at_ns: Count
     """When the data folder was created, by its machine's clock. A replacement must be newer than its predecessor."""
     boot: Nonce
-    """The sender's feature tags (see `CLOCKS_FEATURE_TAG`). Older releases fill the unused part with random bytes."""
+    """Tags for the optional protocol features that the sender supports (see `CLOCKS_FEATURE_TAG`).
+
+    Older releases fill the unused part of this 16-byte field with random bytes.
+    """
     replaces: bool
-    """Whether an operator created this folder to replace a lost one with the same replica name."""
+    """Whether an operator created the sender's data folder to replace a lost one with the same replica name."""
     blank: bool
-    """Whether the sender has never stored a term or a record."""
+    """Whether the sender's log is brand new, meaning that it has never stored a Raft term or a log record."""
 
 
 class HelloRefusal(Message, tag=2):
-    """The response to a rejected `Hello`. `incarnation` echoes the value from that `Hello`."""
+    """The response to a rejected handshake (`Hello`). `incarnation` echoes the data folder id from that handshake."""
 
     reason: Text
     incarnation: Nonce
@@ -90,7 +102,9 @@ class Ack(Message, tag=5):
     reset: bool
     success: bool
     learner: bool
-    """Whether the sender is a learner, whose acknowledgements control the send window but count towards no quorum."""
+    """Whether the sender is a non-voting learner, whose acknowledgements pace the leader but count towards no
+    quorum.
+    """
 
 
 class StaleTerm(Message, tag=6):
@@ -160,7 +174,10 @@ class SnapshotPiece(Message, tag=13):
 
 
 class SnapshotAck(Message, tag=14):
-    """A follower's request for the snapshot bytes at `offset`. `installed` ends the transfer."""
+    """A follower's acknowledgement of a snapshot piece, which names the next byte `offset` that it needs.
+
+    If `installed` is true, the follower has the snapshot's contents and the transfer ends.
+    """
 
     term: Count
     index: Count
@@ -209,14 +226,17 @@ class ReplicaProgress(Message, tag=19, forbid_unknown_fields=False):
     log_index: Count
     grade: Count = 0
     trouble: str = ""
-    """The message of the sender's `interface.ReplicaHealth`, whose severity is in `grade`."""
+    """The description of the sender's health problem (`interface.ReplicaHealth`), whose severity is in `grade`."""
     unconfirmed_ms: Count = 0
     """Milliseconds since a majority last confirmed the sending leader, during which another leader may have existed.
 
     A leader sends this just before a `ClockResponse` if it and the receiver do not form a majority.
     """
     format_level: Count = 0
-    """The sender's `interface.FORMAT_LEVEL`. Earlier releases neither send nor read it."""
+    """The log format version that the sender can apply (`interface.FORMAT_LEVEL`).
+
+    Earlier releases neither send nor read it.
+    """
 
 
 AnyMessage = (

@@ -25,7 +25,7 @@ DIAL_S_MAX: Final = 1.0
 DIAL_PAUSE_S: Final = 0.05
 DIAL_PAUSE_REFUSED_S: Final = 1.0
 REVERSE_DIAL_DELAY_S: Final = 2.0
-"""How long the replica with the lesser id waits before each of its own attempts to connect."""
+"""Delay before each attempt to connect to a peer with a greater replica id, which normally connects first."""
 PING_INTERVAL_S: Final = 0.5
 SILENCE_S_MAX: Final = 3.0
 """A connection that receives nothing for this long is closed, even if TCP still considers it open."""
@@ -84,7 +84,7 @@ class Handshake(Protocol):
         """Return a refusal if the sender of `hello` must not connect, or None to accept it."""
 
     def refused(self, peer: str, refusal: HelloRefusal) -> None:
-        """Handle a peer's refusal of this replica."""
+        """Handle a peer's rejection of this replica's handshake."""
 
 
 class Transport(Protocol):
@@ -106,7 +106,7 @@ class Transport(Protocol):
         """Abort any connection to a peer. One of the two sides will reconnect."""
 
     def flush(self) -> None:
-        """Send all queued messages. Call this at the end of a turn."""
+        """Send all queued messages. Call this at the end of each pass of the Raft event loop."""
 
     async def stop(self) -> None:
         """Close the listener and all connections. Idempotent."""
@@ -122,9 +122,10 @@ class AsyncioTransport:
         bind: PeerAddress | None = None,
         security: PeerSecurity | None = None,
     ) -> None:
-        """`addresses` is a live mapping of all replicas in the group, including this one.
+        """Create the transport without opening any socket.
 
-        `bind` overrides the address on which this replica listens.
+        `addresses` is a live mapping of all replicas in the group, including this one. `bind` overrides the address on
+        which this replica listens.
         """
         self.replica = replica
         self._addresses = addresses
@@ -219,9 +220,9 @@ class AsyncioTransport:
         return self._accept(connection, message.replica)
 
     def received(self, connection: PeerConnection, message: AnyMessage, payload: memoryview) -> None:
-        """Pass an accepted peer's message to the receiver.
+        """Pass a message from an accepted peer to the Raft log.
 
-        A refusal can still arrive here, because the connecting side validates the handshake last.
+        A handshake refusal can still arrive here, because the connecting side validates the handshake last.
         """
         if connection.peer is None or isinstance(message, Ping):
             return
@@ -283,10 +284,10 @@ class AsyncioTransport:
             self._receiver.disconnected(peer)
 
     def _accept(self, connection: PeerConnection, peer: str) -> None:
-        previous = self._connections.get(peer)
-        if previous is not None:
-            previous.abort()
-            self._forget(previous)  # do not reconnect, or the two sides would replace connections endlessly
+        previous_connection = self._connections.get(peer)
+        if previous_connection is not None:
+            previous_connection.abort()
+            self._forget(previous_connection)  # do not reconnect, or the two sides would replace connections endlessly
         self._pending_handshakes.discard(connection)
         if connection.dialled is None:
             connection.send_now(self._handshake.hello())

@@ -81,29 +81,29 @@ class Disk:
 
     def pread(self, descriptor: int, length: int, offset: int) -> bytes:
         """Read `length` bytes at `offset`, or fewer at the end of the file."""
-        parts: list[bytes] = []
+        chunks: list[bytes] = []
         try:
-            while length > 0 and (part := os.pread(descriptor, length, offset)):
-                parts.append(part)
-                length, offset = length - len(part), offset + len(part)
+            while length > 0 and (chunk := os.pread(descriptor, length, offset)):
+                chunks.append(chunk)
+                length, offset = length - len(chunk), offset + len(chunk)
         except OSError as error:
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED, f"the disk cannot read the log ({error.strerror}); replace this replica's disk"
             ) from error
-        return parts[0] if len(parts) == 1 else b"".join(parts)
+        return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def pwrite(self, descriptor: int, buffers: Sequence[BytesLike], offset: int) -> None:
         """Write all buffers consecutively, starting at `offset`."""
         for first in range(0, len(buffers), BUFFERS_PER_WRITE_MAX):
-            part = buffers[first : first + BUFFERS_PER_WRITE_MAX]
-            expected = sum(map(len, part))
+            buffer_slice = buffers[first : first + BUFFERS_PER_WRITE_MAX]
+            expected_bytes = sum(map(len, buffer_slice))
             try:
-                written = os.pwritev(descriptor, part, offset)
-                if written != expected:
-                    _write_remaining(descriptor, b"".join(part)[written:], offset + written)
+                written_bytes = os.pwritev(descriptor, buffer_slice, offset)
+                if written_bytes != expected_bytes:
+                    _write_remaining(descriptor, b"".join(buffer_slice)[written_bytes:], offset + written_bytes)
             except OSError as error:
                 raise _build_fatal_error(error, "the disk refused a write to the log") from error
-            offset += expected
+            offset += expected_bytes
 
     def sync(self, descriptor: int) -> None:
         """Make the file's contents and size durable. Raises SYNC_FAILED on any error."""
@@ -138,15 +138,17 @@ class Disk:
             raise _build_fatal_error(error, f"cannot remove {path}") from error
 
     def random_u32(self) -> int:
-        """Return an unpredictable 32-bit number for the log's salt (see `segment_format`)."""
+        """Return an unpredictable 32-bit number, which salts the checksums of the log's records (see
+        `segment_format`).
+        """
         return secrets.randbits(32)
 
 
 def _write_remaining(descriptor: int, remaining: bytes, offset: int) -> None:
     """Write the bytes that remain after a short write."""
     while remaining:
-        written = os.pwrite(descriptor, remaining, offset)
-        remaining, offset = remaining[written:], offset + written
+        written_bytes = os.pwrite(descriptor, remaining, offset)
+        remaining, offset = remaining[written_bytes:], offset + written_bytes
 
 
 def _build_fatal_error(error: OSError, action: str) -> EngineStopped:

@@ -59,14 +59,14 @@ CHUNK_ENTRIES: Final = 1 << 14
 
 
 class _IndexChunk:
-    """The positions and lengths of up to `CHUNK_ENTRIES` consecutive log entries."""
+    """The disk positions and payload lengths of up to `CHUNK_ENTRIES` consecutive log entries."""
 
     __slots__ = ("lengths", "payload_bytes", "positions")
 
     def __init__(self) -> None:
         self.positions, self.lengths = array("Q"), array("I")
         self.payload_bytes = 0
-        """The total payload size of the chunk's entries that are still retained."""
+        """The total payload bytes of the log entries in this chunk of the index that have not been discarded."""
 
 
 class EntryIndex:
@@ -89,7 +89,10 @@ class EntryIndex:
         """The highest retained index, or the base index if the log is empty."""
         self._chunks = [_IndexChunk()]
         self._first_slot_index = base_index + 1
-        """The log index of the first slot of the first chunk. That entry may already be discarded."""
+        """The log index that corresponds to the first array element of the first chunk.
+
+        The entry with that index may already be discarded.
+        """
         self._run_starts: list[int] = []
         self._run_terms: list[int] = []
         self.payload_bytes = 0
@@ -120,7 +123,10 @@ class EntryIndex:
         return index
 
     def locate(self, index: int) -> tuple[int, int]:
-        """Return an entry's (header position, payload length). Raises IndexError if it is not retained."""
+        """Return a log entry's (disk position of its header, payload length).
+
+        Raises IndexError if it is not retained.
+        """
         if not self.base_index < index <= self.last_index:
             raise IndexError(f"log index {index} is not held: the log has {self.first_index} to {self.last_index}")
         number, slot = divmod(index - self._first_slot_index, self._chunk_entries)
@@ -128,7 +134,10 @@ class EntryIndex:
         return chunk.positions[slot], chunk.lengths[slot]
 
     def term_at(self, index: int) -> int:
-        """Return the term of a retained entry or of the base. Raises IndexError for any other index."""
+        """Return the Raft term at a log index, which may be a retained entry or the one just before the oldest.
+
+        Raises IndexError for any other index.
+        """
         starts = self._run_starts
         if starts and starts[-1] <= index <= self.last_index:
             return self._run_terms[-1]  # fast path: most lookups are in the newest term
@@ -138,7 +147,7 @@ class EntryIndex:
         return self._run_terms[bisect_right(self._run_starts, index) - 1]
 
     def truncate_from(self, index: int) -> None:
-        """Discard the entries from `index` onwards. The base is never discarded."""
+        """Remove the retained log entries from `index` onwards. The index at which the log starts does not change."""
         index = max(index, self.base_index + 1)
         number, slot = divmod(index - self._first_slot_index, self._chunk_entries)
         for chunk in self._chunks[number + 1 :]:
@@ -156,7 +165,7 @@ class EntryIndex:
             self._run_terms.pop()
 
     def discard_through(self, index: int) -> None:
-        """Discard the entries up to and including `index`, which must be retained and becomes the new base."""
+        """Discard the log entries up to and including `index`, which must be retained. The log then starts after it."""
         term = self.term_at(index)
         number, slot = divmod(index + 1 - self._first_slot_index, self._chunk_entries)
         for chunk in self._chunks[:number]:
@@ -172,15 +181,15 @@ class EntryIndex:
             self.payload_bytes -= discarded_bytes
         else:
             self._chunks.append(_IndexChunk())
-        runs = bisect_right(self._run_starts, index) - 1
-        if runs > 0:
-            del self._run_starts[:runs], self._run_terms[:runs]
+        discarded_run_count = bisect_right(self._run_starts, index) - 1
+        if discarded_run_count > 0:
+            del self._run_starts[:discarded_run_count], self._run_terms[:discarded_run_count]
         self.base_index, self.base_term = index, term
 
     def last_index_within(self, bytes_max: int) -> int:
-        """Return the highest index up to which the retained entries total at most `bytes_max`.
+        """Return the highest log index such that the retained entries up to it have at most `bytes_max` payload bytes.
 
-        Returns the base index if even the first entry is larger.
+        Returns the index just before the first entry if even that entry is larger.
         """
         index = self.base_index
         for chunk in self._chunks:
@@ -217,7 +226,7 @@ class RecoveredLog:
     term: int
     voted_for: str | None
     end: int
-    """The position just after the last valid record."""
+    """The disk position (segment number and offset) just after the last valid log record."""
     segment_numbers: list[int]
     """The numbers of the log's segments in ascending order, or empty if the log was never started."""
     dropped: DiscardedTail
@@ -230,7 +239,10 @@ class RecoveredLog:
 
     @property
     def torn(self) -> bool:
-        """Whether valid records remain after the end of the log, so that writing must continue in a new segment."""
+        """Whether valid records of an interrupted write remain on disk after the end of the log.
+
+        Writing must then continue in a new segment file.
+        """
         return self.dropped.records > 0
 
 
@@ -238,13 +250,14 @@ class _Segment(NamedTuple):
     number: int
     header: SegmentHeader
     start: StartOfSegment | None
-    """The segment's START record, or None if the segment is an unused spare, torn or corrupt."""
+    """The decoded first (START) record of the segment, or None if the segment is an unused spare, torn or corrupt."""
 
 
 def recover(files: SegmentFiles) -> RecoveredLog:
-    """Rebuild the log from its segments, and rewrite its last batch unchanged to make that batch durable.
+    """Rebuild the log's state from its segment files after a restart.
 
-    Raises `EngineStopped` with CLUSTER_MISMATCH, DATA_DAMAGED or DATA_MISSING.
+    The last write batch is rewritten unchanged and synced, because it may not be durable yet. Raises `EngineStopped`
+    with CLUSTER_MISMATCH, DATA_DAMAGED or DATA_MISSING.
     """
     segments = [_load_segment(files, number) for number in files.open_all()]
     if segments:
@@ -257,18 +270,20 @@ def recover(files: SegmentFiles) -> RecoveredLog:
         raise _build_damage_error(
             f"{files.segment_path(segments[-1].number)} is damaged at byte {SEGMENT_HEADER_BYTES}"
         )
-    reader = _LogReplayer()
-    end, bytes_read = _replay_segments(files, sequence, reader)
-    dropped = _check_tail(files, segments, end)
+    replayer = _LogReplayer()
+    end, bytes_read = _replay_segments(files, sequence, replayer)
+    discarded_tail = _check_tail(files, segments, end)
     segment_numbers = [segment.number for segment in sequence if segment.number <= unpack_position(end)[0]]
-    reader.finish(files)
-    _rewrite_last_batch(files, segment_numbers, reader.last_synced_to, end)
-    return RecoveredLog(reader.index, reader.term, reader.voted_for, end, segment_numbers, dropped, bytes_read)
+    replayer.finish(files)
+    _rewrite_last_batch(files, segment_numbers, replayer.last_synced_to, end)
+    return RecoveredLog(
+        replayer.index, replayer.term, replayer.voted_for, end, segment_numbers, discarded_tail, bytes_read
+    )
 
 
 def _load_segment(files: SegmentFiles, number: int) -> _Segment:
-    head = files.read(number, 0, SEGMENT_HEADER_BYTES)
-    header = decode_segment_header(head)
+    header_bytes = files.read(number, 0, SEGMENT_HEADER_BYTES)
+    header = decode_segment_header(header_bytes)
     path = files.segment_path(number)
     if header is None or header.number != number:
         raise _build_damage_error(f"the header of {path} is damaged")
@@ -297,7 +312,11 @@ def _read_start_record(files: SegmentFiles, header: SegmentHeader) -> StartOfSeg
 
 
 def _find_segment_sequence(segments: list[_Segment]) -> list[_Segment]:
-    """Return the log's segments in ascending order, ending at the newest one whose START links are all valid."""
+    """Return the segment files that make up the log, in ascending order.
+
+    Each segment's first (START) record links to the previous segment. The sequence ends at the newest segment whose
+    links are all valid.
+    """
     by_number = {segment.number: segment for segment in segments}
     for newest in reversed(segments):
         sequence = _follow_start_records(by_number, newest.number)
@@ -307,7 +326,7 @@ def _find_segment_sequence(segments: list[_Segment]) -> list[_Segment]:
 
 
 def _follow_start_records(by_number: dict[int, _Segment], number: int) -> list[_Segment]:
-    """Follow START records back from segment `number` to the oldest existing segment.
+    """Return segment `number` and its predecessors, newest first, by following the link in each START record.
 
     Returns an empty list if a segment has no valid START. The cause is either a torn batch that spanned segments or
     corruption, and `_check_tail` determines which.
@@ -323,7 +342,7 @@ def _follow_start_records(by_number: dict[int, _Segment], number: int) -> list[_
 
 
 def _replay_segments(files: SegmentFiles, sequence: list[_Segment], reader: "_LogReplayer") -> tuple[int, int]:
-    """Replay every valid record in order, and return the end position and the number of bytes read."""
+    """Replay every valid log record in order. Return the disk position after the last one, and the bytes read."""
     end, bytes_read = pack_position(1, SEGMENT_HEADER_BYTES), 0
     for index, segment in enumerate(sequence):
         next_start = sequence[index + 1].start if index + 1 < len(sequence) else None
@@ -356,7 +375,10 @@ def _iter_records(files: SegmentFiles, segment: _Segment, limit: int) -> Iterato
 
 
 def _check_tail(files: SegmentFiles, segments: list[_Segment], end: int) -> DiscardedTail:
-    """Count the valid records after `end`. Raises DATA_DAMAGED if one proves that data at `end` was durable."""
+    """Count the valid records that remain on disk after position `end`, where the recovered log ends.
+
+    Raises DATA_DAMAGED if one of them proves that the data at `end` had been synced, and is therefore corrupt.
+    """
     records, size = 0, 0
     end_number, end_offset = unpack_position(end)
     for segment in segments:
@@ -379,7 +401,7 @@ def _scan_headers(files: SegmentFiles, segment: _Segment, first: int) -> Iterato
 
 
 def _rewrite_last_batch(files: SegmentFiles, numbers: list[int], first: int, end: int) -> None:
-    """Rewrite the last batch with identical bytes, and sync it."""
+    """Rewrite the log's last write batch with identical bytes and sync it, because its first sync may have failed."""
     first_number, first_offset = unpack_position(first)
     end_number, end_offset = unpack_position(end)
     for number in (number for number in numbers if number >= first_number):
@@ -433,7 +455,9 @@ class _LogReplayer:
             raise _build_damage_error(f"the log has a record of unknown kind {kind}")
 
     def finish(self, files: SegmentFiles) -> None:
-        """Raise DATA_MISSING if any entry between the recorded base and the first recovered entry is missing."""
+        """Raise DATA_MISSING if the replayed segments do not reach back to the oldest log entry that must be
+        retained.
+        """
         require(
             self._base_index >= self.index.base_index,
             ExitCode.DATA_MISSING,

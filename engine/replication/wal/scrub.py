@@ -37,9 +37,9 @@ def scrub_segments(folder: Path) -> Iterator[int]:
 def _find_end_offset(path: Path, next_path: Path) -> int:
     """Return the offset at which a segment's records end, or 0 if the log has not moved on to the next segment."""
     with next_path.open("rb", buffering=0) as file:
-        head = os.pread(file.fileno(), SEGMENT_HEADER_BYTES + START_BYTES_MAX, 0)
-    header = decode_segment_header(head)
-    start = decode_start_record(head[SEGMENT_HEADER_BYTES:], header.seed) if header is not None else None
+        leading_bytes = os.pread(file.fileno(), SEGMENT_HEADER_BYTES + START_BYTES_MAX, 0)
+    header = decode_segment_header(leading_bytes)
+    start = decode_start_record(leading_bytes[SEGMENT_HEADER_BYTES:], header.seed) if header is not None else None
     number, offset = (0, 0) if start is None else unpack_position(start.previous_end)
     return offset if path.name.endswith(f"-{number:010d}") else 0
 
@@ -58,7 +58,10 @@ def _verify_segment(path: Path, descriptor: int, limit: int) -> Iterator[int]:
 
 
 def _count_valid_bytes(descriptor: int, offset: int, limit: int, seed: int) -> int:
-    """Return the size of the valid records in about one read at `offset`, or 0 if the first record is invalid."""
+    """Read one chunk of a log segment at `offset`, and return the bytes that its leading valid records occupy.
+
+    Returns 0 if the first record is invalid.
+    """
     _, records = read_valid_records(
         lambda read_offset, length: os.pread(descriptor, length, read_offset), offset, limit, seed
     )

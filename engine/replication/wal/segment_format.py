@@ -35,16 +35,23 @@ zero-padded) and reserved bytes.
 """
 SEGMENT_HEADER_BYTES: Final = 128
 RECORD_BODY: Final = struct.Struct("<IIHHIQQQ")
-"""Layout of a record header's body: payload CRC, payload length, kind, two zero fields, index, term, `synced_to`."""
+"""Binary layout of the last 40 bytes of a log record's header.
+
+The fields are the payload CRC, payload length, kind, two zero fields, log index, term and `synced_to`, which is the
+disk position at which the record's write batch starts.
+"""
 RECORD_LEAD: Final = struct.Struct("<4sI")
 """Layout of a record header's first 8 bytes: the magic, and the seeded CRC-32C of the header's body."""
 RECORD_HEADER_BYTES: Final = 48
 READ_CHUNK_BYTES: Final = 128 << 10
 """Bytes read from a segment at once. A larger buffer would need fresh pages from the kernel for every read."""
 START: Final = struct.Struct("<QQQ")
-"""Layout of a START payload: the previous segment's end position, the last index and the term. The vote follows."""
+"""Binary layout of the payload of a segment's first (START) record.
+
+It holds the previous segment's end position, the last log index and the Raft term. The vote follows.
+"""
 START_BYTES_MAX: Final = 4096
-"""A read size that always covers a segment's START record."""
+"""Number of bytes to read that is always enough to include a log segment's first (START) record."""
 REPLICA_BYTES_MAX: Final = 64
 SEGMENT_NUMBER_MAX: Final = (1 << 32) - 1
 _U32: Final = (1 << 32) - 1
@@ -110,7 +117,7 @@ class RecordHeader(NamedTuple):
 
 
 class StartOfSegment(NamedTuple):
-    """The decoded payload of a START record."""
+    """The decoded payload of a log segment's first (START) record, which links the segment to its predecessor."""
 
     previous_end: int
     """The position at which the previous segment's records end, or 0 in the first segment."""
@@ -130,7 +137,7 @@ def pack_position(number: int, offset: int) -> int:
 
 
 def unpack_position(position: int) -> tuple[int, int]:
-    """Split a position into (segment number, offset)."""
+    """Split a 64-bit disk position in the log into (segment number, byte offset)."""
     return position >> 32, position & _U32
 
 
@@ -208,9 +215,9 @@ def read_valid_records(
     extends past `limit`.
     """
     data = read(offset, min(READ_CHUNK_BYTES, limit - offset))
-    first = decode_record_header(data, 0, seed)
-    if first is not None and len(data) < RECORD_HEADER_BYTES + first.length <= limit - offset:
-        data = read(offset, RECORD_HEADER_BYTES + first.length)
+    first_header = decode_record_header(data, 0, seed)
+    if first_header is not None and len(data) < RECORD_HEADER_BYTES + first_header.length <= limit - offset:
+        data = read(offset, RECORD_HEADER_BYTES + first_header.length)
     records, record_offset = list[tuple[int, RecordHeader]](), 0
     while (header := decode_record(data, record_offset, seed)) is not None:
         end = record_offset + size_on_disk(header.length)
@@ -233,18 +240,18 @@ def scan_record_headers(data: bytes, offset: int, seed: int) -> Iterator[tuple[i
 
 
 def encode_start(start: StartOfSegment) -> bytes:
-    """Encode the payload of a START record."""
+    """Encode the payload of a log segment's first (START) record."""
     return START.pack(start.previous_end, start.last_index, start.term) + encode_vote(start.voted_for)
 
 
 def decode_start(payload: BytesLike) -> StartOfSegment:
-    """Decode the payload of a START record."""
-    previous, last_index, term = START.unpack_from(payload)
-    return StartOfSegment(previous, last_index, term, decode_vote(payload[START.size :]))
+    """Decode the payload of a log segment's first (START) record."""
+    previous_end, last_index, term = START.unpack_from(payload)
+    return StartOfSegment(previous_end, last_index, term, decode_vote(payload[START.size :]))
 
 
 def decode_start_record(data: bytes, seed: int) -> StartOfSegment | None:
-    """Decode the START record at the beginning of `data`, or return None if there is no valid one."""
+    """Decode a log segment's first (START) record at the beginning of `data`, or return None if it is invalid."""
     record = decode_record(data, 0, seed)
     if record is None or record.kind != RecordKind.START:
         return None

@@ -50,10 +50,13 @@ class SegmentStartState(NamedTuple):
 
 
 class WriteBatch:
-    """Records that are written and synced together. Everything before `start` is durable before they are written."""
+    """Log records that are written and synced together.
+
+    Everything before the disk position `start` is durable before they are written.
+    """
 
     def __init__(self, start: int, serial: int) -> None:
-        """Create an empty batch that begins at position `start`."""
+        """Create an empty write batch that begins at disk position `start`."""
         self.start, self.serial = start, serial
         self.writes: list[SegmentWrite] = []
         self.last_index = 0
@@ -66,16 +69,19 @@ class LogTail:
     """Assigns disk positions to new records and collects them into write batches. It never writes to disk itself."""
 
     def __init__(self, files: SegmentFiles, end: int, opening: Callable[[], SegmentStartState]) -> None:
-        """`opening()` supplies the log state for the START record of each new segment."""
+        """Continue the log at disk position `end`.
+
+        `opening()` supplies the log state for the first (START) record of each new segment file.
+        """
         self._files, self._get_start_state = files, opening
         self.position = end
-        """The position at which the next record will be written."""
+        """The disk position (segment number and offset) at which the next log record will be written."""
         self._enter_segment(unpack_position(end)[0])
         self._record_bytes_max = segment_capacity(files.segment_bytes) - size_on_disk(START.size + REPLICA_BYTES_MAX)
         self.batch = WriteBatch(end, 1)
 
     def put(self, kind: RecordKind, index: int, term: int, payload: BytesLike = b"", payload_crc: int = 0) -> int:
-        """Add a record to the current batch and return its position, starting a new segment if necessary.
+        """Add a record to the current write batch and return its disk position, starting a new segment if necessary.
 
         Raises ValueError if the record is too large for a segment.
         """
@@ -89,7 +95,10 @@ class LogTail:
         )
 
     def begin_segment(self, number: int, previous: int) -> None:
-        """Start segment `number` with a START record. `previous` is the end position of the preceding segment."""
+        """Start segment file `number` by adding its first (START) record to the current write batch.
+
+        `previous` is the disk position at which the preceding segment ends.
+        """
         self.position = pack_position(number, SEGMENT_HEADER_BYTES)
         self._enter_segment(number)
         base_index, base_term, last_index, term, voted_for = self._get_start_state()
@@ -99,7 +108,7 @@ class LogTail:
         self._add_to_batch(header, payload, size_on_disk(len(payload)))
 
     def take_batch(self, last_index: int) -> WriteBatch:
-        """Return the current batch for writing, and start a new one."""
+        """Return the log records collected so far as one batch to write and sync, and start a new batch."""
         batch = self.batch
         batch.last_index = last_index
         self.batch = WriteBatch(self.position, batch.serial + 1)
@@ -134,7 +143,7 @@ class RecordCache:
     """Caches recent records and their CRC-32C by log index, evicting the oldest durable records first."""
 
     def __init__(self, bytes_max: int) -> None:
-        """`bytes_max` limits the cache size, except that records stay cached until they are durable."""
+        """Create an empty cache of at most `bytes_max` bytes. Records that are not yet synced may exceed that limit."""
         self.bytes_max = bytes_max
         self.bytes = 0
         self._records: dict[int, tuple[BytesLike, int]] = {}
@@ -159,8 +168,8 @@ class RecordCache:
 
     def truncate_from(self, index: int) -> None:
         """Remove the records from `index` onwards."""
-        last = self._oldest + len(self._records) - 1
-        for removed_index in range(max(index, self._oldest), last + 1):
+        last_index = self._oldest + len(self._records) - 1
+        for removed_index in range(max(index, self._oldest), last_index + 1):
             self._drop(removed_index)
 
     def discard_through(self, index: int) -> None:
@@ -220,7 +229,10 @@ class SegmentedLog:
         self._blocking, self._closed = False, False
         self.failure: EngineStopped | None = None
         self.on_durable: Callable[[], None] = lambda: None
-        """Called on the event loop after each write batch, once `durable_index` and `durable_serial` are updated."""
+        """Callback that runs on the event loop after each batch of records has been synced.
+
+        `durable_index` and `durable_serial` are already updated by then.
+        """
         self.on_failure: Callable[[EngineStopped], None] = lambda _: None
         self.durable_serial = 0
 
@@ -245,8 +257,8 @@ class SegmentedLog:
         lock = disk.lock(folder / _LOCK)
         files = SegmentFiles(disk, folder, identity, segment_bytes)
         try:
-            recovered = recover(files)
-            log = cls(files, recovered, worker or ImmediateWorker(), lock, cache_bytes)
+            recovered_log = recover(files)
+            log = cls(files, recovered_log, worker or ImmediateWorker(), lock, cache_bytes)
             log._prepare_for_append()
         except EngineStopped:
             files.close()
@@ -258,7 +270,7 @@ class SegmentedLog:
 
     @property
     def base_index(self) -> int:
-        """The index just before the first retained entry. `term_at` still returns its term."""
+        """The log index just before the oldest retained entry. `term_at` still returns the Raft term at this index."""
         return self.index.base_index
 
     @property
@@ -278,7 +290,10 @@ class SegmentedLog:
 
     @property
     def appended_serial(self) -> int:
-        """The serial number of the batch with the latest write, which is durable once `durable_serial` reaches it."""
+        """The serial number of the write batch that holds the most recently appended record.
+
+        That record is on disk once `durable_serial` reaches this number.
+        """
         return self._tail.batch.serial if self._tail.batch.writes else self._tail.batch.serial - 1
 
     @property
@@ -293,11 +308,17 @@ class SegmentedLog:
 
     @property
     def disk_full(self) -> bool:
-        """Whether there was no space for a spare segment. Refuse new work then, because at most one segment remains."""
+        """Whether the disk had no space to preallocate the next segment file.
+
+        Refuse new work in that case, because only the rest of the current segment can still be written.
+        """
         return self._spare_failed
 
     def term_at(self, index: int) -> int:
-        """Return the term of a retained entry or of the base. Raises IndexError for any other index."""
+        """Return the Raft term at a log index, which may be a retained entry or the one just before the oldest.
+
+        Raises IndexError for any other index.
+        """
         return self.index.term_at(index)
 
     def length_at(self, index: int) -> int:
@@ -306,8 +327,8 @@ class SegmentedLog:
 
     def entry_at(self, index: int) -> LogEntry:
         """Return an entry. On a cache miss, this blocks to read it from disk and verifies its checksums."""
-        cached = self._cache.get(index)
-        record, crc = cached if cached is not None else self._read(index)
+        cached_record = self._cache.get(index)
+        record, crc = cached_record if cached_record is not None else self._read(index)
         return LogEntry(index, self.index.term_at(index), record, crc)
 
     # Changing the log.
@@ -326,7 +347,10 @@ class SegmentedLog:
         return index
 
     def truncate_from(self, index: int) -> None:
-        """Remove the entries from `index` onwards. Raises ValueError if `index` is at or below the base."""
+        """Remove the log entries from `index` onwards.
+
+        Raises ValueError if `index` precedes the oldest retained entry.
+        """
         if index <= self.base_index:
             raise ValueError(f"cannot truncate from {index}: records up to {self.base_index} are forgotten")
         if index > self.last_index:
@@ -339,10 +363,10 @@ class SegmentedLog:
             self._in_flight.last_index = min(self._in_flight.last_index, index - 1)
 
     def discard_through(self, index: int) -> None:
-        """Discard the entries up to and including `index`, which becomes the new base.
+        """Discard the log entries up to and including `index`, so that the log starts after it.
 
-        Segments with no retained entry are recycled after the new base is durable. The call has no effect at or below
-        the base, and raises ValueError above the last index.
+        Segments with no retained entry are recycled after this change is durable. The call has no effect if those
+        entries are already discarded, and raises ValueError above the last index.
         """
         if index <= self.base_index:
             return
@@ -379,9 +403,10 @@ class SegmentedLog:
     # Durability.
 
     def start_sync(self) -> None:
-        """Pass all appended records to the worker as one batch. If a batch is in flight, they follow automatically.
+        """Start writing and syncing all appended records as one batch, without waiting for the result.
 
-        The worker may write a small batch inline, in which case `on_durable` runs inside this call.
+        If a batch is in flight, they follow automatically. The worker may write a small batch inline, in which case
+        `on_durable` runs inside this call.
         """
         if self._in_flight is not None or not self._tail.batch.writes:
             return
@@ -402,7 +427,11 @@ class SegmentedLog:
             self._blocking = False
 
     def maintain(self) -> None:
-        """Write a MARK record if the log is idle, and retry a failed spare segment. Call this about once per second."""
+        """Do the log's periodic upkeep. Call this about once per second.
+
+        If the log is idle, this writes an empty MARK record, which proves to recovery that the earlier records were
+        synced. It also retries a failed preallocation of the next segment file.
+        """
         if self._in_flight is None and not self._tail.batch.writes and self._last_mark_position != self._tail.position:
             self._write(RecordKind.MARK, 0, 0)
             self._last_mark_position = self._tail.position
@@ -411,7 +440,10 @@ class SegmentedLog:
             self._request_spare()
 
     def close(self) -> None:
-        """Sync the log, write a final MARK and unlock the folder. After a failure, only unlock. Blocks; idempotent."""
+        """Sync the log, write a final marker record and unlock the folder. After a disk failure, only unlock.
+
+        This call blocks, and is idempotent.
+        """
         if self._closed:
             return
         self._closed = True
@@ -428,22 +460,27 @@ class SegmentedLog:
     # Private methods.
 
     def _prepare_for_append(self) -> None:
-        """Prepare for appending, in a new segment if valid records from a torn batch remain after the end of
-        the log.
+        """Prepare the recovered log for appending.
+
+        Appends go to a new segment file if valid records from an interrupted write remain after the end of the log.
         """
-        recovered, files = self.recovered, self._files
+        recovered_log, files = self.recovered, self._files
         numbers = list(files.descriptors)
         if not numbers:
             files.salt = files.disk.random_u32()
-        if recovered.torn:
-            self._tail.begin_segment(max(numbers) + 1, recovered.end)
-        elif not recovered.has_segments:
+        if recovered_log.torn:
+            self._tail.begin_segment(max(numbers) + 1, recovered_log.end)
+        elif not recovered_log.has_segments:
             self._tail.begin_segment(self._tail.number, 0)
         first_batch = self._tail.take_batch(self.last_index)
         files.write(first_batch.writes)
         self.durable_serial = first_batch.serial
         files.recycle(
-            [number for number in numbers if number not in recovered.segment_numbers and number != self._tail.number]
+            [
+                number
+                for number in numbers
+                if number not in recovered_log.segment_numbers and number != self._tail.number
+            ]
         )
 
     def _get_start_state(self) -> SegmentStartState:

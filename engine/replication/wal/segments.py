@@ -52,7 +52,7 @@ class SegmentFiles:
     """
 
     def __init__(self, disk: Disk, folder: Path, identity: LogOwner, segment_bytes: int) -> None:
-        """`segment_bytes` is the size of newly created segments. No file is opened yet."""
+        """Prepare to manage the segment files in `folder`, without opening any. New ones get `segment_bytes` bytes."""
         self.disk, self.folder, self.identity, self.segment_bytes = disk, folder, identity, segment_bytes
         self.salt = 0
         self.descriptors: dict[int, int] = {}
@@ -87,32 +87,32 @@ class SegmentFiles:
             return
         if number > SEGMENT_NUMBER_MAX:
             raise EngineStopped(ExitCode.FAILED, "the log has used up its segment numbers; replace this replica")
-        new = self.folder / _NEW_SEGMENT_NAME
-        descriptor = self._reuse_recycled_file(new) or self._allocate_file(new)
+        temporary_path = self.folder / _NEW_SEGMENT_NAME
+        descriptor = self._reuse_recycled_file(temporary_path) or self._allocate_file(temporary_path)
         header = SegmentHeader(FORMAT_VERSION, self.identity, number, self.salt, self.segment_bytes)
         self.disk.pwrite(descriptor, [encode_segment_header(header)], 0)
         self.disk.sync(descriptor)
-        self.disk.rename(new, self.segment_path(number))
+        self.disk.rename(temporary_path, self.segment_path(number))
         self.disk.sync_folder(self.folder)
         self.descriptors[number] = descriptor
 
     def write(self, writes: Sequence[SegmentWrite]) -> None:
-        """Write and sync one batch. All of it is durable when this returns."""
-        written: dict[int, None] = {}  # used as an ordered set
+        """Write a batch of log records to their segment files and sync them. All are durable when this returns."""
+        written_segments: dict[int, None] = {}  # used as an ordered set
         for number, offset, buffers in writes:
             self.ensure_segment(number)
             self.disk.pwrite(self.descriptors[number], _join_small_buffers(buffers), offset)
-            written[number] = None
-        for number in written:
+            written_segments[number] = None
+        for number in written_segments:
             self.disk.sync(self.descriptors[number])
 
     def is_small_write(self, writes: Sequence[SegmentWrite]) -> bool:
         """Return whether a batch is a single small write to an existing segment."""
-        first = writes[0]
+        first_write = writes[0]
         return (
             len(writes) == 1
-            and first.number in self.descriptors
-            and sum(map(len, first.buffers)) <= BRIEF_WRITE_BYTES_MAX
+            and first_write.number in self.descriptors
+            and sum(map(len, first_write.buffers)) <= BRIEF_WRITE_BYTES_MAX
         )
 
     def read(self, number: int, offset: int, length: int) -> bytes:
@@ -126,16 +126,16 @@ class SegmentFiles:
 
     def recycle(self, numbers: Iterable[int]) -> None:
         """Remove segments from the log, keeping up to `RECYCLED_FILES_MAX` files for reuse and deleting the others."""
-        existing = [number for number in numbers if number in self.descriptors]
-        for number in existing:
+        existing_numbers = [number for number in numbers if number in self.descriptors]
+        for number in existing_numbers:
             self.disk.close(self.descriptors.pop(number))
             if len(self._recycled_names) < RECYCLED_FILES_MAX:
-                scrap = f"{_RECYCLED_PREFIX}{number:010d}"
-                self.disk.rename(self.segment_path(number), self.folder / scrap)
-                self._recycled_names.append(scrap)
+                recycled_name = f"{_RECYCLED_PREFIX}{number:010d}"
+                self.disk.rename(self.segment_path(number), self.folder / recycled_name)
+                self._recycled_names.append(recycled_name)
             else:
                 self.disk.remove(self.segment_path(number))
-        if existing:
+        if existing_numbers:
             # The rename must be durable before the file gets a new header, or a crash could leave that header under the
             # old name.
             self.disk.sync_folder(self.folder)

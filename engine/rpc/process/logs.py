@@ -33,7 +33,10 @@ STDERR: Final = 2
 
 
 class LogFile:
-    """Rotates the log file of a process. It does nothing until a path is set, as in a process started without `up`."""
+    """Rotates the log file of a process.
+
+    It does nothing until a path is set, which never happens in a process started without `posting-engine up`.
+    """
 
     def __init__(self) -> None:
         self._path: Path | None = None
@@ -187,8 +190,8 @@ class LogRateLimiter:
 
     def take_withheld(self) -> int:
         """Return the number of suppressed lines and reset the count."""
-        withheld, self.withheld = self.withheld, 0
-        return withheld
+        suppressed_count, self.withheld = self.withheld, 0
+        return suppressed_count
 
 
 # Rate-limited logging of refused connections.
@@ -260,7 +263,10 @@ def start_stderr_filter() -> None:
 
 
 def filter_native_line(line: bytes) -> bytes:
-    """Return a native log line unchanged, or log a failed handshake as a warning and return empty bytes."""
+    """Return a line that a native library wrote to stderr, unless it reports a failed TLS handshake.
+
+    Such a line is logged as a rate-limited warning instead, and empty bytes are returned.
+    """
     if HANDSHAKE_FAILURE_MARKER not in line:
         return line
     REFUSED_CONNECTIONS.report(why_by_grpc(line.decode(errors="replace")))
@@ -268,14 +274,14 @@ def filter_native_line(line: bytes) -> bytes:
 
 
 def _run_filter_process(read_end: int) -> NoReturn:
-    """Run the filter process until every writer has closed the pipe, then exit."""
+    """Run the child process that filters native libraries' stderr output, until every writer has closed the pipe."""
     status = 1
     try:
         for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(signal_number, signal.SIG_IGN)  # The server's last output follows these signals.
         os.dup2(read_end, STDIN)
         highest_descriptor = max(
-            int(one.name) for one in Path("/proc/self/fd").iterdir()
+            int(descriptor_path.name) for descriptor_path in Path("/proc/self/fd").iterdir()
         )  # The limit can be a billion.
         os.closerange(FIRST_NONSTANDARD_DESCRIPTOR, highest_descriptor + 1)
         setproctitle(f"{getproctitle()} (log)")

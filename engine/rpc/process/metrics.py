@@ -93,8 +93,8 @@ class MetricsServer:
     async def _build_response(self, request: bytes) -> bytes:
         if self._connections > CONNECTIONS_MAX:
             return _response("503 Service Unavailable", b"too many concurrent metrics requests; retry later\n")
-        method, _, rest = request.partition(b" ")
-        path = rest.partition(b" ")[0].partition(b"?")[0]
+        method, _, after_method = request.partition(b" ")
+        path = after_method.partition(b" ")[0].partition(b"?")[0]
         if method != b"GET" or path != b"/metrics":
             return _response("404 Not Found", b"only GET /metrics is supported\n")
         accepts_open_metrics = OPEN_METRICS in request
@@ -122,8 +122,8 @@ def render_metrics(metrics: Iterable[Metric], *, with_traces: bool = False) -> b
     registry.register(_StaticCollector(list(metrics)))
     if not with_traces:
         return generate_latest(registry)
-    rendered: bytes = open_metrics(registry)  # type: ignore[no-untyped-call]
-    return rendered
+    metrics_text: bytes = open_metrics(registry)  # type: ignore[no-untyped-call]
+    return metrics_text
 
 
 class _StaticCollector(Collector):
@@ -135,13 +135,13 @@ class _StaticCollector(Collector):
 
 
 def _response(status: str, body: bytes, content_type: str = "text/plain; charset=utf-8") -> bytes:
-    head = (
+    header_lines = (
         f"HTTP/1.1 {status}",
         f"Content-Type: {content_type}",
         f"Content-Length: {len(body)}",
         "Connection: close",
     )
-    return "\r\n".join((*head, "", "")).encode() + body
+    return "\r\n".join((*header_lines, "", "")).encode() + body
 
 
 # A histogram of durations, written by one thread and read by any.
@@ -192,7 +192,10 @@ def histogram_metric(name: str, help_text: str, histograms: Mapping[str, Histogr
 # Vectorized counting of equal values, for metrics about posted transfers.
 
 _SCANNED_VALUES_MAX: Final = 8
-"""Number of distinct values that are counted by scanning before the rest is sorted. Most batches have only one."""
+"""Number of distinct values in an array that are counted by linear scans before the remainder is sorted.
+
+Most batches of transfers have only one distinct value.
+"""
 
 
 def count_distinct_values(remaining: npt.NDArray[np.uint64]) -> list[tuple[int, int]]:
@@ -201,8 +204,8 @@ def count_distinct_values(remaining: npt.NDArray[np.uint64]) -> list[tuple[int, 
     for _ in range(_SCANNED_VALUES_MAX):
         if not len(remaining):
             return value_counts
-        others = remaining[remaining != remaining[0]]
-        value_counts.append((int(remaining[0]), len(remaining) - len(others)))
-        remaining = others
+        other_values = remaining[remaining != remaining[0]]
+        value_counts.append((int(remaining[0]), len(remaining) - len(other_values)))
+        remaining = other_values
     values, counts = np.unique(remaining, return_counts=True)
     return value_counts + list(zip(values.tolist(), counts.tolist(), strict=True))

@@ -35,11 +35,16 @@ def groups_health_name(config: ClusterConfig) -> str:
 
 
 def only_adds_groups(before: ClusterConfig, after: ClusterConfig) -> bool:
-    """Return whether the only change in `after` is the addition of groups that will take over accounts."""
-    groups, added = after.groups[: len(before.groups)], after.groups[len(before.groups) :]
+    """Return whether the only change between two versions of cluster.yml is new groups that will take over accounts."""
+    groups, added_groups = after.groups[: len(before.groups)], after.groups[len(before.groups) :]
     # An operator may set `begun` while the cluster runs.
     is_same = msgspec.structs.replace(before, groups=after.groups, begun=after.begun) == after
-    return is_same and bool(added) and groups == before.groups and all(group.splits is not None for group in added)
+    return (
+        is_same
+        and bool(added_groups)
+        and groups == before.groups
+        and all(group.splits is not None for group in added_groups)
+    )
 
 
 class GroupConfigReloader:
@@ -56,9 +61,9 @@ class GroupConfigReloader:
         self._reload_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Publish the known groups to health checks and install the signal handler.
+        """Publish the configured groups through the health check service, and install the reload signal's handler.
 
-        The file is also reloaded once now, because the signal may have arrived during startup.
+        cluster.yml is also reloaded once now, because the signal may have arrived during startup.
         """
         await self._server.set_health_condition(groups_health_name(self._config), is_met=True)
         if self._path is not None:
@@ -76,19 +81,19 @@ class GroupConfigReloader:
             await self.reload(self._path)
 
     async def reload(self, path: Path) -> None:
-        """Reload the file and apply added groups. Any other change takes effect only after a restart."""
+        """Reload cluster.yml and start using any added groups. Any other change takes effect only after a restart."""
         try:
             config = await asyncio.to_thread(load_config, path)
         except EngineStopped as error:
             LOG.warning("%s cannot be reloaded, so this process keeps its previous configuration: %s", path, error)
             return
-        before = msgspec.structs.replace(self._config, begun=config.begun)
-        if only_adds_groups(before, config):
+        previous_config = msgspec.structs.replace(self._config, begun=config.begun)
+        if only_adds_groups(previous_config, config):
             self._config = config
             self._apply_config(config)
-            added = ", ".join(str(group.group) for group in config.groups[len(before.groups) :])
-            LOG.info("loaded new group %s from %s", added, path)
-            await self._server.set_health_condition(groups_health_name(before), is_met=False)
+            added_numbers = ", ".join(str(group.group) for group in config.groups[len(previous_config.groups) :])
+            LOG.info("loaded new group %s from %s", added_numbers, path)
+            await self._server.set_health_condition(groups_health_name(previous_config), is_met=False)
             await self._server.set_health_condition(groups_health_name(config), is_met=True)
-        elif config != before:
+        elif config != previous_config:
             LOG.warning("%s has changes other than new groups: restart this process to apply them", path)

@@ -45,16 +45,16 @@ RESERVED_FILES: Final = 200
 
 def raise_open_files_limit() -> None:
     """Raise the soft limit of open files to the hard limit, but not above `OPEN_FILES_MAX`."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    target_limit = OPEN_FILES_MAX if hard_limit == resource.RLIM_INFINITY else min(hard_limit, OPEN_FILES_MAX)
+    if soft_limit != resource.RLIM_INFINITY and soft_limit < target_limit:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (target_limit, hard_limit))
 
 
 def open_files_limit() -> int:
     """Return how many files this process may open, at most `OPEN_FILES_MAX`."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return OPEN_FILES_MAX if soft == resource.RLIM_INFINITY else min(soft, OPEN_FILES_MAX)
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return OPEN_FILES_MAX if soft_limit == resource.RLIM_INFINITY else min(soft_limit, OPEN_FILES_MAX)
 
 
 def connections_max() -> int:
@@ -115,9 +115,9 @@ def run_process(main: Coroutine[object, object, None]) -> NoReturn:
             uvloop.run(main)
         finally:
             log_file.PROCESS_LOG_FILE.rotate_if_needed(sys.stderr)  # Rotate the log before the final message.
-    except EngineStopped as stopped:
+    except EngineStopped as error:
         with contextlib.suppress(OSError):  # On a full disk, only the exit code reports the cause.
-            sys.stderr.write(f"{stopped}\n")
+            sys.stderr.write(f"{error}\n")
             sys.stderr.flush()
-        os._exit(stopped.code)
+        os._exit(error.code)
     sys.exit(ExitCode.OK)
