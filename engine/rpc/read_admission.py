@@ -13,9 +13,12 @@ from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed, Fault, Reason
 LOOKUPS_MAX: Final = 64
 """Maximum number of concurrent lookups by id per RPC method."""
 SEARCHES_MAX: Final = 16
-"""Maximum number of concurrent reads per RPC method that scans many rows."""
+"""Maximum number of concurrent reads for each RPC method that scans many records, such as ListEntries."""
 PERMIT_S_MAX: Final = 0.5
-"""A read holds its permit for at most this long. The next read then starts concurrently with it."""
+"""Longest time for which a read counts against the concurrency limit.
+
+After this time, the next waiting read starts even if the first is still running.
+"""
 WAIT_S_MAX: Final = 1.5
 """Maximum time that a read waits in the queue.
 
@@ -23,7 +26,7 @@ Clients retry after 3 s without a response, so the read is rejected earlier, wit
 """
 RETRY_DELAY_MS: Final = 500
 RETRY_DELAY_STEPS: Final = 6
-"""Number of different retry delays that rejected callers are given, so that they do not all retry at once."""
+"""Number of different retry delays given to callers whose reads are rejected, so that they do not retry together."""
 _SEARCHES: Final = ("GetBalanceAt", "GetTransferHistory", "ListAccounts", "ListEntries", "ListTransfers")
 _CONCURRENT_READS_MAX: Final = {
     **dict.fromkeys(("GetAccounts", "GetTransfers"), LOOKUPS_MAX),
@@ -73,13 +76,13 @@ class ReadQueue:
     def _reject(self) -> CallFailed:
         wait_ms = RETRY_DELAY_MS * (1 + self.refused % RETRY_DELAY_STEPS)
         self.refused += 1
-        waiting = sum(not waiter.done() for waiter in self._waiting)
-        message = f"too many reads at once, and {waiting} are still waiting: retry in {wait_ms} ms"
+        waiting_count = sum(not waiter.done() for waiter in self._waiting)
+        message = f"too many reads at once, and {waiting_count} are still waiting: retry in {wait_ms} ms"
         return CallFailed(Fault(RESOURCE_EXHAUSTED, Reason.OVERLOADED, message, retry_after_ms=wait_ms))
 
 
 class ReadPermit:
-    """The permit of a running read. It is released automatically after `PERMIT_S_MAX`."""
+    """A running read's share of the concurrency limit. It is released automatically after `PERMIT_S_MAX`."""
 
     def __init__(self, queue: ReadQueue) -> None:
         self._queue: ReadQueue | None = queue
@@ -94,5 +97,5 @@ class ReadPermit:
 
 
 def create_read_queue(method: str) -> ReadQueue | None:
-    """Return a new queue for a read method that is limited, or None for any other method."""
+    """Return a new concurrency limiter for an RPC method that reads data, or None if the method is not limited."""
     return ReadQueue(_CONCURRENT_READS_MAX[method]) if method in _CONCURRENT_READS_MAX else None

@@ -1,4 +1,4 @@
-"""Builds protobuf responses from `RESULT_DTYPE` rows and faults."""
+"""Builds protobuf responses from the NumPy arrays (`RESULT_DTYPE`) and faults that hold a batch's results."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final, cast
@@ -20,31 +20,34 @@ from postingengine.v1.transfer_pb2 import TransferResult
 from postingengine.v1.types_pb2 import GroupLogIndex
 
 Results = npt.NDArray[np.void]
-"""An array of per-item results with dtype `RESULT_DTYPE`, shape (n,)."""
+"""An array with one result (`RESULT_DTYPE`) for each of the `n` transfers or commands in a batch, shape (n,)."""
 
 _PACKED_RESULTS_TAG: Final = b"\x12"
 _LOG_INDEXES_TAG: Final = b"\x22"
 
 
 class BatchResponse(msgspec.Struct, frozen=True):
-    """The results of a batch. Each item has either an outcome in `results`, or outcome 0 and an entry in `faults`."""
+    """The results of a batch of transfers or account commands.
+
+    Each item has either an outcome in `results`, or outcome 0 and an entry in `faults`.
+    """
 
     results: Results
     faults: list[Fault]
-    """The faults of items without an outcome, by ascending item index."""
+    """The errors of the transfers or commands that got no outcome, by ascending index in the batch."""
     log_indexes: Sequence[tuple[int, int]]
-    """The (group, log index) pairs at which these outcomes were applied."""
+    """For each group involved, the pair (group, log index) at which the batch's outcomes were applied."""
 
 
 def empty_results(items: int) -> Results:
-    """Return `items` empty results, each with outcome 0 and no journal position."""
+    """Return a result array for a batch of `items` transfers, each with no outcome (0) and no journal position yet."""
     results = np.zeros(items, RESULT_DTYPE)
     results["position"] = NO_POSITION
     return results
 
 
 def serialize_post_response(batch_result: BatchResponse, *, is_packed: bool) -> bytes:
-    """Serialize a `PostTransfersResponse`, in packed or typed form."""
+    """Serialize a `PostTransfersResponse`, with results as packed binary records or as one protobuf message each."""
     if not is_packed:
         return PostTransfersResponse(
             results=transfer_results(batch_result), log_indexes=log_indexes(batch_result.log_indexes)
@@ -56,14 +59,15 @@ def serialize_post_response(batch_result: BatchResponse, *, is_packed: bool) -> 
     if batch_result.faults:
         faults = [ItemFault(index=fault.item or 0, status=fault_to_status(fault)) for fault in batch_result.faults]
         other_fields += PostTransfersResponse(faults=faults).SerializeToString()
-    packed = batch_result.results.tobytes()
+    packed_results = batch_result.results.tobytes()
     # Protobuf fields may come in any order, so the packed results are written unchanged and the other fields follow.
-    return b"".join((_PACKED_RESULTS_TAG, encode_varint(len(packed)), packed, other_fields))
+    return b"".join((_PACKED_RESULTS_TAG, encode_varint(len(packed_results)), packed_results, other_fields))
 
 
 def _packed_log_index(group: int, log_index: int) -> bytes:
-    """Serialize one `log_indexes` field by hand, because every response has one and building a message object is
-    slower.
+    """Serialize one (group, log index) entry of a response's `log_indexes` field to protobuf by hand.
+
+    Every response has such an entry, and building a message object is slower.
     """
     body = b"\x08" + encode_varint(group) + b"\x10" + encode_varint(log_index)
     return _LOG_INDEXES_TAG + encode_varint(len(body)) + body
@@ -75,7 +79,7 @@ def log_indexes(pairs: Iterable[tuple[int, int]]) -> list[GroupLogIndex]:
 
 
 def transfer_results(batch_result: BatchResponse) -> list[TransferResult]:
-    """Return one `TransferResult` message per item."""
+    """Return one `TransferResult` message per transfer in the batch."""
     return [
         TransferResult(fault=fault_to_status(fault))
         if fault is not None
@@ -99,8 +103,9 @@ _LIMIT_CONFLICT_OUTCOMES: Final = dict.fromkeys(
     ),
     outcomes.Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT,
 )
-"""Maps id conflicts in three transfer fields to a conflict in the amount, because account commands store their velocity
-limits in those fields.
+"""Maps three "id reused with a different field" outcomes to "id reused with a different amount".
+
+This applies to account commands, which store their velocity limits in those three transfer fields.
 """
 
 
@@ -123,7 +128,7 @@ def account_results(batch_result: BatchResponse) -> list[AccountResult]:
 
 
 def _iterate_results(batch_result: BatchResponse) -> Iterable[tuple[Fault | None, int, int, int, int, int]]:
-    """Yield (fault, position, timestamp, outcome, flags, group) of each item."""
+    """Yield (fault, journal position, timestamp, outcome, flags, group) for each transfer or command in a batch."""
     faults = {fault.item: fault for fault in batch_result.faults}
     for item, (position, timestamp, outcome, flags, group) in enumerate(batch_result.results.tolist()):
         yield faults.get(item), position, timestamp, outcome, flags, group

@@ -37,13 +37,15 @@ from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, HANDSHAKE_S_MAX, address_in_
 LOG: Final = logging.getLogger(__name__)
 
 REQUEST_BYTES_MAX: Final = 8 << 20
-"""Maximum request size, enough for 8190 items with the longest texts.
+"""Maximum request size in bytes, enough for 8190 transfers with the longest descriptions and text references.
 
 Nodes and routers share the limit, because routers forward requests.
 """
 MESSAGE_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX
-"""The message size limit given to gRPC. It exceeds `REQUEST_BYTES_MAX`, because gRPC's own rejection has no
-ErrorInfo.
+"""The message size limit given to gRPC.
+
+It exceeds `REQUEST_BYTES_MAX` so that the engine, and not gRPC, rejects most oversized requests, because gRPC's own
+rejection has no machine-readable reason (ErrorInfo).
 """
 CONCURRENT_STREAMS_MAX: Final = 8192
 """Maximum concurrent HTTP/2 streams per connection.
@@ -298,8 +300,8 @@ def wrap_unary_handler(
                 calls.leave()
                 if permit is not None:
                     permit.release()
-        except CallFailed as failed:
-            fault = failed.fault
+        except CallFailed as error:
+            fault = error.fault
             await abort(context, fault)
             raise
         except asyncio.CancelledError:
@@ -321,8 +323,8 @@ def wrap_stream_handler(handler: StreamHandler) -> "Callable[[object, Context], 
     async def call(_: object, context: Context) -> None:
         try:
             await handler(context)
-        except CallFailed as failed:
-            await abort(context, failed.fault)
+        except CallFailed as error:
+            await abort(context, error.fault)
             raise
 
     return call
@@ -335,6 +337,7 @@ CAUGHT_UP: Final = "caught-up"
 LEADS: Final = "leads"
 """Health check name: whether the replica is its group's leader."""
 NEEDS_REPLICA_PREFIX: Final = "needs/"
-"""Prefix of a health check name, followed by a replica id: whether this replica leads and would lose its majority
-without the named replica.
+"""Prefix of the health check name that asks whether this leader needs a given replica to keep its majority.
+
+The prefix is followed by that replica's id. The check passes only on a leader.
 """

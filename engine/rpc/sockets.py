@@ -117,7 +117,10 @@ def address_in_use(address: str) -> EngineStopped:
 KEEPALIVE_MS: Final = 10_000
 """Interval between keepalive pings. Servers allow one ping every 5 s."""
 MESSAGE_BYTES_MAX: Final = 16 << 20
-"""A channel's message size limit. It is at least as large as any server's limit, so that the server's limit applies."""
+"""Maximum message size on an outgoing gRPC channel.
+
+It is at least as large as any server's limit, so that the server's limit applies.
+"""
 
 CHANNEL_OPTIONS: Final = (
     # gRPC's default backoff starts at one second, which is longer than an election.

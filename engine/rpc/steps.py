@@ -1,4 +1,4 @@
-"""Sends a packed batch of cross-group transaction steps to one group's leader.
+"""Sends a packed batch of two-phase commit steps for cross-group transactions to one group's leader.
 
 A step takes effect at most once, however often it is delivered. Retrying is therefore always safe, and the group client
 retries until the deadline.
@@ -15,46 +15,53 @@ from engine.rpc.group_client import GroupClient
 from engine.rpc.tcp_transport.frames import STEP, Metadata
 
 ANY_PLACEMENT: Final = 0
-"""The placement epoch for transactions that a group has already logged.
+"""Placement epoch that tells a group not to check which version of the account placement the sender used.
 
-Such transactions continue under any placement.
+It is used for cross-group transactions that a group has already logged, which continue under any placement.
 """
 
 
 class StepRequestOptions(NamedTuple):
-    """The request fields that apply to all steps in a batch."""
+    """The request fields that apply to all two-phase commit steps in a batch sent to one group."""
 
     caller: Metadata
     placement_epoch: int
-    """The placement epoch with which the transactions were planned, or `ANY_PLACEMENT` if a group has already logged
-    them.
+    """The version of the account-to-group placement with which the cross-group transactions were planned.
+
+    It is `ANY_PLACEMENT` if a group has already logged them.
     """
     attempt: int = 1
-    """The attempt number. From attempt 2 on, the group first looks for steps that it has already logged."""
+    """The attempt number of the request.
+
+    From attempt 2 on, the group first checks whether it has already logged these two-phase commit steps.
+    """
 
 
 class StepReplies(NamedTuple):
-    """A group's response to a batch of steps."""
+    """A group's response to a batch of two-phase commit steps."""
 
     answers: StepResponses
-    """One response per step, in request order."""
+    """The group's response to each two-phase commit step, in request order."""
     log_index: int
-    """The log index at which all reported states are applied, or 0 if the responses report no state."""
+    """The log index by which the group had applied every transaction state that it reports, or 0 if it reports none."""
 
 
 def has_reserve_step(record: StepRecord) -> bool:
-    """Return whether the batch contains a RESERVE step. A group that is nearly full rejects such a batch."""
+    """Return whether a batch of two-phase commit steps contains a RESERVE (prepare) step.
+
+    A group whose disk is nearly full rejects such a batch.
+    """
     return bool((record.steps["step"] == Step.RESERVE).any())
 
 
 async def send_steps(
     client: GroupClient, cluster_id: str, record: StepRecord, options: StepRequestOptions, deadline_s: float
 ) -> StepReplies:
-    """Send steps to a group's leader, retrying until `deadline_s` on the monotonic clock, and return its responses.
+    """Send a batch of two-phase commit steps to a group's leader, and return its response to each step.
 
-    Raises `CallFailed`. With PLACEMENT_STALE (the transactions were planned with an outdated placement),
-    CLUSTER_DIFFERS, OVERLOADED and similar reasons, nothing was logged. If the outcome is unknown, send the same steps
-    again.
+    The request is retried until `deadline_s` on the monotonic clock. Raises `CallFailed`. With PLACEMENT_STALE (the
+    transactions were planned with an outdated account placement), CLUSTER_DIFFERS, OVERLOADED and similar reasons,
+    nothing was logged. If the outcome is unknown, send the same steps again.
     """
     request = StepRequest(
         cluster_id=cluster_id,
@@ -67,12 +74,12 @@ async def send_steps(
     data = await client.call(STEP, request.SerializeToString(), deadline_s, options.caller)
     response = StepResponse.FromString(data)
     try:
-        answers = decode_step_responses(response.answers)
-    except StepResponsesDecodeError as damaged:
+        step_responses = decode_step_responses(response.answers)
+    except StepResponsesDecodeError as error:
         raise CallFailed(
-            outcome_unknown(f"group {client.group} sent a response that cannot be read: {damaged}")
-        ) from damaged
-    if len(answers.entries) != len(record.steps):
-        message = f"group {client.group} gave {len(answers.entries)} answers to {len(record.steps)} steps"
+            outcome_unknown(f"group {client.group} sent a response that cannot be read: {error}")
+        ) from error
+    if len(step_responses.entries) != len(record.steps):
+        message = f"group {client.group} gave {len(step_responses.entries)} answers to {len(record.steps)} steps"
         raise CallFailed(outcome_unknown(message))
-    return StepReplies(answers, response.log_index)
+    return StepReplies(step_responses, response.log_index)

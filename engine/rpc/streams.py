@@ -56,8 +56,9 @@ _RESULTS_TAG: Final = b"\x12"
 _REST_FOLLOWS: Final = b"\x20\x01"
 
 SendPartialResponse = Callable[[bytes], None]
-"""A callback that sends a partial `PostTransfersResponse`, serialized, with zeros for the items that are not
-finished.
+"""A callback that sends the results of a batch's finished transfers before the whole batch is done.
+
+It takes a serialized `PostTransfersResponse` in which the results of unfinished transfers are zeros.
 """
 
 
@@ -74,7 +75,7 @@ class NumberedBatch(msgspec.Struct, frozen=True):
     in_parts: bool = False
     """Whether the caller accepts partial results before the whole batch is finished."""
     tell: SendPartialResponse | None = None
-    """Sends partial results. It is None unless the caller accepts them."""
+    """Callback that sends the results of finished transfers early, or None if the caller wants only whole batches."""
 
 
 PostBatch = Callable[[NumberedBatch], Awaitable[bytes]]
@@ -139,7 +140,10 @@ class _Stream:
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._reader: asyncio.Task[None]
-        """The newest task. It reads a batch while `_is_reading` is true, and then answers that batch."""
+        """The task started most recently for this stream.
+
+        It reads the next batch of transfers while `_is_reading` is true, and then posts that batch and responds.
+        """
         self._timed_out_tasks: set[asyncio.Task[None]] = set()
         """The tasks that were cancelled because their batch timed out."""
         self._in_flight = 0
@@ -181,20 +185,20 @@ class _Stream:
             data = await self._context.read()
             self._is_reading = False
             # Any other value is gRPC's end-of-stream marker.
-            numbered = self._parse_message(data) if isinstance(data, bytes) else None
-            if numbered is None:
+            numbered_batch = self._parse_message(data) if isinstance(data, bytes) else None
+            if numbered_batch is None:
                 self._is_input_finished = True
                 self._finish_if_done()
                 return
             self._in_flight += 1
             self._start_next_read()
             started_s = time.perf_counter()
-            response = await self._post_batch(numbered, task)
+            response = await self._post_batch(numbered_batch, task)
             fault = response if isinstance(response, Fault) else None
             if self._watch is not None:
-                self._watch(started_s, fault, numbered.batch, self._context)
+                self._watch(started_s, fault, numbered_batch.batch, self._context)
             self._unwritten.append(
-                (response if isinstance(response, bytes) else _encode_fault(numbered.number, response), True)
+                (response if isinstance(response, bytes) else _encode_fault(numbered_batch.number, response), True)
             )
             await self._write()
         except Exception as error:
@@ -203,12 +207,15 @@ class _Stream:
             self._tasks.discard(task)
 
     def _send_partial(self, number: int, response: bytes) -> None:
-        """Queue a partial response. A separate task writes it, so that the posting code does not wait."""
+        """Queue the results of a batch's finished transfers for sending.
+
+        A separate task writes them, so that the posting code does not wait.
+        """
         self._unwritten.append((_encode_results(number, response) + _REST_FOLLOWS, False))
         if not self._is_writing:
-            writing = self._loop.create_task(self._write())
-            self._tasks.add(writing)
-            writing.add_done_callback(self._tasks.discard)
+            write_task = self._loop.create_task(self._write())
+            self._tasks.add(write_task)
+            write_task.add_done_callback(self._tasks.discard)
 
     async def _write(self) -> None:
         """Write queued responses until the queue is empty.
@@ -244,18 +251,22 @@ class _Stream:
         A malformed message returns None and ends the stream, because it has no batch number to respond to.
         """
         try:
-            numbered = read_numbered_batch(data)
+            numbered_batch = read_numbered_batch(data)
             return (
-                replace(numbered, tell=partial(self._send_partial, numbered.number)) if numbered.in_parts else numbered
+                replace(numbered_batch, tell=partial(self._send_partial, numbered_batch.number))
+                if numbered_batch.in_parts
+                else numbered_batch
             )
-        except CallFailed as failed:
-            self._failure = failed
+        except CallFailed as error:
+            self._failure = error
             return None
 
     async def _post_batch(self, numbered: NumberedBatch, task: "asyncio.Task[None]") -> bytes | Fault:
-        expiry: asyncio.TimerHandle | None = None
+        timeout_timer: asyncio.TimerHandle | None = None
         if numbered.timeout_ms:  # `asyncio.timeout` would cost several times as much as this timer.
-            expiry = self._loop.call_later(numbered.timeout_ms / 1000 + TIMEOUT_GRACE_S, self._cancel_timed_out, task)
+            timeout_timer = self._loop.call_later(
+                numbered.timeout_ms / 1000 + TIMEOUT_GRACE_S, self._cancel_timed_out, task
+            )
         try:
             if self._is_ending:
                 raise CallFailed(_STOPPING)
@@ -264,8 +275,8 @@ class _Stream:
                 return _encode_results(numbered.number, await self._post(numbered))
             finally:
                 self._calls.leave()
-        except CallFailed as failed:
-            return failed.fault
+        except CallFailed as error:
+            return error.fault
         except asyncio.CancelledError:
             if task not in self._timed_out_tasks or task.uncancel():
                 raise
@@ -277,8 +288,8 @@ class _Stream:
             LOG.exception("a batch of a stream failed")
             return INTERNAL_ERROR
         finally:
-            if expiry is not None:
-                expiry.cancel()
+            if timeout_timer is not None:
+                timeout_timer.cancel()
 
     def _cancel_timed_out(self, task: "asyncio.Task[None]") -> None:
         """Cancel the task of a batch that has timed out."""
@@ -314,8 +325,8 @@ def read_numbered_batch(data: bytes) -> NumberedBatch:
 
 
 def _encode_results(number: int, response: bytes) -> bytes:
-    head = b"\x08" + encode_varint(number) if number else b""
-    return head + _RESULTS_TAG + encode_varint(len(response)) + response
+    number_field = b"\x08" + encode_varint(number) if number else b""
+    return number_field + _RESULTS_TAG + encode_varint(len(response)) + response
 
 
 def _encode_fault(number: int, fault: Fault) -> bytes:

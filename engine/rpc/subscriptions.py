@@ -14,7 +14,7 @@ from postingengine.v1.event_pb2 import SubscribeRequest
 SUBSCRIPTIONS_MAX: Final = 256
 """Maximum number of open subscriptions per server."""
 PROGRESS_MARK_INTERVAL_S: Final = 1.0
-"""A subscriber that has received nothing for this long is sent a progress mark."""
+"""A subscriber that has received nothing for this long is sent a message with only its current journal cursor."""
 _STOPPING: Final = "the server is stopping; retry on another server, or on this one later"
 _TOO_MANY: Final = f"{SUBSCRIPTIONS_MAX} subscriptions are open, the most allowed; close one, or use another server"
 
@@ -36,8 +36,8 @@ class Subscriptions:
         async def call(data: bytes, context: Context) -> None:
             try:
                 await self._serve(data, context)
-            except CallFailed as failed:
-                await abort(context, failed.fault)
+            except CallFailed as error:
+                await abort(context, error.fault)
                 raise
 
         return grpc.unary_stream_rpc_method_handler(call)

@@ -1,7 +1,7 @@
-"""Converts between the texts in requests and responses and the 16-byte keys that rows store.
+"""Converts between descriptions or text references and the 16-byte keys that stand for them in stored records.
 
-Callers send reference texts and descriptions in full. A row has only 16 bytes for them, so it stores a key that is
-derived from the texts. Responses expand the key to the full texts again.
+Callers send text references and descriptions in full. The 128-byte row of a transfer or account has only 16 bytes for
+them, so it stores a key that is derived from the texts. Responses expand the key to the full texts again.
 """
 
 import unicodedata
@@ -31,7 +31,10 @@ from postingengine.texts import DESCRIPTION_BYTES_MAX, REFERENCE_BYTES_MAX, desc
 from postingengine.v1.transfer_pb2 import PackedText
 
 Texts: TypeAlias = dict[bytes, bytes]
-"""Maps 16-byte reference keys to their stored text values (see `engine.core.texts`)."""
+"""Maps the 16-byte key in a transfer's or account's reference field to its encoded description or text reference.
+
+See `engine.core.texts` for the encoding.
+"""
 NO_TEXTS: Final[Texts] = {}
 ID_BYTES: Final = 16
 UNICODE_FORMS: Final[tuple[Literal["NFC", "NFD"], ...]] = ("NFC", "NFD")
@@ -53,7 +56,7 @@ class ReferenceSearch(Protocol):
 
 
 class TextRefused(Exception):
-    """Raised when a text is invalid, or contradicts the reference in the same item."""
+    """Raised if a description or text reference is invalid, or contradicts the binary reference sent with it."""
 
     def __init__(self, field: str, message: str) -> None:
         super().__init__(message)
@@ -61,9 +64,10 @@ class TextRefused(Exception):
 
 
 def register_item_texts(raw_reference: bytes, item: MessageWithTexts, texts: Texts) -> bytes:
-    """Return the 16-byte key that a row stores for an item's reference and texts, and add the texts to `texts`.
+    """Return the 16-byte key that stands for a transfer's or account's reference and description in its stored row.
 
-    `raw_reference` is the item's binary reference, or zeros. Raises `TextRefused`.
+    The text reference and description are added to `texts`. `raw_reference` is the item's binary reference, or zeros.
+    Raises `TextRefused`.
     """
     reference, text, description = raw_reference, item.reference_text, item.description
     if text:
@@ -77,9 +81,10 @@ def register_item_texts(raw_reference: bytes, item: MessageWithTexts, texts: Tex
 
 
 def attach_packed_texts(rows: Words, packed: Iterable[PackedText]) -> Texts:
-    """Replace the caller's text keys in packed rows, shape (n, 16), with the engine's keys, in place.
+    """Validate the descriptions and text references sent with packed transfers, and return them by key for storing.
 
-    Returns the texts to store. Raises `CallFailed` (INVALID_ARGUMENT).
+    In `rows`, shape (n, 16), each key that the caller chose for a text is replaced in place with the key that the
+    engine derives from that text. Raises `CallFailed` (INVALID_ARGUMENT).
     """
     texts, replacements = Texts(), dict[bytes, bytes]()
     for index, packed_text in enumerate(packed):
@@ -88,9 +93,9 @@ def attach_packed_texts(rows: Words, packed: Iterable[PackedText]) -> Texts:
             key = register_item_texts(raw_reference, packed_text, texts)
             if _require_id(packed_text.key, "key") != key:
                 replacements[packed_text.key] = key
-        except TextRefused as refused:
-            message = f"texts[{index}]: {refused}"
-            raise CallFailed(invalid(Reason.TEXT_INVALID, message, field="texts")) from refused
+        except TextRefused as error:
+            message = f"texts[{index}]: {error}"
+            raise CallFailed(invalid(Reason.TEXT_INVALID, message, field="texts")) from error
     if replacements:
         for row in rows:
             key = replacements.get(row[REFERENCE : REFERENCE + 2].tobytes(), b"")
@@ -100,14 +105,17 @@ def attach_packed_texts(rows: Words, packed: Iterable[PackedText]) -> Texts:
 
 
 def select_referenced_texts(rows: Words, texts: Texts) -> Texts:
-    """Return the subset of `texts` that the rows, shape (n, 16), refer to directly or through a description."""
-    direct = {key: texts[key] for key in list_text_keys(rows) if key in texts}
-    inner_keys = {extract_reference(value) for value in direct.values()}
-    return direct | {key: texts[key] for key in inner_keys if key in texts}
+    """Return the descriptions and text references in `texts` that the given transfers use.
+
+    `rows` has shape (n, 16). A description can itself refer to a text reference, which is then included too.
+    """
+    direct_texts = {key: texts[key] for key in list_text_keys(rows) if key in texts}
+    inner_keys = {extract_reference(value) for value in direct_texts.values()}
+    return direct_texts | {key: texts[key] for key in inner_keys if key in texts}
 
 
 def packed_texts(texts: Texts) -> list[PackedText]:
-    """Convert stored texts to the messages that accompany packed records.
+    """Convert stored descriptions and text references to the protobuf messages that accompany packed transfers.
 
     This is the inverse of `attach_packed_texts`.
     """
@@ -122,7 +130,10 @@ def packed_texts(texts: Texts) -> list[PackedText]:
 
 
 def read_texts(payload: bytes) -> Texts:
-    """Decode and verify the texts that a router or another group sent. Raises `CallFailed` (INVALID_ARGUMENT)."""
+    """Decode and verify the descriptions and text references that a router or another group sent.
+
+    Raises `CallFailed` (INVALID_ARGUMENT).
+    """
     try:
         texts = Texts(decode_texts(payload))
         is_valid = all(key == compute_text_key(value) for key, value in texts.items())
@@ -134,13 +145,16 @@ def read_texts(payload: bytes) -> Texts:
 
 
 def compute_text_key(value: bytes) -> bytes:
-    """Compute the reference key of a stored text value."""
+    """Compute the 16-byte key under which an encoded description or text reference is stored."""
     text = extract_text(value)
     return reference_of(text) if value[0] == TextKind.REFERENCE else described(extract_reference(value), text)
 
 
 def expand_texts(message: MessageWithTexts, texts_by_key: Mapping[bytes, ResolvedReference]) -> None:
-    """Replace the reference key in a response message with the full texts, if the key has any."""
+    """Fill in a response message's text reference and description, if its 16-byte reference is the key of any.
+
+    The key is then replaced with the original binary reference.
+    """
     texts = texts_by_key.get(message.reference)
     if texts is not None:
         message.reference = _reference_or_empty(texts.reference)
@@ -148,18 +162,18 @@ def expand_texts(message: MessageWithTexts, texts_by_key: Mapping[bytes, Resolve
 
 
 def resolve_search_reference(request: ReferenceSearch) -> tuple[bytes, ...]:
-    """Replace a search request's `reference_text` with its key, in place. Raises `CallFailed`.
+    """Replace a search request's `reference_text` in place with the 16-byte key that stored records hold for it.
 
     Returns the keys of the text's other Unicode forms (NFC and NFD). The search must include them, because texts are
-    stored as they were sent.
+    stored as they were sent. Raises `CallFailed`.
     """
     text = request.reference_text
     if not text:
         return ()
     try:
         request.reference = _reference_text_key(request.reference or NO_ID, text)
-    except TextRefused as refused:
-        raise CallFailed(invalid(Reason.TEXT_INVALID, str(refused), field=refused.field)) from refused
+    except TextRefused as error:
+        raise CallFailed(invalid(Reason.TEXT_INVALID, str(error), field=error.field)) from error
     request.reference_text = ""
     forms = {unicodedata.normalize(form, text): None for form in UNICODE_FORMS}
     return tuple(reference_of(variant) for variant in forms if variant != text)
@@ -170,7 +184,7 @@ def _reference_or_empty(reference: bytes) -> bytes:
 
 
 def _reference_text_key(raw_reference: bytes, text: str) -> bytes:
-    """Return the key of a reference text.
+    """Validate a text reference and return the 16-byte key that is derived from it.
 
     A request may carry both the key and the text if they agree, because responses contain both.
     """
@@ -200,7 +214,7 @@ CACHED_KEYS_MAX: Final = 1 << 16
 
 
 class GroupTexts:
-    """Sends texts to groups, and caches which texts each group is known to have stored."""
+    """Sends transfer descriptions and text references to groups, and caches which ones each group has stored."""
 
     def __init__(self, cluster_id: str, get_client: Callable[[int], GroupClient]) -> None:
         """Start with an empty cache. `get_client` returns the client for a group, and may raise `CallFailed`."""
@@ -208,14 +222,15 @@ class GroupTexts:
         self._stored_keys: dict[int, OrderedDict[bytes, None]] = {}
 
     def select_missing(self, group: int, texts: Texts) -> Texts:
-        """Return the subset of `texts` that the group may not have stored yet."""
+        """Return the descriptions and text references in `texts` that the group may not have stored yet."""
         stored_keys = self._stored_keys.get(group, ())
-        return {name: value for name, value in texts.items() if name not in stored_keys}
+        return {key: value for key, value in texts.items() if key not in stored_keys}
 
     async def store(self, group: int, texts: Texts, deadline_s: float, *, frees: bool = False) -> None:
-        """Store texts in a group, retrying until `deadline_s` on the monotonic clock. Raises `CallFailed`.
+        """Store descriptions and text references in a group, retrying until `deadline_s` on the monotonic clock.
 
-        `frees` is passed on as `KeepTextsRequest.frees`.
+        Set `frees` if the two-phase commit steps that follow reserve no funds, so that a group with a nearly full disk
+        still accepts the texts. Raises `CallFailed`.
         """
         payload = encode_texts(texts.items())
         request = KeepTextsRequest(
@@ -223,12 +238,12 @@ class GroupTexts:
         ).SerializeToString()
         try:
             await self._get_client(group).call(KEEP_TEXTS, request, deadline_s)
-        except CallFailed as failed:  # None of the rows that refer to these texts has been logged yet.
-            fault = failed.fault._replace(logged=Logged.NO)
+        except CallFailed as error:  # None of the rows that refer to these texts has been logged yet.
+            fault = error.fault._replace(logged=Logged.NO)
             if fault.reason == Reason.FATE_UNKNOWN:
                 message = f"group {group} did not answer within the deadline; try again shortly"
                 fault = fault._replace(reason=Reason.GROUP_UNREACHABLE, message=message)
-            raise CallFailed(fault) from failed
+            raise CallFailed(fault) from error
         stored_keys = self._stored_keys.setdefault(group, OrderedDict())
         stored_keys.update(dict.fromkeys(texts))
         while len(stored_keys) > CACHED_KEYS_MAX:

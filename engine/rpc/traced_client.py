@@ -15,7 +15,7 @@ from engine.rpc.tcp_transport.frames import STEP, Metadata
 
 GROUP_ATTRIBUTE: Final = "postingengine.group"
 STEPS_ATTRIBUTE: Final = "postingengine.steps"
-"""Span attribute that lists the cross-group steps in a request, such as reserve, decide and commit."""
+"""Span attribute that lists the two-phase commit steps in a request, such as reserve, decide and commit."""
 
 
 class TracedGroupClient(GroupClient):
@@ -50,7 +50,7 @@ class TracedGroupClient(GroupClient):
 
 
 def format_step_names(request: bytes) -> str:
-    """Return the distinct step names in a serialized `StepRequest`, separated by commas."""
+    """Return the distinct names of the two-phase commit steps in a serialized `StepRequest`, separated by commas."""
     step_request = StepRequest.FromString(request)
     steps = decode_steps(step_request.rows, step_request.steps).steps["step"]
     return ", ".join(Step(step).name.lower() for step in sorted(set(steps.tolist())))

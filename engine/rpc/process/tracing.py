@@ -54,7 +54,7 @@ NS_PER_S: Final = 10**9
 _TRACEPARENT_FORMAT: Final = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})")
 _SAMPLED_FLAG: Final = 1
 _RATIO_BITS: Final = 64
-"""The ratio sampler compares this many low bits of a trace id with its threshold."""
+"""Number of low bits of a trace id that OpenTelemetry's ratio sampler compares with its threshold."""
 
 Attributes = Mapping[str, str | int]
 TraceEndCallback = Callable[[str, float, str], None]
@@ -103,9 +103,9 @@ class Tracing:
         *,
         parent_based: bool = True,
     ) -> None:
-        """Trace `share` of the requests; if `parent_based`, a caller's own sampling decision takes precedence.
+        """Trace the fraction `share` of all requests. If `parent_based`, a caller's own sampling decision overrides it.
 
-        `give_up` aborts an export that is in progress.
+        `give_up` aborts an export of spans that is in progress.
         """
         self._provider, self._share, self._abort_export = provider, share, give_up
         self._parent_based = parent_based
@@ -132,9 +132,12 @@ class Tracing:
         from opentelemetry import trace  # noqa: PLC0415 - see above
 
         parent = None
-        if parsed := _TRACEPARENT_FORMAT.fullmatch(traceparent):
+        if traceparent_match := _TRACEPARENT_FORMAT.fullmatch(traceparent):
             context = trace.SpanContext(
-                int(parsed[1], 16), int(parsed[2], 16), is_remote=True, trace_flags=trace.TraceFlags(1)
+                int(traceparent_match[1], 16),
+                int(traceparent_match[2], 16),
+                is_remote=True,
+                trace_flags=trace.TraceFlags(1),
             )
             parent = trace.set_span_in_context(trace.NonRecordingSpan(context))
         span = self._tracer.start_span(
@@ -164,7 +167,7 @@ class Tracing:
         return call
 
     def wrap_batches(self, path: str, post: PostBatch) -> PostBatch:
-        """Wrap a stream's `post` function so that each sampled batch gets a span."""
+        """Wrap the function that posts one batch of a StreamTransfers call, so that each sampled batch gets a span."""
 
         async def post_one(numbered: NumberedBatch) -> bytes:
             if not self.should_sample(numbered.traceparent):
@@ -205,9 +208,9 @@ def _record_outcome(span: Span) -> Iterator[None]:
     """End the span after the `with` block. A failure is recorded on the span, and its fault gets the trace id."""
     try:
         yield
-    except CallFailed as failed:
-        failed.fault = failed.fault._replace(trace_id=span.trace_id)
-        span.fail(failed.fault)
+    except CallFailed as error:
+        error.fault = error.fault._replace(trace_id=span.trace_id)
+        span.fail(error.fault)
         raise
     except Exception:
         span.fail(INTERNAL_ERROR)
@@ -285,12 +288,12 @@ def set_up_tracing(instance: str) -> Tracing | None:
         exporter = exporters.OTLPSpanExporter()
     except ValueError as error:
         # The error is left out if the address has secrets, because a URL parser may quote any piece of them.
-        redacted = redact_address(endpoint)
+        redacted_endpoint = redact_address(endpoint)
         LOG.warning(
             "the exporter for %s cannot be created (%s), so nothing is traced: check %s and the other exporter "
             "settings, and percent-encode special characters in a password",
-            redacted,
-            error if redacted == endpoint else type(error).__name__,
+            redacted_endpoint,
+            error if redacted_endpoint == endpoint else type(error).__name__,
             endpoint_variable,
         )
         return None
@@ -299,12 +302,15 @@ def set_up_tracing(instance: str) -> Tracing | None:
 
 
 def _read_keyword(name: str) -> str:
-    """Return a variable that holds a keyword. OpenTelemetry compares keywords without regard to case."""
+    """Return an environment variable in lower case, because OpenTelemetry compares keywords without regard to case."""
     return os.environ.get(name, "").strip().lower()
 
 
 def _read_sampler() -> tuple[float, bool]:
-    """Return the share of requests to trace, and whether a caller's own sampling decision takes precedence."""
+    """Read the sampler settings from the environment.
+
+    Returns the fraction of requests to trace, and whether a caller's own sampling decision takes precedence.
+    """
     name = _read_keyword(SAMPLER)
     root_sampler = name.removeprefix("parentbased_")
     parent_based = root_sampler != name
@@ -316,8 +322,8 @@ def _read_sampler() -> tuple[float, bool]:
         case "traceidratio":
             return _read_sample_ratio(default="1"), parent_based
     if name:
-        supported = "always_on, always_off or traceidratio, with or without the prefix parentbased_"
-        LOG.warning("%s is %r, which is not supported and is ignored: use %s", SAMPLER, name, supported)
+        supported_samplers = "always_on, always_off or traceidratio, with or without the prefix parentbased_"
+        LOG.warning("%s is %r, which is not supported and is ignored: use %s", SAMPLER, name, supported_samplers)
     return _read_sample_ratio(), True
 
 
@@ -326,7 +332,7 @@ def _ratio_threshold(share: float) -> int:
 
 
 def _ids_within_ratio(share: float) -> "IdGenerator":
-    """Return a generator of trace ids that the ratio sampler accepts.
+    """Return a generator of trace ids that OpenTelemetry's ratio sampler accepts at the sampling fraction `share`.
 
     A router samples a request before its trace has an id. With an arbitrary id, the replicas would drop their spans of
     most traces that the router keeps.

@@ -39,10 +39,16 @@ WARNING_INTERVAL_S: Final = 60.0
 WARNING_ENTRIES_MAX: Final = 1000
 """Maximum number of (caller, role) pairs remembered for rate-limiting warnings."""
 SMALL_BATCH_TRANSFERS_MAX: Final = 8
-"""Largest batch that is checked with Python integers, which are faster than NumPy arrays at this size."""
+"""Largest batch of transfers whose authorization is checked with Python integers instead of NumPy arrays.
+
+Python integers are faster at this size.
+"""
 
 UNSPECIFIED_LEDGER: Final = -1
-"""Placeholder for a ledger that the request does not name, because only the response reveals the ledger."""
+"""Placeholder ledger number in an access denial for a request that does not say which ledger it concerns.
+
+For such a request, only the response reveals the ledger.
+"""
 _LEDGER_WORD: Final = 14
 _META_WORD: Final = 15
 _LOW_HALF: Final = np.uint64(0xFFFFFFFF)
@@ -64,9 +70,10 @@ class AccessControl:
         roles: Callable[[], Roles | None],
         wait_for_roles: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`roles` returns the current roles, or None while they are unknown.
+        """Create the role checker for one server.
 
-        `wait_for_roles` waits for them to load.
+        `roles` returns the current role grants, or None while they are unknown. `wait_for_roles` waits for them to
+        load.
         """
         self._cluster_uri_prefix = f"spiffe://{cluster_id}/"
         self._roles, self._wait_for_roles = roles, wait_for_roles
@@ -74,7 +81,10 @@ class AccessControl:
         self._grants_by_caller: dict[str, dict[Role, frozenset[int]]] = {}
         self._warned_at_s: dict[tuple[str, Role], float] = {}
         self.denied: Counter[tuple[Role, Policy]] = Counter()
-        """Number of denials by missing role and policy, including denials that the policy did not enforce."""
+        """Number of calls whose caller was missing a role, by role and enforcement policy.
+
+        This includes calls that were allowed anyway, because the policy was not enforcing roles.
+        """
 
     @property
     def has_roles(self) -> bool:
@@ -95,7 +105,7 @@ class AccessControl:
         return Policy.OFF if roles is None else roles.policy
 
     def is_unrestricted(self, name: str, accepted_roles: tuple[Role, ...]) -> bool:
-        """Return whether the caller has one of the roles in every ledger, or the policy is off."""
+        """Return whether the caller has one of `accepted_roles` in every ledger, or role checks are turned off."""
         if self.policy is Policy.OFF:
             return True
         grants = self._get_grants(name)
@@ -147,19 +157,19 @@ class AccessControl:
             return []
         ledgers = transfers[:, _LEDGER_WORD] & _LOW_HALF
         denied_by_role = {Role.POST: _mask_denied_ledgers(grants, Role.POST, ledgers)}
-        forced = (transfers[:, _META_WORD] & np.uint64(_FORCE_FLAGS_MASK)) != 0
-        if forced.any():
-            denied_by_role[Role.FORCE] = forced & _mask_denied_ledgers(grants, Role.FORCE, ledgers)
+        is_forced = (transfers[:, _META_WORD] & np.uint64(_FORCE_FLAGS_MASK)) != 0
+        if is_forced.any():
+            denied_by_role[Role.FORCE] = is_forced & _mask_denied_ledgers(grants, Role.FORCE, ledgers)
         faults: dict[int, Fault] = {}
-        for role, rows in denied_by_role.items():
-            if not rows.any():
+        for role, is_denied in denied_by_role.items():
+            if not is_denied.any():
                 continue
-            fault = self._record_denial(name, role, int(ledgers[rows.argmax()]))
+            fault = self._record_denial(name, role, int(ledgers[is_denied.argmax()]))
             if fault is not None:
                 # Imported here because the module loads the compiled kernels, which a read-only process does not need.
                 from engine.rpc.checks import spread_over_chains  # noqa: PLC0415
 
-                items = np.flatnonzero(spread_over_chains(transfers, rows)).tolist()
+                items = np.flatnonzero(spread_over_chains(transfers, is_denied)).tolist()
                 faults = {item: with_item_index(fault, item) for item in items} | faults
         if len(faults) == len(transfers):
             raise CallFailed(faults[0]._replace(item=None))
@@ -210,13 +220,13 @@ def _has_role_in_ledger(grants: Mapping[Role, frozenset[int]], role: Role, ledge
 
 
 def _may_post(grants: Mapping[Role, frozenset[int]], transfers: Words) -> bool:
-    """Return whether the grants allow every transfer of a small batch."""
+    """Return whether a caller's role grants allow it to post every transfer of a small batch."""
     post_ledgers, force_ledgers = grants.get(Role.POST, _NO_LEDGERS), grants.get(Role.FORCE, _NO_LEDGERS)
-    for ledger_word, meta in transfers[:, _LEDGER_WORD:].tolist():
+    for ledger_word, flags_word in transfers[:, _LEDGER_WORD:].tolist():
         ledger = ledger_word & 0xFFFFFFFF
         if ledger not in post_ledgers and ALL_LEDGERS not in post_ledgers:
             return False
-        if meta & _FORCE_FLAGS_MASK and ledger not in force_ledgers and ALL_LEDGERS not in force_ledgers:
+        if flags_word & _FORCE_FLAGS_MASK and ledger not in force_ledgers and ALL_LEDGERS not in force_ledgers:
             return False
     return True
 
@@ -224,14 +234,14 @@ def _may_post(grants: Mapping[Role, frozenset[int]], transfers: Words) -> bool:
 def _mask_denied_ledgers(
     grants: Mapping[Role, frozenset[int]], role: Role, ledgers: npt.NDArray[np.uint64]
 ) -> npt.NDArray[np.bool_]:
-    """Return a mask, shape (n,), of the ledgers in which the role is not granted."""
-    allowed = grants.get(role, _NO_LEDGERS)
-    if ALL_LEDGERS in allowed:
+    """For each of `n` transfers' ledger numbers, return whether the caller is missing `role` there. Shape (n,)."""
+    granted_ledgers = grants.get(role, _NO_LEDGERS)
+    if ALL_LEDGERS in granted_ledgers:
         return np.zeros(len(ledgers), np.bool_)
-    outside = np.ones(len(ledgers), np.bool_)
-    for ledger in allowed:  # Usually one or two ledgers.
-        outside &= ledgers != np.uint64(ledger)
-    return outside
+    is_denied = np.ones(len(ledgers), np.bool_)
+    for ledger in granted_ledgers:  # Usually one or two ledgers.
+        is_denied &= ledgers != np.uint64(ledger)
+    return is_denied
 
 
 # The roles that each RPC requires, and in which ledgers. Nodes and routers share this table.
@@ -248,11 +258,14 @@ class RoleRequirement(NamedTuple):
     """The roles that an RPC requires, and how to find the ledgers in which the caller must have them."""
 
     accepted_roles: tuple[Role, ...]
-    """Any of these roles is sufficient. The error message for a denied caller names the first role."""
+    """The roles of which a caller needs any one to call the RPC. A denied caller's error message names the first."""
     request_ledgers: LedgerExtractor | None = None
     response_ledgers: LedgerExtractor | None = None
     build_account_lookup: Callable[[bytes], bytes] | None = None
-    """Builds a GetAccounts request for the account whose ledger is checked, if neither message names a ledger."""
+    """Turns a request about one account into a GetAccounts request, to find the ledger in which the role is needed.
+
+    It is used for RPCs whose request and response name no ledger.
+    """
     filter_response: Callable[[bytes, Collection[int]], bytes] | None = None
     """Filters a response about all ledgers down to the ledgers in which the caller has the role."""
 
@@ -275,22 +288,22 @@ def _make_ledger_extractor(message_type: type[Message], field_name: str) -> Ledg
 
 
 def _get_accounts_ledgers(response: bytes) -> Iterator[int]:
-    parsed = _parse_or_empty(posting.GetAccountsResponse, response)
-    return (result.state.account.ledger for result in parsed.accounts if result.HasField("state"))
+    parsed_message = _parse_or_empty(posting.GetAccountsResponse, response)
+    return (result.state.account.ledger for result in parsed_message.accounts if result.HasField("state"))
 
 
 def _get_transfers_ledgers(response: bytes) -> Iterator[int]:
-    parsed = _parse_or_empty(posting.GetTransfersResponse, response)
+    parsed_message = _parse_or_empty(posting.GetTransfersResponse, response)
     return (
         stored.transfer.ledger
-        for result in parsed.transfers
+        for result in parsed_message.transfers
         for stored in ([result.stored] if result.HasField("stored") else []) + list(result.duplicates)
     )
 
 
 def _list_accounts_ledgers(response: bytes) -> Iterator[int]:
-    parsed = _parse_or_empty(ListAccountsResponse, response)
-    return (result.state.account.ledger for result in parsed.accounts if result.HasField("state"))
+    parsed_message = _parse_or_empty(ListAccountsResponse, response)
+    return (result.state.account.ledger for result in parsed_message.accounts if result.HasField("state"))
 
 
 def _list_transfers_ledgers(response: bytes) -> Iterator[int]:
@@ -306,13 +319,13 @@ def _subscribe_ledgers(request: bytes) -> Iterable[int]:
 
 
 def _keep_place_ledgers(request: bytes) -> Iterable[int]:
-    """Return the ledgers of a KeepPlace request.
+    """Return the ledgers in which a caller needs a role to change a subscription's saved cursor (KeepPlace).
 
     Deleting a subscription requires all ledgers, because the subscription may cover ledgers that the request omits.
     """
-    parsed = _parse_or_empty(KeepPlaceRequest, request)
-    is_deletion = parsed.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
-    return (ALL_LEDGERS,) if is_deletion else parsed.ledgers or (ALL_LEDGERS,)
+    parsed_message = _parse_or_empty(KeepPlaceRequest, request)
+    is_deletion = parsed_message.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
+    return (ALL_LEDGERS,) if is_deletion else parsed_message.ledgers or (ALL_LEDGERS,)
 
 
 def _make_account_lookup(message_type: Any) -> Callable[[bytes], bytes]:
@@ -335,26 +348,31 @@ def ledger_of_account(response: bytes) -> int:
 
 
 def _filter_audit_response(response: bytes, ledgers: Collection[int]) -> bytes:
-    parsed = _parse_or_empty(admin.AuditResponse, response)
-    for group in parsed.groups:
+    parsed_message = _parse_or_empty(admin.AuditResponse, response)
+    for group in parsed_message.groups:
         for balances in (group.trial_balances, group.transit_balances):
             _retain_items(balances, [balance for balance in balances if balance.ledger in ledgers])
         _retain_items(
-            group.reused_ids, [reused for reused in group.reused_ids if reused.own.transfer.ledger in ledgers]
+            group.reused_ids, [reused_id for reused_id in group.reused_ids if reused_id.own.transfer.ledger in ledgers]
         )
-    return parsed.SerializeToString()
+    return parsed_message.SerializeToString()
 
 
 def _filter_list_open_response(response: bytes, ledgers: Collection[int]) -> bytes:
-    parsed = _parse_or_empty(admin.ListOpenResponse, response)
+    parsed_message = _parse_or_empty(admin.ListOpenResponse, response)
     _retain_items(
-        parsed.reservations, [reservation for reservation in parsed.reservations if reservation.ledger in ledgers]
+        parsed_message.reservations,
+        [reservation for reservation in parsed_message.reservations if reservation.ledger in ledgers],
     )
     _retain_items(
-        parsed.chains,
-        [transaction for transaction in parsed.chains if all(leg.ledger in ledgers for leg in transaction.legs)],
+        parsed_message.chains,
+        [
+            transaction
+            for transaction in parsed_message.chains
+            if all(leg.ledger in ledgers for leg in transaction.legs)
+        ],
     )
-    return parsed.SerializeToString()
+    return parsed_message.SerializeToString()
 
 
 def _retain_items(items: Any, retained: list[Any]) -> None:

@@ -18,7 +18,7 @@ from engine.rpc.process.metrics import PREFIX, counter
 from engine.rpc.security.access import AccessControl
 
 TRACKED_CALLERS_MAX: Final = 4096
-"""Number of tracked callers at which the callers without calls in flight are forgotten."""
+"""Number of callers with tracked usage above which the callers that have no calls in flight are forgotten."""
 
 RETRY_DELAY_STEPS: Final = 5
 """Number of distinct retry delays, so that callers that were rejected together do not retry together."""
@@ -32,7 +32,7 @@ class _CallerUsage:
     def __init__(self, tokens: float, refilled_at_s: float) -> None:
         self.calls = self.request_bytes = 0
         self.allowance, self.at_s = tokens, refilled_at_s
-        """The number of transfers that the caller may still post, and the monotonic time of that count."""
+        """The tokens left in the caller's rate limit bucket, one per transfer, and the monotonic time of that count."""
 
 
 class CallerLimits:
@@ -58,7 +58,7 @@ class CallerLimits:
         usage.request_bytes += request_bytes
 
     def leave(self, name: str, request_bytes: int) -> None:
-        """Release a request that `enter` admitted."""
+        """Stop counting a finished request against its caller's limits on calls and bytes in flight."""
         usage = self._usage_by_caller[name]
         usage.calls -= 1
         usage.request_bytes -= request_bytes
@@ -105,8 +105,8 @@ class CallerRules(NamedTuple):
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the counters of calls that were denied for a missing role or rejected by a limit."""
-        denied = CounterMetricFamily(PREFIX + "denied", _DENIED_HELP, labels=("role", "policy"))
+        denied_metric = CounterMetricFamily(PREFIX + "denied", _DENIED_HELP, labels=("role", "policy"))
         for labels, count in self.access.denied.items():
-            denied.add_metric(labels, count)
-        yield denied
+            denied_metric.add_metric(labels, count)
+        yield denied_metric
         yield counter("refused_by_share", _REFUSED_HELP, self.limits.refused)

@@ -72,7 +72,7 @@ class CallerAuthenticator:
     """Identifies the callers of one server by certificate or token."""
 
     def __init__(self, security: Security, tokens: TokenVerifier | None = None) -> None:
-        """`tokens` verifies callers that present no certificate, on ports that accept such callers."""
+        """Create the authenticator. `tokens` verifies callers that present no certificate, on ports that allow that."""
         self._security, self._tokens = security, tokens
         self._identity_by_certificate: dict[bytes, CallerIdentity] = {}
         self._revoked = security.revoked
@@ -116,8 +116,8 @@ class CallerAuthenticator:
         header = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, "")
         try:
             claims = self._tokens.verify(header if isinstance(header, str) else "")
-        except CallFailed as failed:
-            REFUSED_CONNECTIONS.report("a token is not valid", f"a caller at {context.peer()} ({failed.fault.message})")
+        except CallFailed as error:
+            REFUSED_CONNECTIONS.report("a token is not valid", f"a caller at {context.peer()} ({error.fault.message})")
             raise
         return CallerIdentity(encode_caller_name(claims.name, is_uri="://" in claims.name), False, claims.expires_s)
 
@@ -221,7 +221,10 @@ def denied_transfers(context: object, transfers: Words) -> list[Fault]:
 
 
 def apply_caller_limits(context: object, post: PostBatch) -> PostBatch:
-    """Wrap `post` so that each batch of a stream counts as one call against the caller's limits."""
+    """Wrap the function that posts a stream's batches, so that each batch counts against the caller's limits.
+
+    Each batch counts as one call.
+    """
     if not isinstance(context, _AuthenticatedContext) or context.identity.is_member:
         return post
     name, limits = context.identity.name, context.limits
@@ -238,7 +241,10 @@ def apply_caller_limits(context: object, post: PostBatch) -> PostBatch:
 
 
 class _ProxiedContext:
-    """Wraps the gRPC context of a plain text call that `MixedTlsPort` proxied, to report the real peer address."""
+    """Wraps the gRPC context of a plain text call that came through the local TLS migration proxy (`MixedTlsPort`).
+
+    It reports the caller's real network address instead of the proxy's.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -294,7 +300,10 @@ class _SecuredMethod:
         authenticator: CallerAuthenticator,
         rules: CallerRules,
     ) -> None:
-        """`get_accounts` is the GetAccounts handler, which is used to look up an account's ledger."""
+        """Wrap the handler of the RPC at `path`.
+
+        `get_accounts` is the GetAccounts handler, which is used to look up an account's ledger.
+        """
         self._handler, self._get_accounts = handler, get_accounts
         self._behaviour: Any = handler.unary_unary or handler.unary_stream or handler.stream_stream
         self._requirement = ROLE_REQUIREMENTS.get(path)
@@ -330,17 +339,17 @@ class _SecuredMethod:
                 return await self._authorize_and_serve(self._requirement, request, trusted_context)
             finally:
                 limits.leave(name, size)
-        except CallFailed as failed:
-            await abort(context, failed.fault)
+        except CallFailed as error:
+            await abort(context, error.fault)
             raise
 
     async def _serve_stream_while_allowed(
         self, requirement: RoleRequirement, request: Any, trusted_context: _AuthenticatedContext
     ) -> None:
         """Serve a stream while the caller's credentials and role stay valid. Raises `CallFailed` when they do not."""
-        streaming = asyncio.ensure_future(self._authorize_and_serve(requirement, request, trusted_context))
+        stream_task = asyncio.ensure_future(self._authorize_and_serve(requirement, request, trusted_context))
         try:
-            while not (await asyncio.wait({streaming}, timeout=STREAM_RECHECK_INTERVAL_S))[0]:
+            while not (await asyncio.wait({stream_task}, timeout=STREAM_RECHECK_INTERVAL_S))[0]:
                 if trusted_context.identity.has_expired and not cast(Context, trusted_context).auth_context().get(
                     "x509_pem_cert"
                 ):
@@ -348,9 +357,9 @@ class _SecuredMethod:
                 name, access = self._authenticator.authenticate(cast(Context, trusted_context)).name, self._rules.access
                 if access.policy is Policy.ENFORCED and not access.is_unrestricted(name, requirement.accepted_roles):
                     access.require(name, requirement.accepted_roles, _request_ledgers(requirement, request))
-            streaming.result()
+            stream_task.result()
         finally:
-            streaming.cancel()
+            stream_task.cancel()
 
     async def _authorize_and_serve(
         self, requirement: RoleRequirement, request: Any, trusted_context: _AuthenticatedContext

@@ -89,7 +89,10 @@ class Security:
         revoked: Path | None = None,
         plain: PlainTextMode = PlainTextMode.REFUSED,
     ) -> None:
-        """Load the files. Raises `EngineStopped(CONFIG_INVALID)` if peers would reject the certificate."""
+        """Load the process's certificate, private key, CA certificate and revocation list.
+
+        Raises `EngineStopped(CONFIG_INVALID)` if peers would reject the certificate.
+        """
         self.name, self.folder = spiffe_uri(cluster_id, name), folder
         self._member_uri_prefixes = (spiffe_uri(cluster_id, "node/"), spiffe_uri(cluster_id, "router/"))
         self._files = (folder / AUTHORITY_FILE, *certificate_paths(folder, name))
@@ -110,7 +113,10 @@ class Security:
         )
         self.server_credentials = self._server_credentials(True)
         self.reload_callbacks: list[Callable[[], None]] = []
-        """Callbacks that reload other files at each check for changed certificates. They may raise ValueError."""
+        """Callbacks that reload other security files whenever the certificate files are checked for changes.
+
+        They may raise ValueError.
+        """
         self.on_renewal: list[Callable[[grpc.ChannelCredentials], None]] = []
         """Callbacks that receive the new credentials after a renewal, so that gRPC clients can reconnect."""
 
@@ -154,7 +160,7 @@ class Security:
         return any(uri.startswith(self._member_uri_prefixes) for uri in uris)
 
     async def watch_files(self) -> None:
-        """Check periodically for changed files until the task is cancelled."""
+        """Check periodically for changed certificate files and reload them, until the task is cancelled."""
         while True:
             await asyncio.sleep(RELOAD_INTERVAL_S)
             self.reload_if_changed()
@@ -165,7 +171,7 @@ class Security:
                     LOG.warning("a changed file cannot be loaded, so its previous contents stay in use: %s", error)
 
     def reload_if_changed(self) -> None:
-        """Reload the files if they changed. If they are invalid, log a warning and keep the previous credentials."""
+        """Reload the certificate files if they changed. If they are invalid, warn and keep the previous credentials."""
         file_versions = self._stat_files()
         if file_versions == self._loaded_file_versions:
             return
@@ -212,42 +218,44 @@ class Security:
         return versions
 
     def _load_credentials(self) -> LoadedCredentials:
-        """Load and validate the files. Raises ValueError."""
+        """Load and validate the certificate, private key, CA and revocation list files. Raises ValueError."""
         ca, cert, key = self._files
-        chain, private_key, authority = read_pem(cert), read_key(key), read_pem(ca)
+        certificate_chain, private_key, authority = read_pem(cert), read_key(key), read_pem(ca)
         certificate = tried(ca, cert, key, serves=True)
         if self.name not in certificate_uris(certificate):
             raise ValueError(f"{cert} names {', '.join(certificate_uris(certificate)) or 'no URI'}, not {self.name}")
-        revoked = frozenset[int]()
+        revoked_serials = frozenset[int]()
         if self._is_crl_required or self._crl_path.exists():
             try:
-                revoked = read_revoked(self._crl_path, authority)
+                revoked_serials = read_revoked(self._crl_path, authority)
             except OutdatedCrlError as error:
                 if self._is_crl_required:
                     raise
-                revoked = self._last_revoked_serials  # Keep the serial numbers that were last read.
+                revoked_serials = self._last_revoked_serials  # Keep the serial numbers that were last read.
                 LOG.warning(
                     "%s, because it predates the current CA; the certificates that it lists are no longer "
                     "trusted, so remove it",
                     error,
                 )
-        self._last_revoked_serials = revoked
+        self._last_revoked_serials = revoked_serials
         server_context = context_of(ssl.Purpose.CLIENT_AUTH, ca, cert, key)
         optional_cert_context = context_of(ssl.Purpose.CLIENT_AUTH, ca, cert, key)
         optional_cert_context.verify_mode = ssl.CERT_OPTIONAL
         client_context = context_of(ssl.Purpose.SERVER_AUTH, ca, cert, key)
         server_context.sslobject_class = optional_cert_context.sslobject_class = type(
-            "_AcceptedNow", (_ServerSslObject,), {"revoked": revoked}
+            "_AcceptedNow", (_ServerSslObject,), {"revoked": revoked_serials}
         )
-        client_context.sslobject_class = type("_DialledNow", (_RevocationCheckingSslObject,), {"revoked": revoked})
+        client_context.sslobject_class = type(
+            "_DialledNow", (_RevocationCheckingSslObject,), {"revoked": revoked_serials}
+        )
         return LoadedCredentials(
-            grpc.ssl_server_certificate_configuration([(private_key, chain)], authority),
-            grpc.ssl_channel_credentials(authority, private_key, chain),
+            grpc.ssl_server_certificate_configuration([(private_key, certificate_chain)], authority),
+            grpc.ssl_channel_credentials(authority, private_key, certificate_chain),
             server_context,
             optional_cert_context,
             client_context,
             int(ssl.cert_time_to_seconds(certificate["notAfter"])),
-            revoked,
+            revoked_serials,
         )
 
 
@@ -268,8 +276,8 @@ def load_security(config: ClusterConfig, name: str) -> Security | None:
     """Load the certificate of a process, or return None if cluster.yml has no `security` section."""
     if not isinstance(config.security, SecurityConfig):
         return None
-    revoked = None if config.security.revoked is None else Path(config.security.revoked)
-    return Security(config.cluster_id, Path(config.security.folder), name, revoked, config.security.plain)
+    crl_path = None if config.security.revoked is None else Path(config.security.revoked)
+    return Security(config.cluster_id, Path(config.security.folder), name, crl_path, config.security.plain)
 
 
 def unprotected_port_warnings(config: ClusterConfig) -> list[str]:
@@ -283,7 +291,7 @@ def unprotected_port_warnings(config: ClusterConfig) -> list[str]:
         return []
     servers: list[tuple[str | None, ...]] = [(router.grpc, router.link) for router in config.routers]
     servers += [(replica.grpc, replica.link, replica.callers) for group in config.groups for replica in group.replicas]
-    addresses = [address for served in servers for address in served if address is not None]
+    addresses = [address for server_addresses in servers for address in server_addresses if address is not None]
     open_addresses = [address for address in addresses if is_secure or not is_loopback(split_address(address)[0])]
     if not open_addresses:
         return []
@@ -382,11 +390,11 @@ def read_revoked(path: Path, authority: bytes) -> frozenset[int]:
         raise ValueError(f"the certificate revocation list {path} cannot be read ({error.strerror})") from error
     try:
         crl = x509.load_pem_x509_crl(data) if data.startswith(_PEM) else x509.load_der_x509_crl(data)
-        trusted = x509.load_pem_x509_certificates(authority)
+        trusted_authorities = x509.load_pem_x509_certificates(authority)
     except (ValueError, UnsupportedAlgorithm) as error:
         raise ValueError(f"{path} is not a certificate revocation list ({error})") from error
-    if not any(_has_signed(ca, crl) for ca in trusted):
-        is_older = all(crl.last_update_utc < ca.not_valid_before_utc for ca in trusted)
+    if not any(_has_signed(ca, crl) for ca in trusted_authorities):
+        is_older = all(crl.last_update_utc < ca.not_valid_before_utc for ca in trusted_authorities)
         raise (OutdatedCrlError if is_older else ValueError)(f"{path} is not signed by a trusted CA")
     if crl.next_update_utc is not None and crl.next_update_utc < datetime.now(UTC):
         LOG.warning(

@@ -19,14 +19,17 @@ BUFFERED_BYTES_MAX: Final = 1 << 20
 """Write buffer size above which the proxy stops reading from the opposite connection."""
 
 PEER_ADDRESS_SEPARATOR: Final = "/"
-"""Precedes the caller's address in the name of the Unix socket that the proxy connects to gRPC."""
+"""Separator before the caller's network address in the name that the proxy gives to its Unix socket.
+
+The gRPC server sees that name as its peer, and recovers the caller's address from it.
+"""
 
 
 class MixedTlsPort:
     """Proxies one TCP address to gRPC's TLS socket and plain text socket."""
 
     def __init__(self, address: str, *, joins: bool = False) -> None:
-        """`joins` shares the port with another process, as in `bind_sockets`."""
+        """Prepare a proxy for `address`. If `joins` is true, the port is shared with another process (SO_REUSEPORT)."""
         self._address, self._joins = address, joins
         self._folder = tempfile.TemporaryDirectory(prefix="posting-engine-")
         self._sockets = {kind: str(Path(self._folder.name) / kind) for kind in ("tls", "plain")}
@@ -70,10 +73,10 @@ class MixedTlsPort:
             )
         unix_socket.setblocking(False)
         await loop.sock_connect(unix_socket, path)
-        inner, outer = _ProxyEnd(), _ProxyEnd()
-        inner.other, outer.other = outer, inner
-        await loop.create_unix_connection(lambda: inner, sock=unix_socket)
-        await loop.connect_accepted_socket(lambda: outer, connection)
+        grpc_end, caller_end = _ProxyEnd(), _ProxyEnd()
+        grpc_end.other, caller_end.other = caller_end, grpc_end
+        await loop.create_unix_connection(lambda: grpc_end, sock=unix_socket)
+        await loop.connect_accepted_socket(lambda: caller_end, connection)
 
 
 class _ProxyEnd(asyncio.Protocol):
@@ -84,7 +87,10 @@ class _ProxyEnd(asyncio.Protocol):
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._pending_bytes = b""
-        """Bytes to send as soon as this end is connected. They exist because the gRPC server sends first."""
+        """Bytes that arrived from the opposite end of the proxy before this end was connected.
+
+        This happens because the gRPC server sends first. The bytes are sent as soon as this end connects.
+        """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)

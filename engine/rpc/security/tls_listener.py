@@ -55,8 +55,8 @@ class TlsListener:
 
     def close(self) -> None:
         """Stop listening and drop the connections whose handshake is pending."""
-        listening, self._listening = self._listening, []
-        for listener in listening:
+        listening_sockets, self._listening = self._listening, []
+        for listener in listening_sockets:
             self._loop.remove_reader(listener)
             listener.close()
         for task in self._pending_handshakes:
@@ -78,9 +78,9 @@ class TlsListener:
                 return
             connection.setblocking(False)
             if len(self._pending_handshakes) >= PENDING_HANDSHAKES_MAX:
-                oldest = next(iter(self._pending_handshakes))
-                del self._pending_handshakes[oldest]
-                oldest.cancel()
+                oldest_handshake = next(iter(self._pending_handshakes))
+                del self._pending_handshakes[oldest_handshake]
+                oldest_handshake.cancel()
             task = self._loop.create_task(self._run_handshake(connection))
             self._pending_handshakes[task] = None
             task.add_done_callback(lambda done: self._pending_handshakes.pop(done, None))
@@ -169,7 +169,7 @@ async def bind_sockets(host: str, port: int, *, joins: bool = False, listens: bo
                 listener.listen(BACKLOG)
             listener.setblocking(False)
     except OSError:
-        for opened in listeners:
-            opened.close()
+        for opened_listener in listeners:
+            opened_listener.close()
         raise
     return listeners

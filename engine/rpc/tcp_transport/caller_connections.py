@@ -29,14 +29,18 @@ from engine.rpc.tcp_transport.frames import FrameProtocol, Metadata, encode_gree
 LOG: Final = logging.getLogger(__name__)
 
 LINK_KEY: Final = "postingengine-link"
-"""Initial metadata key of StreamTransfers that advertises the binary transport's port and the greeting's cluster id."""
-LEADERS_KEY: Final = "postingengine-leaders"
-"""Initial metadata key that lists, comma-separated, the binary transport addresses of the only group's replicas.
+"""Key of the StreamTransfers response header that tells clients how to reach the binary TCP transport.
 
-A replica accepts client connections there only while it is the leader.
+Its value is the port, followed by the cluster id that the client must send in its greeting.
+"""
+LEADERS_KEY: Final = "postingengine-leaders"
+"""Key of the response header that tells clients of a single-group cluster where to post without a router.
+
+Its value lists the replicas' binary transport addresses, separated by commas. A replica accepts client connections
+there only while it is the leader.
 """
 CLIENT_GREETING_GROUP: Final = (1 << 32) - 1
-"""The value that replaces the group number in the greeting of a client connection."""
+"""Placeholder group number in the first message of a client's connection, which is not tied to any one group."""
 CLIENT_CONNECTIONS_MAX: Final = 4096
 """Maximum number of client connections, equal to the limit on streams. `OPEN_FILES_DIVISOR` can lower it."""
 OPEN_FILES_DIVISOR: Final = 8
@@ -91,8 +95,8 @@ class ClientTransportServer:
 
     def drain(self) -> None:
         """End each connection after its pending batches have been answered."""
-        for link in list(self.links):
-            link.drain()
+        for connection in list(self.links):
+            connection.drain()
 
     async def stop(self, grace_s: float) -> None:
         """Stop listening, wait up to `grace_s` for the streams to finish, and close all connections.
@@ -102,11 +106,11 @@ class ClientTransportServer:
         if self._server is None:
             return
         self._server.close()
-        stream_tasks = [link.stream_task for link in self.links if link.stream_task is not None]
+        stream_tasks = [connection.stream_task for connection in self.links if connection.stream_task is not None]
         if stream_tasks:
             await asyncio.wait(stream_tasks, timeout=grace_s)
-        for link in list(self.links):
-            link.close()
+        for connection in list(self.links):
+            connection.close()
         await self._server.wait_closed()
 
 
@@ -152,14 +156,14 @@ class _ClientConnection(FrameProtocol):
             self.abort()
 
     def on_greeting(self) -> None:
-        """Start the stream handler."""
+        """Start the StreamTransfers handler, after the client's valid opening message has arrived."""
         if self._greeting_timer is not None:
             self._greeting_timer.cancel()
         self._call = _StreamContext(self, self._server.metadata)
         self.stream_task = self._loop.create_task(self._serve())
 
     def drain(self) -> None:
-        """End the stream as if the client had sent the final frame."""
+        """End the stream after its pending batches, as if the client had sent the empty frame that ends a stream."""
         if self.stream_task is None:
             self.abort()
         else:
@@ -192,8 +196,8 @@ class _ClientConnection(FrameProtocol):
     async def _serve(self) -> None:
         try:
             await self._server.serve(None, cast(Context, self._call))
-        except CallFailed as failed:
-            LOG.info("a caller's link was refused: %s", failed)
+        except CallFailed as error:
+            LOG.info("a caller's link was refused: %s", error)
         except Exception:
             LOG.exception("a caller's link failed")
         finally:

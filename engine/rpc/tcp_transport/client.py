@@ -31,7 +31,10 @@ from postingengine.certificates import why
 LOG: Final = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S: Final = 1.0
-"""Timeout for connecting and greeting. A slower replica is reached by gRPC, whose overhead is then negligible."""
+"""Timeout for connecting to a replica over the binary transport and exchanging the opening messages.
+
+A slower replica is reached by gRPC, whose overhead is then negligible.
+"""
 RECONNECT_DELAY_S_MIN: Final = 0.05
 RECONNECT_DELAY_S_MAX: Final = 1.0
 UNRESPONSIVE_S_MAX: Final = 4.0
@@ -61,7 +64,10 @@ class ReplicaConnectionPool:
     """The binary transport connections to one group's replicas, each opened on first use and reopened after a loss."""
 
     def __init__(self, greets_with: bytes, addresses: Mapping[str, str], tls: ssl.SSLContext | None = None) -> None:
-        """`addresses` maps each replica's gRPC address to its binary transport address."""
+        """Create the pool without connecting.
+
+        `addresses` maps each replica's gRPC address to its binary transport one.
+        """
         self._tls = tls
         self._warned: dict[str, str] = {}
         self._greeting, self._addresses = greets_with, dict(addresses)
@@ -76,11 +82,11 @@ class ReplicaConnectionPool:
         if address not in self._addresses or method not in _METHOD_NUMBERS:
             return None
         key = ConnectionKey(address, method in _READS)
-        link = self._links.get(key)
-        if link is None:
+        connection = self._links.get(key)
+        if connection is None:
             self._dial_soon(key)
             return None
-        return link if _METHOD_NUMBERS[method] < link.method_count and not link.paused else None
+        return connection if _METHOD_NUMBERS[method] < connection.method_count and not connection.paused else None
 
     def set_transport_address(self, address: str, link: str) -> None:
         """Set the binary transport address of the replica at gRPC `address`. An empty string removes the entry."""
@@ -95,8 +101,8 @@ class ReplicaConnectionPool:
         for task in self._connect_tasks.values():
             task.cancel()
         await asyncio.gather(*self._connect_tasks.values(), return_exceptions=True)
-        for link in list(self._links.values()):
-            link.close()
+        for connection in list(self._links.values()):
+            connection.close()
 
     def register(self, key: ConnectionKey, link: "_ReplicaConnection") -> None:
         """Register a connection after the replica's greeting has arrived."""
@@ -123,15 +129,15 @@ class ReplicaConnectionPool:
         address, pause_s = key.address, RECONNECT_DELAY_S_MIN
         while address in self._addresses:
             host, port = split_address(self._addresses[address])
-            link = _ReplicaConnection(self, key, self._greeting)
+            connection = _ReplicaConnection(self, key, self._greeting)
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    await sockets.dial(link, host, port, self._tls)
-                    await link.greeting_done
+                    await sockets.dial(connection, host, port, self._tls)
+                    await connection.greeting_done
             except (OSError, TimeoutError) as error:
                 if isinstance(error, ssl.SSLError):
                     self._warn_once(address, why(error))
-                link.abort()
+                connection.abort()
             if key in self._links:
                 return
             await asyncio.sleep(pause_s)
@@ -145,7 +151,10 @@ class _ReplicaConnection(FrameProtocol):
         super().__init__(greets_with)
         self._pool, self._key = links, key
         self.method_count = BASE_METHOD_COUNT
-        """The number of methods that the replica supports. The replica's announcement updates it."""
+        """How many of the binary transport's RPC methods (`METHODS`) the replica supports.
+
+        The replica announces this number after its greeting.
+        """
         self._pending_calls: dict[int, asyncio.Future[bytes]] = {}
         self._last_call = 0
         self.greeting_done: asyncio.Future[None] = self._loop.create_future()
@@ -159,11 +168,11 @@ class _ReplicaConnection(FrameProtocol):
         left_ms = int(timeout_s * 1000)
         header = encode_request(call, _METHOD_NUMBERS[method], left_ms, metadata, request)
         self.write(header, request, is_alone=is_alone)
-        expiry = self._loop.call_later(timeout_s, self._on_timeout, response, self._loop.time())
+        timeout_timer = self._loop.call_later(timeout_s, self._on_timeout, response, self._loop.time())
         try:
             return await response
         finally:
-            expiry.cancel()
+            timeout_timer.cancel()
             if self._pending_calls.pop(call, None) is not None:  # Tell the replica to drop the abandoned call.
                 self.write(encode_request(call, CANCEL, 0, (), b""), b"")
 
@@ -173,7 +182,9 @@ class _ReplicaConnection(FrameProtocol):
         self._finish_greeting()
 
     def on_frame(self, frame: memoryview) -> None:
-        """Complete the call to which a response frame belongs, or record the replica's announcement."""
+        """Complete the call that a response frame answers, or record how many RPC methods the replica says it
+        supports.
+        """
         response = decode_response(frame)
         if response.call == ANNOUNCEMENT_CALL:
             self.method_count = response.data[0] if response.data else BASE_METHOD_COUNT

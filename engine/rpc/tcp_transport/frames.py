@@ -44,13 +44,13 @@ ANNOUNCEMENT_CALL: Final = 0
 CANCEL: Final = 255
 """The method number that cancels a call because its caller no longer waits for the response."""
 FRAME_BYTES_MAX: Final = 4 << 20
-"""Maximum frame size, which equals a node's gRPC message size limit."""
+"""Maximum size in bytes of one binary transport frame that is sent to or from a replica."""
 RECEIVE_BYTES: Final = 64 << 10
 LARGE_FRAME_BYTES: Final = RECEIVE_BYTES // 2
 IMMEDIATE_SEND_BYTES_MAX: Final = 4096
 """Largest payload that is sent immediately. Larger frames wait to be coalesced with other frames."""
 COALESCE_PASSES_MAX: Final = 16
-"""Maximum number of event loop iterations for which a write is delayed while more frames keep arriving."""
+"""Maximum number of event loop iterations for which a socket write is delayed to batch it with further frames."""
 WRITE_BUFFER_BYTES: Final = 8 << 20
 """Write buffer size above which the peer is treated as not reading."""
 
@@ -102,7 +102,7 @@ class ResponseFrame(msgspec.Struct, frozen=True):
 
 
 def encode_greeting(cluster_id: str, group: int) -> bytes:
-    """Return the greeting that both sides send first on a connection to a replica of `group`."""
+    """Return the opening message that identifies the cluster and group, which both ends of a connection send first."""
     return GREETING.pack(_MAGIC, group, cluster_id.encode())
 
 
@@ -111,9 +111,9 @@ def encode_request(call: int, method: int, left_ms: int, metadata: Metadata, dat
 
     Metadata entries with binary values are dropped.
     """
-    encoded = _encode_metadata(metadata)
-    length = _REQUEST_HEADER.size - _LENGTH.size + len(encoded) + len(data)
-    return _REQUEST_HEADER.pack(length, call, method, len(encoded), left_ms) + encoded
+    encoded_metadata = _encode_metadata(metadata)
+    length = _REQUEST_HEADER.size - _LENGTH.size + len(encoded_metadata) + len(data)
+    return _REQUEST_HEADER.pack(length, call, method, len(encoded_metadata), left_ms) + encoded_metadata
 
 
 def request_data_offset(frame_start: memoryview) -> int:
@@ -189,7 +189,10 @@ class FrameProtocol(asyncio.BufferedProtocol):
         """Handle one complete frame, including its length prefix. May raise `TransportProtocolError`."""
 
     def payload_offset(self, start: memoryview) -> int:
-        """Return the offset in a large frame that should be 8-byte aligned in memory, given the frame's first bytes."""
+        """Return the offset of the data in a large frame that should be 8-byte aligned in memory for NumPy.
+
+        `start` holds the first bytes of the frame.
+        """
         return 0
 
     def on_protocol_error(self, reason: str) -> None:
@@ -201,11 +204,11 @@ class FrameProtocol(asyncio.BufferedProtocol):
     # -- for subclasses
 
     def write(self, head: bytes, data: bytes, *, is_alone: bool = True) -> None:
-        """Send one frame, immediately if it is small, `is_only_run` is true and no other frame is queued.
+        """Send one frame, either immediately or together with the frames of the next event loop iterations.
 
-        Otherwise the frame is coalesced with the frames of the next event loop iterations. Coalescing pays because each
-        write wakes the peer and costs more than processing most frames, and because requests that arrive together are
-        logged together.
+        The frame is sent immediately if it is small, `is_alone` is true and no other frame is queued. Coalescing pays
+        because each write wakes the peer and costs more than processing most frames, and because requests that arrive
+        together are logged together.
         """
         if self._transport is None:
             return
@@ -277,8 +280,9 @@ class FrameProtocol(asyncio.BufferedProtocol):
     # -- internals
 
     def _coalesce(self, previous_count: int, passes_left: int) -> None:
-        """Flush the queued frames, or wait one more loop iteration if the queue has grown and `passes_left`
-        allows it.
+        """Write the queued frames to the socket, or wait one more event loop iteration if frames are still arriving.
+
+        `passes_left` limits the number of further iterations.
         """
         queued_count = len(self._unsent)
         if queued_count > previous_count and passes_left:
@@ -288,9 +292,9 @@ class FrameProtocol(asyncio.BufferedProtocol):
 
     def _flush(self) -> None:
         """Write all queued frames to the transport."""
-        unsent, self._unsent = self._unsent, []
-        if unsent and self._transport is not None:
-            self._transport.writelines(unsent)
+        unsent_frames, self._unsent = self._unsent, []
+        if unsent_frames and self._transport is not None:
+            self._transport.writelines(unsent_frames)
 
     def _parse_small_frames(self) -> None:
         offset = 0 if self._greeted else self._parse_greeting()

@@ -93,11 +93,11 @@ class ReplicaTransportServer:
         if self._server is None:
             return
         self._server.close()
-        running = [task for link in self.links for task in link.running]
-        if running:
-            await asyncio.wait(running, timeout=grace_s)
-        for link in list(self.links):
-            link.close()
+        running_calls = [task for connection in self.links for task in connection.running]
+        if running_calls:
+            await asyncio.wait(running_calls, timeout=grace_s)
+        for connection in list(self.links):
+            connection.close()
         await self._server.wait_closed()
 
 
@@ -172,7 +172,11 @@ class _PeerConnection(FrameProtocol):
             self.transport.resume_reading()
 
     def payload_offset(self, start: memoryview) -> int:
-        """Return the offset of the packed records in a large request, after their field's tag and three-byte length."""
+        """Return the offset at which the packed transfer records start in a large request frame, to align them in
+        memory.
+
+        The records follow their protobuf field's tag and three-byte length.
+        """
         return request_data_offset(start) + PACKED_FIELD_HEADER_BYTES
 
     def on_frame(self, frame: memoryview) -> None:
@@ -184,17 +188,17 @@ class _PeerConnection(FrameProtocol):
         request = decode_request(frame)
         if request.method == CANCEL:
             # Removed here, because a task that is cancelled before it starts never runs its own cleanup.
-            running = self._calls.pop(request.call, None)
-            if running is not None:
-                running.cancel()
+            running_call = self._calls.pop(request.call, None)
+            if running_call is not None:
+                running_call.cancel()
             return
         if request.method >= len(self._server.methods) or request.call in self._calls:
             raise TransportProtocolError(
                 f"call {request.call} is a duplicate or its method {request.method} is unknown: compare the releases"
             )
         context = TransportCallContext(request, self._loop, self._peer)
-        behaviour = self._server.methods[request.method]
-        self._calls[request.call] = self._loop.create_task(self._serve(request, behaviour, context))
+        handler = self._server.methods[request.method]
+        self._calls[request.call] = self._loop.create_task(self._serve(request, handler, context))
 
     async def _serve(self, request: RequestFrame, behaviour: _Method, context: TransportCallContext) -> None:
         kind = ResponseKind.FAULT
@@ -207,8 +211,8 @@ class _PeerConnection(FrameProtocol):
                 kind = ResponseKind.ANSWER
             finally:
                 self._server.calls.leave()
-        except CallFailed as failed:
-            data = fault_to_status(failed.fault).SerializeToString()
+        except CallFailed as error:
+            data = fault_to_status(error.fault).SerializeToString()
         except Exception:
             LOG.exception("a call by link failed")
             data = fault_to_status(
