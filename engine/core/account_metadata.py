@@ -22,11 +22,11 @@ class AccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, o
     """The metadata of one account. This format is replicated: append fields, and never change one."""
 
     version: int
-    """The version of the account row from which this metadata applies."""
+    """The account's version number from which this metadata applies."""
     name: str = ""
-    """The display name, which need not be unique."""
+    """The account's display name, which need not be unique."""
     kept_by: str = ""
-    """The command that created the account for its own use. Empty for accounts that users created."""
+    """The name of the command that created the account for its own use. Empty for accounts that users created."""
 
 
 class SetAccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set beside accounts"):

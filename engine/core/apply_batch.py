@@ -57,7 +57,11 @@ Scalar = TypeVar("Scalar", bound=np.generic)
 _TIMESTAMP_MAX: Final = 1 << 63
 _EXPIRY_CHUNK_ROWS: Final = 1024
 _WAIT_ROWS_PER_RECORD: Final = 5
-"""Rows of `WorkArrays.wait_table` per record. A record mentions up to two ids and two accounts."""
+"""The number of entries to allocate per batch record in the hash table of ids and accounts that deferred transfers use
+(`WorkArrays.wait_table`).
+
+A record mentions up to two ids and two accounts.
+"""
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 NO_REQUESTED_AMOUNTS: Final = (np.empty(0, np.uint32), np.empty((0, 2), np.uint64))
 """Empty `requested_index` and `requested_amount` arrays, for a batch in which every row moved its requested amount."""
@@ -65,11 +69,11 @@ _SETTINGS_META: Final = (Outcome.POSTED << 32) | (Kind.SETTINGS << 16)
 
 
 class StagedBatch(NamedTuple):
-    """An EVENTS batch with its work arrays allocated, which has not yet been applied to the ledger state."""
+    """A batch of transfers and account commands whose work arrays are allocated, but which is not applied yet."""
 
     work: WorkArrays
     unknown_count: int
-    """The number of records of a kind that callers may not send."""
+    """The number of records in the batch whose kind is not a transfer or account command that callers may send."""
     accounts_max: int
     """An upper bound on the accounts that the batch creates."""
     reservations_max: int
@@ -113,7 +117,11 @@ def apply_events(
 def apply_staged_batch(
     ledger_state: LedgerState, staged: StagedBatch, timestamp_ns: int, rules: int = FORMAT_VERSION
 ) -> BatchResult:
-    """Apply an EVENTS record that `stage_batch` has staged. `apply_events` describes the behavior."""
+    """Apply a batch of transfers and account commands that `stage_batch` has prepared, and return its journal rows and
+    results.
+
+    `apply_events` describes the behavior.
+    """
     work = staged.work
     require(staged.unknown_count == 0, ExitCode.APPLY_FAILED, UNKNOWN_KIND_MESSAGE)
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
@@ -155,7 +163,10 @@ def apply_settings(ledger_state: LedgerState, settings: Settings, timestamp_ns: 
 
 
 def apply_change(ledger_state: LedgerState, change: SettingsChange, timestamp_ns: int) -> BatchResult:
-    """Apply one CHANGE record. It writes a marker row to the journal only if it changes the settings."""
+    """Apply a log record that changes one setting.
+
+    A marker row is written to the journal only if the settings change.
+    """
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     if isinstance(change, SaveCursor | DeleteCursor):
         ledger_state.cursors = apply_cursor_change(ledger_state.cursors, change)
@@ -180,7 +191,9 @@ def apply_change(ledger_state: LedgerState, change: SettingsChange, timestamp_ns
 
 
 def advance_time(ledger_state: LedgerState, timestamp_ns: int) -> BatchResult:
-    """Advance the group's time for a log record that changes nothing else in the ledger state, such as TEXTS."""
+    """Advance the group's clock for a log record that changes no other ledger state, such as one that only stores
+    transfer descriptions.
+    """
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     advance_position(ledger_state, _NO_ROWS, time_ns, FORMAT_VERSION)
     return _build_empty_result(_NO_ROWS, time_ns)
@@ -242,7 +255,7 @@ MISSING_ROW_MESSAGE: Final = (
 
 
 def clamp_record_time(ledger_state: LedgerState, timestamp_ns: int) -> int:
-    """Return the header's timestamp, moved forward if necessary so that it is after the last journal row."""
+    """Return a log record's timestamp, moved forward if necessary so that it is after the last journal row's."""
     time_ns = max(timestamp_ns, int(ledger_state.tables.counters[LAST_TIMESTAMP]) + 1)
     require(
         time_ns < _TIMESTAMP_MAX, ExitCode.APPLY_FAILED, "the leader's clock is beyond the year 2262: correct the clock"
@@ -251,17 +264,17 @@ def clamp_record_time(ledger_state: LedgerState, timestamp_ns: int) -> int:
 
 
 def expire_reservations(ledger_state: LedgerState, time_ns: int) -> Words:
-    """Expire the reservations that are due at `time_ns`, and return the EXPIRE rows, shape (e, 16)."""
-    parts, expired_count, tables = [], 0, ledger_state.tables
+    """Expire the reservations that are due at `time_ns`, and return one EXPIRE journal row for each, shape (n, 16)."""
+    expiry_chunks, expired_count, tables = [], 0, ledger_state.tables
     while tables.counters[DEADLINE_COUNT] and tables.deadlines[0, 0] <= time_ns:
-        room = min(_EXPIRY_CHUNK_ROWS, ledger_state.expiries_per_record_max - expired_count)
-        part = np.empty((room, RECORD_WORDS), np.uint64)
-        written_count = expire_due(tables, part, np.uint64(time_ns), np.uint64(time_ns + expired_count))
-        parts.append(part[:written_count])
+        row_count_max = min(_EXPIRY_CHUNK_ROWS, ledger_state.expiries_per_record_max - expired_count)
+        expiry_chunk = np.empty((row_count_max, RECORD_WORDS), np.uint64)
+        written_count = expire_due(tables, expiry_chunk, np.uint64(time_ns), np.uint64(time_ns + expired_count))
+        expiry_chunks.append(expiry_chunk[:written_count])
         expired_count += written_count
         if written_count < _EXPIRY_CHUNK_ROWS:
             break
-    return np.concatenate(parts) if parts else _NO_ROWS
+    return np.concatenate(expiry_chunks) if expiry_chunks else _NO_ROWS
 
 
 def allocate_work_arrays(
@@ -325,7 +338,9 @@ def start_batch(ledger_state: LedgerState, work: WorkArrays, time_ns: int, expir
 
 
 def _as_kernel_arrays(preloaded: PreloadedRows) -> PreloadedRows:
-    """Convert the preloaded arrays to the dtypes and memory layout that the kernel was compiled for."""
+    """Convert the journal rows preloaded for a batch to the dtypes and memory layout that the compiled kernel
+    expects.
+    """
     return preloaded._replace(
         id_row=as_kernel_array(preloaded.id_row, np.int64),
         original_row=as_kernel_array(preloaded.original_row, np.int64),
@@ -366,7 +381,7 @@ def advance_position(ledger_state: LedgerState, rows: Words, time_ns: int, rules
 def collect_requested_amounts(
     work: WorkArrays, stored_count: int, expired_count: int
 ) -> tuple[npt.NDArray[np.uint32], Words]:
-    """Return the indices and requested amounts of the rows that moved a different amount than was requested."""
+    """Return the indices and requested amounts of the journal rows that moved a different amount than was requested."""
     if not work.counts[HAS_AMOUNT_DIFFERENCES]:
         return NO_REQUESTED_AMOUNTS
     differing_rows = np.flatnonzero((work.batch[:stored_count, 6:8] != work.requested[:stored_count]).any(axis=1))
@@ -374,7 +389,11 @@ def collect_requested_amounts(
 
 
 def collect_reversal_origins(work: WorkArrays, stored_count: int, expired_count: int) -> Words:
-    """Return `BatchResult.origins`: the reversals that refunded velocity limit usage, with their original times."""
+    """Return the batch's reversals that refunded velocity limit usage, each with the time at which its original
+    transfer was counted.
+
+    The result becomes `BatchResult.origins`.
+    """
     if not work.counts[HAS_ORIGINS]:
         return NO_ORIGINS
     last_words, times = work.batch[:stored_count, LAST_WORD], work.origins[len(work.preloaded_rows) :][:stored_count]

@@ -28,7 +28,10 @@ Rows = npt.NDArray[np.int64]
 _COUNTERS: Final = slice(2, 10)
 _DEBITS, _CREDITS, _DEBITS_RESERVED, _CREDITS_RESERVED = 2, 4, 6, 8
 _OVERDRAFT: Final = slice(10, 12)
-"""The words of the overdraft limit. A share account keeps its total of returned reservations there."""
+"""The position of the overdraft limit in an account row.
+
+The internal share account of a split account's bucket uses this field for the total that reservations have returned.
+"""
 _LEDGER_WORD: Final = 13
 _FLAGS_WORD: Final = 14
 _TRANSIT: Final = np.uint64(AccountFlag.TRANSIT << 16)
@@ -81,7 +84,7 @@ def apply_slot_cutover(ledger_state: LedgerState, cutover: SlotCutover, time_ns:
 
 
 def _is_on_moved_slot(ledger_state: LedgerState, ids: Words, cutover: SlotCutover) -> Mask:
-    """Return a mask of the account ids, shape (n, 2), whose slots the cutover moves."""
+    """Return which account ids, shape (n, 2), hash to a slot that the resharding cutover moves to the new group."""
     mask: Mask = build_moved_slot_mask(cutover)[ledger_state.compute_slots(ids)] & (ids[:, 0] != INTERNAL_ID_PREFIX)
     return mask
 
@@ -96,52 +99,59 @@ def _apply_as_source(ledger_state: LedgerState, cutover: SlotCutover, time_ns: i
     """
     transit_rows = _ensure_transit_accounts(ledger_state, cutover, cutover.group, time_ns)
     accounts = ledger_state.account_rows()
-    moved = _is_on_moved_slot(ledger_state, accounts[:, :2], cutover)
+    is_moved_account = _is_on_moved_slot(ledger_state, accounts[:, :2], cutover)
     reservations = ledger_state.open_reservations()
     debit, credit = _unpack_account_rows(reservations)
-    side_moves = (_select_by_row(moved, debit), _select_by_row(moved, credit))
-    changed = np.flatnonzero(side_moves[0] | side_moves[1])
-    affected = reservations[changed]
-    _adjust_reserved(accounts, debit[changed], credit[changed], affected, -1)
+    side_moves = (_select_by_row(is_moved_account, debit), _select_by_row(is_moved_account, credit))
+    affected_indices = np.flatnonzero(side_moves[0] | side_moves[1])
+    affected_reservations = reservations[affected_indices]
+    _adjust_reserved(accounts, debit[affected_indices], credit[affected_indices], affected_reservations, -1)
     side_stays = [
-        _is_non_transit(accounts, rows[changed]) & ~is_moved[changed]
+        _is_non_transit(accounts, rows[affected_indices]) & ~is_moved[affected_indices]
         for rows, is_moved in zip((debit, credit), side_moves, strict=True)
     ]
-    transit_by_reservation = _map_to_transit_rows(transit_rows, affected)
+    transit_by_reservation = _map_to_transit_rows(transit_rows, affected_reservations)
     has_local_side = side_stays[0] | side_stays[1]
-    debit = np.where(has_local_side, np.where(side_stays[0], debit[changed], transit_by_reservation), -1)
-    credit = np.where(has_local_side, np.where(side_stays[1], credit[changed], transit_by_reservation), -1)
-    _adjust_reserved(accounts, debit, credit, affected, +1)
-    _reassign_reservations(affected, debit, credit, cutover)
-    reservations[changed] = affected
-    decided_here = _read_coordinators(reservations) == cutover.source
-    ledger_state.replace_reservations(reservations[decided_here | (reservations[:, _ROWS_WORD] != _NO_ROWS)])
+    debit = np.where(has_local_side, np.where(side_stays[0], debit[affected_indices], transit_by_reservation), -1)
+    credit = np.where(has_local_side, np.where(side_stays[1], credit[affected_indices], transit_by_reservation), -1)
+    _adjust_reserved(accounts, debit, credit, affected_reservations, +1)
+    _reassign_reservations(affected_reservations, debit, credit, cutover)
+    reservations[affected_indices] = affected_reservations
+    is_coordinated_here = _read_coordinators(reservations) == cutover.source
+    ledger_state.replace_reservations(reservations[is_coordinated_here | (reservations[:, _ROWS_WORD] != _NO_ROWS)])
     for ledger, row in transit_rows.items():
-        sums = _sum_posted(accounts, moved & (accounts[:, _LEDGER_WORD] & _MASK_32 == ledger))
+        sums = _sum_posted(accounts, is_moved_account & (accounts[:, _LEDGER_WORD] & _MASK_32 == ledger))
         for word in (_DEBITS, _CREDITS):
             _add_to_counter(accounts, row, word, sums[word])
-    _clear_accounts(accounts, moved)
+    _clear_accounts(accounts, is_moved_account)
 
 
 def _apply_as_new_group(ledger_state: LedgerState, cutover: SlotCutover, time_ns: int) -> None:
-    """Turn a copy of the source group's ledger state into the new group's. All but the moved accounts are zeroed."""
+    """Apply a resharding cutover in the new group, turning its copy of the source group's ledger state into its own.
+
+    All accounts except the moved accounts are zeroed.
+    """
     transit_rows = _ensure_transit_accounts(ledger_state, cutover, cutover.source, time_ns)
     accounts = ledger_state.account_rows()
-    moved = _is_on_moved_slot(ledger_state, accounts[:, :2], cutover)
+    is_moved_account = _is_on_moved_slot(ledger_state, accounts[:, :2], cutover)
     reservations = ledger_state.open_reservations()
     debit, credit = _unpack_account_rows(reservations)
-    reservations = reservations[is_kept := _select_by_row(moved, debit) | _select_by_row(moved, credit)]
+    reservations = reservations[
+        is_kept := _select_by_row(is_moved_account, debit) | _select_by_row(is_moved_account, credit)
+    ]
     transit_by_reservation = _map_to_transit_rows(transit_rows, reservations)
     debit, credit = (
-        np.where(_is_non_transit(accounts, rows) & ~_select_by_row(moved, rows), transit_by_reservation, rows)
+        np.where(
+            _is_non_transit(accounts, rows) & ~_select_by_row(is_moved_account, rows), transit_by_reservation, rows
+        )
         for rows in (debit[is_kept], credit[is_kept])
     )
-    _clear_accounts(accounts, ~moved)
-    is_remote = [~_select_by_row(moved, rows) for rows in (debit, credit)]
+    _clear_accounts(accounts, ~is_moved_account)
+    is_remote = [~_select_by_row(is_moved_account, rows) for rows in (debit, credit)]
     _adjust_reserved(accounts, np.where(is_remote[0], debit, -1), np.where(is_remote[1], credit, -1), reservations, +1)
     _reassign_reservations(reservations, debit, credit, cutover)
     for ledger, row in transit_rows.items():
-        sums = _sum_posted(accounts, moved & (accounts[:, _LEDGER_WORD] & _MASK_32 == ledger))
+        sums = _sum_posted(accounts, is_moved_account & (accounts[:, _LEDGER_WORD] & _MASK_32 == ledger))
         _add_to_counter(accounts, row, _DEBITS, sums[_CREDITS])
         _add_to_counter(accounts, row, _CREDITS, sums[_DEBITS])
     # Only an account's home group keeps its overdraft limit.
@@ -156,8 +166,9 @@ def _apply_as_new_group(ledger_state: LedgerState, cutover: SlotCutover, time_ns
 
 
 def _apply_as_other_group(ledger_state: LedgerState, cutover: SlotCutover, time_ns: int) -> None:
-    """Apply a cutover in an uninvolved group: reservations whose remote side moved now use the new group's transit
-    account.
+    """Apply a resharding cutover in a group that neither loses nor gains accounts.
+
+    If a reservation's remote account moved, the reservation now uses the transit account with the new group.
     """
     reservations = ledger_state.open_reservations()
     debit, credit = _unpack_account_rows(reservations)
@@ -166,24 +177,24 @@ def _apply_as_other_group(ledger_state: LedgerState, cutover: SlotCutover, time_
         & _is_on_moved_slot(ledger_state, reservations[:, word : word + 2], cutover)
         for rows, word in ((debit, DEBIT), (credit, CREDIT))
     ]
-    changed = np.flatnonzero(remote_side_moves[0] | remote_side_moves[1])
-    if not len(changed):
+    affected_indices = np.flatnonzero(remote_side_moves[0] | remote_side_moves[1])
+    if not len(affected_indices):
         return
-    ledgers = np.unique(reservations[changed, _GROUPS_WORD] & _MASK_32)
+    ledgers = np.unique(reservations[affected_indices, _GROUPS_WORD] & _MASK_32)
     transit_rows = {
         ledger: _ensure_transit_account(ledger_state, cutover.group, ledger, time_ns) for ledger in ledgers.tolist()
     }
-    accounts, affected = ledger_state.account_rows(), reservations[changed]
-    transit_by_reservation = _map_to_transit_rows(transit_rows, affected)
-    before = debit[changed], credit[changed]
-    after = tuple(
-        np.where(is_moved[changed], transit_by_reservation, rows)
-        for is_moved, rows in zip(remote_side_moves, before, strict=True)
+    accounts, affected_reservations = ledger_state.account_rows(), reservations[affected_indices]
+    transit_by_reservation = _map_to_transit_rows(transit_rows, affected_reservations)
+    old_account_rows = debit[affected_indices], credit[affected_indices]
+    new_account_rows = tuple(
+        np.where(is_moved[affected_indices], transit_by_reservation, rows)
+        for is_moved, rows in zip(remote_side_moves, old_account_rows, strict=True)
     )
-    _adjust_reserved(accounts, *before, affected, -1)
-    _adjust_reserved(accounts, after[0], after[1], affected, +1)
-    affected[:, _ROWS_WORD] = _pack_account_rows(after[0], after[1])
-    reservations[changed] = affected
+    _adjust_reserved(accounts, *old_account_rows, affected_reservations, -1)
+    _adjust_reserved(accounts, new_account_rows[0], new_account_rows[1], affected_reservations, +1)
+    affected_reservations[:, _ROWS_WORD] = _pack_account_rows(new_account_rows[0], new_account_rows[1])
+    reservations[affected_indices] = affected_reservations
     ledger_state.replace_reservations(reservations)
 
 
@@ -191,8 +202,9 @@ def _apply_as_other_group(ledger_state: LedgerState, cutover: SlotCutover, time_
 
 
 def _unpack_account_rows(reservations: Words) -> tuple[Rows, Rows]:
-    """Return the debit and credit account rows of reservations, each of shape (n,), with -1 if both sides are
-    remote.
+    """Return the account table indices of the debit and credit accounts of reservations, each of shape (n,).
+
+    Both indices are -1 if both accounts belong to other groups.
     """
     packed_rows = reservations[:, _ROWS_WORD]
     has_no_rows = packed_rows == _NO_ROWS
@@ -208,14 +220,14 @@ def _pack_account_rows(debit: Rows, credit: Rows) -> npt.NDArray[np.uint64]:
 
 
 def _reassign_reservations(reservations: Words, debit: Rows, credit: Rows, cutover: SlotCutover) -> None:
-    """Assign reservations to these account rows.
+    """Point reservations at new debit and credit rows of the account table, after a resharding cutover.
 
-    Local ones become cross-group, with the source group as coordinator.
+    Local reservations become cross-group reservations, with the source group as coordinator.
     """
     reservations[:, _ROWS_WORD] = _pack_account_rows(debit, credit)
-    local = reservations[:, _GROUPS_WORD] >> _SHIFT_32 == 0
+    is_local = reservations[:, _GROUPS_WORD] >> _SHIFT_32 == 0
     groups = np.uint64(cutover.source + 1) | np.uint64(cutover.group + 1) << _SHIFT_16
-    reservations[local, _GROUPS_WORD] |= groups << _SHIFT_32
+    reservations[is_local, _GROUPS_WORD] |= groups << _SHIFT_32
 
 
 def _read_coordinators(reservations: Words) -> npt.NDArray[np.int64]:
@@ -240,13 +252,13 @@ def _adjust_reserved(accounts: Words, debit: Rows, credit: Rows, reservations: W
 
 
 def _select_by_row(account_mask: Mask, rows: Rows) -> Mask:
-    """Return the value of a per-account mask for each account row, and False for row -1."""
+    """Look up a per-account boolean mask at each account table index in `rows`. Index -1 gives False."""
     mask: Mask = account_mask[rows] & (rows >= 0)
     return mask
 
 
 def _is_non_transit(accounts: Words, rows: Rows) -> Mask:
-    """Return a mask of the rows that refer to an account other than a transit account."""
+    """Return which account table indices refer to an account other than a transit account. Index -1 gives False."""
     mask: Mask = (accounts[rows, _FLAGS_WORD] & _TRANSIT == 0) & (rows >= 0)
     return mask
 
@@ -259,14 +271,17 @@ def _is_transit_with(accounts: Words, rows: Rows, group: int) -> Mask:
 def _ensure_transit_accounts(
     ledger_state: LedgerState, cutover: SlotCutover, other_group: int, time_ns: int
 ) -> dict[int, int]:
-    """Return the rows of the transit accounts with a group, by ledger, for every ledger that has a moved account."""
+    """Create any missing transit accounts with `other_group`, one per ledger in which the cutover moves an account.
+
+    Returns their account table indices, keyed by ledger.
+    """
     accounts = ledger_state.account_rows()
     ledgers = np.unique(accounts[_is_on_moved_slot(ledger_state, accounts[:, :2], cutover), _LEDGER_WORD] & _MASK_32)
     return {ledger: _ensure_transit_account(ledger_state, other_group, ledger, time_ns) for ledger in ledgers.tolist()}
 
 
 def _ensure_transit_account(ledger_state: LedgerState, other_group: int, ledger: int, time_ns: int) -> int:
-    """Return the row of the transit account with a group, and create the account if it does not exist."""
+    """Return the account table index of a ledger's transit account with `other_group`, creating it if it is missing."""
     account_id = np.array([[INTERNAL_ID_PREFIX, _TRANSIT_KIND | other_group << 16 | ledger << 32]], np.uint64)
     row = int(ledger_state.find_accounts(account_id)[0])
     if row >= 0:
@@ -278,14 +293,15 @@ def _ensure_transit_account(ledger_state: LedgerState, other_group: int, ledger:
 
 
 def _map_to_transit_rows(transit_rows: dict[int, int], reservations: Words) -> Rows:
-    """Return, for each reservation, the row of the transit account of its ledger."""
+    """Return, for each reservation, the account table index of the transit account in the reservation's ledger."""
     return np.array([transit_rows[ledger] for ledger in (reservations[:, _GROUPS_WORD] & _MASK_32).tolist()], np.int64)
 
 
 def _recreate_share_accounts(ledger_state: LedgerState, group: int, time_ns: int) -> None:
-    """Create a new share account for each bucket, because a share account's id contains its group's number.
+    """Give each bucket of a split account a new internal share account, after resharding has changed the group number.
 
-    The old share accounts are no longer used.
+    This is necessary because a share account's id contains its group's number. The old share accounts are no longer
+    used.
     """
     for head in np.flatnonzero(ledger_state.account_rows()[:, _FLAGS_WORD] & _BUCKET != 0).tolist():
         head_account = ledger_state.account_rows()[head].copy()
@@ -316,7 +332,9 @@ def _clear_accounts(accounts: Words, is_foreign: Mask) -> None:
 
 
 def _sum_posted(accounts: Words, selected: Mask) -> dict[int, int]:
-    """Return the total posted debits and credits of the selected accounts, keyed by the counter's word offset."""
+    """Return the total posted debits and credits of the selected accounts, keyed by each counter's offset in an account
+    row.
+    """
     return {word: _sum_amounts(accounts[selected, word : word + 2]) for word in (_DEBITS, _CREDITS)}
 
 
@@ -335,14 +353,17 @@ def _sum_amounts(amounts: Words) -> int:
 
 
 def _add_limb_sums(counters: Words, limbs: Words, sign: int) -> Words:
-    """Return counters, shape (n, 2), with limb sums, shape (n, 4), added or subtracted modulo 2^128."""
+    """Add sums held as four 32-bit limbs, shape (n, 4), to 128-bit counters, shape (n, 2), and return the results.
+
+    A negative `sign` subtracts instead. The arithmetic is modulo 2^128.
+    """
     for limb in range(3):
         limbs[:, limb + 1] += limbs[:, limb] >> _SHIFT_32
     low, high = (limbs[:, limb] & _MASK_32 | limbs[:, limb + 1] << _SHIFT_32 for limb in (0, 2))
     if sign < 0:
         return np.stack((counters[:, 0] - low, counters[:, 1] - high - (counters[:, 0] < low)), axis=1)
-    after = counters[:, 0] + low
-    return np.stack((after, counters[:, 1] + high + (after < low)), axis=1)
+    new_low = counters[:, 0] + low
+    return np.stack((new_low, counters[:, 1] + high + (new_low < low)), axis=1)
 
 
 def _add_to_counter(accounts: Words, row: int, word: int, amount: int) -> None:

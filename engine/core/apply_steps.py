@@ -59,20 +59,20 @@ _STEP_SHIFT: Final = np.uint64(61)
 
 
 class StagedSteps(NamedTuple):
-    """A STEPS record with its work arrays allocated, which has not yet been applied to the ledger state."""
+    """A log record of two-phase commit steps whose work arrays are allocated, but which is not applied yet."""
 
     steps: StepRecord
     work: WorkArrays
     arrays: StepArrays
     payload: bytes
-    """The original payload, which the journal can reuse if every step takes effect as requested.
+    """The encoded two-phase commit steps from the log record, or empty bytes if they are unavailable.
 
-    Empty if unavailable.
+    The journal can reuse these bytes if every step takes effect as requested.
     """
 
 
 def stage_steps(steps: StepRecord, preloaded: PreloadedRows, summary: StepSummary | None = None) -> StagedSteps:
-    """Allocate the work arrays for `apply_staged_steps`.
+    """Allocate the work arrays that `apply_staged_steps` needs to apply a log record of two-phase commit steps.
 
     `preloaded` must still be current when the steps are applied.
     """
@@ -103,7 +103,10 @@ def apply_steps(
 def apply_staged_steps(
     ledger_state: LedgerState, staged: StagedSteps, timestamp_ns: int, rules: int = FORMAT_VERSION
 ) -> StepBatchResult:
-    """Apply a STEPS record that `stage_steps` has staged. `apply_steps` describes the behavior."""
+    """Apply a log record of two-phase commit steps that `stage_steps` has staged.
+
+    `apply_steps` describes the behavior.
+    """
     steps, work, arrays, payload = staged
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     expiry_rows = expire_reservations(ledger_state, time_ns)
@@ -183,9 +186,9 @@ _REPLAY_FAILED_MESSAGE: Final = "the steps from journal row {0} on do not follow
 def _allocate_step_arrays(
     record: StepRecord, preloaded: PreloadedRows, *, are_batched: bool = False
 ) -> tuple[WorkArrays, StepArrays]:
-    """Allocate the kernel's arrays for a STEPS record.
+    """Allocate the kernel's work arrays for a log record of two-phase commit steps.
 
-    Pass `are_single_transfer_steps` if every step is for a single transfer.
+    Pass `are_batched` if every step is for a single transfer.
     """
     rows, step_count = record.rows, len(record.steps)
     legs_max = 1 if are_batched else int(record.steps["rows"].max()) if step_count else 0
@@ -217,7 +220,7 @@ def _allocate_step_arrays(
 def _encode_journal_payload(
     record: StepRecord, work: WorkArrays, arrays: StepArrays, stored_count: int, amounts: npt.NDArray[np.void]
 ) -> bytes:
-    """Encode the journal payload, which contains only the steps that changed the state."""
+    """Encode, for storage in the journal, the two-phase commit steps that changed their transaction's state."""
     steps = record.steps
     if not arrays.changed.all():
         steps = steps[arrays.changed]
@@ -231,7 +234,10 @@ def _encode_journal_payload(
 
 
 def _build_step_responses(work: WorkArrays, arrays: StepArrays, amounts: npt.NDArray[np.void]) -> StepResponses:
-    """Build the step responses. `amounts` lists the journal rows whose amounts differ from the request."""
+    """Build the response to each two-phase commit step of an applied log record.
+
+    `amounts` lists the journal rows whose amounts differ from the request.
+    """
     responses = arrays.responses.reshape(-1).view(STEP_RESPONSE)
     if len(amounts):
         # Storage completes the response to an EXPIRE, and the response to a RELEASE needs no amounts.

@@ -32,51 +32,75 @@ class PreloadedRows(NamedTuple):
     """
 
     id_row: npt.NDArray[np.int64]
-    """Shape (n,): the index into `rows` of the first stored row with each record's id, or -1 if the id is new."""
-    original_row: npt.NDArray[np.int64]
-    """Shape (n,): the index into `rows` of the original transfer of each COMMIT, RELEASE or REVERSE.
+    """For each of the batch's `n` records, the index into `rows` of the first journal row with the same id.
 
-    The value is -1 for other kinds, and if the original is not stored. Open reservations are included.
+    The value is -1 if the id is new. Shape (n,).
+    """
+    original_row: npt.NDArray[np.int64]
+    """For each of the batch's `n` records, the index into `rows` of the transfer that it commits, releases or reverses.
+
+    The value is -1 for other kinds, and if the original is not stored. Open reservations are included. Shape (n,).
     """
     rows: Words
-    """Shape (m, 16): the journal rows as stored, with their outcome, leg, timestamp and the amount that moved."""
+    """The `m` journal rows that the batch refers to, as stored, with their outcome, leg number, timestamp and moved
+    amount.
+
+    Shape (m, 16).
+    """
     positions: npt.NDArray[np.uint64]
-    """Shape (m,): the journal position of each row."""
+    """The journal position of each of the `m` preloaded journal rows. Shape (m,)."""
     requested: Words
-    """Shape (m, 2): the requested amount (low, high), which can differ from the moved amount, as in a balancing
-    transfer.
+    """The amount that the caller requested for each of the `m` preloaded transfers, as (low, high) 64-bit halves.
+
+    It can differ from the moved amount, as in a balancing transfer. Shape (m, 2).
     """
     is_last_leg: npt.NDArray[np.bool_]
-    """Shape (m,): whether each row is a single transfer or the last stored leg of its chain.
+    """Whether each of the `m` preloaded journal rows is a single transfer or the last stored leg of a linked chain.
 
-    The LINKED flag cannot be used for this, because a chain that reused an id is stored without that leg.
+    The LINKED flag cannot be used for this, because a chain that reused an id is stored without that leg. Shape (m,).
     """
     ended: npt.NDArray[np.uint8]
-    """Shape (m,), writable: the `ReservationEnd` of each RESERVE that took effect and is no longer open, otherwise 0.
+    """For each of the `m` preloaded journal rows, how its reservation ended, as a `ReservationEnd` code.
 
-    In a participant group, a RESERVE takes effect when its transaction becomes HELD.
+    The value is 0 unless the row is a RESERVE that took effect and is no longer open. In a participant group, a RESERVE
+    takes effect when its transaction becomes HELD. Shape (m,), writable.
     """
     reversed: Words
-    """Shape (m, 2), writable: the total amount reversed so far of each POST or COMMIT that took effect.
+    """For each of the `m` preloaded journal rows that is a successful POST or COMMIT, the total reversed so far.
 
-    Only reversals that this group decided are counted: local REVERSE rows and those of DECIDE steps.
+    Only reversals that this group decided are counted: local REVERSE rows and those of DECIDE steps. Shape (m, 2),
+    writable.
     """
     transaction_state: npt.NDArray[np.uint8]
-    """Shape (m,), writable: this group's `State` of each row's cross-group transaction, or NONE for a local row."""
+    """For each of the `m` preloaded journal rows, the state of its cross-group transaction in this group.
+
+    The value is a `State`, which is NONE for a transfer within one group. Shape (m,), writable.
+    """
     digest: Words
-    """Shape (m, 2): the digest of each row's cross-group transaction, or zeros for a local row."""
+    """For each of the `m` preloaded journal rows, the 128-bit hash of its cross-group transaction's contents.
+
+    The hash is zero for a transfer within one group. Shape (m, 2).
+    """
     sides: npt.NDArray[np.uint16]
-    """Shape (m, 2): the groups of each row's debit and credit accounts. Both are this group for a local row."""
+    """For each of the `m` preloaded journal rows, the groups that own its debit and credit accounts.
+
+    Both are this group for a local transfer. Shape (m, 2).
+    """
     coordinator: npt.NDArray[np.uint16]
-    """Shape (m,): the coordinator group of each row's transaction, or this group for a local row."""
+    """For each of the `m` preloaded journal rows, the group that coordinates its cross-group transaction.
+
+    The value is this group for a local transfer. Shape (m,).
+    """
     expected_return: Words
-    """Shape (m, 2): for a prepared leg, the amount that its transaction expects the leg to return from a
-    reservation.
+    """For each of the `m` preloaded journal rows that is a prepared transfer, the reserved amount that it should free.
+
+    This is the amount that its cross-group transaction expects the transfer to return from a reservation. Shape (m, 2).
     """
     reserved_ns: npt.NDArray[np.uint64] | None = None
-    """Shape (m,): for a COMMIT that is being reversed, the timestamp of the first row of its RESERVE.
+    """For each of the `m` preloaded journal rows that is a COMMIT being reversed, when its reservation was made.
 
-    The field is None if no account of the group has velocity limits.
+    The time is the timestamp of the RESERVE's first journal row. The field is None if no account of the group has
+    velocity limits. Shape (m,).
     """
 
 
@@ -105,68 +129,84 @@ class BatchResult(NamedTuple):
     """The result of applying one log record: the rows to append to the journal, and one result per record."""
 
     rows: Words
-    """Shape (k, 16): the journal rows in order. Expiries come first, then every record that stored an outcome."""
-    requested_index: npt.NDArray[np.uint32]
-    """Shape (r,): the indices of the rows that moved a different amount than was requested."""
-    requested_amount: Words
-    """Shape (r, 2): the requested amounts of the rows in `requested_index`."""
-    results: npt.NDArray[np.void]
-    """Shape (n,), dtype `RESULT_DTYPE`: one result per record, in batch order."""
-    timestamp_ns: int
-    """The time at which the record was applied: the header's timestamp, clamped to be after all earlier rows."""
-    origins: Words = NO_ORIGINS
-    """Shape (o, 2): the row index of each REVERSE that refunded velocity limit usage, and when the original was counted
-    (ns).
+    """The `k` rows to append to the journal, in order. Shape (k, 16).
 
-    The journal stores these times because replay cannot look up the original transfer.
+    Reservation expiries come first, then every transfer or account command that stored an outcome.
+    """
+    requested_index: npt.NDArray[np.uint32]
+    """The indices of the `r` journal rows that moved a different amount than was requested. Shape (r,)."""
+    requested_amount: Words
+    """The requested amounts of the `r` transfers that moved a different amount, which `requested_index` lists.
+
+    Shape (r, 2).
+    """
+    results: npt.NDArray[np.void]
+    """One result for each of the batch's `n` transfers and account commands, in order.
+
+    Shape (n,), dtype `RESULT_DTYPE`.
+    """
+    timestamp_ns: int
+    """The time at which the log record was applied: its own timestamp, clamped to be after all earlier journal rows."""
+    origins: Words = NO_ORIGINS
+    """For each reversal that refunded velocity limit usage, its index in `rows` and when its original was counted (ns).
+
+    The journal stores these times because replay cannot look up the original transfer. Shape (reversals, 2).
     """
 
 
 class StepBatchResult(NamedTuple):
-    """The result of applying one STEPS record: the rows to append to the journal, and one response per step."""
+    """The result of applying a log record of two-phase commit steps: the new journal rows, and one response per
+    step.
+    """
 
     rows: Words
-    """Shape (k, 16): the journal rows in order.
+    """The `k` rows to append to the journal, in order. Shape (k, 16).
 
-    Expiries come first, then the rows of each step that changed the state.
+    Reservation expiries come first, then the rows of each two-phase commit step that changed its transaction's state.
     """
     requested_index: npt.NDArray[np.uint32]
-    """Shape (r,): the indices of the rows whose stored amount differs from the requested amount."""
+    """The indices of the `r` journal rows whose stored amount differs from the requested amount. Shape (r,)."""
     requested_amount: Words
-    """Shape (r, 2): the requested amounts of the rows in `requested_index`."""
+    """The requested amounts of the `r` transfers that were stored with a different amount, which `requested_index`
+    lists.
+
+    Shape (r, 2).
+    """
     extra: bytes
-    """The journal block's payload: the steps that changed the state, with their final amounts.
+    """The encoded two-phase commit steps that changed a transaction's state, with their final amounts, for the journal.
 
     The encoding is that of `engine.core.cross_group.step_record`, and covers the rows after the expiries. The payload
-    is empty if no step changed the state.
+    is empty if no step changed any state.
     """
     responses: StepResponses
-    """One response per step, in order.
+    """One response per two-phase commit step in the log record, in order.
 
     The response to an ignored step has `ON_RECORD` set, and its `position` points at a stored row of the transaction
     whose state must be returned (`NO_POSITION` if this group has none). Storage completes these responses, and those to
     EXPIRE, in the same way as for an ASK step.
     """
     changed: npt.NDArray[np.bool_]
-    """Shape (s,): whether each step changed the state."""
-    timestamp_ns: int
-    """The time at which the record was applied: the header's timestamp, clamped to be after all earlier rows."""
-    origins: Words = NO_ORIGINS
-    """Shape (o, 2): the row index of each REVERSE that refunded velocity limit usage, and when the original was counted
-    (ns).
+    """For each of the `s` two-phase commit steps in the record, whether it changed its transaction's state.
 
-    The journal stores these times because replay cannot look up the original transfer.
+    Shape (s,).
+    """
+    timestamp_ns: int
+    """The time at which the log record was applied: its own timestamp, clamped to be after all earlier journal rows."""
+    origins: Words = NO_ORIGINS
+    """For each reversal that refunded velocity limit usage, its index in `rows` and when its original was counted (ns).
+
+    The journal stores these times because replay cannot look up the original transfer. Shape (reversals, 2).
     """
 
 
 def build_local_fields(row_count: int, group: int) -> CrossGroupFields:
-    """Build the cross-group fields of `PreloadedRows` for rows that are all local to one group."""
+    """Build default values of the cross-group fields of `PreloadedRows`, for transfers that involve only one group."""
     groups, zeros = np.full((row_count, 3), group, np.uint16), np.zeros((row_count, 2), np.uint64)
     return np.zeros(row_count, np.uint8), zeros, groups[:, :2].copy(), groups[:, 2].copy(), zeros.copy()
 
 
 def build_empty_preload(record_count: int) -> PreloadedRows:
-    """Build the `PreloadedRows` of a batch whose ids are all new."""
+    """Build an empty set of preloaded journal rows, for a batch whose ids are all new."""
     no_rows = np.full(record_count, -1, np.int64)
     return PreloadedRows(no_rows, no_rows, *_NO_ROWS)
 

@@ -10,7 +10,10 @@ CHAIN_LEGS_MAX: Final = BATCH_TRANSFERS_MAX
 TRANSACTION_GROUPS_MAX: Final = 16
 """The maximum number of groups in one cross-group transaction, including the coordinator. Each stores all legs."""
 LOG_RECORD_BYTES_TARGET: Final = 128 << 10
-"""The size at which the batcher closes a log record. Chains are never divided, so a record can be larger."""
+"""The size at which the batcher stops adding transfers to a log record.
+
+A chain of linked transfers is never divided, so a record can be larger.
+"""
 LOG_RECORD_BYTES_MAX: Final = (1 << 20) + (256 << 10)
 LOG_RECORD_CALLERS_MAX: Final = 4096
 ACCOUNTS_MAX: Final = 1 << 27

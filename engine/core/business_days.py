@@ -27,7 +27,7 @@ class Calendar(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Defines when business days end. Weekends and holidays belong to the next business day."""
 
     version: int = 0
-    """The number of changes so far. The calendar with the highest version wins."""
+    """The number of times that the business calendar has changed. The calendar with the highest version wins."""
     zone: str = "UTC"
     """The name of the time zone in the IANA database."""
     ends: int = MIDNIGHT_MINUTES
@@ -57,7 +57,9 @@ class ClosedDay(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def bounds(self) -> tuple[int, int]:
-        """The day's cutoff and its date, both in nanoseconds, in the order of the kernel's counters."""
+        """The day's last nanosecond and its date (midnight UTC), both as nanosecond timestamps, in the order in which
+        the kernel stores them.
+        """
         return self.cut_ns, self.date_ns
 
     def covers(self, effective_ns: int) -> bool:
@@ -101,7 +103,10 @@ class DayEnds(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set 
     """
 
     shifts: tuple[tuple[int, int], ...]
-    """Ascending pairs (day, seconds). From that day on, each day ends that many seconds after 00:00 UTC of its date."""
+    """The end times of business days, as ascending pairs (day ordinal, seconds).
+
+    From that day on, each day ends that many seconds after 00:00 UTC of its date.
+    """
 
 
 def find_period_ends(days: CalendarState, day_ends: DayEnds | None, time_ns: int) -> tuple[int, int]:
@@ -148,7 +153,10 @@ def find_month_end(days: CalendarState, day_ends: DayEnds | None, until_ns: int)
 
 
 def apply_days_change(days: CalendarState, change: CloseDay | SetCalendar, time_ns: int) -> CalendarState:
-    """Return the business days after a change applied at `time_ns`. A stale or premature change has no effect."""
+    """Return the calendar state after closing a day or replacing the calendar at `time_ns`.
+
+    A stale or premature change has no effect.
+    """
     replace = msgspec.structs.replace
     if isinstance(change, SetCalendar):
         return replace(days, calendar=change.calendar) if change.calendar.version > days.calendar.version else days
@@ -160,12 +168,18 @@ def apply_days_change(days: CalendarState, change: CloseDay | SetCalendar, time_
 
 
 def encode_days(days: CalendarState) -> bytes:
-    """Encode the business days as msgpack for other nodes and routers. The default value encodes as no bytes."""
+    """Encode the calendar and closed days as msgpack for other nodes and routers.
+
+    The default value encodes as no bytes.
+    """
     return b"" if days == CalendarState() else msgspec.msgpack.encode(days)
 
 
 def decode_days(data: bytes) -> CalendarState:
-    """Decode the output of `encode_days`. Empty input, which older engines also send, gives the default value."""
+    """Decode the business calendar and closed days from msgpack.
+
+    Empty input, which older engines also send, gives the default value.
+    """
     return msgspec.msgpack.decode(data, type=CalendarState) if data else CalendarState()
 
 

@@ -15,9 +15,11 @@ from engine.core.records import Words
 
 CLAIM_SLOTS_MIN: Final = 1 << 12
 SLOTS_PER_CLAIM_MIN: Final = 3
-"""The minimum number of table slots per claim, which keeps nearly every id in the first slot that is probed."""
+"""The minimum number of hash table slots per in-flight transfer id, which keeps nearly every id in the first slot that
+is probed.
+"""
 CLAIM_REFUSED: Final = np.uint64(1)
-"""The bit that marks a hashed id whose claim was refused."""
+"""The bit that marks a hashed transfer id as refused, because the same id is already in flight to other groups."""
 _EMPTY: Final = np.uint64(0)
 _ONE: Final = np.uint64(1)
 _ONE_CLAIM: Final = np.uint32(1)
@@ -43,20 +45,21 @@ def _claim_ids(
     extra_claims: npt.NDArray[np.uint32],
     claimed: npt.NDArray[np.uint64],
 ) -> int:
-    """Claim each row's id, write the hashed ids to `claimed`, and return the number of refused claims.
+    """Register each transfer's id as in flight to its groups, and return the number of ids that were refused.
 
-    An id that is already claimed for other groups gets the `CLAIM_REFUSED` bit. The table must have a free slot.
+    The hashed ids are written to `claimed`. An id that is already in flight to other groups gets the `CLAIM_REFUSED`
+    bit. The hash table must have a free slot.
     """
     slot_mask, refused_count = np.uint64(len(table) - 1), 0
     for row_index in range(len(rows)):
-        hashed = hash_id(rows[row_index, 0], rows[row_index, 1], seed) & _ID_MASK
-        if hashed == _EMPTY:
-            hashed = _ID_HASH_MIN
-        new_entry = hashed | np.uint64(sides[row_index, 0]) << _DEBIT_GROUP_SHIFT | np.uint64(sides[row_index, 1])
-        slot = (hashed >> _ID_SHIFT) & slot_mask
-        while table[slot] != _EMPTY and (table[slot] ^ hashed) & _ID_MASK != _EMPTY:
+        id_hash = hash_id(rows[row_index, 0], rows[row_index, 1], seed) & _ID_MASK
+        if id_hash == _EMPTY:
+            id_hash = _ID_HASH_MIN
+        new_entry = id_hash | np.uint64(sides[row_index, 0]) << _DEBIT_GROUP_SHIFT | np.uint64(sides[row_index, 1])
+        slot = (id_hash >> _ID_SHIFT) & slot_mask
+        while table[slot] != _EMPTY and (table[slot] ^ id_hash) & _ID_MASK != _EMPTY:
             slot = (slot + _ONE) & slot_mask
-        claimed[row_index] = hashed
+        claimed[row_index] = id_hash
         if table[slot] == _EMPTY:
             table[slot] = new_entry
         elif force or table[slot] & ~_HAS_EXTRA_CLAIMS == new_entry:
@@ -76,17 +79,17 @@ def _claim_ids(
 def _release_claims(
     claimed: npt.NDArray[np.uint64], table: npt.NDArray[np.uint64], extra_claims: npt.NDArray[np.uint32]
 ) -> int:
-    """Remove claims from the table, and return how many were removed.
+    """Remove claims on in-flight transfer ids from the hash table, and return how many were removed.
 
     Later entries shift back into a freed slot, so that linear probing still finds them.
     """
     slot_mask, count = np.uint64(len(table) - 1), 0
     for row_index in range(len(claimed)):
-        hashed = claimed[row_index]
-        if hashed & CLAIM_REFUSED != _EMPTY:
+        id_hash = claimed[row_index]
+        if id_hash & CLAIM_REFUSED != _EMPTY:
             continue
-        gap = (hashed >> _ID_SHIFT) & slot_mask
-        while table[gap] != _EMPTY and (table[gap] ^ hashed) & _ID_MASK != _EMPTY:
+        gap = (id_hash >> _ID_SHIFT) & slot_mask
+        while table[gap] != _EMPTY and (table[gap] ^ id_hash) & _ID_MASK != _EMPTY:
             gap = (gap + _ONE) & slot_mask
         if table[gap] == _EMPTY:
             continue  # The claim was already released.
@@ -115,7 +118,7 @@ def _rehash_claims(
     new_table: npt.NDArray[np.uint64],
     new_extra_claims: npt.NDArray[np.uint32],
 ) -> None:
-    """Copy all claims into a larger, empty table."""
+    """Copy all entries for in-flight transfer ids into a larger, empty hash table."""
     slot_mask = np.uint64(len(new_table) - 1)
     for old_slot in range(len(table)):
         if table[old_slot] != _EMPTY:
@@ -131,29 +134,32 @@ class ClaimedIds:
     def __init__(self, seed: int = 0) -> None:
         """Create an empty table. Keep the 64-bit `seed` secret, so that callers cannot craft ids that collide."""
         self.claim_count = 0
-        """The number of claims that are currently held."""
+        """The number of claims on in-flight transfer ids that have not been released yet."""
         self._seed = np.uint64(seed)
         self._table, self._extra_claims = np.zeros(CLAIM_SLOTS_MIN, np.uint64), np.zeros(CLAIM_SLOTS_MIN, np.uint32)
 
     def claim(
         self, rows: Words, sides: npt.NDArray[np.uint16], *, force: bool = False
     ) -> tuple[npt.NDArray[np.uint64], int]:
-        """Claim the ids of rows, shape (n, 16), for the groups of their accounts, shape (n, 2).
+        """Register transfer ids as in flight to the groups that own the transfers' accounts.
 
-        Returns the hashed ids, shape (n,), to pass to `release`, and the number of refused claims. An id that is
-        already claimed for other groups has the `CLAIM_REFUSED` bit, unless `force` is set.
+        `rows`, shape (n, 16), holds the transfers, and `sides`, shape (n, 2), their groups. Returns the hashed ids,
+        shape (n,), to pass to `release`, and the number of refused claims. An id that is already claimed for other
+        groups has the `CLAIM_REFUSED` bit, unless `force` is set.
         """
         self._ensure_capacity(self.claim_count + len(rows))
-        claimed = np.empty(len(rows), np.uint64)
+        claimed_hashes = np.empty(len(rows), np.uint64)
         # The compiled loop accepts only writable arrays.
-        writable = rows if rows.flags.writeable else rows.copy()
+        writable_rows = rows if rows.flags.writeable else rows.copy()
         sides = np.ascontiguousarray(sides)
-        refused_count = _claim_ids(writable, sides, self._seed, force, self._table, self._extra_claims, claimed)
+        refused_count = _claim_ids(
+            writable_rows, sides, self._seed, force, self._table, self._extra_claims, claimed_hashes
+        )
         self.claim_count += len(rows) - refused_count
-        return claimed, refused_count
+        return claimed_hashes, refused_count
 
     def release(self, claimed: npt.NDArray[np.uint64]) -> None:
-        """Release the claims that `claim` returned."""
+        """Mark transfer ids as no longer in flight. `claimed` holds the hashed ids that `claim` returned."""
         self.claim_count -= _release_claims(claimed, self._table, self._extra_claims)
 
     def _ensure_capacity(self, claim_count: int) -> None:
@@ -178,9 +184,9 @@ def _hash_ids(ids: npt.NDArray[np.uint64], seed: np.uint64) -> npt.NDArray[np.ui
 
 
 def hash_ids(ids: npt.NDArray[np.uint64], seed: int) -> npt.NDArray[np.uint64]:
-    """Return the `hash_id` of each id, shape (n,), for ids of shape (n, 2)."""
-    writable = ids if ids.flags.writeable else ids.copy()  # The compiled loop accepts only writable arrays.
-    hashes: npt.NDArray[np.uint64] = _hash_ids(writable, np.uint64(seed))
+    """Return the seeded 64-bit hash (`hash_id`) of each 16-byte id. `ids` has shape (n, 2), and the result (n,)."""
+    writable_ids = ids if ids.flags.writeable else ids.copy()  # The compiled loop accepts only writable arrays.
+    hashes: npt.NDArray[np.uint64] = _hash_ids(writable_ids, np.uint64(seed))
     return hashes
 
 
@@ -199,18 +205,18 @@ _SEED: Final = np.uint64(0)
 def _record_groups(
     rows: Words, sides: npt.NDArray[np.uint16], table: npt.NDArray[np.uint64], suspect_rows: npt.NDArray[np.int64]
 ) -> int:
-    """Record the groups of each row whose id is not in the table, and return the number of suspected reuses.
+    """Cache the groups to which each new transfer id is sent, and return the number of ids that appear to be reused.
 
-    A row is suspect if it does not involve the credit group recorded for its id. Its index is written to
-    `suspect_rows`.
+    A transfer is suspect if it does not involve the credit account's group that was cached for its id. Its index is
+    written to `suspect_rows`.
     """
     count = 0
     for row_index in range(len(rows)):
-        hashed = hash_id(rows[row_index, 0], rows[row_index, 1], _SEED)
-        slot = np.int64(hashed & _RECENT_SLOT_MASK)
+        id_hash = hash_id(rows[row_index, 0], rows[row_index, 1], _SEED)
+        slot = np.int64(id_hash & _RECENT_SLOT_MASK)
         stored_entry, credit_group = table[slot], np.uint64(sides[row_index, 1])
-        if (stored_entry ^ hashed) & _ID_MASK != _EMPTY:
-            table[slot] = hashed & _ID_MASK | np.uint64(sides[row_index, 0]) << _DEBIT_GROUP_SHIFT | credit_group
+        if (stored_entry ^ id_hash) & _ID_MASK != _EMPTY:
+            table[slot] = id_hash & _ID_MASK | np.uint64(sides[row_index, 0]) << _DEBIT_GROUP_SHIFT | credit_group
         elif stored_entry & _GROUP_MASK != credit_group and stored_entry & _GROUP_MASK != np.uint64(
             sides[row_index, 0]
         ):
@@ -227,26 +233,27 @@ class RecentIds:
         self._table = np.zeros(RECENT_ID_SLOTS, np.uint64)
 
     def check_and_record(self, rows: Words, sides: npt.NDArray[np.uint16]) -> dict[int, set[int]]:
-        """Record the groups of new ids, and return the rows whose id previously went to other groups.
+        """Cache the groups to which new transfer ids are sent, and return the transfers whose id went to other groups
+        before.
 
-        `rows` has shape (n, 16), and `sides`, shape (n, 2), holds the groups of each row's accounts. The result maps a
-        row index to the earlier groups that the row does not involve now. A row that still involves the earlier
-        coordinator is omitted.
+        `rows` has shape (n, 16), and `sides`, shape (n, 2), holds the groups of each transfer's accounts. The result
+        maps a row index to the earlier groups that the transfer does not involve now. A transfer that still involves
+        the earlier coordinator is omitted.
         """
         suspect_rows = np.empty(len(rows), np.int64)
         # The compiled loop accepts only writable arrays.
-        writable = rows if rows.flags.writeable else rows.copy()
-        count = _record_groups(writable, np.ascontiguousarray(sides), self._table, suspect_rows)
+        writable_rows = rows if rows.flags.writeable else rows.copy()
+        count = _record_groups(writable_rows, np.ascontiguousarray(sides), self._table, suspect_rows)
         return {
             row_index: self._look_up_groups(rows[row_index]).difference(sides[row_index].tolist())
             for row_index in suspect_rows[:count].tolist()
         }
 
     def overwrite(self, rows: Words, sides: npt.NDArray[np.uint16]) -> None:
-        """Record the groups of these rows, replacing any earlier entries for their ids."""
-        hashed = hash_ids(rows[:, :2], 0)
-        self._table[(hashed & _RECENT_SLOT_MASK).astype(np.int64)] = (
-            hashed & _ID_MASK | sides[:, 0].astype(np.uint64) << _DEBIT_GROUP_SHIFT | sides[:, 1]
+        """Cache the groups to which these transfers are sent, replacing any earlier entries for their ids."""
+        id_hashes = hash_ids(rows[:, :2], 0)
+        self._table[(id_hashes & _RECENT_SLOT_MASK).astype(np.int64)] = (
+            id_hashes & _ID_MASK | sides[:, 0].astype(np.uint64) << _DEBIT_GROUP_SHIFT | sides[:, 1]
         )
 
     def _look_up_groups(self, record: npt.NDArray[np.uint64]) -> set[int]:

@@ -33,14 +33,16 @@ IS_SUPPORTED_NUMBA: Final = numba.__version__.startswith("0.68.")
 
 
 class _NoEnvironment:
-    """A stub code generator for helpers, which are never called from Python and need no environment."""
+    """A stub Numba code generator for kernel helper functions, which Python never calls and so need no environment."""
 
     def set_env(self, name: str, environment: Any) -> None:
         """Do nothing, because a helper has no machine code in which Numba could set the environment's address."""
 
 
 class _HelperLibrary(JITCodeLibrary):
-    """A Numba code library that keeps a helper as unoptimized LLVM IR."""
+    """A Numba code library that keeps a kernel helper function as unoptimized LLVM IR, to be optimized with its
+    callers.
+    """
 
     codegen = _NoEnvironment()
 
@@ -57,7 +59,10 @@ class _HelperLibrary(JITCodeLibrary):
 
 
 class _EntryLibrary(JITCodeLibrary):
-    """A Numba code library for an entry point. Its helpers get internal linkage, so that LLVM drops unused code."""
+    """A Numba code library for a kernel function that Python calls.
+
+    Its helper functions get internal linkage, so that LLVM drops unused code.
+    """
 
     def _optimize_final_module(self) -> None:
         for function in self._final_module.functions:
@@ -234,10 +239,10 @@ def make_entry_decorator(folder: Path) -> Callable[[Any], Callable[[Function], F
                 if IS_SUPPORTED_NUMBA
                 else {}
             )
-            compiled = _compile(function, signature, folder, nogil=True, **pipeline_options, **_COMMON_OPTIONS)
-            if compiled.stats.cache_misses:
-                _forbid_floats(compiled)
-            return cast(Function, compiled)
+            compiled_function = _compile(function, signature, folder, nogil=True, **pipeline_options, **_COMMON_OPTIONS)
+            if compiled_function.stats.cache_misses:
+                _forbid_floats(compiled_function)
+            return cast(Function, compiled_function)
 
         return compile_now
 

@@ -98,14 +98,17 @@ from engine.exit_codes import ExitCode, require
 # Allocating and growing the tables.
 
 CHUNK_ROWS: Final = 4096
-"""The number of rows in one chunk (512 KiB). Changes are tracked and saved per chunk."""
+"""The number of rows in one chunk (512 KiB) of an in-memory table. Changes are tracked and checkpointed per chunk."""
 _CACHE_LINE_BYTES: Final = 64
 _STALE_DEADLINES_MIN: Final = 1024
 _Word = TypeVar("_Word", bound=np.generic)
 
 
 def allocate_tables(accounts: int, reservations: int, transactions: int, counters: U64Array) -> LedgerTables:
-    """Allocate empty tables with the given row capacities. They have no ledgers and own no slots."""
+    """Allocate empty in-memory tables for this many accounts, reservations and open transactions.
+
+    The tables list no ledgers and own no placement slots yet.
+    """
     return LedgerTables(
         accounts=_allocate_aligned_rows(accounts),
         account_slots=_allocate_hash_table(accounts),
@@ -130,15 +133,17 @@ def allocate_tables(accounts: int, reservations: int, transactions: int, counter
 def grow_account_table(tables: LedgerTables, rows: int) -> LedgerTables:
     """Return the tables with a larger account table that has capacity for more than `rows` accounts."""
     capacity = round_up_capacity(rows)
-    grown = tables._replace(
+    grown_tables = tables._replace(
         accounts=_grow_rows(tables.accounts, capacity),
         account_slots=_allocate_hash_table(capacity),
         dirty_accounts=_grow_array(tables.dirty_accounts, _count_chunks(capacity)),
         in_doubt=_allocate_in_doubt(capacity),
     )
-    index_accounts(grown.account_slots, grown.accounts, int(tables.counters[ACCOUNT_COUNT]), _read_hash_seed(tables))
-    rebuild_in_doubt(grown)
-    return grown
+    index_accounts(
+        grown_tables.account_slots, grown_tables.accounts, int(tables.counters[ACCOUNT_COUNT]), _read_hash_seed(tables)
+    )
+    rebuild_in_doubt(grown_tables)
+    return grown_tables
 
 
 def grow_reservation_table(tables: LedgerTables, rows: int) -> LedgerTables:
@@ -149,7 +154,7 @@ def grow_reservation_table(tables: LedgerTables, rows: int) -> LedgerTables:
         tables.deadlines,
         tables.remote_deadlines,
     )
-    grown = tables._replace(
+    grown_tables = tables._replace(
         reservations=_grow_rows(tables.reservations, capacity),
         reservation_slots=_allocate_hash_table(capacity),
         free_reservations=_grow_array(tables.free_reservations, capacity),
@@ -158,25 +163,25 @@ def grow_reservation_table(tables: LedgerTables, rows: int) -> LedgerTables:
         dirty_reservations=_grow_array(tables.dirty_reservations, _count_chunks(capacity)),
     )
     used_rows = int(tables.counters[RESERVATION_HIGH_WATER])
-    index_reservations(grown.reservation_slots, grown.reservations, used_rows, _read_hash_seed(tables))
-    return grown
+    index_reservations(grown_tables.reservation_slots, grown_tables.reservations, used_rows, _read_hash_seed(tables))
+    return grown_tables
 
 
 def grow_transaction_table(tables: LedgerTables, rows: int) -> LedgerTables:
     """Return the tables with a larger table of open transactions that has capacity for more than `rows` of them."""
     capacity = round_up_capacity(rows)
-    grown = tables._replace(
+    grown_tables = tables._replace(
         transactions=_grow_rows(tables.transactions, capacity),
         transaction_slots=_allocate_hash_table(capacity),
         free_transactions=_grow_array(tables.free_transactions, capacity),
     )
     index_reservations(
-        grown.transaction_slots,
-        grown.transactions,
+        grown_tables.transaction_slots,
+        grown_tables.transactions,
         int(tables.counters[TRANSACTION_HIGH_WATER]),
         _read_hash_seed(tables),
     )
-    return grown
+    return grown_tables
 
 
 def rebuild_indexes(tables: LedgerTables) -> None:
@@ -208,7 +213,10 @@ def _allocate_hash_table(rows: int) -> U64Array:
 
 
 def _allocate_in_doubt(accounts: int) -> Words:
-    """Allocate zeroed in-doubt debits and credits, shape (accounts, 4). Pages that are never written use no memory."""
+    """Allocate zeroed per-account totals of the debits and credits that await a cross-group decision.
+
+    The shape is (accounts, 4). Pages that are never written use no memory.
+    """
     return np.zeros((accounts, 4), np.uint64)
 
 
@@ -218,25 +226,28 @@ def _allocate_deadline_heap(reservations: int) -> U64Array:
 
 def _allocate_aligned_rows(rows: int) -> Words:
     """Allocate zeroed rows that start on a cache line, so that each row spans two cache lines instead of three."""
-    raw = np.zeros((rows * RECORD_WORDS + _CACHE_LINE_BYTES // 8,), np.uint64)
-    first = (-raw.ctypes.data % _CACHE_LINE_BYTES) // 8
-    return raw[first : first + rows * RECORD_WORDS].reshape(rows, RECORD_WORDS)
+    buffer = np.zeros((rows * RECORD_WORDS + _CACHE_LINE_BYTES // 8,), np.uint64)
+    first_word = (-buffer.ctypes.data % _CACHE_LINE_BYTES) // 8
+    return buffer[first_word : first_word + rows * RECORD_WORDS].reshape(rows, RECORD_WORDS)
 
 
 def _grow_rows(rows: Words, capacity: int) -> Words:
-    grown = _allocate_aligned_rows(capacity)
-    grown[: len(rows)] = rows
-    return grown
+    grown_rows = _allocate_aligned_rows(capacity)
+    grown_rows[: len(rows)] = rows
+    return grown_rows
 
 
 def _grow_array(words: npt.NDArray[_Word], count: int) -> npt.NDArray[_Word]:
-    grown = np.zeros(count, words.dtype)
-    grown[: len(words)] = words
-    return grown
+    grown_array = np.zeros(count, words.dtype)
+    grown_array[: len(words)] = words
+    return grown_array
 
 
 _LOCAL_LEDGER_WORD_MAX: Final = np.uint64(0xFFFF_FFFF)
-"""The largest value of word 14 in a local reservation. Cross-group reservations also use the upper 32 bits."""
+"""The largest value of the ledger field (64-bit word 14) in the row of a reservation that involves only this group.
+
+Cross-group reservations have larger values, because they store group numbers in the upper 32 bits.
+"""
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 
 
@@ -275,23 +286,23 @@ class LedgerState:
         self._foreign_count_cache: tuple[ReshardView, int] | None = None
         self.settings: Settings | None = None
         self._cutover_positions: tuple[int, ...] = ()
-        """The journal position at which this group logged each cutover."""
+        """The journal position at which this group logged each resharding cutover."""
         self.cursors: tuple[SubscriptionCursor, ...] = ()
         """The cursors of the named subscriptions, sorted by name."""
         self.pending_cutover: PendingCutover | None = None
-        """The cutover that this group is waiting for, if any."""
+        """The resharding cutover that this group is waiting for, if any."""
         self.day_ends: DayEnds | None = None
         self.zones: LimitZones = ()
         """The time zones in which velocity limits count calendar days."""
         self._period_ends_valid_range = range(0)
-        """The range of times for which the day and month ends in the counters are valid."""
+        """The range of timestamps for which the cached ends of the current velocity limit day and month are valid."""
         self.expiries_per_record_max = expiries_per_record_max
         counters = np.zeros(TABLE_COUNTER_WORDS, np.uint64)
         counters[GROUP], counters[PLACEMENT_HASH] = group, LEGACY_HASH_VERSION
         self.tables = allocate_tables(accounts, reservations, transactions, counters)
 
     def group_has_slots(self, group: int) -> bool:
-        """Return whether the settings assign any slots to a group."""
+        """Return whether the settings assign any account placement slots to a group."""
         return self.settings is not None and any(slot_range.group == group for slot_range in self.settings.slots)
 
     @classmethod
@@ -389,12 +400,15 @@ class LedgerState:
         return int(self.tables.counters[PLACEMENT_HASH])
 
     def scalars(self) -> LedgerScalars:
-        """Return the counters that storage saves with every applied record and every checkpoint."""
+        """Return the account count, last timestamp, next journal position and velocity limit row count.
+
+        Storage saves these counters with every applied log record and every checkpoint.
+        """
         return LedgerScalars(self.account_count, self.last_timestamp_ns, self.next_position, self.velocity_row_count)
 
     @property
     def velocity_row_count(self) -> int:
-        """The number of velocity limit rows: two for each account that has ever had a velocity limit."""
+        """The number of rows in the velocity limit table: two for each account that has ever had a velocity limit."""
         return int(self.tables.counters[VELOCITY_ROW_COUNT])
 
     def velocity_rows(self) -> Words:
@@ -426,7 +440,10 @@ class LedgerState:
             self._period_ends_valid_range = range(time_ns, min(day_until_ns for day_until_ns, _ in ends) + 1)
 
     def adopt_zone(self, change: LimitZone) -> None:
-        """Add or update a time zone. Days and months that have already started keep their end times."""
+        """Add or update a time zone for velocity limits.
+
+        Days and months that have already started keep their end times.
+        """
         self.zones, self._period_ends_valid_range = with_zone(self.zones, change), range(0)
 
     def realign_velocity_periods(self, time_ns: int) -> None:
@@ -472,28 +489,37 @@ class LedgerState:
         return [int(chunk) for chunk in np.flatnonzero(self.tables.dirty_accounts[:chunks])]
 
     def clear_dirty(self) -> None:
-        """Mark all chunks as saved."""
+        """Mark all chunks of the account and reservation tables as saved to a checkpoint."""
         self.tables.dirty_accounts[:] = 0
         self.tables.dirty_reservations[:] = 0
 
     def find_accounts(self, ids: Words) -> npt.NDArray[np.int64]:
-        """Return the row of each account id, or -1 if it has none. `ids` has shape (n, 2), and the result (n,)."""
+        """Return the account table index of each account id, or -1 if it has none.
+
+        `ids` has shape (n, 2), and the result (n,).
+        """
         return self._find_rows(self.tables.account_slots, self.tables.accounts, ids)
 
     def locate_accounts(self, ids: Words) -> npt.NDArray[np.int64]:
-        """Return the row of each account id, -1 if the account is unknown, or -2 if it belongs to another group."""
+        """Return the account table index of each account id, -1 if the account is unknown, or -2 if another group owns
+        it.
+        """
         rows = np.empty(len(ids), np.int64)
         find_local_accounts(self.tables, np.array(ids, np.uint64, order="C"), rows)
         return rows
 
     def compute_slots(self, ids: Words) -> npt.NDArray[np.uint16]:
-        """Return the slot of each account id. `ids` has shape (n, 2)."""
+        """Return the placement slot of each account id, which determines the group that owns it.
+
+        `ids` has shape (n, 2).
+        """
         hash_version = 0 if self.settings is None else self.settings.placement_hash
         return compute_account_slots(np.ascontiguousarray(ids), 0, self.hash_seed, hash_version)
 
     def local_account_rows(self) -> npt.NDArray[np.int64]:
-        """Return the rows of the accounts that this group owns, omitting those that a cutover left with another
-        group.
+        """Return the account table indices of the accounts that this group owns.
+
+        Accounts that belong to another group after resharding are omitted.
         """
         rows = self.account_rows()
         if self.reshard_view is None:
@@ -521,7 +547,9 @@ class LedgerState:
         return self._find_rows(self.tables.reservation_slots, self.tables.reservations, ids)
 
     def find_local_reservations(self, ids: Words) -> npt.NDArray[np.int64]:
-        """Return the row of each open reservation that involves only this group, and -1 for all other ids."""
+        """Return the reservation table index of each id that is an open reservation within this group alone, otherwise
+        -1.
+        """
         rows = self.find_reservations(ids)
         open_indices = np.flatnonzero(rows >= 0)
         rows[open_indices[self.tables.reservations[rows[open_indices], LEDGER] > _LOCAL_LEDGER_WORD_MAX]] = -1
@@ -614,9 +642,9 @@ class LedgerState:
 
     @property
     def is_local_count_cached(self) -> bool:
-        """Whether `local_account_count` is cached.
+        """Whether the number of accounts that this group owns (`local_account_count`) can be read without a scan.
 
-        After a cutover, the first read scans all accounts and can take seconds.
+        After a resharding cutover, the first read scans all accounts and can take seconds.
         """
         return self.reshard_view is None or (
             self._foreign_count_cache is not None and self._foreign_count_cache[0] is self.reshard_view
@@ -624,21 +652,25 @@ class LedgerState:
 
     @property
     def is_source_copy(self) -> bool:
-        """Whether this state is still a copy of a source group's state, because its cutover has not been applied."""
+        """Whether this is a new group's ledger state that still mirrors its source group, before the resharding
+        cutover.
+        """
         # The second condition holds while the cutover is being applied. See `group_at`.
         return bool(self.future_groups) or self._log_group != self.group
 
     def is_own_row(self, position: int) -> bool:
-        """Return whether the journal row at `position` came from this group's own log, and not from its source
-        group.
+        """Return whether the journal row at `position` came from this group's own log.
+
+        The other rows were copied from a source group during resharding.
         """
         return not self.future_groups and self.group_at(position) == self.group
 
     @property
     def first_own_position(self) -> int:
-        """The position of the first journal row from this group's own log.
+        """The position of the first journal row that came from this group's own log, and was not copied during
+        resharding.
 
-        For a new group, that row follows its cutover.
+        In a group created by resharding, that row follows the cutover.
         """
         return (
             0 if self.reshard_view is None or len(self.reshard_view.eras) == 1 else self.reshard_view.eras[-2].end + 1
@@ -656,14 +688,18 @@ class LedgerState:
         return log_group if reshard_view is None else reshard_view.group_at(position)
 
     def assume_group(self, group: int, future_groups: tuple[int, ...]) -> None:
-        """Assign this state to another group. `future_groups` lists its groups after later cutovers."""
+        """Make this ledger state belong to another group, as happens when a new group takes over at a resharding
+        cutover.
+
+        `future_groups` lists the groups to which the state will belong after later cutovers.
+        """
         self.group, self.future_groups = group, future_groups
         self.tables.counters[GROUP] = group
         if self.settings is None:
             self._log_group = group
 
     def add_account(self, account_row: npt.NDArray[np.uint64], id_hash: int) -> int:
-        """Append the row, shape (16,), of an account that does not exist yet, and return its row number."""
+        """Append a new account to the account table, and return its index. `account_row` has shape (16,)."""
         self.ensure_capacity(1, 0)
         row, slots = self.account_count, self.tables.account_slots
         self.tables.accounts[row] = account_row
@@ -699,7 +735,7 @@ class LedgerState:
             self._ensure_transaction_capacity(transactions)
 
     def ensure_velocity_capacity(self, velocity_rows: int) -> None:
-        """Grow the velocity limit table to fit this many more rows."""
+        """Grow the table of velocity limits to fit `velocity_rows` more rows."""
         rows = self.velocity_row_count + velocity_rows
         if rows > len(self.tables.velocity_rows):
             self.tables = self.tables._replace(
@@ -745,7 +781,10 @@ _TABLE_FULL_MESSAGE: Final = "a group holds no more than {1} {0}: spread them ov
 
 
 def find_velocity_rows(accounts: Words) -> npt.NDArray[np.int64]:
-    """Return the velocity limit row numbers of accounts, shape (n, 16): two for each account that has any, in order."""
+    """Return the indices of these accounts' rows in the velocity limit table, in order.
+
+    `accounts` has shape (n, 16). An account has either two such rows (debit and credit) or none.
+    """
     flag_words = accounts[:, 14]
     pairs = (flag_words[flag_words & np.uint64(sum(VELOCITY_FLAGS) << 16) != 0] >> np.uint64(32)).astype(np.int64)
     return np.stack((2 * pairs - 2, 2 * pairs - 1), axis=1).reshape(-1)

@@ -14,36 +14,42 @@ from engine.core.business_days import CalendarState, DayEnds, find_period_ends
 ZONE_BITS: Final = 6
 ZONE_NUMBERS: Final = 1 << ZONE_BITS
 SELECT_BUSINESS_DAYS: Final = ZONE_NUMBERS - 1
-"""Selects business days in an account command, where 0 means that the command names no zone."""
+"""The time zone number with which an account command makes velocity limits count business days.
+
+It cannot be 0, because 0 in a command means that no zone is named.
+"""
 ZONES_MAX: Final = ZONE_NUMBERS - 2
 BUSINESS_DAYS: Final = "business"
-"""The name by which callers select business days instead of a time zone."""
+"""The name that callers pass instead of a time zone, to make velocity limits count business days."""
 
 
 class LimitZone(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set limit zone"):
-    """Adds a time zone to a group, or updates its midnights. The change leaves no journal row."""
+    """A logged change that adds a time zone for velocity limits, or updates the times at which its days end.
+
+    It writes no journal row.
+    """
 
     name: str
     midnights: DayEnds
     is_default: bool = False
-    """Whether an account gets this zone if the command that sets its first limit names none."""
+    """Whether this time zone applies to an account whose first velocity limit is set without naming a zone."""
 
 
 LimitZones: TypeAlias = tuple[LimitZone, ...]
 
 
 def zone_number(zones: LimitZones, name: str) -> int:
-    """Return the number of a zone, or 0 if the group does not have it."""
+    """Return the 1-based number of the named time zone in the group's list, or 0 if the zone is not listed."""
     return next((number for number, zone in enumerate(zones, 1) if zone.name == name), 0)
 
 
 def default_zone(zones: LimitZones) -> int:
-    """Return the number of the default zone, or 0 if new limits count business days."""
+    """Return the number of the default time zone for new velocity limits, or 0 if they count business days."""
     return next((number for number, zone in enumerate(zones, 1) if zone.is_default), 0)
 
 
 def with_zone(zones: LimitZones, change: LimitZone) -> LimitZones:
-    """Return the zones after a change. They stay as they are if the zone is new and the list is full."""
+    """Return the list of time zones with one zone added or updated. A new zone is ignored if the list is full."""
     number = zone_number(zones, change.name) or len(zones) + 1
     if number > ZONES_MAX:
         return zones
@@ -55,5 +61,7 @@ def with_zone(zones: LimitZones, change: LimitZone) -> LimitZones:
 
 
 def find_zone_period_ends(zone: LimitZone, time_ns: int) -> tuple[int, int]:
-    """Return the last nanosecond of the zone's calendar day at a time, and of its calendar month."""
+    """Return the last nanosecond of the calendar day and of the calendar month that contain `time_ns` in a time
+    zone.
+    """
     return find_period_ends(CalendarState(), zone.midnights, time_ns)

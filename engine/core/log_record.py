@@ -69,7 +69,10 @@ duplicate count.
 """
 HEADER_BYTES: Final = 64
 DUPLICATES: Final = struct.Struct("<QII")
-"""The header's duplicate field: the time of the first duplicate (ns), the count, and 1 if the leader counts them."""
+"""The layout of the log record header field that counts retried transfers.
+
+It holds the time of the first retry (ns), the count, and 1 if the leader counts retries.
+"""
 _DUPLICATES_OFFSET: Final = HEADER_BYTES - DUPLICATES.size
 DUPLICATES_NOT_COUNTED: Final = bytes(DUPLICATES.size)
 NO_DUPLICATES: Final = DUPLICATES.pack(0, 0, 1)
@@ -114,14 +117,16 @@ class Caller(NamedTuple):
     first_seen_ns: int
     attempt: int = 1
     is_in_order: bool = False
-    """Whether the caller's rows must not overtake an earlier row of the range that is in doubt."""
+    """Whether the caller's transfers must wait behind any of its earlier transfers that awaits a cross-group
+    decision.
+    """
 
 
 class DuplicateCount(NamedTuple):
     """The number of retried transfers that the leader answered with their stored outcome, without moving money."""
 
     since_ns: int
-    """The time at which the first of these retries was answered."""
+    """The time at which the leader answered the first of the counted retries."""
     transfers: int
 
 
@@ -133,13 +138,13 @@ class LogRecord(NamedTuple):
     rows: Words
     extra: bytes
     preamble: bytes
-    """The encoded header, caller table and names, which the journal stores unchanged."""
+    """The log record's encoded header, caller table and caller identities, which the journal stores unchanged."""
     version: int = FORMAT_VERSION
     """The format version, which selects the rules for applying the record."""
 
     @property
     def callers(self) -> tuple[Caller, ...]:
-        """The callers of the record's rows.
+        """The clients that submitted the log record's transfers and account commands.
 
         They are decoded on demand, because applying a record does not need them.
         """
@@ -147,7 +152,10 @@ class LogRecord(NamedTuple):
 
     @property
     def ordered_ranges(self) -> Words:
-        """The first row and the row count of each range whose rows must stay in order, shape (r, 2)."""
+        """The ranges of the log record's transfers that must be applied in the order in which their caller sent them.
+
+        Each of the `r` ranges is a pair (first row, row count). Shape (r, 2).
+        """
         if self.version < RULES_6:
             return NO_ORDERED_RANGES
         words_per_caller, caller_count = CALLER.size // 4, HEADER.unpack_from(self.preamble)[5]
@@ -171,7 +179,10 @@ def encode_log_record(
     version: int = FORMAT_VERSION,
     duplicates: bytes = DUPLICATES_NOT_COUNTED,
 ) -> bytes:
-    """Encode a log record from packed rows (n x 128 bytes). `duplicates` is packed with `DUPLICATES`."""
+    """Encode a log record from packed 128-byte transfers or account commands.
+
+    `duplicates` is the count of retried transfers, packed with `DUPLICATES`.
+    """
     table, names = bytearray(), bytearray()
     for first_row, count, identity, first_seen_ns, attempt, is_in_order in callers:
         name = identity.encode()
@@ -230,7 +241,7 @@ def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
 
 
 def read_record_kind(preamble: bytes | memoryview) -> RecordKind:
-    """Return the record kind in a preamble.
+    """Return the kind of a log record, read from its encoded header.
 
     Raises `LogRecordDamaged` if this engine does not know the version or kind.
     """
@@ -243,18 +254,18 @@ def read_record_kind(preamble: bytes | memoryview) -> RecordKind:
 
 
 def read_format_version(preamble: bytes | memoryview) -> int:
-    """Return the format version in a log record's preamble."""
+    """Return the format version of a log record, read from its encoded header."""
     return int(HEADER.unpack_from(preamble)[1])
 
 
 def read_duplicate_count(preamble: bytes | memoryview) -> DuplicateCount | None:
-    """Return the duplicate count in a log record's preamble, or None if its leader did not count duplicates."""
+    """Return the count of retried transfers in a log record's header, or None if the leader did not count them."""
     since_ns, count, is_counted = DUPLICATES.unpack_from(preamble, _DUPLICATES_OFFSET)
     return DuplicateCount(since_ns, count) if is_counted else None
 
 
 def read_callers(preamble: bytes | memoryview) -> tuple[Caller, ...]:
-    """Decode the callers in a log record's preamble, in the order of their rows."""
+    """Decode the table that says which client submitted each range of a log record's rows, in row order."""
     view, (_, _, _, _, _, caller_count, *_) = memoryview(preamble), HEADER.unpack_from(preamble)
     callers, name_offset = [], HEADER_BYTES + caller_count * CALLER.size
     for caller_index in range(caller_count):

@@ -54,29 +54,32 @@ def hash_id(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
 
     The hash is seeded, because otherwise a caller could craft ids that collide in every table.
     """
-    hashed: np.uint64 = _multiply_and_fold(
+    mixed_hash: np.uint64 = _multiply_and_fold(
         _multiply_and_fold(low ^ seed ^ _MIX_3, high ^ (seed * _MIX_1) ^ _MIX_4) ^ seed, _MIX_2
     )
-    return hashed
+    return mixed_hash
 
 
 @cached_jit("u8(u8, u8, u8)", inline="always")
 def legacy_hash(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
     """Hash an id with the original hash function, which older clusters' slots and stored hashes depend on."""
-    hashed = (low ^ seed ^ ((high ^ (seed >> _SHIFT_32)) * _MIX_2)) * _MIX_1
-    hashed ^= hashed >> _SHIFT_32
-    hashed *= _MIX_2
-    hashed ^= hashed >> _SHIFT_29
-    hashed *= _MIX_1
-    hashed ^= hashed >> _SHIFT_32
-    return hashed
+    mixed_hash = (low ^ seed ^ ((high ^ (seed >> _SHIFT_32)) * _MIX_2)) * _MIX_1
+    mixed_hash ^= mixed_hash >> _SHIFT_32
+    mixed_hash *= _MIX_2
+    mixed_hash ^= mixed_hash >> _SHIFT_29
+    mixed_hash *= _MIX_1
+    mixed_hash ^= mixed_hash >> _SHIFT_32
+    return mixed_hash
 
 
 @cached_jit("u8(u8, u8, u8, u8, u8)", inline="always")
 def slot_from_hash(
     id_hash: np.uint64, low: np.uint64, high: np.uint64, seed: np.uint64, version: np.uint64
 ) -> np.uint64:
-    """Return the slot of an id under placement hash `version`. `id_hash` must be the id's `hash_id`."""
+    """Return the placement slot of an account id, using the hash function that `version` selects.
+
+    `id_hash` must be the id's `hash_id`.
+    """
     if version == _LEGACY_HASH_VERSION:
         return legacy_hash(low, high, seed) >> _SLOT_SHIFT
     return id_hash >> _SLOT_SHIFT
@@ -96,15 +99,16 @@ def _compute_slots(
 def compute_account_slots(
     rows: npt.NDArray[np.uint64], first_word: int, seed: np.uint64 | int, version: int = LEGACY_HASH_VERSION
 ) -> npt.NDArray[np.uint16]:
-    """Return the slot (u16, below 4096) of the id that starts at word `first_word` of each row.
+    """Return the placement slot (u16, below 4096) of the account id in each row.
 
-    `seed` and `version` are `hash_seed` and `placement_hash` from the cluster's settings.
+    The id starts at the row's 64-bit word `first_word`. `seed` and `version` are `hash_seed` and `placement_hash` from
+    the cluster's settings.
     """
     slots: npt.NDArray[np.uint16] = _compute_slots(rows, first_word, np.uint64(seed), np.uint64(version))
     return slots
 
 
 def compute_account_slot(account_id: bytes, seed: int, version: int = LEGACY_HASH_VERSION) -> int:
-    """Return the slot of one 16-byte account id."""
+    """Return the placement slot of one 16-byte account id, which determines the group that owns the account."""
     words = np.frombuffer(account_id, "<u8").reshape(1, 2).copy()
     return int(compute_account_slots(words, 0, seed, version)[0])

@@ -10,7 +10,7 @@ NO_ID: Final = bytes(16)
 _LOW_WORD_MASK: Final = (1 << 64) - 1
 _STEP_IN_LEG: Final = int(STEP_SHIFT - LEG_SHIFT)
 RECORD_STRUCT: Final = struct.Struct("<16s16s16sQQ16s16sQQIIHBBHH")
-"""The `struct` layout of one record, equivalent to `records.RECORD_DTYPE`."""
+"""The `struct` layout of a 128-byte transfer or account command, equivalent to `records.RECORD_DTYPE`."""
 
 
 class Event(NamedTuple):
@@ -39,7 +39,7 @@ class Event(NamedTuple):
 
     @property
     def is_linked(self) -> bool:
-        """Whether the next record is a leg of the same chain."""
+        """Whether this transfer is linked to the next one, so that both succeed or fail together."""
         return not self.is_account_command and bool(self.flags & Flag.LINKED)
 
     @property
@@ -49,7 +49,9 @@ class Event(NamedTuple):
 
     @property
     def step(self) -> int:
-        """The cross-group `Step` that stored this row, or 0 for a local row."""
+        """The type of the two-phase commit step (`Step`) that stored this journal row, or 0 if only one group was
+        involved.
+        """
         return self.leg >> _STEP_IN_LEG
 
     @property

@@ -117,9 +117,12 @@ class Flag(IntFlag):
 
 
 LINKED_BIT: Final = np.uint64(Flag.LINKED << 24)
-"""The LINKED flag at its position in a record's last word."""
+"""The bit mask of the LINKED flag within the final 64-bit word of a 128-byte transfer row."""
 LIMIT_EXEMPT_BIT: Final = np.uint64(Flag.LIMIT_EXEMPT << 24)
-"""The LIMIT_EXEMPT flag at its position in a transfer's last word. Valid account commands never have this bit."""
+"""The bit mask of the LIMIT_EXEMPT flag within the final 64-bit word of a 128-byte transfer row.
+
+The flag exempts the transfer from velocity limits. Valid account commands never have this bit.
+"""
 
 
 class AccountFlag(IntFlag):
@@ -180,19 +183,19 @@ and for a head outside the account's home group.
 
 
 def as_words(packed: bytes | bytearray | memoryview) -> Words:
-    """View n x 128 packed bytes as words, shape (n, 16), without copying (read-only if the bytes are)."""
+    """View `n` packed 128-byte records as 64-bit words, shape (n, 16), without copying (read-only if the bytes are)."""
     return np.frombuffer(packed, dtype="<u8").reshape(-1, RECORD_WORDS)
 
 
 def as_records(words: Words) -> npt.NDArray[np.void]:
-    """View rows of words, shape (n, 16), as a `RECORD_DTYPE` array of shape (n,)."""
+    """View `n` records of sixteen 64-bit words as a structured array with named fields (`RECORD_DTYPE`), shape (n,)."""
     return words.reshape(-1).view(RECORD_DTYPE)
 
 
 def copy_word_pairs(words: Words, word: int) -> Words:
-    """Return a copy of two adjacent words of each row, shape (n, 2).
+    """Copy one 128-bit field, such as an id or amount, out of each row. The field starts at the 64-bit word `word`.
 
-    This is three times faster than a plain NumPy copy.
+    The result has shape (n, 2). This is three times faster than a plain NumPy copy.
     """
     return words[:, word : word + 2].view("V16").copy().view(np.uint64)
 
@@ -211,9 +214,14 @@ REFERENCE: Final = 10
 EFFECTIVE_AT: Final = 12
 TIMESTAMP: Final = 13
 LEDGER: Final = 14
-"""The word that holds the ledger, and in its upper half a reservation's timeout or an update's expected version."""
+"""The index of the 64-bit word of a record that holds the ledger number.
+
+The word's upper half holds a reservation's timeout or an account update's expected version.
+"""
 LAST_WORD: Final = 15
-"""The word that holds, from the lowest bit: code (16 bits), kind (8), flags (8), outcome (16), leg (13) and
+"""The index of the final 64-bit word of a 128-byte record, which packs several small fields.
+
+From the lowest bit, they are: code (16 bits), kind (8), flags (8), outcome (16), leg number (13) and two-phase commit
 step (3).
 """
 
@@ -228,29 +236,29 @@ STEP_SHIFT: Final = np.uint64(61)
 # compiled equivalents.
 
 Column = npt.NDArray[np.uint64]
-"""An array of shape (n,) that holds the last words of n rows, or one field extracted from them."""
+"""An array of shape (n,) that holds the final 64-bit word of each of `n` records, or one field extracted from it."""
 
 _BYTE: Final = np.uint64(0xFF)
 _SIXTEEN_BITS: Final = np.uint64(0xFFFF)
 
 
 def extract_codes(last_words: Column) -> Column:
-    """Extract the code from the last word of each row."""
+    """Extract each record's 16-bit `code` field, given the final 64-bit word of each 128-byte record."""
     return last_words & _SIXTEEN_BITS
 
 
 def extract_kinds(last_words: Column) -> Column:
-    """Extract the `Kind` from the last word of each row."""
+    """Extract each record's operation type (`Kind`), given the final 64-bit word of each 128-byte record."""
     return (last_words >> KIND_SHIFT) & _BYTE
 
 
 def extract_flags(last_words: Column) -> Column:
-    """Extract the `Flag` bits from the last word of each row."""
+    """Extract each record's `Flag` bits, given the final 64-bit word of each 128-byte record."""
     return (last_words >> FLAGS_SHIFT) & _BYTE
 
 
 def extract_outcomes(last_words: Column) -> Column:
-    """Extract the `Outcome` from the last word of each row."""
+    """Extract each record's `Outcome` code, given the final 64-bit word of each 128-byte record."""
     return (last_words >> OUTCOME_SHIFT) & _SIXTEEN_BITS
 
 
@@ -262,9 +270,11 @@ def extract_outcomes(last_words: Column) -> Column:
 
 COUNTER_MODULUS: Final = 1 << 128
 SHARE_NETTING_THRESHOLD: Final = 1 << 120
-"""The value at which a share account's posted counters are netted, so that they never overflow.
+"""The total at which the posted debits and credits of a share account are netted, so that they never overflow.
 
-After both counters reach it, the smaller is subtracted from both. It affects replicated state, and must never change.
+A share account is the internal account that books money moved between the buckets of a split account. After both
+counters reach this value, the smaller is subtracted from both. The value affects replicated state, and must never
+change.
 """
 
 

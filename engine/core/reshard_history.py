@@ -26,7 +26,10 @@ from engine.core.settings import Settings, SlotCutover, SlotRange, list_slot_own
 
 Sides = npt.NDArray[np.uint16]
 INTERNAL_ID_PREFIX: Final = np.uint64((1 << 64) - 1)
-"""The first word of the id of every internal account. Internal accounts have no slot."""
+"""The first eight bytes of the id of every internal account, such as a transit account.
+
+Internal accounts have no placement slot.
+"""
 POSITION_INFINITY: Final = 1 << 63
 """A journal position that is greater than any real position."""
 LOG_INDEX_SHIFT: Final = 40
@@ -40,13 +43,16 @@ class JournalEra(NamedTuple):
     """A range of a journal whose rows all came from one group's log."""
 
     end: int
-    """The first journal position after the era."""
+    """The first journal position after this range of rows."""
     group: int
-    """The group whose log produced the era's rows."""
+    """The group whose log produced this range of journal rows."""
 
 
 def list_journal_eras(cutovers: Sequence[SlotCutover], group: int) -> list[JournalEra]:
-    """Return the eras of a group's journal in order. The last era comes from the group's own log."""
+    """Divide a group's journal into ranges by the group whose log produced them, and return the ranges in order.
+
+    Earlier ranges were copied during resharding. The last range comes from the group's own log.
+    """
     eras = [JournalEra(POSITION_INFINITY, group)]
     for cutover in reversed(cutovers):
         if cutover.group == eras[0].group:
@@ -82,7 +88,7 @@ def find_shared_journal_end(cutovers: Sequence[SlotCutover], group: int, other_g
 
 
 def build_moved_slot_mask(cutover: SlotCutover) -> npt.NDArray[np.bool_]:
-    """Return a mask, shape (4096,), of the slots that a cutover moves."""
+    """Return a mask, shape (4096,), of the placement slots that a resharding cutover moves to the new group."""
     is_moved = np.zeros(SLOTS, np.bool_)
     for first, last in cutover.slots:
         is_moved[first : last + 1] = True
@@ -90,7 +96,7 @@ def build_moved_slot_mask(cutover: SlotCutover) -> npt.NDArray[np.bool_]:
 
 
 def reassign_slots(settings: Settings, cutover: SlotCutover) -> tuple[SlotRange, ...]:
-    """Return the slot ranges of all groups after a cutover."""
+    """Return the ranges of placement slots that each group owns after a resharding cutover."""
     owners = np.array(list_slot_owners(settings))
     owners[build_moved_slot_mask(cutover)] = cutover.group
     starts = np.flatnonzero(np.diff(owners, prepend=-1))
@@ -118,16 +124,17 @@ def extend_cutover_positions(cutover_positions: tuple[int, ...], settings: Setti
 
 
 class _CutoverView(NamedTuple):
-    """One cutover as it affects the rows of one group's journal."""
+    """The effect of one resharding cutover on how the rows of one group's journal are read."""
 
     source: int
     group: int
     slots: npt.NDArray[np.bool_]
     end: int
-    """The journal position from which rows were written with knowledge of the new group."""
+    """The journal position from which rows already take the resharding cutover into account."""
     is_own: bool
-    """Whether this journal was the source group's up to the cutover, so that the group lost or gained accounts at
-    `end`.
+    """Whether this group lost or gained accounts in the resharding cutover, at journal position `end`.
+
+    That is the case if its journal was the source group's journal up to the cutover.
     """
 
 
@@ -135,7 +142,10 @@ class ReshardView:
     """Maps the rows of one group's journal to the groups that own their accounts after all cutovers."""
 
     def __init__(self, settings: Settings, group: int, cutover_positions: tuple[int, ...]) -> None:
-        """Create the view of `group`'s journal. `cutover_positions` comes from `extend_cutover_positions`."""
+        """Build the mapping from `group`'s journal rows to the groups that own their accounts after resharding.
+
+        `cutover_positions` comes from `extend_cutover_positions`.
+        """
         self._seed, self._hash_version = settings.hash_seed, settings.placement_hash
         self.eras = list_journal_eras(settings.cuts, group)
         self._cutovers = [
@@ -166,9 +176,10 @@ class ReshardView:
         return row_groups
 
     def first_reported_position(self, account: Words) -> int:
-        """Return the first journal position from which this group reports the entries of an account, shape (1, 2).
+        """Return the first journal position from which this group, and not another, reports an account's entries.
 
-        Earlier entries are reported by the group that kept or received the account, or its bucket, at a cutover.
+        Earlier entries are reported by the group that kept or received the account, or its bucket, at a resharding
+        cutover. `account` is the account's id, shape (1, 2).
         """
         first, slot = 0, compute_account_slots(account, 0, self._seed, self._hash_version)[0]
         for cutover_view in self._cutovers:
@@ -179,11 +190,13 @@ class ReshardView:
         return first
 
     def has_cutover_between(self, first: int, end: int) -> bool:
-        """Return whether this group lost or gained accounts at a position after `first`, up to and including `end`."""
+        """Return whether resharding moved accounts to or from this group at a journal position in the range (first,
+        end].
+        """
         return any(cutover_view.is_own and first < cutover_view.end <= end for cutover_view in self._cutovers)
 
     def remap_sides(self, rows: Words, positions: npt.NDArray[np.uint64], sides: Sides) -> Sides:
-        """Return the groups that now own the debit and credit side of each row, shape (m, 2).
+        """Return the groups that own the debit and credit accounts of each journal row after resharding, shape (m, 2).
 
         `sides` holds the groups with which the rows were written.
         """
@@ -193,9 +206,10 @@ class ReshardView:
         return current_sides
 
     def remap_unlogged_sides(self, rows: Words, sides: Sides) -> Sides:
-        """Return the sides of rows that are not logged yet, after applying the cutovers between other groups.
+        """Return the debit and credit groups of transfers that are not logged yet, updated for resharding between other
+        groups.
 
-        If the result differs from `sides`, either the row was routed with an outdated slot map, or its account has
+        If the result differs from `sides`, either the transfer was routed with an outdated slot map, or its account has
         since been split.
         """
         current_sides, all_rows = sides.copy(), np.ones(len(rows), np.bool_)
@@ -207,7 +221,10 @@ class ReshardView:
     def _remap_for_cutover(
         self, cutover_view: _CutoverView, rows: Words, sides: Sides, is_old: npt.NDArray[np.bool_]
     ) -> None:
-        """Replace the source group with the new group in `sides`, for the old rows whose account moved."""
+        """Update the debit and credit groups in `sides` for one resharding cutover.
+
+        In journal rows that predate the cutover, the new group replaces the source group for each account that moved.
+        """
         names_source = (sides == cutover_view.source) & is_old[:, None]
         if not names_source.any():
             return

@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 
 GRANTS_MAX: Final = 1000
-"""The maximum number of grants, which must all fit in one log record."""
+"""The maximum number of role grants in a cluster, which must all fit in one log record."""
 ALL_LEDGERS: Final = 0
 
 
@@ -60,7 +60,7 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A cluster's grants and enforcement policy. Every group logs its own copy."""
 
     version: int = 0
-    """The number of changes so far. The roles with the highest version win."""
+    """The number of times that the grants or the policy have changed. The copy with the highest version wins."""
     policy: Policy = Policy.OFF
     grants: tuple[Grant, ...] = ()
     """The grants in ascending order, without duplicates."""

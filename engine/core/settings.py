@@ -32,7 +32,7 @@ class Ledger(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SlotRange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Assigns the slots from `first` to `last`, inclusive, to `group`."""
+    """Assigns the account placement slots from `first` to `last`, inclusive, to `group`."""
 
     group: int
     first: int
@@ -47,11 +47,14 @@ class SlotCutover(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     source: int
     group: int
-    """The new group. Up to the cutover, its journal is a copy of the source group's."""
+    """The new group that receives the accounts. Up to the cutover, its journal is a copy of the source group's."""
     slots: tuple[tuple[int, int], ...]
-    """The moved slots, as ascending inclusive ranges (first, last)."""
+    """The account placement slots that move to the new group, as ascending inclusive ranges (first, last)."""
     position: int = 0
-    """The cutover's position, which is the same in both groups' journals. Earlier rows predate the new group."""
+    """The journal position of the resharding cutover, which is the same in the source group and the new group.
+
+    Earlier rows predate the new group.
+    """
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -71,17 +74,20 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     placement_hash: Annotated[int, msgspec.Meta(ge=LEGACY_HASH_VERSION, le=NEWEST_HASH_VERSION)] = LEGACY_HASH_VERSION
     """The version of the hash that assigns accounts to slots. It never changes."""
     announced: tuple[int, ...] = ()
-    """The ledgers, in ascending order, that are announced but accept no accounts until every group knows them."""
+    """The numbers of the ledgers that are being added, in ascending order.
+
+    They accept no accounts until every group knows them.
+    """
     changes: tuple[int, ...] = ()
     """The positions in this group's journal at which the settings changed, excluding the initial settings."""
     roles: Roles = Roles()
     days: CalendarState = CalendarState()
     cuts: tuple[SlotCutover, ...] = ()
-    """The cutovers so far, oldest first."""
+    """The resharding cutovers so far, oldest first."""
 
 
 def encode_settings(settings: Settings) -> bytes:
-    """Encode the settings as msgpack with keys in declaration order, for the `extra` of a SETTINGS record."""
+    """Encode the settings as msgpack with keys in declaration order, as the payload of a SETTINGS log record."""
     fields = msgspec.structs.asdict(settings)
     del fields["changes"]  # Applying the record derives this field.
     defaults = {
@@ -103,7 +109,10 @@ def decode_settings(data: bytes) -> Settings:
 
 
 def list_slot_owners(settings: Settings) -> list[int]:
-    """Return the group of each of the 4096 slots; raise ValueError unless every slot has exactly one."""
+    """Return the group that owns each of the 4096 placement slots.
+
+    Raises ValueError unless every slot has exactly one owner.
+    """
     owners: list[int | None] = [None] * SLOTS
     for slot_range in settings.slots:
         slots = range(slot_range.first, slot_range.last + 1)
@@ -148,5 +157,5 @@ def _check_permanent_fields(before: Settings, after: Settings) -> str | None:
     if before.placement_hash != after.placement_hash:
         return "the hash that places accounts cannot be changed"
     scales = {ledger.ledger: ledger.scale for ledger in after.ledgers}
-    changed = [ledger.ledger for ledger in before.ledgers if scales.get(ledger.ledger) != ledger.scale]
-    return f"ledger {changed[0]} is missing, or has another scale" if changed else None
+    changed_ledgers = [ledger.ledger for ledger in before.ledgers if scales.get(ledger.ledger) != ledger.scale]
+    return f"ledger {changed_ledgers[0]} is missing, or has another scale" if changed_ledgers else None

@@ -36,7 +36,7 @@ class SubscriptionCursor(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     position: int
     """The journal position of the next event to deliver."""
     before_ns: int
-    """The booking time of the row before `position`, which verifies that the cursor belongs to this journal."""
+    """The booking time of the journal row before `position`, used to verify that the cursor belongs to this journal."""
 
 
 class SaveCursor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="keep place"):
@@ -57,7 +57,10 @@ CursorChange: TypeAlias = SaveCursor | DeleteCursor
 def apply_cursor_change(
     cursors: tuple[SubscriptionCursor, ...], change: CursorChange
 ) -> tuple[SubscriptionCursor, ...]:
-    """Return the cursors after a change, sorted by name. A new subscription is ignored if the list is full."""
+    """Return the subscription cursors, sorted by name, after one is saved or deleted.
+
+    A new subscription is ignored if the list is full.
+    """
     name = change.subscription if isinstance(change, DeleteCursor) else change.place.subscription
     other_cursors = [cursor for cursor in cursors if cursor.subscription != name]
     if isinstance(change, DeleteCursor):
@@ -128,27 +131,30 @@ class AwaitCutover(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=
     is_over: bool = False
     """Whether the source group has cancelled the cutover."""
     source: int | None = None
-    """The source group.
+    """The group that will give up accounts in the resharding cutover.
 
     Older engines neither set this field nor logged this change, and they stop if they meet the field.
     """
 
 
 class PendingCutover(msgspec.Struct, frozen=True):
-    """A cutover that a group is waiting for. It is replicated, but writes no journal row."""
+    """A resharding cutover that a group is waiting for. It is replicated, but writes no journal row."""
 
     group: int
     """The new group that will receive the accounts."""
     source: int
     """The source group that will give up the accounts."""
     since_ns: int
-    """The time of the log record that started the wait. In the source group, it identifies the cutover attempt."""
+    """The timestamp of the log record at which the group began to wait for the resharding cutover.
+
+    In the source group, it identifies the cutover attempt.
+    """
 
 
 def update_pending_cutover(
     pending: PendingCutover | None, change: AwaitCutover | MoveSlots | BecomeCluster, time_ns: int
 ) -> PendingCutover | None:
-    """Return the pending cutover after a change has taken effect, or None if no cutover is pending."""
+    """Return the resharding cutover that the group is waiting for after a logged change, or None if there is none."""
     if isinstance(change, BecomeCluster):
         return None  # The new group will never join a restored cluster.
     if isinstance(change, AwaitCutover) and not change.is_over and change.source is not None:
@@ -176,7 +182,7 @@ SettingsChange: TypeAlias = (
 
 
 def encode_change(change: SettingsChange) -> bytes:
-    """Encode a change as msgpack, for the `extra` of a CHANGE record."""
+    """Encode a settings change as msgpack, as the payload of a CHANGE log record."""
     return msgspec.msgpack.encode(change)
 
 
@@ -207,14 +213,14 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
 
         return None if problem_with_cut(settings, change.cut) else _apply_cutover(settings, change.cut)
     if isinstance(change, CloseDay | SetCalendar):
-        after = msgspec.structs.replace(settings, days=apply_days_change(settings.days, change, time_ns))
+        new_settings = msgspec.structs.replace(settings, days=apply_days_change(settings.days, change, time_ns))
     else:
-        after = _apply_ledger_or_role_change(settings, change)
-    return None if after == settings or check_change(settings, after) is not None else after
+        new_settings = _apply_ledger_or_role_change(settings, change)
+    return None if new_settings == settings or check_change(settings, new_settings) is not None else new_settings
 
 
 def record_change_position(before: Settings | None, after: Settings, position: int) -> Settings:
-    """Return the new settings with `position`, the journal row at which they take effect, added to their history."""
+    """Return the new settings with the journal position at which they take effect added to their change history."""
     # The source group's own log determines the cutover's position.
     if after.cuts and not after.cuts[-1].position:
         after = msgspec.structs.replace(
@@ -224,7 +230,9 @@ def record_change_position(before: Settings | None, after: Settings, position: i
 
 
 def _apply_cutover(settings: Settings, cutover: SlotCutover) -> Settings:
-    """Return the settings after a valid cutover."""
+    """Return the settings after a valid resharding cutover, with the moved placement slots assigned to the new
+    group.
+    """
     from engine.core.reshard_history import reassign_slots  # noqa: PLC0415 - as above
 
     return msgspec.structs.replace(
@@ -248,10 +256,10 @@ def _apply_ledger_or_role_change(
     if any(ledger.code == change.code for ledger in ledgers):
         return settings
     if isinstance(change, RenameLedger):
-        renamed = tuple(
+        renamed_ledgers = tuple(
             replace(ledger, code=change.code) if ledger.ledger == change.ledger else ledger for ledger in ledgers
         )
-        return replace(settings, ledgers=renamed)
+        return replace(settings, ledgers=renamed_ledgers)
     if any(ledger.ledger == change.ledger for ledger in ledgers):
         return settings
     new_ledger = Ledger(change.ledger, change.code, change.scale)

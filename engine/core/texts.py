@@ -46,7 +46,7 @@ class TextKind(IntEnum):
 
 
 class ResolvedReference(NamedTuple):
-    """The reference, reference text and description that a row's 16-byte reference field stands for."""
+    """A transfer's reference, reference text and description, looked up from the 16-byte reference field of its row."""
 
     reference: bytes
     """The caller's 16-byte reference, the key of the reference text, or zeros if the transfer has no reference."""
@@ -55,28 +55,33 @@ class ResolvedReference(NamedTuple):
 
 
 class TextsDamaged(ValueError):
-    """Raised if a payload is not a valid encoding of texts."""
+    """Raised if the encoded descriptions and reference texts in a log record cannot be decoded."""
 
 
 def encode_reference_text(text: str) -> bytes:
-    """Encode a reference text as a stored value."""
+    """Encode a transfer's free-text reference for storage, as a type byte followed by UTF-8."""
     return bytes((TextKind.REFERENCE,)) + text.encode()
 
 
 def encode_description(reference: bytes, text: str) -> bytes:
-    """Encode a description and its transfer's reference as a stored value. A reference of zeros is omitted."""
+    """Encode a transfer's description and its 16-byte reference for storage. A reference of zeros is omitted."""
     if reference == NO_ID:
         return bytes((TextKind.DESCRIPTION,)) + text.encode()
     return bytes((TextKind.DESCRIPTION_WITH_REFERENCE,)) + reference + text.encode()
 
 
 def encode_texts(texts: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """Encode pairs of key and stored value as the payload of a TEXTS record."""
+    """Encode descriptions and reference texts, given as pairs of key and encoded value, as a TEXTS log record's
+    payload.
+    """
     return b"".join(piece for key, value in texts for piece in (_TEXT_HEADER.pack(key, len(value)), value))
 
 
 def decode_texts(payload: bytes) -> list[tuple[bytes, bytes]]:
-    """Decode a TEXTS payload into pairs of key and stored value. Raises `TextsDamaged` if the payload is invalid."""
+    """Decode the descriptions and reference texts in a TEXTS log record into pairs of key and encoded value.
+
+    Raises `TextsDamaged` if the payload is invalid.
+    """
     texts, offset, end = [], 0, len(payload)
     while offset < end:
         if offset + _TEXT_HEADER.size >= end:
@@ -94,19 +99,28 @@ def decode_texts(payload: bytes) -> list[tuple[bytes, bytes]]:
 
 
 def may_have_texts(references: Words) -> npt.NDArray[np.bool_]:
-    """Return a mask of the references, shape (n, 2), that are version 8 UUIDs and so may be keys of texts."""
+    """Return which 16-byte references, shape (n, 2), may be the key of a stored description or reference text.
+
+    Such keys are version 8 UUIDs.
+    """
     version, variant = references[:, 0] & _VERSION, references[:, 1] & _VARIANT
     is_text_key: npt.NDArray[np.bool_] = (version == _VERSION_8) & (variant == _VARIANT_RFC)
     return is_text_key
 
 
 def may_have_text(reference: bytes) -> bool:
-    """Return whether a 16-byte reference is a version 8 UUID, and so may be the key of a text."""
+    """Return whether a 16-byte reference may be the key of a stored description or reference text.
+
+    Such keys are version 8 UUIDs.
+    """
     return reference[6] >> 4 == 8 and reference[8] >> 6 == 2
 
 
 def list_text_keys(rows: Words) -> list[bytes]:
-    """Return the distinct references in rows, shape (n, 16), that may be keys of texts."""
+    """Return the distinct references of these transfers that may be the key of a stored description or reference text.
+
+    `rows` has shape (n, 16).
+    """
     references = rows[:, REFERENCE : REFERENCE + 2]
     is_text_key = may_have_texts(references)
     if not is_text_key.any():
@@ -116,17 +130,20 @@ def list_text_keys(rows: Words) -> list[bytes]:
 
 
 def extract_reference(value: bytes) -> bytes:
-    """Return the reference inside a description's stored value, or zeros if it has none."""
+    """Return the 16-byte transfer reference that is stored with an encoded description, or zeros if there is none."""
     return value[1 : 1 + ID_BYTES] if value[0] == TextKind.DESCRIPTION_WITH_REFERENCE else NO_ID
 
 
 def extract_text(value: bytes) -> str:
-    """Return the text inside a stored value."""
+    """Decode the string from a stored description or reference text."""
     return value[1 + ID_BYTES if value[0] == TextKind.DESCRIPTION_WITH_REFERENCE else 1 :].decode()
 
 
 def resolve_reference(key: bytes, values: Mapping[bytes, bytes]) -> ResolvedReference:
-    """Resolve a row's reference field to its reference and texts, using stored values by key."""
+    """Look up the reference, reference text and description for the 16-byte key in a transfer's reference field.
+
+    `values` maps keys to the encoded descriptions and reference texts.
+    """
     value, description = values[key], ""
     if value[0] != TextKind.REFERENCE:
         key, description = extract_reference(value), extract_text(value)

@@ -13,10 +13,10 @@ __all__ = ["Fault", "FaultText", "fault_text", "faults_of"]
 
 
 class FaultText(NamedTuple):
-    """The description of a fault that is returned to the caller."""
+    """The description of a request validation error that is returned to the caller."""
 
     reason: str
-    """The fault's name, which is sent as `ErrorInfo.reason`."""
+    """The name of the validation error, which is sent as gRPC `ErrorInfo.reason`."""
     field: str
     """The API field that is invalid, or an empty string if the fault concerns the whole item."""
     message: str
@@ -38,6 +38,6 @@ def faults_of(batch: Words, hash_seed: int = 0) -> npt.NDArray[np.uint16]:
 
 
 def fault_text(fault: int) -> FaultText:
-    """Return the reason, field and sentence of a fault."""
+    """Return the name, the invalid API field and the message for a request validation error code (`Fault`)."""
     field, message = FAULT_TEXTS[Fault(fault)]
     return FaultText(Fault(fault).name, field, message)

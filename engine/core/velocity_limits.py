@@ -56,11 +56,11 @@ from engine.core.records import (
 
 NO_LIMIT: Final = AMOUNT_ALL
 DIGITS_MAX: Final = 14
-"""The maximum number of digits in a limit, not counting trailing zeros."""
+"""The maximum number of digits in a velocity limit's amount, not counting trailing zeros."""
 SETS_LIMITS_FLAG: Final = 128
 """The flag that marks an account command as carrying velocity limits. It is never stored on the account."""
 VELOCITY_FLAGS: Final = (256, 512)
-"""The account flags that mark the debit side and the credit side as having a velocity limit row. They are internal."""
+"""The internal account flags that show that an account's debits, or its credits, are tracked for velocity limits."""
 ZONE_SHIFT: Final = 10
 ZONE_FLAGS: Final = (ZONE_NUMBERS - 1) << ZONE_SHIFT
 """The internal account flag bits that hold the number of the account's time zone."""
@@ -107,7 +107,7 @@ class VelocityLimit(NamedTuple):
     undecided: int = 0
 
     def to_words(self) -> list[int]:
-        """Encode the limits and their usage as the sixteen words of a row."""
+        """Encode the velocity limits and their usage as one row of the velocity limit table (sixteen 64-bit words)."""
         periods = [word for period in (self.day, self.month) for word in (*_split_amount(period.spent), *period[1:])]
         return [
             *(word for limit in self.limits for word in _split_amount(limit)),
@@ -117,7 +117,9 @@ class VelocityLimit(NamedTuple):
 
 
 def decode_velocity_row(words: Sequence[int]) -> VelocityLimit:
-    """Decode a velocity limit row of sixteen words."""
+    """Decode the limits and usage of one account side from its row in the velocity limit table (sixteen 64-bit
+    words).
+    """
     day, month = (
         PeriodUsage(
             _read_amount(words, word_offset), words[word_offset + PERIOD_START], words[word_offset + PERIOD_END]
@@ -144,13 +146,18 @@ def is_payment(event: Event) -> bool:
 
 
 def find_exempt_rows(rows: Words) -> npt.NDArray[np.bool_]:
-    """Return which rows, shape (n, 16), have the LIMIT_EXEMPT flag."""
-    flagged: npt.NDArray[np.bool_] = (rows[:, LAST_WORD] & LIMIT_EXEMPT_BIT) != 0
-    return flagged
+    """Return which transfers, shape (n, 16), are exempt from velocity limits because they have the LIMIT_EXEMPT
+    flag.
+    """
+    is_exempt: npt.NDArray[np.bool_] = (rows[:, LAST_WORD] & LIMIT_EXEMPT_BIT) != 0
+    return is_exempt
 
 
 def has_exempt_row(rows: Words) -> bool:
-    """Return whether any row, shape (n, 16), has the LIMIT_EXEMPT flag. This is fast enough for every batch."""
+    """Return whether any transfer, shape (n, 16), is flagged as exempt from velocity limits.
+
+    This is fast enough for every batch.
+    """
     last_words = rows.item(0, LAST_WORD) if len(rows) == 1 else int(np.bitwise_or.reduce(rows[:, LAST_WORD]))
     return bool(last_words & _EXEMPT)
 
@@ -161,9 +168,10 @@ def is_encodable_limit(amount: int) -> bool:
 
 
 def with_limits(command: Event, limits: Sequence[int | None], zone: int = 0) -> Event:
-    """Return an account command that also sets six limits, debits first, and a time zone number.
+    """Return a copy of an account command that also sets velocity limits and the number of their time zone.
 
-    A limit of None and a zone of 0 leave the current values unchanged.
+    `limits` holds the limits per payment, day and month for debits, and then for credits. A limit of None and a zone of
+    0 leave the current values unchanged.
     """
     *first_fields, last_field = fields = [
         _encode_limit(limit) | (zone >> bit & 1) << ZONE_BIT for bit, limit in enumerate(limits)
@@ -203,7 +211,10 @@ def decode_zone_number(command: Event) -> int:
 
 
 def decode_limits(command: Event) -> list[int | None]:
-    """Return the six limits that `with_limits` encoded in an account command. None means unchanged."""
+    """Return the six velocity limits in an account command: per payment, day and month for debits, then for credits.
+
+    None means unchanged.
+    """
     fields = [divmod(field & (1 << ZONE_BIT) - 1, 1 << ZEROS_BITS) for field in _extract_limit_fields(command)]
     return [
         None if not zeros else NO_LIMIT if zeros == NO_LIMIT_CODE else digits * 10 ** (zeros - 1) % COUNTER_MODULUS
@@ -214,13 +225,14 @@ def decode_limits(command: Event) -> list[int | None]:
 def find_limit_commands(rows: Words) -> npt.NDArray[np.int64]:
     """Return the indices of the rows, shape (n, 16), that are account commands with velocity limits."""
     last_words = rows[:, LAST_WORD]
-    flagged = np.flatnonzero(extract_flags(last_words) >= SETS_LIMITS_FLAG)
-    return flagged[extract_kinds(last_words[flagged]) >= Kind.CREATE_ACCOUNT]
+    flagged_indices = np.flatnonzero(extract_flags(last_words) >= SETS_LIMITS_FLAG)
+    return flagged_indices[extract_kinds(last_words[flagged_indices]) >= Kind.CREATE_ACCOUNT]
 
 
 def without_limits(rows: Words) -> Words:
-    """Return rows, shape (n, 16), with encoded limits cleared, so that readers do not mistake them for ids or a
-    date.
+    """Return journal rows, shape (n, 16), with the velocity limits in account commands zeroed.
+
+    The limits reuse id and date fields, so readers would otherwise mistake them for ids or a date.
     """
     command_rows = find_limit_commands(rows)
     if len(command_rows):

@@ -98,20 +98,23 @@ _SHIFT_24: Final = np.uint64(24)
 SHIFT_32: Final = np.uint64(32)
 _NETTING_THRESHOLD_HIGH: Final = np.uint64(SHARE_NETTING_THRESHOLD >> 64)
 CHUNK_SHIFT: Final = 12
-"""The shift from a row number to its chunk number. A chunk is 4096 rows (512 KiB), and is saved as a unit."""
+"""The right shift that converts a table row's index to the index of its chunk.
+
+A chunk is 4096 rows (512 KiB), and is checkpointed as a unit.
+"""
 
 ACCEPTED: Final = np.uint64(0)
 
 
 @helper
 def increase_counter(table: Words, row: I64, word: I64, low: U64, high: U64) -> None:
-    """Add an amount to the 128-bit counter that starts at `word` of a row."""
+    """Add an amount to a 128-bit counter in a table row. `word` is the counter's offset in 64-bit words."""
     table[row, word], table[row, word + 1] = add(table[row, word], table[row, word + 1], low, high)
 
 
 @helper
 def decrease_counter(table: Words, row: I64, word: I64, low: U64, high: U64) -> None:
-    """Subtract an amount from the 128-bit counter that starts at `word` of a row."""
+    """Subtract an amount from a 128-bit counter in a table row. `word` is the counter's offset in 64-bit words."""
     table[row, word], table[row, word + 1] = subtract(table[row, word], table[row, word + 1], low, high)
 
 
@@ -153,7 +156,10 @@ def _net_if_near_overflow(accounts: Words, account_row: I64) -> None:
 
 @outlined
 def _net_share_counters(accounts: Words, account_row: I64) -> None:
-    """Subtract the smaller of a share account's two posted counters from both."""
+    """Subtract the smaller of posted debits and posted credits from both, to keep the counters from overflowing.
+
+    This applies only to a share account, which books the money moved between the buckets of a split account.
+    """
     if accounts[account_row, FLAGS_WORD] & SHARE == ZERO:
         return
     low, high = accounts[account_row, DEBITS_POSTED], accounts[account_row, DEBITS_POSTED + 1]
@@ -165,7 +171,7 @@ def _net_share_counters(accounts: Words, account_row: I64) -> None:
 
 @helper
 def sum_used(accounts: Words, account_row: I64, posted: I64, reserved: I64) -> tuple[U64, U64]:
-    """Return the posted plus the reserved amount on one side of an account."""
+    """Return the posted plus the reserved amount on the debit or credit side of an account."""
     return add(
         accounts[account_row, posted],
         accounts[account_row, posted + 1],
@@ -189,7 +195,10 @@ def overflows(accounts: Words, account_row: I64, posted: I64, reserved: I64, low
 
 @helper
 def compute_spending_cap(accounts: Words, account_row: I64, opposite: I64, limited: U64) -> tuple[U64, U64]:
-    """Return the total that a side may use: the other side's posted amount, plus the overdraft limit if limited."""
+    """Return the most that an account's debits (or credits) may total.
+
+    The cap is the amount posted on the opposite side, plus the overdraft limit if this side has a balance limit.
+    """
     low, high = accounts[account_row, opposite], accounts[account_row, opposite + 1]
     if accounts[account_row, FLAGS_WORD] & limited != ZERO:
         low, high = add(low, high, accounts[account_row, OVERDRAFT], accounts[account_row, OVERDRAFT + 1])
@@ -200,7 +209,7 @@ def compute_spending_cap(accounts: Words, account_row: I64, opposite: I64, limit
 def compute_available(
     accounts: Words, account_row: I64, posted: I64, reserved: I64, opposite: I64, limited: U64
 ) -> tuple[U64, U64]:
-    """Return the available amount on one side of an account, or 0 if the side is overdrawn."""
+    """Return the amount still available for debits (or credits) on an account, or 0 if the account is overdrawn."""
     if accounts[account_row, FLAGS_WORD] & _BUCKET_OR_SHARE != ZERO:
         _, low, high = _compute_bucket_available(accounts, account_row, posted, reserved, opposite, limited)
         return low, high
@@ -215,7 +224,7 @@ def compute_available(
 def exceeds_limit(
     accounts: Words, account_row: I64, posted: I64, reserved: I64, opposite: I64, limited: U64, low: U64, high: U64
 ) -> bool:
-    """Return whether a side is limited and its available amount is below the given amount.
+    """Return whether debiting (or crediting) an amount would break the account's balance limit, if it has one.
 
     Call `overflows` first, because this function assumes that the sums stay below 2^127.
     """
@@ -234,10 +243,11 @@ def exceeds_limit(
 def _compute_bucket_available(
     accounts: Words, account_row: I64, posted: I64, reserved: I64, opposite: I64, limited: U64
 ) -> tuple[bool, U64, U64]:
-    """Return the combined available amount of a bucket's head and share account, as (is negative, low, high).
+    """Return the amount available in this group's bucket of a split account, as (is negative, low, high).
 
-    The amount is 0 if it is negative. Each account's balance is computed first and may itself be negative, because
-    adding the raw counters could overflow.
+    A bucket consists of a head account, which books callers' transfers, and a share account, which books money moved
+    between buckets. The amount is 0 if it is negative. Each account's balance is computed first and may itself be
+    negative, because adding the raw counters could overflow.
     """
     head, share = account_row, np.int64(accounts[account_row, FLAGS_WORD] >> SHIFT_32) - 1
     if accounts[account_row, FLAGS_WORD] & SHARE != ZERO:
@@ -297,7 +307,10 @@ def _add_to_returned_total(accounts: Words, head: I64, low: U64, high: U64) -> N
 
 @helper
 def add_returned_amount(tables: LedgerTables, account_row: I64, low: U64, high: U64) -> None:
-    """If the account is a bucket's head, add to its running total of amounts that were reserved and then returned."""
+    """Add to a split account's running total, in this group, of amounts that were reserved and then returned.
+
+    This does nothing unless the account is the head (main account) of a bucket.
+    """
     if tables.accounts[account_row, FLAGS_WORD] & BUCKET != ZERO:
         _add_to_returned_total(tables.accounts, account_row, low, high)
         mark_account_dirty(tables, np.int64(tables.accounts[account_row, FLAGS_WORD] >> SHIFT_32) - 1)
@@ -379,31 +392,36 @@ def check_account_update(tables: LedgerTables, work: WorkArrays, record_index: I
 
 @outlined
 def _bucket_has_funds(accounts: Words, head: I64) -> bool:
-    """Return whether a bucket's head and share account together have a balance or a reserved amount."""
+    """Return whether this group's bucket of a split account has a balance or a reserved amount.
+
+    The bucket's head account and internal share account are counted together.
+    """
     share = np.int64(accounts[head, FLAGS_WORD] >> SHIFT_32) - 1
-    reserved = ZERO
+    reserved_bits = ZERO
     for word in range(DEBITS_RESERVED, OVERDRAFT):
-        reserved |= accounts[head, word] | accounts[share, word]
+        reserved_bits |= accounts[head, word] | accounts[share, word]
     # Both sums wrap modulo 2^128, which preserves equality.
     debit_low, debit_high = add(accounts[head, 2], accounts[head, 3], accounts[share, 2], accounts[share, 3])
     credit_low, credit_high = add(accounts[head, 4], accounts[head, 5], accounts[share, 4], accounts[share, 5])
-    return bool(reserved | (debit_low ^ credit_low) | (debit_high ^ credit_high) != ZERO)
+    return bool(reserved_bits | (debit_low ^ credit_low) | (debit_high ^ credit_high) != ZERO)
 
 
 @helper
 def _has_funds(accounts: Words, account_row: I64) -> bool:
     if accounts[account_row, FLAGS_WORD] & BUCKET != ZERO:
         return _bucket_has_funds(accounts, account_row)
-    reserved = accounts[account_row, 6] | accounts[account_row, 7] | accounts[account_row, 8] | accounts[account_row, 9]
-    unequal = (accounts[account_row, 2] ^ accounts[account_row, 4]) | (
+    reserved_bits = (
+        accounts[account_row, 6] | accounts[account_row, 7] | accounts[account_row, 8] | accounts[account_row, 9]
+    )
+    balance_difference_bits = (accounts[account_row, 2] ^ accounts[account_row, 4]) | (
         accounts[account_row, 3] ^ accounts[account_row, 5]
     )
-    return bool(reserved | unequal != ZERO)
+    return bool(reserved_bits | balance_difference_bits != ZERO)
 
 
 @outlined
 def _is_limit_below_use(accounts: Words, account_row: I64, low: U64, high: U64) -> bool:
-    """Return whether an account's limited side would be overdrawn under the given, lower overdraft limit."""
+    """Return whether an account would exceed its overdraft limit if the limit were lowered to the given amount."""
     flags, limited = accounts[account_row, FLAGS_WORD], DEBIT_LIMITED
     if flags & (DEBIT_LIMITED | CREDIT_LIMITED) == ZERO:
         return False
@@ -434,7 +452,7 @@ def update_account(tables: LedgerTables, rows: Words, row_index: I64, account_ro
 HAS_DEBIT_VELOCITY: Final = np.uint64(VELOCITY_FLAGS[0] << 16)
 HAS_CREDIT_VELOCITY: Final = np.uint64(VELOCITY_FLAGS[1] << 16)
 SETS_LIMITS_BIT: Final = np.uint64(SETS_LIMITS_FLAG << 24)
-"""`SETS_LIMITS_FLAG` at its position in the last word of an account command."""
+"""The bit that marks an account command as carrying velocity limits, within the final 64-bit word of its row."""
 _LIMIT_BITS: Final = np.uint64(LIMIT_BITS)
 _LIMIT_MASK: Final = np.uint64((1 << LIMIT_BITS) - 1)
 _ZEROS_BITS: Final = np.uint64(ZEROS_BITS)
@@ -448,14 +466,18 @@ _SELECT_BUSINESS_DAYS: Final = np.uint64(SELECT_BUSINESS_DAYS)
 
 @helper
 def has_velocity_rows(accounts: Words, debit: I64, credit: I64) -> bool:
-    """Return whether the debit account's debits or the credit account's credits have a velocity limit row."""
-    counted = (accounts[debit, FLAGS_WORD] & HAS_DEBIT_VELOCITY) | (accounts[credit, FLAGS_WORD] & HAS_CREDIT_VELOCITY)
-    return bool(counted != ZERO)
+    """Return whether velocity limits track the debit account's debits or the credit account's credits."""
+    velocity_flags = (accounts[debit, FLAGS_WORD] & HAS_DEBIT_VELOCITY) | (
+        accounts[credit, FLAGS_WORD] & HAS_CREDIT_VELOCITY
+    )
+    return bool(velocity_flags != ZERO)
 
 
 @helper
 def find_velocity_row(accounts: Words, account_row: I64, side: I64) -> I64:
-    """Return the velocity limit row of an account's debit side (0) or credit side (1), or -1 if it has none."""
+    """Return the index in the velocity limit table for an account's debits (side 0) or credits (side 1), or -1
+    if none.
+    """
     flags = accounts[account_row, FLAGS_WORD]
     if flags & (HAS_DEBIT_VELOCITY << np.uint64(side)) == ZERO:
         return np.int64(-1)
@@ -471,7 +493,9 @@ def add_velocity_usage(tables: LedgerTables, debit: I64, credit: I64, low: U64, 
 
 @helper
 def _zone_offset(accounts: Words, account_row: I64) -> I64:
-    """Return the offset of an account's time zone from the `DAY_END_NS` and `MONTH_END_NS` counters."""
+    """Return the offset to add to the counter indices `DAY_END_NS` and `MONTH_END_NS` to select an account's
+    time zone.
+    """
     return 2 * np.int64((accounts[account_row, FLAGS_WORD] & _ZONE_FLAGS) >> _ZONE_SHIFT)
 
 
@@ -491,7 +515,7 @@ def _add_side_usage(tables: LedgerTables, account_row: I64, side: I64, low: U64,
 
 @outlined
 def _start_day(velocity_rows: Words, velocity_row: I64, counters: U64Array, zone_offset: I64) -> None:
-    """Start a new day in a velocity limit row, and also a new month if the month has ended."""
+    """Reset the daily velocity limit usage of one account side, and also its monthly usage if the month has ended."""
     _start_period(velocity_rows, velocity_row, DAY_USAGE, counters[NOW], counters[DAY_END_NS + zone_offset])
     if counters[NOW] > velocity_rows[velocity_row, MONTH_USAGE + PERIOD_END]:
         _start_period(velocity_rows, velocity_row, MONTH_USAGE, counters[NOW], counters[MONTH_END_NS + zone_offset])
@@ -509,7 +533,10 @@ def _start_period(velocity_rows: Words, velocity_row: I64, period: I64, since_ns
 
 @helper
 def refund_velocity_usage(tables: LedgerTables, debit: I64, credit: I64, time_ns: U64, low: U64, high: U64) -> None:
-    """Refund part of a payment counted at `time_ns` to its day and month, if those periods are still current."""
+    """Subtract an amount from the daily and monthly velocity limit usage of a payment's two accounts.
+
+    The payment was counted at `time_ns`. A period's usage is left alone if a later period has replaced it.
+    """
     if has_velocity_rows(tables.accounts, debit, credit):
         settle_velocity_usage(tables, debit, credit, time_ns, low, high, ZERO, ZERO)
 
@@ -525,7 +552,11 @@ def settle_velocity_usage(
     decided_low: U64,
     decided_high: U64,
 ) -> None:
-    """Refund the first amount as `refund_velocity_usage` does, and remove the second from the undecided usage."""
+    """Update the velocity limit usage of two accounts after a payment counted at `time_ns` is decided or refunded.
+
+    The amount (`low`, `high`) is refunded as in `refund_velocity_usage`. The amount (`decided_low`, `decided_high`) is
+    removed from the usage that awaits another group's decision.
+    """
     velocity_rows = tables.velocity_rows
     for side in range(2):
         velocity_row = find_velocity_row(tables.accounts, credit if side else debit, side)
@@ -563,7 +594,11 @@ def has_velocity_limits(tables: LedgerTables, account_row: I64) -> bool:
 
 @outlined
 def detach_velocity_rows(tables: LedgerTables, account_row: I64) -> None:
-    """Detach an account's velocity limit rows, because a bucket needs the `partner` field that locates them."""
+    """Remove an account's velocity limit tracking before the account is split across groups.
+
+    This is necessary because a split account needs the `partner` field, which otherwise locates the velocity limit
+    rows.
+    """
     for side in range(2):
         velocity_row = find_velocity_row(tables.accounts, account_row, side)
         if velocity_row >= 0:
@@ -573,20 +608,22 @@ def detach_velocity_rows(tables: LedgerTables, account_row: I64) -> None:
 
 @outlined
 def _read_limit_bits(rows: Words, row_index: I64, limit_index: I64) -> U64:
-    """Return the encoded bits of one of the six limits in an account command."""
+    """Return the encoded bits of one of the six velocity limits that an account command can carry."""
     if rows[row_index, LAST_WORD] & SETS_LIMITS_BIT == ZERO:
         return ZERO
     if limit_index < len(LIMIT_WORDS):
         return rows[row_index, LIMIT_WORDS[limit_index]] & _LIMIT_MASK
     bits = ZERO
-    for part in range(len(LIMIT_WORDS)):
-        bits |= (rows[row_index, LIMIT_WORDS[part]] >> _LIMIT_BITS) << np.uint64(SPILL_BITS * part)
+    for word_index in range(len(LIMIT_WORDS)):
+        bits |= (rows[row_index, LIMIT_WORDS[word_index]] >> _LIMIT_BITS) << np.uint64(SPILL_BITS * word_index)
     return bits & _LIMIT_MASK
 
 
 @outlined
 def _sets_side_limit(rows: Words, row_index: I64, side: I64) -> bool:
-    """Return whether an account command sets at least one finite limit on the given side."""
+    """Return whether an account command sets at least one finite velocity limit on debits (side 0) or credits
+    (side 1).
+    """
     sets_limit = False
     for limit_index in range(3 * side, 3 * side + 3):
         sets_limit |= ZERO < _read_limit_bits(rows, row_index, limit_index) & _NO_LIMIT_CODE < _NO_LIMIT_CODE
@@ -595,7 +632,10 @@ def _sets_side_limit(rows: Words, row_index: I64, side: I64) -> bool:
 
 @outlined
 def _set_zone(tables: LedgerTables, rows: Words, row_index: I64, account_row: I64) -> None:
-    """Apply the time zone that a stored account command names, or the default zone with an account's first limit."""
+    """Set the time zone of an account's velocity limits from a stored account command.
+
+    If the command sets the account's first limit and names no zone, the default zone applies.
+    """
     accounts, velocity_rows, counters = tables.accounts, tables.velocity_rows, tables.counters
     zone = ZERO
     for bit in range(ZONE_BITS):
@@ -622,9 +662,9 @@ def _set_zone(tables: LedgerTables, rows: Words, row_index: I64, account_row: I6
 
 @outlined
 def _set_limits(tables: LedgerTables, rows: Words, row_index: I64, account_row: I64) -> None:
-    """Apply the velocity limits in a stored account command.
+    """Set an account's velocity limits from a stored account command.
 
-    After its first limit, a side's usage is always counted.
+    After the debit or credit side gets its first limit, the usage of that side is always counted.
     """
     accounts, velocity_rows, counters = tables.accounts, tables.velocity_rows, tables.counters
     if rows[row_index, LAST_WORD] & SETS_LIMITS_BIT == ZERO:
@@ -657,7 +697,7 @@ def _set_limits(tables: LedgerTables, rows: Words, row_index: I64, account_row: 
 
 @helper
 def _decode_limit(bits: U64) -> tuple[U64, U64]:
-    """Decode the bits of a limit into its 128-bit amount."""
+    """Decode a velocity limit from its compact form in an account command into a 128-bit amount."""
     if bits & _NO_LIMIT_CODE == _NO_LIMIT_CODE:
         return ALL_ONES, ALL_ONES
     low, high = (bits & _BELOW_ZONE_BIT) >> _ZEROS_BITS, ZERO

@@ -116,7 +116,10 @@ def _prefetch_slots(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
 
 @helper
 def _prefetch_rows(tables: LedgerTables, work: WorkArrays, start: I64, end: I64) -> None:
-    """Prefetch the account and reservation rows of records start..end-1, after their slots were prefetched."""
+    """Prefetch into the CPU cache the accounts and reservations that batch records start..end-1 refer to.
+
+    Call this after their hash table slots have been prefetched.
+    """
     for record_index in range(start, end):
         prefetch_matching_row(
             tables.account_slots, tables.accounts, hash_id_at(tables, work.batch, record_index, DEBIT)
@@ -132,7 +135,7 @@ def _prefetch_rows(tables: LedgerTables, work: WorkArrays, start: I64, end: I64)
 
 @outlined
 def _look_up_accounts(tables: LedgerTables, work: WorkArrays, start: I64, end: I64) -> None:
-    """Find the account rows of records start..end-1, and hash their ids."""
+    """Look up the accounts of batch records start..end-1 in the account table, and hash the records' ids."""
     _prefetch_slots(tables, work, start, end)
     _prefetch_rows(tables, work, start, end)
     batch = work.batch
@@ -152,7 +155,7 @@ def _look_up_accounts(tables: LedgerTables, work: WorkArrays, start: I64, end: I
 
 @outlined
 def _prefetch_velocity_rows(tables: LedgerTables, work: WorkArrays, start: I64, end: I64) -> None:
-    """Prefetch the velocity limit rows of the accounts of records start..end-1."""
+    """Prefetch into the CPU cache the velocity limits of the accounts that batch records start..end-1 refer to."""
     for record_index in range(start, end):
         debit, credit = work.debit_rows[record_index], work.credit_rows[record_index]
         if debit | credit >= 0:
@@ -188,7 +191,10 @@ def _look_up_new_accounts(tables: LedgerTables, work: WorkArrays, start: I64, en
 
 @outlined
 def _apply_create_account(tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64) -> I64:
-    """Apply a CREATE_ACCOUNT, or respond to its retry, and return the next row index. A refusal stores nothing."""
+    """Create an account, or respond to a retry of its creation, and return the index of the batch's next journal row.
+
+    A refusal stores nothing.
+    """
     group, account_row = tables.counters[GROUP], work.debit_rows[record_index]
     if account_row < 0:
         refusal = check_account_creation(tables, work, record_index, account_row)
@@ -209,7 +215,10 @@ def _apply_create_account(tables: LedgerTables, work: WorkArrays, record_index: 
 
 @helper
 def _find_stored_creation(tables: LedgerTables, work: WorkArrays, record_index: I64, account_row: I64) -> I64:
-    """Return the stored index of the CREATE_ACCOUNT that created an existing account."""
+    """Find the journal row that created an existing account.
+
+    The returned index counts the preloaded journal rows first, and then the rows that this batch has written.
+    """
     position = tables.accounts[account_row, _POSITION_WORD]
     if position >= work.counts[FIRST_POSITION]:
         return np.int64(position - work.counts[FIRST_POSITION]) + len(work.preloaded_rows)
@@ -221,7 +230,10 @@ def _find_stored_creation(tables: LedgerTables, work: WorkArrays, record_index: 
 
 @entry((TABLES_TYPE, WORK_TYPE))
 def apply_batch(tables: LedgerTables, work: WorkArrays) -> I64:
-    """Apply a batch in place, and return the number of its leading rows that are now journal rows."""
+    """Apply a batch of transfers and account commands, and return the number of journal rows that it produced.
+
+    The journal rows overwrite the start of the batch.
+    """
     # A literal 0 would make Numba compile each helper a second time.
     record_index = row_index = lookup_end = np.int64(0)
     record_count = np.int64(len(work.batch))
