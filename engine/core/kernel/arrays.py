@@ -21,11 +21,16 @@ ACCOUNT_COUNT: Final = 0
 RESERVATION_COUNT: Final = 1
 """The index of the counter of open reservations."""
 RESERVATION_HIGH_WATER: Final = 2
-"""The index of the reservation table's high-water mark. Every row below the mark is either open or on the free list."""
+"""The index of the counter that holds the reservation table's high-water mark.
+
+Every row below the mark is either open or on the free list.
+"""
 FREE_RESERVATION_COUNT: Final = 3
 DEADLINE_COUNT: Final = 4
 LAST_TIMESTAMP: Final = 5
-"""The index of the group's time, which is at least the timestamp of the last journal row."""
+"""The index of the counter that holds the group's current time, which is at least the timestamp of the last journal
+row.
+"""
 NEXT_POSITION: Final = 6
 HASH_SEED: Final = 7
 GROUP: Final = 8
@@ -35,37 +40,59 @@ TRANSACTION_HIGH_WATER: Final = 10
 FREE_TRANSACTION_COUNT: Final = 11
 REMOTE_DEADLINE_COUNT: Final = 12
 PLACEMENT_HASH: Final = 13
-"""The index of the placement hash version. The value is 0 if this group owns all slots, which skips the slot check."""
+"""The index of the counter that holds the version of the hash that assigns accounts to groups.
+
+The value is 0 if this group owns all placement slots, which skips the ownership check.
+"""
 CLOSED_THROUGH: Final = 14
-"""The index of the last closed business day's cutoff time (ns). The value is 0 if no day is closed."""
+"""The index of the counter that holds the last closed business day's cutoff time (ns), or 0 if no day is closed."""
 CLOSED_DATE: Final = 15
-"""The index of the last closed business day's date, as midnight UTC (ns)."""
+"""The index of the counter that holds the last closed business day's date, as midnight UTC (ns)."""
 VELOCITY_ROW_COUNT: Final = 16
 NOW: Final = 17
-"""The index of the time of the log record that is being applied or replayed."""
+"""The index of the counter that holds the timestamp of the log record that is being applied or replayed."""
 DAY_END_NS: Final = 18
-"""The index of the last nanosecond of the current business day."""
+"""The index of the counter that holds the last nanosecond of the current business day."""
 MONTH_END_NS: Final = 19
-"""The index of the last nanosecond of the current business month. A day and month pair per time zone follows it."""
+"""The index of the counter that holds the last nanosecond of the current business month.
+
+The counters after it hold the ends of the current day and month in each time zone.
+"""
 DEFAULT_ZONE: Final = DAY_END_NS + 2 * ZONE_NUMBERS
 TABLE_COUNTER_WORDS: Final = DEFAULT_ZONE + 1
 
 # Indices into `WorkArrays.counts`.
 RECORD_TIME: Final = 0
 FIRST_POSITION: Final = 1
-"""The index of the journal position of the batch's first row, which comes after any expiry rows."""
+"""The index in `WorkArrays.counts` of the journal position that the batch's first row gets, after any rows for expired
+reservations.
+"""
 FIRST_TIMESTAMP: Final = 2
 UNDO_COUNT: Final = 3
 INCONSISTENT: Final = 4
-"""The index of a flag that is set if the preloaded rows contradict the ledger state. The replica then stops."""
+"""The index in `WorkArrays.counts` of a flag that is set if the journal rows loaded for a batch contradict the
+in-memory ledger state.
+
+The replica then stops.
+"""
 HAS_AMOUNT_DIFFERENCES: Final = 5
-"""The index of a flag that is set if any row may have moved a different amount than was requested."""
+"""The index in `WorkArrays.counts` of a flag that is set if any transfer in the batch may have moved a different amount
+than was requested.
+"""
 RULES_VERSION: Final = 6
-"""The index of the log record's format version, which selects the rules (`engine.core.log_record`)."""
+"""The index in `WorkArrays.counts` of the log record's format version, which selects the version of the ledger rules to
+apply (`engine.core.log_record`).
+"""
 HAS_ORIGINS: Final = 7
-"""The index of a flag that is set if a REVERSE may have refunded velocity limit usage."""
+"""The index in `WorkArrays.counts` of a flag that is set if a reversal in the batch may have refunded velocity limit
+usage.
+"""
 WAIT_RANGE_END: Final = 8
-"""The index of the end of the latest ordered range that has a record in doubt. The value is 0 if there is none."""
+"""The index in `WorkArrays.counts` of the batch position up to which transfers may have to wait for an earlier one.
+
+It is the end of the latest range of transfers that must stay in order and in which a transfer awaits a cross-group
+decision. The value is 0 if there is no such range.
+"""
 WORK_COUNT_WORDS: Final = 9
 
 RULES_2: Final = np.uint64(log_record.RULES_2)
@@ -107,7 +134,10 @@ class WorkArrays(NamedTuple):
 
     batch: Words
     results: U64Array
-    """Shape (n, 3): the result of each record, as the words of `batch_io.RESULT_DTYPE`."""
+    """The result of each of the batch's `n` records, as three 64-bit words laid out like `batch_io.RESULT_DTYPE`.
+
+    Shape (n, 3).
+    """
     id_row: npt.NDArray[np.int64]
     original_row: npt.NDArray[np.int64]
     preloaded_rows: Words
@@ -117,21 +147,35 @@ class WorkArrays(NamedTuple):
     preloaded_ended: npt.NDArray[np.uint8]
     preloaded_reversed: U64Array
     hashes: U64Array
-    """Shape (n,): the hash of each record's id."""
+    """The hash of the id of each of the batch's `n` records. Shape (n,)."""
     debit_rows: npt.NDArray[np.int64]
-    """Shape (n,): the row of each record's debit account, or `ACCOUNT_NOT_FOUND`, `ACCOUNT_REMOTE` or `LEG_REMOTE`.
+    """The account table index of the debit account of each of the batch's `n` records.
 
-    For CREATE_ACCOUNT, it is the row of the account to create.
+    The value may also be `ACCOUNT_NOT_FOUND`, `ACCOUNT_REMOTE` or `LEG_REMOTE`. For CREATE_ACCOUNT, it refers to the
+    account to create. Shape (n,).
     """
     credit_rows: npt.NDArray[np.int64]
     stored_indices: npt.NDArray[np.int64]
-    """Shape (n,): the stored index of the record that already has each id, or -1."""
+    """For each of the batch's `n` records, the index of the existing journal row with the same id, or -1 if the id is
+    new.
+
+    The index counts preloaded journal rows first, and then the rows that this batch has written. Shape (n,).
+    """
     requested: U64Array
-    """Shape (n, 2): the requested amount of each journal row."""
+    """The amount that the caller requested, for each journal row that the batch writes.
+
+    Shape (n, 2) for `n` records.
+    """
     ended: npt.NDArray[np.uint8]
-    """Shape (n,): the `ReservationEnd` of each journal row that is a RESERVE."""
+    """How each reservation that the batch opened has ended so far, as a `ReservationEnd` code per new journal row.
+
+    Shape (n,) for `n` records.
+    """
     reversed: U64Array
-    """Shape (n, 2): the total amount reversed of each journal row."""
+    """The total amount reversed so far, for each transfer that the batch has written to the journal.
+
+    Shape (n, 2) for `n` records.
+    """
     id_slots: npt.NDArray[np.uint32]
     """A hash table of the ids that this batch has stored. An entry is the row index plus one, or 0 if empty."""
     undo: U64Array
@@ -142,51 +186,81 @@ class WorkArrays(NamedTuple):
     preloaded_coordinator: npt.NDArray[np.uint16]
     preloaded_expected_return: U64Array
     row_state: npt.NDArray[np.uint8]
-    """Shape (n,): the `State` of each journal row's cross-group transaction. Empty for EVENTS records."""
-    row_step: npt.NDArray[np.int64]
-    """Shape (n,): the index of the step that stored each journal row. Empty for EVENTS records."""
-    sides: npt.NDArray[np.uint16]
-    """Shape (n, 2): the debit and credit group of each record, moved along with its row. Empty for EVENTS records."""
-    origins: U64Array
-    """Shape (m + n,), by stored index: the time at which velocity limits counted the underlying payment.
+    """The `State` of the cross-group transaction of each journal row that the batch writes.
 
-    It is set for COMMIT and REVERSE transfers, and for the legs of a HOLD step.
+    Shape (n,) for `n` records. Empty unless the log record carries two-phase commit steps.
+    """
+    row_step: npt.NDArray[np.int64]
+    """For each journal row that the batch writes, the index of the two-phase commit step that wrote it.
+
+    Shape (n,) for `n` records. Empty unless the log record carries such steps.
+    """
+    sides: npt.NDArray[np.uint16]
+    """The groups that own the debit and credit accounts of each of the batch's `n` transfers. Shape (n, 2).
+
+    An entry moves along with its transfer's row. Empty unless the log record carries two-phase commit steps.
+    """
+    origins: U64Array
+    """For each preloaded or newly written journal row, the time at which velocity limits counted the underlying
+    payment.
+
+    It is set for COMMIT and REVERSE transfers, and for the legs of a HOLD step. Shape (m + n,): the `m` preloaded rows
+    come first, and then the batch's `n` rows.
     """
     ordered_ranges: U64Array
-    """Shape (r, 2), ascending: the first record and the length of each range whose records must stay in order."""
-    wait_table: U64Array
-    """Shape (2^k, 3): a hash table of the ids and accounts of waiting records (`engine.core.kernel.in_doubt`).
+    """The ranges of the batch whose transfers must be applied in the order in which their caller sent them.
 
-    It has more than four entries per record of the longest ordered range.
+    Each of the `r` ranges is a pair (first record, length), in ascending order. Shape (r, 2).
+    """
+    wait_table: U64Array
+    """A hash table of the ids and accounts of transfers that are deferred until a cross-group transaction is decided.
+
+    See `engine.core.kernel.in_doubt`. The table has more than four entries per record of the longest range that must
+    stay in order. Shape (2^k, 3).
     """
 
 
 class StepArrays(NamedTuple):
-    """The additional input, scratch and output arrays for a STEPS record with s steps and n rows."""
+    """The additional input, scratch and output arrays for applying a log record of two-phase commit steps.
+
+    In the array shapes, `s` is the number of steps and `n` is the number of transfers.
+    """
 
     steps: U64Array
-    """Shape (s, 8): the steps, as the words of the step dtype in `cross_group.step_record`."""
-    returned: U64Array
-    """Shape (n, 2): the amount that each leg returns from its reservation.
+    """The log record's `s` two-phase commit steps, each as eight 64-bit words (`cross_group.step_record`).
 
-    For RESERVE and RELEASE steps, it is the amount that the transaction expected when it was prepared.
+    Shape (s, 8).
+    """
+    returned: U64Array
+    """For each of the log record's `n` transfers, the unused amount that it frees from the reservation that it settles.
+
+    For RESERVE and RELEASE steps, it is the amount that the transaction expected when it was prepared. Shape (n, 2).
     """
     responses: U64Array
-    """Shape (s, 6): the response to each step, as the words of the dtype in `cross_group.step_responses`."""
+    """The response to each of the `s` two-phase commit steps, as six 64-bit words (`cross_group.step_responses`).
+
+    Shape (s, 6).
+    """
     changed: npt.NDArray[np.bool_]
-    """Shape (s,): whether each step changed the state."""
+    """For each of the `s` two-phase commit steps in the record, whether it changed its transaction's state.
+
+    Shape (s,).
+    """
     nets: U64Array
     """Scratch space for one transaction's running totals per account and per ledger (`engine.core.kernel.prepare`)."""
     net_slots: npt.NDArray[np.uint32]
-    """A scratch hash table from account row to entry of `nets`. It is all zeros between transactions."""
+    """A scratch hash table that maps an account's table index to its running totals for one transaction (in `nets`).
+
+    It is all zeros between transactions.
+    """
 
 
 ACCOUNT_NOT_FOUND: Final = np.int64(-1)
 """The lookup result for an account that belongs to this group but does not exist."""
 ACCOUNT_REMOTE: Final = np.int64(-2)
-"""The lookup result for an account whose slot belongs to another group."""
+"""The lookup result for an account that belongs to another group."""
 LEG_REMOTE: Final = np.int64(-3)
-"""The account row of both sides of a leg that involves only other groups."""
+"""The account lookup result for a transfer whose debit and credit accounts both belong to other groups."""
 
 _U64_1: Final = types.Array(types.uint64, 1, "C")
 _U64_2: Final = types.Array(types.uint64, 2, "C")

@@ -1,4 +1,8 @@
-"""Applies the BUCKET command, which creates a group's head and share account for a split account."""
+"""Applies the BUCKET command, which creates one group's bucket (its portion) of an account split across groups.
+
+A bucket consists of a head account, which books callers' transfers, and an internal share account, which books money
+moved to and from other buckets.
+"""
 
 from typing import Final
 
@@ -56,7 +60,7 @@ _REPLAYED: Final = np.uint64(ResultFlag.REPLAYED << 16)
 
 @outlined
 def apply_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64) -> I64:
-    """Create a bucket or update its flags, and return the next row index.
+    """Create this group's bucket of a split account or update its flags, and return the index of the next journal row.
 
     The command needs no id, because a refused or redundant command stores nothing.
     """
@@ -80,7 +84,7 @@ def apply_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, row_
 
 @outlined
 def _check_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, account_row: I64) -> U64:
-    """Return the first reason to refuse a BUCKET command, or `ACCEPTED`."""
+    """Return the first reason to refuse creating this group's bucket of a split account, or `ACCEPTED`."""
     ledger = work.batch[record_index, LEDGER] & MASK_32
     if not is_ledger_known(tables, ledger):
         return OUTCOME_LEDGER_UNKNOWN
@@ -99,7 +103,10 @@ def _check_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, acc
 
 @outlined
 def _has_newer_version(tables: LedgerTables, work: WorkArrays, record_index: I64, head: I64) -> bool:
-    """Return whether a BUCKET command has a newer version than an existing head outside the account's home group."""
+    """Return whether a BUCKET command carries a newer version of a split account than this group's bucket has.
+
+    The result is always False in the account's home group.
+    """
     version = tables.accounts[head, LEDGER_WORD] >> SHIFT_32
     return bool(
         not is_home_group(tables, work.batch[record_index, DEBIT], work.batch[record_index, DEBIT + 1])
@@ -109,13 +116,18 @@ def _has_newer_version(tables: LedgerTables, work: WorkArrays, record_index: I64
 
 @outlined
 def find_partner_row(tables: LedgerTables, account_row: I64) -> I64:
-    """Return the row of a head's share account, or of a share account's head."""
+    """Given one of the two accounts that form a bucket of a split account, return the table index of the other.
+
+    The two are the head account, which books callers' transfers, and the internal share account.
+    """
     return np.int64(tables.accounts[account_row, FLAGS_WORD] >> SHIFT_32) - 1
 
 
 @outlined
 def create_bucket(tables: LedgerTables, rows: Words, row_index: I64, position: U64) -> None:
-    """Execute a stored BUCKET row: create the bucket's accounts, or update the flags of an existing head."""
+    """Create this group's bucket of a split account from a stored BUCKET command, or update an existing
+    bucket's flags.
+    """
     low, high, timestamp_ns = rows[row_index, DEBIT], rows[row_index, DEBIT + 1], rows[row_index, TIMESTAMP]
     ledger, code = rows[row_index, LEDGER] & MASK_32, rows[row_index, LAST_WORD] & MASK_16
     flags = extract_flag_bits(rows[row_index, LAST_WORD]) << _SHIFT_16
@@ -143,7 +155,7 @@ def create_bucket(tables: LedgerTables, rows: Words, row_index: I64, position: U
 
 @outlined
 def _append_account(tables: LedgerTables, low: U64, high: U64, timestamp_ns: U64, position: U64) -> I64:
-    """Append an account with the given id and zero balances, and return its row."""
+    """Append an account with the given id and zero balances to the account table, and return its index."""
     account_row = np.int64(tables.counters[ACCOUNT_COUNT])
     tables.counters[ACCOUNT_COUNT] += ONE
     account = tables.accounts[account_row]
@@ -156,9 +168,9 @@ def _append_account(tables: LedgerTables, low: U64, high: U64, timestamp_ns: U64
 
 @outlined
 def truncate_accounts(tables: LedgerTables, account_count: I64) -> None:
-    """Remove the newest accounts until `account_count` remain.
+    """Remove the newest accounts from the account table until `account_count` remain.
 
-    A step that stores no journal row must create no accounts, because replay would not create them.
+    A two-phase commit step that stores no journal row must create no accounts, because replay would not create them.
     """
     while np.int64(tables.counters[ACCOUNT_COUNT]) > account_count:
         tables.counters[ACCOUNT_COUNT] -= ONE

@@ -1,4 +1,7 @@
-"""Applies one chain of a batch atomically, and responds to its retries. A single record is a chain of one leg."""
+"""Applies one chain of linked transfers atomically, and responds to its retries.
+
+An unlinked transfer is treated as a chain of one.
+"""
 
 from typing import Final
 
@@ -101,7 +104,10 @@ def is_linked_to_next(work: WorkArrays, record_index: I64) -> bool:
 
 @helper
 def find_chain_end(work: WorkArrays, start: I64) -> I64:
-    """Return the exclusive end of the chain that begins at `start`. Account commands are never part of a chain."""
+    """Return the batch index after the last transfer of the linked chain that begins at `start`.
+
+    Account commands are never part of a chain.
+    """
     end = start + 1
     while (
         end < len(work.batch)
@@ -114,7 +120,10 @@ def find_chain_end(work: WorkArrays, start: I64) -> I64:
 
 @helper
 def apply_new_chain(tables: LedgerTables, work: WorkArrays, start: I64, end: I64, row_index: I64) -> I64:
-    """Validate, store and execute records start..end-1, whose ids are all new. Return the next row index."""
+    """Validate, store and execute the linked transfers start..end-1 of a batch, whose ids are all new.
+
+    Return the index of the next journal row.
+    """
     group, in_chain = tables.counters[GROUP], end > start + 1
     work.counts[UNDO_COUNT] = ZERO
     for record_index in range(start, end):
@@ -139,7 +148,7 @@ def apply_new_chain(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
 
 @helper
 def look_up_chain_ids(work: WorkArrays, start: I64, end: I64) -> bool:
-    """Look up the stored record of each id in a chain, and return whether any was found."""
+    """Look up the existing journal row for each id in a chain of linked transfers, and return whether any was found."""
     has_known_id = False
     for record_index in range(start, end):
         stored_index = work.id_row[record_index]
@@ -154,10 +163,11 @@ def look_up_chain_ids(work: WorkArrays, start: I64, end: I64) -> bool:
 
 @helper
 def find_remote_coordinator(tables: LedgerTables, work: WorkArrays, start: I64, end: I64, has_known_id: bool) -> I64:
-    """Return the coordinator to which a chain must be redirected, or -1 if this group can apply the chain.
+    """Return the coordinator group to which a chain of linked transfers must be redirected, or -1 if it can be applied
+    here.
 
-    A chain is redirected if another group coordinates one of its ids, or if one of its originals is a cross-group
-    transfer.
+    A chain is redirected if another group coordinates one of its ids, or if it commits, releases or reverses a
+    cross-group transfer.
     """
     group = tables.counters[GROUP]
     for record_index in range(start, end):
@@ -184,7 +194,7 @@ def _is_cross_group_original(work: WorkArrays, stored_index: I64, group: U64) ->
 
 @outlined
 def redirect_chain(work: WorkArrays, start: I64, end: I64, coordinator: I64) -> None:
-    """Give every leg of a chain a result that redirects it to the coordinator."""
+    """Give every transfer of a linked chain a result that redirects the caller to the coordinator group."""
     for record_index in range(start, end):
         write_redirect_result(work, record_index, coordinator)
 
@@ -193,7 +203,7 @@ def redirect_chain(work: WorkArrays, start: I64, end: I64, coordinator: I64) -> 
 def _fail_chain(
     tables: LedgerTables, work: WorkArrays, start: I64, end: I64, row_index: I64, failed_index: I64
 ) -> None:
-    """Roll back the legs before the failed leg, and store all other legs as CHAIN_FAILED."""
+    """Roll back the linked transfers before the one that was refused, and store all except that one as CHAIN_FAILED."""
     group = tables.counters[GROUP]
     roll_back(tables, work)
     for record_index in range(start, failed_index):
@@ -214,7 +224,11 @@ def _fail_chain(
 def _discard_chain(
     tables: LedgerTables, work: WorkArrays, start: I64, end: I64, row_index: I64, failed_index: I64, refusal: U64
 ) -> None:
-    """Roll back a chain whose failed leg is in doubt or underfunded. Nothing is stored, so its ids stay unused."""
+    """Roll back a chain of linked transfers without storing it, so that its ids stay unused for a retry.
+
+    This applies if the failed transfer depends on an undecided cross-group transaction, or if this group's bucket of a
+    split account is underfunded.
+    """
     roll_back(tables, work)
     for record_index in range(failed_index - 1, start - 1, -1):
         remove_from_id_table(work, work.hashes[record_index], row_index + record_index - start)
@@ -291,7 +305,7 @@ def _execute_non_post(
 def _settle_original(
     tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64, target: I64, in_chain: bool
 ) -> None:
-    """Commit or release the open reservation in row `target`."""
+    """Commit or release the open reservation at index `target` of the reservation table."""
     original = _find_stored_reserve(tables, work, record_index, target)
     if in_chain:
         save_remaining_amount(tables, work, target)
@@ -315,7 +329,10 @@ def _settle_original(
 
 @helper
 def _find_stored_reserve(tables: LedgerTables, work: WorkArrays, record_index: I64, target: I64) -> I64:
-    """Return the stored index of the RESERVE that opened a reservation."""
+    """Find the journal row of the RESERVE that opened a reservation.
+
+    The returned index counts the preloaded journal rows first, and then the rows that this batch has written.
+    """
     position = tables.reservations[target, POSITION]
     if position >= work.counts[FIRST_POSITION]:
         return np.int64(position - work.counts[FIRST_POSITION]) + len(work.preloaded_rows)
@@ -327,7 +344,8 @@ def _find_stored_reserve(tables: LedgerTables, work: WorkArrays, record_index: I
 
 @helper
 def save_commit_origin(tables: LedgerTables, work: WorkArrays, row_index: I64) -> None:
-    """Save the time at which a COMMIT's reservation was counted, in case a later record reverses the COMMIT.
+    """Save the time at which velocity limits counted a COMMIT's reservation, in case a later record reverses the
+    COMMIT.
 
     Call this before executing the COMMIT, which may free the reservation's row.
     """
@@ -376,7 +394,7 @@ def save_reversal_origin(
 
 @outlined
 def add_reversed(work: WorkArrays, stored_index: I64, low: U64, high: U64, in_chain: bool) -> None:
-    """Add an amount to the total that has been reversed of a stored transfer."""
+    """Add a reversal's amount to the running total that has been reversed of its original transfer."""
     if in_chain:
         save_reversed_total(work, stored_index)
     preloaded_count = len(work.preloaded_rows)
@@ -389,10 +407,11 @@ def add_reversed(work: WorkArrays, stored_index: I64, low: U64, high: U64, in_ch
 
 @outlined
 def respond_to_known_ids(tables: LedgerTables, work: WorkArrays, start: I64, end: I64, row_index: I64) -> I64:
-    """Respond to a chain that contains at least one known id, and return the next row index.
+    """Write the results for a chain of linked transfers in which at least one id was used before.
 
     An exact retry gets its stored outcomes. Otherwise the known ids are conflicts, and the new ids are stored as
-    CHAIN_FAILED. This function overwrites the chain's entries in `work.stored_indices`.
+    CHAIN_FAILED. Returns the index of the next journal row. This function overwrites the chain's entries in
+    `work.stored_indices`.
     """
     group, next_row = tables.counters[GROUP], row_index
     is_retry = _is_exact_retry(work, start, end, row_index)

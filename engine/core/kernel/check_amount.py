@@ -60,9 +60,14 @@ from engine.core.velocity_limits import (
 
 BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 UNDERFUNDED_BIT: Final = np.uint64(1 << 16)
-"""The bit added to a refusal reason if this group's bucket is underfunded, but other buckets may cover the amount."""
+"""The bit added to a refusal reason if this group's bucket of a split account is underfunded, but the account's buckets
+in other groups may cover the amount.
+"""
 _PREPARED_MAX_HIGH: Final = np.uint64(1 << 46)
-"""The high word of 2^110, the amount prepared on an account without a limit if the request would overflow it."""
+"""The upper 64 bits of 2^110, the fallback amount that two-phase commit reserves on an account without a balance limit.
+
+The fallback applies if reserving the requested amount would overflow the account's counters.
+"""
 
 
 @helper
@@ -76,7 +81,10 @@ def is_full_reversal(work: WorkArrays, record_index: I64) -> bool:
 
 @helper
 def _read_requested_amount(work: WorkArrays, record_index: I64) -> tuple[U64, U64]:
-    """Return the amount that the caller requested. In a step, the batch may hold a prepared amount instead."""
+    """Return the amount that the caller requested for a transfer.
+
+    In a two-phase commit step, the transfer's own amount field may hold a prepared amount instead.
+    """
     if len(work.sides) == 0:
         return work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
     return work.requested[record_index, 0], work.requested[record_index, 1]
@@ -132,8 +140,8 @@ def _cap_balancing_amount(
 ) -> tuple[U64, U64, U64]:
     """Cap a balancing transfer's amount at the available balance, and return (refusal, low, high).
 
-    A remote side is skipped, because its own group checks it. A bucket that covers only part of the amount is reported
-    as underfunded, because other buckets may have the remainder.
+    An account in another group is skipped, because its own group checks it. If a split account's local bucket covers
+    only part of the amount, it is reported as underfunded, because other buckets may have the remainder.
     """
     flags, accounts, reason = extract_flag_bits(work.batch[record_index, LAST_WORD]), tables.accounts, ACCEPTED
     debit, credit = work.debit_rows[record_index], work.credit_rows[record_index]
@@ -178,9 +186,10 @@ def _cap_balancing_amount(
 def check_bucket_covers(
     tables: LedgerTables, work: WorkArrays, record_index: I64, reason: U64, low: U64, high: U64
 ) -> U64:
-    """Check that a bucket covers a measured transfer's amount plus the deficits of the account's other buckets.
+    """Check that this group's bucket of a split account covers a transfer plus any deficits of the other buckets.
 
-    `reason` selects the debit or the credit side, and (low, high) is the total to cover.
+    This applies to a transfer whose amount the router determined from the buckets' balances. `reason` selects the debit
+    or the credit side, and (low, high) is the total to cover.
     """
     accounts, by_credit = tables.accounts, reason == OUTCOME_CREDIT_LIMIT_EXCEEDED
     account_row = work.credit_rows[record_index] if by_credit else work.debit_rows[record_index]
@@ -194,7 +203,7 @@ def check_bucket_covers(
 def _cap_at_overflow(
     accounts: Words, account_row: I64, posted: I64, reserved: I64, low: U64, high: U64
 ) -> tuple[U64, U64]:
-    """Cap an amount at the largest value that does not overflow this side of the account."""
+    """Cap an amount at the largest value that does not overflow an account's debit (or credit) counters."""
     used_low, used_high = sum_used(accounts, account_row, posted, reserved)
     room_low, room_high = subtract(ALL_ONES, TOP_BIT - ONE, used_low, used_high)
     return (room_low, room_high) if is_less(room_low, room_high, low, high) else (low, high)
@@ -202,7 +211,10 @@ def _cap_at_overflow(
 
 @outlined
 def _check_prepare_in_doubt(tables: LedgerTables, work: WorkArrays, record_index: I64, low: U64, high: U64) -> U64:
-    """Return an in-doubt refusal if undecided amounts could change how much this group can prepare, or `ACCEPTED`."""
+    """Check whether undecided cross-group transactions could change how much this group can reserve for a transfer.
+
+    If they could, return a refusal reason marked with `IN_DOUBT_BIT`. Otherwise return `ACCEPTED`.
+    """
     accounts, debited, credited = tables.accounts, work.debit_rows[record_index], work.credit_rows[record_index]
     if extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO:
         return ACCEPTED
@@ -227,16 +239,19 @@ def _check_prepare_in_doubt(tables: LedgerTables, work: WorkArrays, record_index
 def _compute_preparable_amount(
     tables: LedgerTables, work: WorkArrays, record_index: I64, low: U64, high: U64
 ) -> tuple[U64, U64]:
-    """Return how much of an amount this group can prepare. A limit caps the amount instead of refusing the leg."""
+    """Return how much of a cross-group transfer's amount this group can reserve in the prepare phase.
+
+    A balance limit caps the amount instead of refusing the transfer.
+    """
     accounts, debited, credited = tables.accounts, work.debit_rows[record_index], work.credit_rows[record_index]
-    forced = extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO
+    is_forced = extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO
     if extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
         debited, credited = credited, debited
     low, high = _compute_preparable_on_side(
-        accounts, debited, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, forced, low, high
+        accounts, debited, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, is_forced, low, high
     )
     return _compute_preparable_on_side(
-        accounts, credited, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED, forced, low, high
+        accounts, credited, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED, is_forced, low, high
     )
 
 
@@ -336,7 +351,10 @@ def check_velocity_limits(tables: LedgerTables, work: WorkArrays, record_index: 
 
 @helper
 def _is_clearly_within_limits(velocity_rows: Words, velocity_row: I64, low: U64, high: U64) -> bool:
-    """Return whether an amount certainly passes a row's velocity limits. This fast path ignores the ends of periods."""
+    """Return whether an amount certainly fits the velocity limits of one account side.
+
+    This fast path counts the recorded usage even if its day or month has already ended.
+    """
     if velocity_row < 0:
         return True
     day_low, day_high = add(
@@ -430,7 +448,10 @@ def _exceeds_period_limit(
     refund_low: U64,
     refund_high: U64,
 ) -> bool:
-    """Return whether an amount exceeds a period's remaining limit, after the given refund is taken off its usage."""
+    """Return whether an amount exceeds what remains of a daily or monthly velocity limit.
+
+    The amount (`refund_low`, `refund_high`) is first subtracted from the period's usage.
+    """
     velocity_rows = tables.velocity_rows
     available_low, available_high = velocity_rows[velocity_row, limit], velocity_rows[velocity_row, limit + 1]
     if (
@@ -448,8 +469,10 @@ def _exceeds_period_limit(
 def _check_period_in_doubt(
     tables: LedgerTables, account_row: I64, side: I64, limit: I64, period: I64, low: U64, high: U64
 ) -> U64:
-    """Return `IN_DOUBT_BIT` if the amount would fit a period's limit after all undecided amounts were refunded,
-    or 0.
+    """Check whether an amount would fit a daily or monthly velocity limit if all undecided cross-group amounts were
+    refunded.
+
+    Returns `IN_DOUBT_BIT` if it would, and 0 otherwise.
     """
     velocity_row = find_velocity_row(tables.accounts, account_row, side)
     refund_low, refund_high = sum_overdue(tables, tables.counters[NOW], account_row, SHIFT_32 if side else ZERO)

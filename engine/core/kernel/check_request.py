@@ -1,4 +1,7 @@
-"""The compiled checks that find the faults of a request's records. Call them through `engine.core.validation`."""
+"""The compiled checks that find malformed transfers and account commands in a request, before they are logged.
+
+Call them through `engine.core.validation`.
+"""
 
 from typing import Final
 
@@ -116,7 +119,9 @@ def _is_all_ones(row: U64Array, word: I64) -> bool:
 
 @helper
 def _check_common_fields(row: U64Array) -> I64:
-    """Return the first fault in the fields that all kinds share: kind, timestamp, outcome, leg and id."""
+    """Return the first validation error in the fields that all record kinds share: kind, timestamp, outcome, leg and
+    id.
+    """
     kind = _read_kind(row)
     if not (KIND_POST <= kind <= KIND_REVERSE or kind == KIND_CREATE_ACCOUNT or kind == KIND_UPDATE_ACCOUNT):
         return FAULT_KIND_UNKNOWN
@@ -189,31 +194,31 @@ def _check_transfer_fields(row: U64Array) -> I64:
 
 @helper
 def _has_limits(row: U64Array) -> bool:
-    """Return whether an account command carries velocity limits in its spare words."""
+    """Return whether an account command carries velocity limits, which it encodes in otherwise unused fields."""
     is_empty = _is_zero(row, 4) and _is_zero(row, 8) and row[EFFECTIVE_AT] == ZERO
     return bool(_read_flags(row) & _NAMES_LIMITS != ZERO and not is_empty)
 
 
 @helper
 def _check_account_flags(row: U64Array) -> I64:
-    flags, creates = _read_flags(row), _read_kind(row) == KIND_CREATE_ACCOUNT
-    if creates and row[LEDGER] >> _SHIFT_32 != ZERO:
+    flags, is_creation = _read_flags(row), _read_kind(row) == KIND_CREATE_ACCOUNT
+    if is_creation and row[LEDGER] >> _SHIFT_32 != ZERO:
         return FAULT_TIMEOUT_UNEXPECTED
     if flags & _LIMITS == _LIMITS:
         return FAULT_ACCOUNT_LIMITED_BOTH_WAYS
     if flags & ~_ACCOUNT_FLAGS != ZERO and not (flags & ~_ACCOUNT_FLAGS == _NAMES_LIMITS and _has_limits(row)):
         return FAULT_ACCOUNT_FLAG_RESERVED
-    if creates and flags & _CLOSED != ZERO:
+    if is_creation and flags & _CLOSED != ZERO:
         return FAULT_ACCOUNT_CLOSED_AT_CREATION
-    return FAULT_ACCOUNT_LIMIT_IN_UPDATE if not creates and flags & _LIMITS != ZERO else FAULT_NONE
+    return FAULT_ACCOUNT_LIMIT_IN_UPDATE if not is_creation and flags & _LIMITS != ZERO else FAULT_NONE
 
 
 @helper
 def _check_account_command(row: U64Array) -> I64:
-    creates = _read_kind(row) == KIND_CREATE_ACCOUNT
-    if not creates and _is_zero(row, 2):
+    is_creation = _read_kind(row) == KIND_CREATE_ACCOUNT
+    if not is_creation and _is_zero(row, 2):
         return FAULT_DEBIT_ACCOUNT_ZERO
-    if not creates and _is_all_ones(row, 2):
+    if not is_creation and _is_all_ones(row, 2):
         return FAULT_DEBIT_ACCOUNT_ALL_ONES
     has_limits = _has_limits(row)
     if not has_limits and not _is_zero(row, 8):
@@ -223,18 +228,18 @@ def _check_account_command(row: U64Array) -> I64:
         return fault
     if row[AMOUNT + 1] >= TOP_BIT:
         return FAULT_OVERDRAFT_TOO_LARGE
-    if creates and not _is_zero(row, 2):
+    if is_creation and not _is_zero(row, 2):
         return FAULT_DEBIT_ACCOUNT_UNEXPECTED
     if not has_limits and not _is_zero(row, 4):
         return FAULT_CREDIT_ACCOUNT_UNEXPECTED
     if not has_limits and row[EFFECTIVE_AT] != ZERO:
         return FAULT_EFFECTIVE_AT_UNEXPECTED
-    return FAULT_EXPECTED_VERSION_ZERO if not creates and row[LEDGER] >> _SHIFT_32 == ZERO else FAULT_NONE
+    return FAULT_EXPECTED_VERSION_ZERO if not is_creation and row[LEDGER] >> _SHIFT_32 == ZERO else FAULT_NONE
 
 
 @helper
 def _check_record(row: U64Array) -> I64:
-    """Return the first fault of a record, without considering its chain."""
+    """Return the first validation error of one transfer or account command, ignoring any transfers linked to it."""
     fault = _check_common_fields(row)
     if fault != FAULT_NONE:
         return fault
@@ -246,7 +251,7 @@ def _check_record(row: U64Array) -> I64:
 def _is_duplicate_in_chain(
     batch: Words, start: I64, record_index: I64, slots: npt.NDArray[np.uint32], seed: U64
 ) -> bool:
-    """Add a leg's id to the hash table, and return whether its chain already had that id.
+    """Add a transfer's id to the hash table, and return whether the same chain of linked transfers already had that id.
 
     Entries of earlier chains count as empty, so the table never needs to be cleared.
     """
@@ -268,7 +273,10 @@ def _is_duplicate_in_chain(
 def _check_chain(
     batch: Words, start: I64, end: I64, slots: npt.NDArray[np.uint32], seed: U64, faults: npt.NDArray[np.uint16]
 ) -> None:
-    """Check the rules that apply to a whole chain. If any leg is faulty, mark the other legs as CHAIN_INVALID."""
+    """Check the rules that apply to a whole chain of linked transfers.
+
+    If any transfer is invalid, mark the others as CHAIN_INVALID.
+    """
     last_leg, has_fault = batch[end - 1], False
     for record_index in range(start, end):
         if (
@@ -297,9 +305,9 @@ _FAULTS: Final = types.Array(types.uint16, 1, "C")
 
 @entry([(words, _SLOTS, U64_NUMBER, _FAULTS) for words in (WORDS_TYPE, _READ_ONLY_WORDS)])
 def find_faults(batch: Words, slots: npt.NDArray[np.uint32], seed: U64, faults: npt.NDArray[np.uint16]) -> None:
-    """Write each record's fault to `faults`, shape (n,).
+    """Validate the `n` records of a request, and write each one's error code, or 0, to `faults`, shape (n,).
 
-    `slots` must be zeroed, with a power-of-two length above 2n.
+    `slots` is a scratch hash table. It must be zeroed, with a power-of-two length above 2n.
     """
     start = np.int64(0)
     for record_index in range(len(batch)):

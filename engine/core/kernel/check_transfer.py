@@ -107,11 +107,11 @@ _DAY_NS: Final = np.uint64(86_400 * 10**9)
 def check_transfer(
     tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool
 ) -> tuple[U64, U64, U64, I64]:
-    """Validate one record, and return (refusal, low, high, target).
+    """Validate one transfer or account update against the ledger state, and return (refusal, low, high, target).
 
     `refusal` is `ACCEPTED` or an outcome, which may carry `UNDERFUNDED_BIT` or `IN_DOUBT_BIT`. (low, high) is the
-    amount to move. `target` is the reservation's row for a COMMIT or RELEASE, and the original's stored index for a
-    REVERSE.
+    128-bit amount to move. `target` is the reservation's table index for a COMMIT or RELEASE, and the original
+    transfer's stored index (see `WorkArrays`) for a REVERSE.
 
     `is_coordinator` is true for every local transfer. A cross-group leg with no account in this group (`LEG_REMOTE`) is
     checked against its original only by the coordinator.
@@ -182,8 +182,10 @@ def _check_accounts(tables: LedgerTables, work: WorkArrays, record_index: I64, i
         work.batch[record_index, LEDGER] & MASK_32,
     )
     if debit >= 0 and credit >= 0:
-        differs = (tables.accounts[debit, LEDGER_WORD] ^ ledger) | (tables.accounts[credit, LEDGER_WORD] ^ ledger)
-        if differs & MASK_32 == ZERO:
+        differing_bits = (tables.accounts[debit, LEDGER_WORD] ^ ledger) | (
+            tables.accounts[credit, LEDGER_WORD] ^ ledger
+        )
+        if differing_bits & MASK_32 == ZERO:
             # The ledger must exist, because accounts are created only in known ledgers and no ledger is ever removed.
             return ACCEPTED
     return _check_account_placement(tables, work, record_index, is_coordinator)
@@ -191,7 +193,7 @@ def _check_accounts(tables: LedgerTables, work: WorkArrays, record_index: I64, i
 
 @outlined
 def _check_account_placement(tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool) -> U64:
-    """Return the refusal reason for a transfer whose accounts failed the fast check.
+    """Return the refusal reason for a transfer with an account that is unknown, in another group or in another ledger.
 
     A missing original transfer takes precedence, but only the coordinator can be sure that it is missing. A participant
     therefore reports a problem with its accounts first.
@@ -243,7 +245,10 @@ def _check_accounts_exist(tables: LedgerTables, debit: I64, credit: I64, ledger:
 
 @outlined
 def _check_foreign_dependent(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
-    """Return how a dependent transfer differs from its original, given that one of its accounts is in another group."""
+    """Check a commit, release or reversal that names another group's account against its original transfer.
+
+    Returns the reason that describes the difference, or `ACCEPTED` if they match or the original is not stored.
+    """
     stored_index = find_original(tables, work, record_index)
     if stored_index < 0:
         return ACCEPTED
@@ -265,7 +270,7 @@ def _check_foreign_dependent(tables: LedgerTables, work: WorkArrays, record_inde
 def _explain_mismatch(
     tables: LedgerTables, work: WorkArrays, record_index: I64, stored_index: I64, refusal: U64
 ) -> U64:
-    """Return the final reason for a dependent transfer that does not match its original.
+    """Choose the refusal reason for a commit, release or reversal whose fields do not match its original transfer.
 
     If a differing account is unknown here or in another ledger, that reason takes precedence, even for a remote side.
     """
@@ -314,7 +319,11 @@ def _is_original_missing(tables: LedgerTables, work: WorkArrays, record_index: I
 def _check_original(
     tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool
 ) -> tuple[U64, U64, U64, I64]:
-    """Check a COMMIT, RELEASE or REVERSE against its original, and return (refusal, low, high, target)."""
+    """Check a COMMIT, RELEASE or REVERSE against its original transfer.
+
+    Returns the refusal reason or `ACCEPTED`, the low and high halves of the amount to move, and the index of the
+    reservation or reversed transfer.
+    """
     if extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
         refusal, low, high, target = _check_reversal(tables, work, record_index, is_coordinator)
     else:
@@ -332,9 +341,11 @@ def _check_original(
 def _check_open_reservation(
     tables: LedgerTables, work: WorkArrays, record_index: I64, reservation_row: I64
 ) -> tuple[U64, U64, U64]:
-    """Check a COMMIT or RELEASE against its open reservation, and return (refusal, low, high).
+    """Check a COMMIT or RELEASE against its open reservation, and return the refusal and the amount as (refusal, low,
+    high).
 
-    A participant can refuse safely, because the coordinator never has more of the reservation remaining than it does.
+    A participant can refuse safely, because the reservation's remaining amount is never larger in the coordinator than
+    in the participant.
     """
     reservation, dependent = tables.reservations[reservation_row], work.batch[record_index]
     low, high, refusal = dependent[AMOUNT], dependent[AMOUNT + 1], ACCEPTED
@@ -360,7 +371,10 @@ def _check_open_reservation(
 
 @helper
 def find_original(tables: LedgerTables, work: WorkArrays, record_index: I64) -> I64:
-    """Return the stored index of a record's original transfer, or -1 if it is not stored."""
+    """Find the journal row of the transfer that a record commits, releases or reverses, or return -1 if there is none.
+
+    The returned index counts the preloaded journal rows first, and then the rows that this batch has written.
+    """
     if work.original_row[record_index] >= 0:
         return work.original_row[record_index]
     low, high = work.batch[record_index, FOLLOWED], work.batch[record_index, FOLLOWED + 1]
@@ -369,7 +383,7 @@ def find_original(tables: LedgerTables, work: WorkArrays, record_index: I64) -> 
 
 @outlined
 def _check_matches_original(work: WorkArrays, record_index: I64, stored_index: I64, is_kind_allowed: bool) -> U64:
-    """Check that a dependent transfer matches its original's kind, ledger and accounts."""
+    """Check that a commit, release or reversal matches its original transfer's kind, ledger and accounts."""
     if not is_kind_allowed:
         return OUTCOME_FOLLOWED_OF_WRONG_KIND
     dependent, preloaded_count = work.batch[record_index], len(work.preloaded_rows)
@@ -433,7 +447,11 @@ def _explain_missing_reservation(tables: LedgerTables, work: WorkArrays, record_
 def _check_reversal(
     tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool
 ) -> tuple[U64, U64, U64, I64]:
-    """Check a REVERSE against its original, and return (refusal, low, high, the original's stored index)."""
+    """Check a reversal against its original transfer.
+
+    Returns the refusal reason or `ACCEPTED`, the low and high halves of the amount to reverse, and the original's index
+    among the preloaded and newly written journal rows.
+    """
     low, high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
     stored_index = find_original(tables, work, record_index)
     if not _is_usable_original(work, record_index, stored_index):
@@ -450,8 +468,8 @@ def _check_reversal(
             remaining_high,
             stored_index,
         )
-    exceeds = is_coordinator and is_less(remaining_low, remaining_high, low, high)
-    return OUTCOME_AMOUNT_EXCEEDS_ORIGINAL if exceeds else ACCEPTED, low, high, stored_index
+    exceeds_original = is_coordinator and is_less(remaining_low, remaining_high, low, high)
+    return OUTCOME_AMOUNT_EXCEEDS_ORIGINAL if exceeds_original else ACCEPTED, low, high, stored_index
 
 
 @helper
@@ -472,12 +490,12 @@ def _compute_reversible_amount(work: WorkArrays, stored_index: I64, is_coordinat
 @helper
 def _check_account_status(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
     """Check that neither account is closed or frozen."""
-    debit = tables.accounts[work.debit_rows[record_index], FLAGS_WORD]
-    credit = tables.accounts[work.credit_rows[record_index], FLAGS_WORD]
-    if (debit | credit) & (CLOSED | FROZEN) == ZERO:
+    debit_flags = tables.accounts[work.debit_rows[record_index], FLAGS_WORD]
+    credit_flags = tables.accounts[work.credit_rows[record_index], FLAGS_WORD]
+    if (debit_flags | credit_flags) & (CLOSED | FROZEN) == ZERO:
         return ACCEPTED
-    if debit & CLOSED != ZERO:
+    if debit_flags & CLOSED != ZERO:
         return OUTCOME_DEBIT_ACCOUNT_CLOSED
-    if credit & CLOSED != ZERO:
+    if credit_flags & CLOSED != ZERO:
         return OUTCOME_CREDIT_ACCOUNT_CLOSED
-    return OUTCOME_DEBIT_ACCOUNT_FROZEN if debit & FROZEN != ZERO else OUTCOME_CREDIT_ACCOUNT_FROZEN
+    return OUTCOME_DEBIT_ACCOUNT_FROZEN if debit_flags & FROZEN != ZERO else OUTCOME_CREDIT_ACCOUNT_FROZEN

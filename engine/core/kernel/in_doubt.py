@@ -86,7 +86,10 @@ _IS_TRANSFER_ID: Final = np.uint64(2)
 def adjust_in_doubt(
     tables: LedgerTables, account_row: I64, reserved: I64, low: U64, high: U64, is_preparing: bool
 ) -> None:
-    """Add a prepared amount to the undecided total on one side of an account, or subtract it if not `is_preparing`."""
+    """Add to an account's total of debits (or credits) that are prepared and await a cross-group decision.
+
+    If `is_preparing` is False, the amount is subtracted instead.
+    """
     word, counters = np.int64(0) if reserved == DEBITS_RESERVED else np.int64(2), tables.in_doubt[account_row]
     if is_preparing:
         counters[word], counters[word + 1] = add(counters[word], counters[word + 1], low, high)
@@ -96,7 +99,7 @@ def adjust_in_doubt(
 
 @outlined
 def sum_overdue(tables: LedgerTables, time_ns: U64, account_row: I64, side_shift: U64) -> tuple[U64, U64]:
-    """Return the remaining amount of an account side's overdue reservations that another group must expire.
+    """Sum an account's reserved debits (or credits) that are past their deadline, but that another group must expire.
 
     `side_shift` is 0 for debits and 32 for credits. The traversal visits only overdue heap entries, because the
     children of an entry that is not due are not due either.
@@ -122,9 +125,9 @@ def sum_overdue(tables: LedgerTables, time_ns: U64, account_row: I64, side_shift
 
 @outlined
 def _sum_undecided(tables: LedgerTables, work: WorkArrays, account_row: I64) -> tuple[U64, U64, U64, U64]:
-    """Return an account's reserved debits and credits that other groups may still post or return, as four words.
+    """Return an account's reserved debits and credits that other groups may still post or return, each as (low, high).
 
-    The amounts are zero for a bucket, because the router checks a split account across all groups.
+    The amounts are zero for a bucket of a split account, because the router checks such an account across all groups.
     """
     if work.counts[RULES_VERSION] < RULES_2 or tables.accounts[account_row, FLAGS_WORD] & _BUCKET_OR_SHARE != ZERO:
         return ZERO, ZERO, ZERO, ZERO
@@ -140,7 +143,9 @@ def _sum_undecided(tables: LedgerTables, work: WorkArrays, account_row: I64) -> 
 
 @outlined
 def has_undecided(tables: LedgerTables, work: WorkArrays, account_row: I64) -> bool:
-    """Return whether an account has undecided amounts, which could still change its available balance."""
+    """Return whether an account has reserved amounts that await another group's decision and so could change its
+    balance.
+    """
     debits_low, debits_high, credits_low, credits_high = _sum_undecided(tables, work, account_row)
     return bool(debits_low | debits_high | credits_low | credits_high != ZERO)
 
@@ -156,7 +161,10 @@ def build_overflow_refusal(
     high: U64,
     reason: U64,
 ) -> U64:
-    """Return an overflow reason, with `IN_DOUBT_BIT` if returning the undecided amounts would avoid the overflow."""
+    """Return the refusal reason for a transfer that would overflow an account's counters.
+
+    The reason carries `IN_DOUBT_BIT` if aborting the undecided cross-group transactions would avoid the overflow.
+    """
     if high >= TOP_BIT:
         return reason
     own_low, own_high, other_low, other_high = _sum_undecided(tables, work, account_row)
@@ -181,7 +189,10 @@ def build_limit_refusal(
     high: U64,
     reason: U64,
 ) -> U64:
-    """Return a failed limit's reason, with `IN_DOUBT_BIT` if the undecided amounts could cover the shortfall."""
+    """Return the refusal reason for a transfer that would break an account's balance limit.
+
+    The reason carries `IN_DOUBT_BIT` if undecided cross-group transactions could still cover the shortfall.
+    """
     own_low, own_high, other_low, other_high = _sum_undecided(tables, work, account_row)
     if own_low | own_high | other_low | other_high == ZERO:
         return reason
@@ -199,7 +210,8 @@ def build_limit_refusal(
 
 @outlined
 def mark_update_in_doubt(tables: LedgerTables, work: WorkArrays, account_row: I64, refusal: U64) -> U64:
-    """Return an UPDATE_ACCOUNT's refusal, with `IN_DOUBT_BIT` if undecided amounts could change it.
+    """Return an account update's refusal, with `IN_DOUBT_BIT` added if undecided cross-group transactions could change
+    it.
 
     ACCOUNT_NOT_EMPTY is certain if the account has a reservation that is not in doubt, or has no undecided amounts.
     """
@@ -216,7 +228,11 @@ def mark_update_in_doubt(tables: LedgerTables, work: WorkArrays, account_row: I6
 
 @outlined
 def activate_wait_table(work: WorkArrays, start: I64) -> bool:
-    """Return whether the in-doubt chain at `start` is in an ordered range, and if so activate the wait table for it."""
+    """Start tracking which later transfers must wait behind the deferred transfer at batch index `start`.
+
+    The transfer was deferred because its outcome depends on an undecided cross-group transaction. Returns False, and
+    does nothing, unless it is in a range of the batch that must stay in order.
+    """
     record_index, counts = np.uint64(start), work.counts
     if record_index < counts[WAIT_RANGE_END]:
         return True
@@ -236,7 +252,10 @@ def activate_wait_table(work: WorkArrays, start: I64) -> bool:
 
 @outlined
 def defer_if_dependent(tables: LedgerTables, work: WorkArrays, start: I64, end: I64) -> bool:
-    """Make the new chain start..end-1 wait if it depends on an earlier in-doubt record, and return whether it does."""
+    """Defer the linked transfers start..end-1 if they depend on an earlier transfer that awaits a cross-group decision.
+
+    Returns whether they were deferred.
+    """
     must_wait = False
     for record_index in range(start, end):
         must_wait |= check_wait_table(tables, work, record_index, record_index, False)
@@ -251,9 +270,10 @@ def defer_if_dependent(tables: LedgerTables, work: WorkArrays, start: I64, end: 
 def check_wait_table(
     tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64, should_add: bool
 ) -> bool:
-    """Return whether a record and any waiting record depend on each other.
+    """Return whether a record shares an id or an order-sensitive account with an earlier, deferred record of the batch.
 
-    The record's fields are read from `row_index`. If `should_add` is set, the record is also added to the wait table.
+    The record's fields are read from `row_index`. If `should_add` is set, the record is also added to the hash table of
+    deferred records.
     """
     kind = extract_kind(work.batch[row_index, LAST_WORD])
     is_update = kind > REVERSE
@@ -298,7 +318,11 @@ def _compute_sensitivity_mark(tables: LedgerTables, account_row: I64, is_order_s
 def _probe_wait_table(
     tables: LedgerTables, work: WorkArrays, row_index: I64, word: I64, marks: U64, should_add: bool
 ) -> bool:
-    """Return whether the id or account at `word` of a row conflicts with a wait table entry, and optionally add it."""
+    """Return whether a record's transfer id or account id conflicts with an entry in the hash table of deferred
+    records.
+
+    The id starts at the 64-bit word `word` of the record's row. If `should_add` is set, it is also added to the table.
+    """
     low, high, wait_table, range_end = (
         work.batch[row_index, word],
         work.batch[row_index, word + 1],
@@ -324,16 +348,17 @@ def _probe_wait_table(
 
 @entry((TABLES_TYPE,))
 def rebuild_in_doubt(tables: LedgerTables) -> None:
-    """Rebuild the undecided amounts as each account's reserved amounts minus those of its open reservations.
+    """Recompute each account's amounts that await a cross-group decision, as its reserved totals minus its open
+    reservations.
 
     Only accounts with a reserved amount are written, because untouched pages use no memory.
     """
     for account_row in range(np.int64(tables.counters[ACCOUNT_COUNT])):
         account = tables.accounts[account_row]
-        reserved = ZERO
+        reserved_bits = ZERO
         for word in range(DEBITS_RESERVED, CREDITS_RESERVED + 2):
-            reserved |= account[word]
-        if reserved != ZERO:
+            reserved_bits |= account[word]
+        if reserved_bits != ZERO:
             for word in range(4):
                 tables.in_doubt[account_row, word] = account[DEBITS_RESERVED + word]
     for reservation_row in range(np.int64(tables.counters[RESERVATION_HIGH_WATER])):

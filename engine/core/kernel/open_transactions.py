@@ -45,10 +45,15 @@ PREPARED_AT: Final = 9
 ACCOUNTS: Final = 10
 FIELD_HASH: Final = 11
 _RESERVATION_HASHES: Final = 12
-"""The first of three words that hold the hashed ids of the reservations that the transaction commits or releases."""
+"""The offset, in an open transaction's row, of three 64-bit hashes of the reservation ids that it commits or
+releases.
+"""
 _OPEN: Final = 15
 _ANY_RESERVATION: Final = ALL_ONES
-"""The value of the last reservation word if the transaction has more than three. It matches every reservation."""
+"""A wildcard that matches every reservation id.
+
+An open transaction stores it if it commits or releases more reservations than the three that its row can list.
+"""
 
 # Word offsets in an encoded step (`cross_group.step_record`).
 STEP_DIGEST: Final = 2
@@ -61,74 +66,88 @@ _SHIFT_48: Final = np.uint64(48)
 _LEG_MASK: Final = np.uint64(0x1FFF << 48)
 _BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _PREFETCH_DISTANCE: Final = 16
-"""The number of steps between prefetching a slot, prefetching its transaction's row, and using that row."""
+"""How many two-phase commit steps ahead an open transaction's row is prefetched into the CPU cache.
+
+Its hash table slot is prefetched twice as far ahead.
+"""
 
 
 @helper
 def read_first_record(steps: Words, step_index: I64) -> I64:
-    """Return the index of a step's first record in the batch."""
+    """Return the batch index of the first transfer that a two-phase commit step carries."""
     return np.int64(steps[step_index, STEP_ROWS] & np.uint64(0xFFFFFFFF))
 
 
 @helper
 def read_record_count(steps: Words, step_index: I64) -> I64:
-    """Return the number of records that a step carries."""
+    """Return the number of transfers that a two-phase commit step carries."""
     return np.int64((steps[step_index, STEP_ROWS] >> SHIFT_32) & _MASK_16)
 
 
 @helper
 def read_coordinator(steps: Words, step_index: I64) -> U64:
-    """Return the coordinator group of a step's transaction."""
+    """Return the group that coordinates the transaction of an encoded two-phase commit step."""
     return steps[step_index, STEP_ROWS] >> _SHIFT_48
 
 
 @helper
 def read_step_reason(steps: Words, step_index: I64) -> U64:
-    """Return the refusal reason in an ABORT step or a measured step, or 0 if the step has none."""
+    """Return the refusal reason in an encoded two-phase commit step, or 0 if it has none.
+
+    Only ABORT steps, and steps whose amount the router determined for a split account, carry a reason.
+    """
     return steps[step_index, STEP_META] & _MASK_16
 
 
 @helper
 def read_step_leg(steps: Words, step_index: I64) -> I64:
-    """Return the number of the leg that an ABORT or EXPIRE step refers to."""
+    """Return which transfer of its transaction a two-phase commit ABORT or EXPIRE step refers to, as a leg number."""
     return np.int64((steps[step_index, STEP_META] >> _SHIFT_16) & _MASK_16)
 
 
 @helper
 def read_leg_count(steps: Words, step_index: I64) -> U64:
-    """Return the number of legs in a step's whole transaction, including those of other groups."""
+    """Return the number of transfers in a two-phase commit step's whole transaction, including those of other
+    groups.
+    """
     return (steps[step_index, STEP_META] >> SHIFT_32) & _MASK_16
 
 
 @helper
 def read_step_kind(steps: Words, step_index: I64) -> U64:
-    """Return the `Step` code of an encoded step."""
+    """Return the type (`Step`) of an encoded two-phase commit step, such as RESERVE or COMMIT."""
     return (steps[step_index, STEP_META] >> _SHIFT_48) & np.uint64(0xFF)
 
 
 @helper
 def find_transaction(tables: LedgerTables, low: U64, high: U64) -> I64:
-    """Return the row of the open transaction with this id, or -1 if there is none."""
+    """Return the table index of the prepared, undecided cross-group transaction with this id, or -1 if there is
+    none.
+    """
     id_hash = hash_id(low, high, tables.counters[HASH_SEED])
     return find_hashed(tables.transaction_slots, tables.transactions, id_hash, low, high)
 
 
 @helper
 def has_transaction_id(tables: LedgerTables, transaction_row: I64, steps: Words, step_index: I64) -> bool:
-    """Return whether a row holds an open transaction with the same id as a step's transaction."""
+    """Return whether a row of the open transaction table holds the transaction that a two-phase commit step names by
+    id.
+    """
     transaction = tables.transactions[transaction_row]
-    differs = (transaction[0] ^ steps[step_index, 0]) | (transaction[1] ^ steps[step_index, 1])
-    return bool(differs == ZERO and transaction[_OPEN] != ZERO)
+    differing_bits = (transaction[0] ^ steps[step_index, 0]) | (transaction[1] ^ steps[step_index, 1])
+    return bool(differing_bits == ZERO and transaction[_OPEN] != ZERO)
 
 
 @helper
 def has_same_digest(tables: LedgerTables, transaction_row: I64, steps: Words, step_index: I64) -> bool:
-    """Return whether an open transaction has the same digest as a step's transaction."""
+    """Return whether an open transaction and a two-phase commit step have the same hash of the transaction's
+    contents.
+    """
     transaction = tables.transactions[transaction_row]
-    differs = (transaction[DIGEST] ^ steps[step_index, STEP_DIGEST]) | (
+    differing_bits = (transaction[DIGEST] ^ steps[step_index, STEP_DIGEST]) | (
         transaction[DIGEST + 1] ^ steps[step_index, STEP_DIGEST + 1]
     )
-    return bool(differs == ZERO)
+    return bool(differing_bits == ZERO)
 
 
 @helper
@@ -138,29 +157,29 @@ def _extend_hash(hashed: U64, low: U64, high: U64) -> U64:
 
 @helper
 def hash_leg_fields(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
-    """Return a nonzero hash of a POST's requested fields, groups and leg number.
+    """Return a nonzero hash of a cross-group POST's requested fields, its accounts' groups and its leg number.
 
-    These values must be the same in every step of a single-leg transaction.
+    These values must be the same in every two-phase commit step of a transaction that has one transfer.
     """
     record = work.batch[record_index]
-    hashed = _extend_hash(tables.counters[HASH_SEED], record[ID], record[ID + 1])
-    hashed = _extend_hash(hashed, record[DEBIT], record[DEBIT + 1])
-    hashed = _extend_hash(hashed, record[CREDIT], record[CREDIT + 1])
-    hashed = _extend_hash(hashed, work.requested[record_index, 0], work.requested[record_index, 1])
-    hashed = _extend_hash(hashed, record[FOLLOWED], record[FOLLOWED + 1])
-    hashed = _extend_hash(hashed, record[REFERENCE], record[REFERENCE + 1])
-    hashed = _extend_hash(hashed, record[EFFECTIVE_AT], record[LEDGER])
+    field_hash = _extend_hash(tables.counters[HASH_SEED], record[ID], record[ID + 1])
+    field_hash = _extend_hash(field_hash, record[DEBIT], record[DEBIT + 1])
+    field_hash = _extend_hash(field_hash, record[CREDIT], record[CREDIT + 1])
+    field_hash = _extend_hash(field_hash, work.requested[record_index, 0], work.requested[record_index, 1])
+    field_hash = _extend_hash(field_hash, record[FOLLOWED], record[FOLLOWED + 1])
+    field_hash = _extend_hash(field_hash, record[REFERENCE], record[REFERENCE + 1])
+    field_hash = _extend_hash(field_hash, record[EFFECTIVE_AT], record[LEDGER])
     sides = np.uint64(work.sides[record_index, 0]) | (np.uint64(work.sides[record_index, 1]) << _SHIFT_16)
-    hashed = _extend_hash(hashed, record[LAST_WORD] & (MASK_32 | _LEG_MASK), sides)
-    return hashed if hashed != ZERO else ONE
+    field_hash = _extend_hash(field_hash, record[LAST_WORD] & (MASK_32 | _LEG_MASK), sides)
+    return field_hash if field_hash != ZERO else ONE
 
 
 @helper
 def compute_stored_field_hash(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
-    """Return the field hash that an open transaction keeps of its only leg, or 0 unless that is a non-balancing POST.
+    """Return the hash of a prepared transfer's fields, which its open transaction keeps to verify the later decision.
 
-    Other legs are excluded because replay must compute the same hash from the journal row, which holds the moved
-    amount.
+    The result is 0 unless the transfer is a non-balancing POST. Other transfers are excluded because replay must
+    compute the same hash from the journal row, which holds the moved amount.
     """
     last_word = work.batch[record_index, LAST_WORD]
     if extract_kind(last_word) != KIND_POST or extract_flag_bits(last_word) & _BALANCING != ZERO:
@@ -181,7 +200,7 @@ def open_transaction(
     position: U64,
     rules: U64,
 ) -> I64:
-    """Add the transaction that a RESERVE step prepared to the table, and return its row.
+    """Add a newly prepared cross-group transaction to the table of open transactions, and return its index.
 
     (low, high), `packed_accounts` and `field_hash` are set only for a single-leg transaction. `rules` is the log
     record's format version.
@@ -216,7 +235,10 @@ def open_transaction(
 
 @helper
 def has_prepared_peak_need(tables: LedgerTables, transaction_row: I64) -> bool:
-    """Return whether an open transaction prepared its peak need per account (`engine.core.kernel.prepare`)."""
+    """Return whether a prepared transaction reserved the most that each account needs after any of its transfers.
+
+    Before log format version 3, only the need after the last transfer was reserved (`engine.core.kernel.prepare`).
+    """
     return bool(tables.transactions[transaction_row, _OPEN] >= RULES_3)
 
 
@@ -224,7 +246,7 @@ def has_prepared_peak_need(tables: LedgerTables, transaction_row: I64) -> bool:
 def track_reservations(
     tables: LedgerTables, work: WorkArrays, transaction_row: I64, first_record: I64, first_row: I64, leg_count: I64
 ) -> None:
-    """Save in an open transaction's row the reservations that its legs in this group commit or release."""
+    """Record which reservations a prepared cross-group transaction will commit or release in this group."""
     next_word = _RESERVATION_HASHES
     for leg in range(leg_count):
         kind = extract_kind(work.batch[first_row + leg, LAST_WORD])
@@ -239,10 +261,10 @@ def track_reservations(
 
 @helper
 def _hash_reservation_id(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
-    hashed = hash_id(
+    id_hash = hash_id(
         work.batch[record_index, FOLLOWED], work.batch[record_index, FOLLOWED + 1], tables.counters[HASH_SEED]
     )
-    return hashed if hashed != ZERO else ONE
+    return id_hash if id_hash != ZERO else ONE
 
 
 @outlined
@@ -273,16 +295,19 @@ def close_transaction(tables: LedgerTables, transaction_row: I64) -> None:
 
 @helper
 def pack_account_rows(debit: I64, credit: I64) -> U64:
-    """Pack the debit and credit account rows into one word, which is all ones if both sides are remote."""
+    """Pack the table indices of a debit and a credit account into 64 bits, which are all ones if other groups
+    own both.
+    """
     return np.uint64(debit) | (np.uint64(credit) << SHIFT_32) if debit >= 0 else ALL_ONES
 
 
 @entry((TABLES_TYPE, WORDS_TYPE, WORDS_TYPE, types.Array(types.boolean, 1, "C")))
 def mark_verifiable_rows(tables: LedgerTables, steps: Words, rows: Words, is_verifiable: npt.NDArray[np.bool_]) -> None:
-    """Mark the COMMIT and RELEASE rows that can be verified against their open transaction's field hash.
+    """Mark the transfers whose two-phase COMMIT or RELEASE can be verified from a hash kept in memory since the
+    prepare.
 
-    Storage does not need to load the journal rows of these ids. `steps` has shape (s, 8), `rows` (n, 16) and
-    `is_verifiable` (n,).
+    Storage does not need to load the journal rows of these ids. For `s` steps and `n` transfers, `steps` has shape (s,
+    8), `rows` (n, 16) and `is_verifiable` (n,).
     """
     for step_index in range(np.int64(len(steps))):
         if step_index + 2 * _PREFETCH_DISTANCE < len(steps):

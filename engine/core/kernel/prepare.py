@@ -59,13 +59,16 @@ _SHIFT_16: Final = np.uint64(16)
 
 @helper
 def build_transit_id_high(other_group: U64, ledger: U64) -> U64:
-    """Return the high word of a transit account's id. The low word is all ones."""
+    """Return the upper 64 bits of the id of a ledger's transit account with another group.
+
+    The lower 64 bits are all ones.
+    """
     return _TRANSIT_KIND | (other_group << _SHIFT_16) | ((ledger & MASK_32) << SHIFT_32)
 
 
 @helper
 def find_transit_account(tables: LedgerTables, other_group: U64, ledger: U64) -> I64:
-    """Return the row of the transit account with another group, or `ACCOUNT_NOT_FOUND`."""
+    """Return the account table index of a ledger's transit account with another group, or `ACCOUNT_NOT_FOUND`."""
     return find_account_anywhere(tables, ALL_ONES, build_transit_id_high(other_group, ledger))
 
 
@@ -73,7 +76,10 @@ def find_transit_account(tables: LedgerTables, other_group: U64, ledger: U64) ->
 def ensure_transit_account(
     tables: LedgerTables, other_group: U64, ledger: U64, timestamp_ns: U64, position: U64
 ) -> I64:
-    """Return the row of a transit account, which is created if missing. An unknown ledger gives `ACCOUNT_NOT_FOUND`."""
+    """Return the account table index of a ledger's transit account with another group, creating it if it is missing.
+
+    An unknown ledger gives `ACCOUNT_NOT_FOUND`.
+    """
     account_row = find_transit_account(tables, other_group, ledger)
     if account_row >= 0 or not is_ledger_known(tables, ledger & MASK_32):
         return account_row
@@ -121,9 +127,9 @@ def _adjust_both_accounts(
 def adjust_prepared_leg(
     tables: LedgerTables, kind: U64, debit: I64, credit: I64, low: U64, high: U64, is_preparing: bool
 ) -> None:
-    """Reserve or free the amount of a single-leg transaction.
+    """Reserve the amount of a one-transfer cross-group transaction when it is prepared, or free it after the decision.
 
-    A COMMIT leg needs nothing, because its reservation already covers the amount.
+    A COMMIT transfer needs nothing, because its reservation already covers the amount.
     """
     if kind == POST or kind == RESERVE:
         _adjust_both_accounts(tables, debit, credit, low, high, is_preparing)
@@ -141,7 +147,11 @@ def refund_unused_amount(
     prepared_low: U64,
     prepared_high: U64,
 ) -> None:
-    """Add the amount that a single-leg transaction prepared but did not move to its buckets' returned totals."""
+    """Record the amount that a one-transfer cross-group transaction reserved but did not move, if it involves a split
+    account.
+
+    The amount is added to the local bucket's running total of reserved amounts that were returned.
+    """
     last_word, low, high = work.batch[row_index, LAST_WORD], prepared_low, prepared_high
     if last_word >> STEP_SHIFT != STEP_RELEASE:
         low, high = subtract(low, high, work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1])
@@ -163,7 +173,7 @@ def adjust_prepared_needs(
     is_preparing: bool,
     uses_peak_need: bool,
 ) -> None:
-    """Reserve or free the amounts that a transaction with several legs needs on each account.
+    """Reserve or free the funds that a cross-group transaction with several transfers (legs) needs on each account.
 
     The legs are the `leg_count` records from `first_record` on, stored from `first_row` on. With `uses_peak_need`, the
     need is the maximum after any leg, and returned reservations count. Before format version 3, only the final need
@@ -196,7 +206,9 @@ def _add_leg(
     account_entry_count: I64,
     uses_peak_need: bool,
 ) -> I64:
-    """Add one leg to the running totals of its two accounts, and return the new number of entries."""
+    """Add one transfer of a transaction to its two accounts' running totals, and return how many accounts have
+    totals.
+    """
     kind, low, high = (
         extract_kind(work.batch[row_index, LAST_WORD]),
         work.batch[row_index, AMOUNT],
@@ -240,7 +252,10 @@ def _decrease_net(steps: StepArrays, entry_index: I64, word: I64, low: U64, high
 
 @helper
 def _update_peaks(steps: StepArrays, entry_index: I64) -> None:
-    """Raise an account's peak outflow and inflow to its current totals. A negative total needs no reservation."""
+    """Update the peak outflow and inflow that a transaction needs on an account, from the account's running totals.
+
+    A negative total needs no reservation.
+    """
     _update_peak(steps, entry_index, _OUTFLOW, _PEAK_OUTFLOW)
     _update_peak(steps, entry_index, _INFLOW, _PEAK_INFLOW)
 
@@ -256,7 +271,10 @@ def _update_peak(steps: StepArrays, entry_index: I64, word: I64, peak_word: I64)
 
 @helper
 def _find_or_add_entry(steps: StepArrays, account_row: I64, account_entry_count: I64) -> tuple[I64, I64]:
-    """Find or add an account's entry in `nets`, and return its index and the new number of entries."""
+    """Find or add the entry that holds an account's running totals for the current transaction.
+
+    Return its index and the new number of entries.
+    """
     mask = np.uint64(len(steps.net_slots) - 1)
     slot = ((np.uint64(account_row) * _MIX) >> _SHIFT_40) & mask
     while steps.net_slots[slot] != 0:
@@ -281,10 +299,10 @@ def _adjust_prepared_account(
     is_preparing: bool,
     is_released: bool,
 ) -> I64:
-    """Reserve or free one account's peak need, and return the new number of ledger entries.
+    """Reserve or free the largest debit and credit totals that a cross-group transaction needs on one account.
 
-    The difference between the account's debits and credits is added to its ledger's entry, which follows the account
-    entries.
+    The difference between the two is added to a per-ledger total, whose entry in `steps.nets` follows the account
+    entries. Returns the new number of ledger entries.
     """
     nets, account_row = steps.nets, np.int64(steps.nets[entry_index, 0])
     outflow_low, outflow_high = nets[entry_index, _PEAK_OUTFLOW], nets[entry_index, _PEAK_OUTFLOW + 1]
@@ -322,9 +340,10 @@ def _balance_on_transit(
     coordinator: U64,
     is_preparing: bool,
 ) -> None:
-    """Reserve or free a ledger's imbalance on the transit account with the coordinator.
+    """Offset any difference between a transaction's reserved debits and credits in one ledger, using a transit account.
 
-    Reserved debits and credits can differ if a reservation spends money that an earlier leg provides.
+    The difference is reserved or freed on the transit account with the coordinator. It arises if a reservation spends
+    money that an earlier leg provides.
     """
     low, high = steps.nets[entry_index, _OUTFLOW], steps.nets[entry_index, _OUTFLOW + 1]
     if low | high == ZERO:

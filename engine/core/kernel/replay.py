@@ -45,7 +45,9 @@ _EFFECTIVE_OUTCOME_MAX: Final = np.uint64(9)
 
 @outlined
 def _find_account(tables: LedgerTables, low: U64, high: U64) -> I64:
-    """Find an account's row without consulting the slot map, which may have changed since the row was written."""
+    """Find an account's table index without checking which group owns it, because that may have changed since the
+    journal row was written.
+    """
     return find_account_anywhere(tables, low, high)
 
 

@@ -90,7 +90,10 @@ def _sift_down(heap: U64Array, heap_index: I64, heap_size: I64) -> None:
 def push_deadline(
     tables: LedgerTables, heap: U64Array, counter: I64, deadline: U64, position: U64, reservation_row: I64
 ) -> None:
-    """Push an entry onto a deadline heap whose size is at index `counter`. The caller has ensured its capacity."""
+    """Push a reservation's deadline onto an expiry min-heap.
+
+    `counter` is the index of the heap's size in `tables.counters`. The caller has ensured the heap's capacity.
+    """
     heap_index = np.int64(tables.counters[counter])
     tables.counters[counter] += ONE
     heap[heap_index, 0], heap[heap_index, 1], heap[heap_index, 2] = deadline, position, np.uint64(reservation_row)
@@ -122,7 +125,9 @@ def is_stale(tables: LedgerTables, heap: U64Array, heap_index: I64) -> bool:
 
 @outlined
 def schedule_expiry(tables: LedgerTables, reservation_row: I64, is_local: bool) -> None:
-    """Add a reservation's deadline to the local or the remote heap, depending on which group expires it."""
+    """Add a reservation's deadline to one of two expiry heaps, depending on whether this group or another must expire
+    it.
+    """
     deadline, position = (
         tables.reservations[reservation_row, _DEADLINE_WORD],
         tables.reservations[reservation_row, _POSITION_WORD],
@@ -164,20 +169,20 @@ OPEN: Final = 15
 COMMITTED: Final = np.uint8(ReservationEnd.COMMITTED)
 RELEASED: Final = np.uint8(ReservationEnd.RELEASED)
 _FREE_PREFETCH_DISTANCE: Final = np.uint64(8)
-"""How many allocations ahead a free reservation row is prefetched."""
+"""How many allocations ahead a free row of the reservation table is prefetched into the CPU cache."""
 _NS_PER_S: Final = np.uint64(1_000_000_000)
 _EXPIRED_META: Final = np.uint64((Outcome.POSTED << 32) | (Kind.EXPIRE << 16))
 
 
 @helper
 def read_debit_row(tables: LedgerTables, reservation_row: I64) -> I64:
-    """Return the row of a reservation's debit account."""
+    """Return the account table index of a reservation's debit account."""
     return np.int64(tables.reservations[reservation_row, ROWS] & MASK_32)
 
 
 @helper
 def read_credit_row(tables: LedgerTables, reservation_row: I64) -> I64:
-    """Return the row of a reservation's credit account."""
+    """Return the account table index of a reservation's credit account."""
     return np.int64(tables.reservations[reservation_row, ROWS] >> SHIFT_32)
 
 
@@ -198,7 +203,10 @@ def is_coordinated_here(tables: LedgerTables, reservation_row: I64) -> bool:
 def settle_reservation(
     tables: LedgerTables, reservation_row: I64, low: U64, high: U64, returned_low: U64, returned_high: U64
 ) -> None:
-    """Post the amount (low, high) from a reservation, and return (returned_low, returned_high) to its accounts."""
+    """Post part of a reservation's amount, and release another part back to its accounts.
+
+    The posted amount is the 128-bit value (low, high), and the released amount is (returned_low, returned_high).
+    """
     reservation, accounts = tables.reservations[reservation_row], tables.accounts
     taken_low, taken_high = add(low, high, returned_low, returned_high)
     reservation[REMAINING], reservation[REMAINING + 1] = subtract(
@@ -230,7 +238,9 @@ def is_reservation_empty(tables: LedgerTables, reservation_row: I64) -> bool:
 
 @helper
 def _allocate_row(tables: LedgerTables) -> I64:
-    """Take a row from the free list, or else the first row above the high-water mark."""
+    """Allocate a row of the reservation table: one from the free list, or else the first row above the
+    high-water mark.
+    """
     counters = tables.counters
     if counters[FREE_RESERVATION_COUNT] != ZERO:
         counters[FREE_RESERVATION_COUNT] -= ONE
@@ -247,7 +257,7 @@ def _allocate_row(tables: LedgerTables) -> I64:
 
 @outlined
 def list_reservation(tables: LedgerTables, reservation_row: I64) -> None:
-    """Mark a filled reservation row as open, and add it to the hash table."""
+    """Mark a reservation whose fields have been written as open, and add it to the hash table of reservation ids."""
     reservation = tables.reservations[reservation_row]
     reservation[OPEN] = ONE
     id_hash = hash_id(reservation[0], reservation[1], tables.counters[HASH_SEED])
@@ -269,7 +279,7 @@ def unlist_reservation(tables: LedgerTables, reservation_row: I64) -> None:
 
 @outlined
 def relist_reservation(tables: LedgerTables, reservation_row: I64) -> None:
-    """Undo the most recent `unlist_reservation`."""
+    """Reopen the most recently removed reservation during a rollback, which undoes `unlist_reservation`."""
     tables.counters[FREE_RESERVATION_COUNT] -= ONE
     list_reservation(tables, reservation_row)
 
@@ -285,10 +295,11 @@ def open_reservation(
     since_ns: U64,
     groups: U64,
 ) -> I64:
-    """Open a reservation without scheduling its expiry, and return its row.
+    """Open a reservation without scheduling its expiry, and return its index in the reservation table.
 
-    `debit` and `credit` are account rows, and are both negative if both sides are remote. The timeout counts from
-    `since_ns`. `groups` is the upper half of word 14 for a cross-group reservation, and 0 for a local one.
+    `debit` and `credit` are account table indices, and are both negative if other groups own both accounts. The timeout
+    counts from `since_ns`. `groups` packs the coordinator and the other group of a cross-group reservation, as in the
+    upper half of the row's word 14, and is 0 for a local reservation.
     """
     reservation_row = _allocate_row(tables)
     reservation = tables.reservations[reservation_row]
@@ -335,7 +346,10 @@ def reserve(
 def compute_returned_amount(
     tables: LedgerTables, reservation_row: I64, low: U64, high: U64, keep_rest: bool
 ) -> tuple[U64, U64]:
-    """Return the amount that a COMMIT of (low, high) returns from a reservation, which is 0 with KEEP_REST."""
+    """Return the unused amount that a reservation frees when the 128-bit amount (low, high) is committed from it.
+
+    The result is 0 if the remainder stays reserved (KEEP_REST).
+    """
     if keep_rest:
         return ZERO, ZERO
     return subtract(
@@ -384,13 +398,13 @@ def apply_remote_settlement(
     Decisions can arrive in any order. An ended reservation therefore keeps its row until its remaining amount is zero.
     """
     settle_reservation(tables, reservation_row, low, high, returned_low, returned_high)
-    empty = is_reservation_empty(tables, reservation_row)
-    ends = bool(tables.reservations[reservation_row, OPEN] == ONE and (empty or not keep_rest))
-    if ends:
+    is_empty = is_reservation_empty(tables, reservation_row)
+    has_ended = bool(tables.reservations[reservation_row, OPEN] == ONE and (is_empty or not keep_rest))
+    if has_ended:
         tables.reservations[reservation_row, OPEN] = ONE + end_code
-    if empty:
+    if is_empty:
         unlist_reservation(tables, reservation_row)
-    return ends
+    return has_ended
 
 
 @helper
@@ -426,7 +440,7 @@ def expire_due(tables: LedgerTables, rows: Words, record_time_ns: U64, first_tim
 
 @helper
 def mark_ended(work: WorkArrays, stored_index: I64, end_code: np.uint8) -> None:
-    """Record on a stored RESERVE how its reservation ended."""
+    """Record whether a reservation was committed, released or expired, so that later transfers in the batch see it."""
     preloaded_count = len(work.preloaded_rows)
     if stored_index < preloaded_count:
         work.preloaded_ended[stored_index] = end_code

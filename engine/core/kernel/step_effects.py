@@ -1,8 +1,8 @@
-"""Finds the accounts of cross-group legs, and executes legs after they are decided.
+"""Finds the accounts of cross-group transfers (legs), and executes the transfers after their transaction is decided.
 
-A leg's remote side is booked on a transit account. A leg with two remote sides has no accounts here (`LEG_REMOTE`).
-Applying and replaying steps both use this module, so that they cannot diverge. `engine.core.kernel.prepare` handles the
-time before the decision.
+A transit account stands in for an account of another group. A leg with two remote sides has no accounts here
+(`LEG_REMOTE`). Applying and replaying two-phase commit steps both use this module, so that they cannot diverge.
+`engine.core.kernel.prepare` handles the time before the decision.
 """
 
 from typing import Final
@@ -67,7 +67,7 @@ _SHARE_KIND: Final = np.uint64(2)
 
 @helper
 def is_transit_missing(tables: LedgerTables, work: WorkArrays, record_index: I64) -> bool:
-    """Return whether the transit account for a record's remote side has not been found."""
+    """Return whether a cross-group transfer still lacks the transit account that stands in for its remote account."""
     group = tables.counters[GROUP]
     is_debit_missing = work.debit_rows[record_index] == ACCOUNT_NOT_FOUND and work.sides[record_index, 0] != group
     return bool(
@@ -78,10 +78,11 @@ def is_transit_missing(tables: LedgerTables, work: WorkArrays, record_index: I64
 
 @helper
 def find_leg_accounts(tables: LedgerTables, work: WorkArrays, record_index: I64, use_slot_map: bool) -> bool:
-    """Find both account rows of a leg, and return whether a transit account is missing.
+    """Look up a cross-group transfer's debit and credit accounts, and return whether a needed transit account is
+    missing.
 
-    Set `use_slot_map` only to validate a new leg. A decided leg must use the accounts that it was prepared on, even if
-    the slot map has changed.
+    Set `use_slot_map`, which checks that this group owns the accounts, only to validate a new transfer. A decided
+    transfer must use the accounts that it was prepared on, even if their placement has changed.
     """
     is_missing = find_remote_sides(tables, work, record_index)
     find_local_sides(tables, work, record_index, use_slot_map)
@@ -90,7 +91,9 @@ def find_leg_accounts(tables: LedgerTables, work: WorkArrays, record_index: I64,
 
 @helper
 def find_remote_sides(tables: LedgerTables, work: WorkArrays, record_index: I64) -> bool:
-    """Find the transit account for a leg's remote side, and return whether it is missing."""
+    """Look up the transit account that stands in for a transfer's account in another group, and return whether it is
+    missing.
+    """
     group = tables.counters[GROUP]
     debit_here, credit_here = work.sides[record_index, 0] == group, work.sides[record_index, 1] == group
     if not debit_here and not credit_here:
@@ -105,7 +108,7 @@ def find_remote_sides(tables: LedgerTables, work: WorkArrays, record_index: I64)
 
 @helper
 def find_local_sides(tables: LedgerTables, work: WorkArrays, record_index: I64, use_slot_map: bool) -> None:
-    """Find the account rows of the sides of a leg that belong to this group."""
+    """Look up a transfer's debit and credit accounts in the account table, skipping any that another group owns."""
     group = tables.counters[GROUP]
     if work.sides[record_index, 0] == group:
         work.debit_rows[record_index] = _find_local_account(tables, work, record_index, 2, use_slot_map)
@@ -125,7 +128,11 @@ def _find_local_account(
 
 @outlined
 def is_share_transfer(work: WorkArrays, record_index: I64) -> bool:
-    """Return whether a transfer is between the share accounts of two groups, each on the side that its id names."""
+    """Return whether a transfer moves money between two groups' buckets of a split account.
+
+    Such a transfer is between two internal share accounts. The group in each account's id must match the group given
+    for that side of the transfer.
+    """
     debit, credit = work.batch[record_index, DEBIT + 1] & MASK_32, work.batch[record_index, CREDIT + 1] & MASK_32
     is_debit_share = debit == _SHARE_KIND | (np.uint64(work.sides[record_index, 0]) << _SHIFT_16)
     is_credit_share = credit == _SHARE_KIND | (np.uint64(work.sides[record_index, 1]) << _SHIFT_16)
@@ -139,7 +146,10 @@ def is_share_transfer(work: WorkArrays, record_index: I64) -> bool:
 
 @helper
 def _find_side_transit(tables: LedgerTables, work: WorkArrays, record_index: I64, side: I64) -> I64:
-    """Find the transit account for a remote side, reusing the previous record's if it has the same group and ledger."""
+    """Look up the transit account that stands in for a transfer's debit or credit account in another group.
+
+    The previous transfer's result is reused if it has the same group and ledger.
+    """
     other_group, ledger = np.uint64(work.sides[record_index, side]), work.batch[record_index, LEDGER]
     if (
         record_index > 0
@@ -154,7 +164,10 @@ def _find_side_transit(tables: LedgerTables, work: WorkArrays, record_index: I64
 
 @outlined
 def create_leg_transit(tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64) -> None:
-    """Create the transit account for a leg's remote side, with the time and position of journal row `row_index`."""
+    """Create the transit account that stands in for a transfer's account in another group.
+
+    The new account gets the time and position of journal row `row_index`.
+    """
     group, ledger = tables.counters[GROUP], work.batch[record_index, LEDGER]
     timestamp_ns = work.counts[FIRST_TIMESTAMP] + np.uint64(row_index)
     position = work.counts[FIRST_POSITION] + np.uint64(row_index)
@@ -172,7 +185,8 @@ def create_leg_transit(tables: LedgerTables, work: WorkArrays, record_index: I64
 def remove_new_transits(
     tables: LedgerTables, work: WorkArrays, first_record: I64, leg_count: I64, account_count: I64
 ) -> None:
-    """Remove the transit accounts that were created for a step, and reset its records' references to them.
+    """Remove the transit accounts that were created for a two-phase commit step, and reset its transfers' references to
+    them.
 
     `account_count` is the number of accounts before the step. The accounts must go because replay would not create
     them.
@@ -237,7 +251,7 @@ def _settle_leg_usage(
     if debit < 0 or credit < 0 or not is_payment(last_word):
         return
     low, high = work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1]
-    prepared = (
+    prepared_amount = (
         (
             tables.transactions[transaction_row, PREPARED_AMOUNT],
             tables.transactions[transaction_row, PREPARED_AMOUNT + 1],
@@ -245,11 +259,15 @@ def _settle_leg_usage(
         if is_single_leg
         else (low, high)
     )
-    low, high = prepared if last_word >> STEP_SHIFT == STEP_RELEASE else subtract(prepared[0], prepared[1], low, high)
+    low, high = (
+        prepared_amount
+        if last_word >> STEP_SHIFT == STEP_RELEASE
+        else subtract(prepared_amount[0], prepared_amount[1], low, high)
+    )
     time_ns = work.origins[len(work.preloaded_rows) + row_index] = tables.transactions[
         transaction_row, PREPARED_AT
     ] + extract_leg(last_word)
-    settle_velocity_usage(tables, debit, credit, time_ns, low, high, prepared[0], prepared[1])
+    settle_velocity_usage(tables, debit, credit, time_ns, low, high, prepared_amount[0], prepared_amount[1])
 
 
 # ---- Executing decided legs ----
@@ -259,7 +277,10 @@ def _settle_leg_usage(
 def pack_reservation_groups(
     tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64, coordinator: U64
 ) -> U64:
-    """Pack a cross-group reservation's coordinator and other group, each plus one, for the upper half of word 14."""
+    """Pack a cross-group reservation's coordinator group and counterparty group into 32 bits, for its table row.
+
+    Each group number is stored plus one. The result goes in the upper half of the row's 64-bit word 14.
+    """
     other_group = (
         work.sides[row_index, 1] if work.sides[row_index, 0] == tables.counters[GROUP] else work.sides[row_index, 0]
     )
@@ -276,9 +297,10 @@ def execute_leg(
     coordinator: U64,
     since_ns: U64,
 ) -> tuple[bool, np.uint8]:
-    """Execute a decided leg, and return whether it ended its original reservation and with which `ReservationEnd`.
+    """Apply one transfer of a decided cross-group transaction to this group's accounts.
 
-    In the coordinator, this also writes the amount returned from that reservation to `steps.returned`.
+    Returns whether the transfer ended the reservation that it commits or releases, and the `ReservationEnd` code. In
+    the coordinator, this also writes the amount returned from that reservation to `steps.returned`.
     """
     kind, debit, credit = (
         extract_kind(work.batch[row_index, LAST_WORD]),
@@ -317,7 +339,7 @@ def execute_leg(
 def _settle_original(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, row_index: I64, is_coordinator: bool
 ) -> tuple[bool, np.uint8]:
-    """Commit or release a leg's original reservation, and return whether it ended and how."""
+    """Commit or release the reservation that a cross-group transfer refers to, and return whether it ended and how."""
     reservation_row = find_reservation(tables, work.batch[row_index, FOLLOWED], work.batch[row_index, FOLLOWED + 1])
     if reservation_row < 0:
         return False, COMMITTED

@@ -1,6 +1,7 @@
-"""Encodes, decodes and checks the compact payload of single-transfer steps (`engine.core.cross_group.step_record`).
+"""Encodes, decodes and checks the compact format for two-phase commit steps that each carry a single transfer.
 
-The payload stores consecutive steps that share their kind, groups and time pattern as one *run*.
+The format (`engine.core.cross_group.step_record`) is run-length encoded. Consecutive steps that share their kind,
+groups and time pattern are stored as one *run*.
 """
 
 from typing import Final
@@ -18,13 +19,16 @@ from engine.core.kernel.u128 import I64, ONE, U64, ZERO
 from engine.core.records import FLAGS_SHIFT, ID, LAST_WORD, Words
 
 RUN_WORDS: Final = 3
-"""The number of words in an encoded run.
+"""The number of 64-bit words that encode one run of consecutive, similar two-phase commit steps.
 
 Word 0 holds the step count (u32), the `Step` (u8), a zero byte and the coordinator (u16). Word 1 holds the debit group,
 the credit group, the reason and the time increment (u16 each). Word 2 holds the first step's time.
 """
 TIME_INCREMENT_SHIFT: Final = 48
-"""The bit offset, in a run's second word, of the time increment between its steps, which is 0 or 1 ns."""
+"""The bit offset of the time increment (0 or 1 ns) between run-length encoded two-phase commit steps.
+
+The offset is within the second 64-bit word of the run.
+"""
 
 _READ_ONLY: Final = types.Array(types.uint64, 2, "C", readonly=True)
 _SIDES: Final = types.Array(types.uint16, 2, "C")
@@ -46,14 +50,20 @@ _SHIFT_48: Final = np.uint64(48)
 _BELOW_INCREMENT_MASK: Final = np.uint64((1 << TIME_INCREMENT_SHIFT) - 1)
 _ONE_LEG: Final = np.uint64(1 << 32)
 _ONE_LEG_MASK: Final = np.uint64(0xFF00_FFFF_FFFF_0000)
-"""The bits of a step's `_META` word that hold the reserved byte, the leg count and the leg number."""
+"""The mask of the reserved byte, leg count and leg number in a two-phase commit step's `_META` word.
+
+It is used to check that the step's transaction has exactly one transfer.
+"""
 _GROUPS: Final = np.uint64(GROUPS_MAX)
 _LAST_STEP: Final = np.uint64(max(Step))
 
 
 @helper
 def _is_single_transfer_step(steps: Words, rows: Words, step_index: I64) -> bool:
-    """Return whether a step is for a single-leg transaction with the id of the row at the step's own index."""
+    """Return whether a two-phase commit step is for a transaction of exactly one transfer.
+
+    That transfer must be at the step's own index in `rows`, and have the same id as the transaction.
+    """
     rows_word = steps[step_index, _ROWS]
     has_own_row = rows_word & _MASK_32 == np.uint64(step_index) and (rows_word >> _SHIFT_32) & _MASK_16 == ONE
     is_single_leg = steps[step_index, _META] & _ONE_LEG_MASK == _ONE_LEG and steps[step_index, _RESERVED] == ZERO
@@ -65,7 +75,10 @@ def _is_single_transfer_step(steps: Words, rows: Words, step_index: I64) -> bool
 
 @helper
 def _extends_run(run: npt.NDArray[np.uint64], first_word: U64, second_word: U64, time_ns: U64) -> bool:
-    """Return whether a step can extend a run. A run's second step sets its time increment, which must be 0 or 1 ns."""
+    """Return whether a two-phase commit step can join the current run of similar steps in the run-length encoding.
+
+    A run's second step sets its time increment, which must be 0 or 1 ns.
+    """
     if run[0] & ~_MASK_32 != first_word or run[1] & _BELOW_INCREMENT_MASK != second_word:
         return False
     if run[0] & _MASK_32 == ONE and time_ns - run[2] <= ONE:
@@ -75,9 +88,10 @@ def _extends_run(run: npt.NDArray[np.uint64], first_word: U64, second_word: U64,
 
 @entry((_READ_ONLY, _READ_ONLY, _SIDES_READ_ONLY, WORDS_TYPE, WORDS_TYPE))
 def encode_step_runs(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], runs: Words, digests: Words) -> I64:
-    """Encode steps, shape (n, 8), as up to n runs of three words, and copy their digests, shape (n, 2).
+    """Run-length encode `n` two-phase commit steps, shape (n, 8), as up to `n` runs of three 64-bit words.
 
-    Returns the number of runs, or -1 if any step is not for a single transfer.
+    Each step's transaction hash is copied to `digests`, shape (n, 2). Returns the number of runs, or -1 if any step is
+    not for a single transfer.
     """
     run_count = np.int64(0)
     for step_index in range(np.int64(len(steps))):
@@ -99,9 +113,10 @@ def encode_step_runs(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], r
 
 @entry((_READ_ONLY, _READ_ONLY, _READ_ONLY, WORDS_TYPE, _SIDES))
 def decode_step_runs(runs: Words, rows: Words, digests: Words, steps: Words, sides: npt.NDArray[np.uint16]) -> bool:
-    """Expand runs into steps, shape (n, 8), and sides, shape (n, 2).
+    """Expand run-length encoded two-phase commit steps into `steps`, shape (n, 8).
 
-    Returns False if a run is empty, or if the runs do not hold exactly n steps.
+    The debit and credit groups of their transfers are written to `sides`, shape (n, 2). Returns False if a run is
+    empty, or if the runs do not hold exactly `n` steps.
     """
     step_index, step_count = np.int64(0), np.int64(len(steps))
     for run_index in range(np.int64(len(runs))):
@@ -128,7 +143,7 @@ def decode_step_runs(runs: Words, rows: Words, digests: Words, steps: Words, sid
 
 @helper
 def _is_for_group(steps: Words, sides: npt.NDArray[np.uint16], step_index: I64, step: U64, group: U64) -> bool:
-    """Return whether a step is valid for this group's role, as coordinator or participant, in the transaction."""
+    """Return whether a two-phase commit step is valid for this group's role as coordinator or participant."""
     debit, credit = np.uint64(sides[step_index, 0]), np.uint64(sides[step_index, 1])
     coordinator = steps[step_index, _ROWS] >> _SHIFT_48
     if debit >= _GROUPS or credit >= _GROUPS or coordinator >= _GROUPS:
@@ -140,9 +155,10 @@ def _is_for_group(steps: Words, sides: npt.NDArray[np.uint16], step_index: I64, 
 
 @entry((_READ_ONLY, _READ_ONLY, _SIDES_READ_ONLY, U64_NUMBER))
 def are_single_transfer_steps(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], group: U64) -> bool:
-    """Return whether all steps, shape (n, 8), are single-transfer steps of known kinds that are meant for this group.
+    """Return whether all two-phase commit steps, shape (n, 8), have a known type, carry one transfer and are for this
+    group.
 
-    Transfer fields and digests are not checked, except for the LINKED flag.
+    Transfer fields and transaction hashes are not checked, except for the LINKED flag.
     """
     for step_index in range(np.int64(len(steps))):
         meta_word = steps[step_index, _META]

@@ -1,5 +1,6 @@
-"""Rolls the ledger state forward over a STEPS journal block, repeating its prepares and decisions without
-validation.
+"""Rolls the ledger state forward over a journal block of two-phase commit steps.
+
+The block's prepares and decisions are repeated without validation.
 """
 
 from typing import Final
@@ -71,7 +72,7 @@ _EXPIRED: Final = np.uint64(ReservationEnd.EXPIRED)
 def _replay_step(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, first_record: I64, leg_count: I64
 ) -> bool:
-    """Replay one stored step, and return False if it contradicts the ledger state."""
+    """Replay one two-phase commit step from the journal, and return False if it contradicts the ledger state."""
     step, outcome = read_step_kind(steps.steps, step_index), extract_outcome(work.batch[first_record, LAST_WORD])
     if step == STEP_ABORT:
         return True
@@ -96,7 +97,9 @@ def _replay_step(
 def _replay_prepare(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, first_record: I64, leg_count: I64
 ) -> None:
-    """Replay an accepted RESERVE step: reserve its funds, and open its transaction."""
+    """Replay an accepted prepare (RESERVE step) of a cross-group transaction: reserve its funds, and mark it as
+    open.
+    """
     low, high, packed_accounts, field_hash = (
         work.batch[first_record, AMOUNT],
         work.batch[first_record, AMOUNT + 1],
@@ -165,7 +168,9 @@ def _replay_legs(
 def _replay_decision(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, first_record: I64, leg_count: I64
 ) -> bool:
-    """Replay a COMMIT, HOLD or RELEASE step, and return False if it does not match an open transaction."""
+    """Replay a coordinator's decision (COMMIT, HOLD or RELEASE), and return False if it matches no prepared
+    transaction.
+    """
     transaction_row, step = (
         find_transaction(tables, steps.steps[step_index, 0], steps.steps[step_index, 1]),
         read_step_kind(steps.steps, step_index),
@@ -231,9 +236,9 @@ def _replay_expiry(tables: LedgerTables, work: WorkArrays, steps: StepArrays, ro
 
 @entry((TABLES_TYPE, WORK_TYPE, STEPS_TYPE))
 def replay_step_rows(tables: LedgerTables, work: WorkArrays, steps: StepArrays) -> I64:
-    """Replay the steps of a journal block, and return how many succeeded.
+    """Replay the two-phase commit steps of a journal block, and return how many succeeded.
 
-    A lower count means that the data is damaged.
+    A count below the number of steps means that the data is damaged.
     """
     for step_index in range(np.int64(len(steps.steps))):
         first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)

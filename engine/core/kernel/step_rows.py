@@ -1,4 +1,6 @@
-"""Stores the journal rows of cross-group steps, looks up their stored legs, and writes their responses."""
+"""Writes the journal rows and responses of two-phase commit steps, and looks up the transfers that earlier steps
+stored.
+"""
 
 from typing import Final
 
@@ -30,7 +32,10 @@ _IN_DOUBT: Final = np.uint64(IN_DOUBT)
 
 @helper
 def find_stored_by_id(work: WorkArrays, record_index: I64) -> I64:
-    """Return the stored index of the first record with the same id as this record, or -1 if the id is new."""
+    """Find the first journal row with the same id as a batch record, or return -1 if the id is new.
+
+    The returned index counts the preloaded journal rows first, and then the rows that this batch has written.
+    """
     if work.id_row[record_index] >= 0:
         return work.id_row[record_index]
     return find_in_batch(
@@ -40,25 +45,30 @@ def find_stored_by_id(work: WorkArrays, record_index: I64) -> I64:
 
 @helper
 def belongs_to_transaction(work: WorkArrays, steps: StepArrays, step_index: I64, stored_index: I64) -> bool:
-    """Return whether a stored record belongs to a step's transaction, by comparing digests."""
+    """Return whether a stored transfer belongs to a two-phase commit step's transaction, by comparing transaction
+    hashes.
+    """
     preloaded_count = len(work.preloaded_rows)
     if stored_index < preloaded_count:
         low, high = work.preloaded_digest[stored_index, 0], work.preloaded_digest[stored_index, 1]
     else:
         storing_step = work.row_step[stored_index - preloaded_count]
         low, high = steps.steps[storing_step, STEP_DIGEST], steps.steps[storing_step, STEP_DIGEST + 1]
-    differs = (low ^ steps.steps[step_index, STEP_DIGEST]) | (high ^ steps.steps[step_index, STEP_DIGEST + 1])
-    return bool(differs == ZERO)
+    differing_bits = (low ^ steps.steps[step_index, STEP_DIGEST]) | (high ^ steps.steps[step_index, STEP_DIGEST + 1])
+    return bool(differing_bits == ZERO)
 
 
 @helper
 def matches_stored_leg(work: WorkArrays, steps: StepArrays, step_index: I64, record_index: I64) -> bool:
-    """Return whether a record matches the stored leg of the step's transaction in id, fields and groups."""
+    """Return whether a transfer in a two-phase commit step matches its stored version in id, fields and account groups.
+
+    The stored version must also belong to the step's transaction.
+    """
     stored_index, preloaded_count = find_stored_by_id(work, record_index), len(work.preloaded_rows)
     if stored_index < 0 or not belongs_to_transaction(work, steps, step_index, stored_index):
         return False
     low, high = read_stored_requested(work, stored_index)
-    differs = (work.requested[record_index, 0] ^ low) | (work.requested[record_index, 1] ^ high)
+    differing_bits = (work.requested[record_index, 0] ^ low) | (work.requested[record_index, 1] ^ high)
     stored_row = (
         work.preloaded_rows[stored_index]
         if stored_index < preloaded_count
@@ -71,9 +81,13 @@ def matches_stored_leg(work: WorkArrays, steps: StepArrays, step_index: I64, rec
     )
     for word in range(2, 15):
         if word < 6 or (word > 7 and word != 13):
-            differs |= stored_row[word] ^ work.batch[record_index, word]
-    differs |= (stored_row[LAST_WORD] ^ work.batch[record_index, LAST_WORD]) & (MASK_32 | (_LEG_MASK << LEG_SHIFT))
-    return bool(differs == ZERO and sides[0] == work.sides[record_index, 0] and sides[1] == work.sides[record_index, 1])
+            differing_bits |= stored_row[word] ^ work.batch[record_index, word]
+    differing_bits |= (stored_row[LAST_WORD] ^ work.batch[record_index, LAST_WORD]) & (
+        MASK_32 | (_LEG_MASK << LEG_SHIFT)
+    )
+    return bool(
+        differing_bits == ZERO and sides[0] == work.sides[record_index, 0] and sides[1] == work.sides[record_index, 1]
+    )
 
 
 @helper
@@ -88,9 +102,9 @@ def store_step_row(
     state: U8,
     keeps_returned: bool,
 ) -> None:
-    """Store a step's record as the journal row at `row_index`.
+    """Store one transfer of a two-phase commit step as the journal row at `row_index`.
 
-    `leg` is its number in the whole transaction. The amount returned from a reservation is cleared unless
+    `leg` is the transfer's number in the whole transaction. The amount returned from a reservation is cleared unless
     `keeps_returned` is set.
     """
     batch, step = work.batch, read_step_kind(steps.steps, step_index)
@@ -124,11 +138,14 @@ def store_step_row(
 
 @helper
 def flag_amount_difference(work: WorkArrays, steps: StepArrays, row_index: I64) -> None:
-    """Set `HAS_AMOUNT_DIFFERENCES` if a row moves a different amount than was requested, or returns an amount."""
-    differs = (work.batch[row_index, AMOUNT] ^ work.requested[row_index, 0]) | (
+    """Flag the batch (`HAS_AMOUNT_DIFFERENCES`) if a transfer's amounts must be stored in addition to its journal row.
+
+    That is the case if it moves a different amount than was requested, or frees part of a reservation.
+    """
+    differing_bits = (work.batch[row_index, AMOUNT] ^ work.requested[row_index, 0]) | (
         work.batch[row_index, AMOUNT + 1] ^ work.requested[row_index, 1]
     )
-    if differs | steps.returned[row_index, 0] | steps.returned[row_index, 1] != ZERO:
+    if differing_bits | steps.returned[row_index, 0] | steps.returned[row_index, 1] != ZERO:
         work.counts[HAS_AMOUNT_DIFFERENCES] = ONE
 
 
@@ -136,7 +153,10 @@ def flag_amount_difference(work: WorkArrays, steps: StepArrays, row_index: I64) 
 def write_changed_response(
     work: WorkArrays, steps: StepArrays, step_index: I64, row_index: I64, state: U8, reason: U64, leg: I64
 ) -> None:
-    """Write the response to a step that changed its transaction's state and was stored from `row_index` on."""
+    """Write the response to a two-phase commit step that changed its transaction's state.
+
+    The step's journal rows start at `row_index`.
+    """
     responses = steps.responses
     responses[step_index, 0] = np.uint64(state) | (reason << _SHIFT_16) | (np.uint64(leg) << SHIFT_32)
     responses[step_index, 1] = work.counts[FIRST_POSITION] + np.uint64(row_index)
@@ -149,7 +169,10 @@ def write_changed_response(
 
 @outlined
 def write_provisional_response(steps: StepArrays, step_index: I64, reason: U64, leg: I64, in_doubt: bool) -> None:
-    """Write the response to a step that stored nothing because a leg is in doubt or its bucket is underfunded."""
+    """Write the response to a two-phase commit step that stored nothing and can be retried.
+
+    Either one of its transfers depends on an undecided transaction, or a split account's local bucket is underfunded.
+    """
     responses = steps.responses
     for word in range(6):
         responses[step_index, word] = ZERO
@@ -161,7 +184,10 @@ def write_provisional_response(steps: StepArrays, step_index: I64, reason: U64, 
 
 @outlined
 def write_ignored_response(work: WorkArrays, steps: StepArrays, step_index: I64, existing_index: I64) -> None:
-    """Write the response to an ignored step, which points at the stored record `existing_index` unless that is -1."""
+    """Write the response to a two-phase commit step that was ignored, such as a duplicate.
+
+    The response holds the journal position of the stored transfer `existing_index`, unless that is -1.
+    """
     responses = steps.responses
     for word in range(6):
         responses[step_index, word] = ZERO
@@ -172,7 +198,7 @@ def write_ignored_response(work: WorkArrays, steps: StepArrays, step_index: I64,
 
 @helper
 def set_leg_state(work: WorkArrays, record_index: I64, state: U8) -> None:
-    """Set the transaction state on the stored record that first registered this leg's id."""
+    """Record a cross-group transaction's new state for one of its transfers, on the first journal row with that id."""
     stored_index, preloaded_count = find_stored_by_id(work, record_index), len(work.preloaded_rows)
     if stored_index >= preloaded_count:
         work.row_state[stored_index - preloaded_count] = state
@@ -182,8 +208,9 @@ def set_leg_state(work: WorkArrays, record_index: I64, state: U8) -> None:
 
 @outlined
 def set_all_leg_states(work: WorkArrays, steps: StepArrays, step_index: I64, row_count: I64, state: U8) -> None:
-    """Set the transaction state on all its stored legs, including other groups' legs, which a later leg may
-    refer to.
+    """Record a cross-group transaction's new state on all its transfers that this batch has loaded or written.
+
+    Transfers between other groups are included, because a later transfer may refer to them.
     """
     low, high = steps.steps[step_index, STEP_DIGEST], steps.steps[step_index, STEP_DIGEST + 1]
     for preloaded_index in range(len(work.preloaded_rows)):

@@ -78,9 +78,11 @@ from engine.core.records import AMOUNT, LAST_WORD
 def check_legs(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, is_coordinator: bool
 ) -> tuple[U64, I64]:
-    """Validate the legs of a new transaction, and return (the refusal or `ACCEPTED`, the refused leg's number).
+    """Validate the transfers (legs) of a new cross-group transaction in order, each against the effects of the earlier
+    ones.
 
-    Each accepted record's amount is replaced with the amount that it will move.
+    Returns the refusal reason or `ACCEPTED`, and the refused leg's number. Each accepted record's amount is replaced
+    with the amount that it will move.
     """
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
     coordinator, can_be_original = read_coordinator(steps.steps, step_index), work.counts[RULES_VERSION] >= RULES_2
@@ -122,11 +124,12 @@ def _check_expected_return(
     high: U64,
     is_coordinator: bool,
 ) -> U64:
-    """Check the amount that a leg returns from the reservation in row `target`, because later legs may spend it.
+    """Check how much a commit or release frees from its reservation, because later transfers of the transaction may
+    spend it.
 
-    A participant records the amount, but reports the leg as in doubt while another open transaction uses the
-    reservation. The coordinator aborts the transaction if less remains than the participant expected, which happens if
-    part of the reservation was committed in the meantime.
+    `target` is the reservation's table index. A participant records the amount, but reports the transfer as in doubt
+    while another open transaction uses the reservation. The coordinator aborts the transaction if less remains than the
+    participant expected, which happens if part of the reservation was committed in the meantime.
     """
     expected_low, expected_high = steps.returned[record_index, 0], steps.returned[record_index, 1]
     steps.returned[record_index, 0] = steps.returned[record_index, 1] = ZERO
@@ -152,9 +155,10 @@ def _check_expected_return(
 def _execute_tentatively(
     tables: LedgerTables, work: WorkArrays, record_index: I64, target: I64, coordinator: U64, can_be_original: bool
 ) -> None:
-    """Execute a leg with undo logging, so that later legs are validated against its effects.
+    """Execute one transfer of a transaction with undo logging, so that later transfers are validated against its
+    effects.
 
-    If `can_be_original` is set, later legs can also commit or release the reservation that this leg opens.
+    If `can_be_original` is set, later transfers can also commit or release the reservation that this transfer opens.
     """
     kind, debit, credit = (
         extract_kind(work.batch[record_index, LAST_WORD]),
@@ -200,7 +204,9 @@ def _execute_tentatively(
 
 @outlined
 def _settle_tentatively(tables: LedgerTables, work: WorkArrays, record_index: I64, target: I64) -> None:
-    """Tentatively commit or release the reservation in row `target`, as its coordinator would."""
+    """Commit or release the reservation at table index `target` as its coordinator would, with undo logging for
+    rollback.
+    """
     original, last_word, end_code = (
         find_original(tables, work, record_index),
         work.batch[record_index, LAST_WORD],

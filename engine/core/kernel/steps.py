@@ -1,4 +1,5 @@
-"""The kernel's main loop for STEPS records, which applies each step to its cross-group transaction.
+"""The kernel's main loop for STEPS log records, which applies each two-phase commit step to its cross-group
+transaction.
 
 `engine.core.cross_group.states` defines the allowed transitions. Any other step is ignored, and its response points at
 a stored row of the transaction. As in `engine.core.kernel.apply`, the batch is overwritten with the journal rows.
@@ -135,9 +136,9 @@ from engine.core.records import AMOUNT, DEBIT, EFFECTIVE_AT, FOLLOWED, ID, LAST_
 def is_valid_decision(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, step: U64, transaction_row: I64
 ) -> bool:
-    """Return whether a correct coordinator could have sent this COMMIT, HOLD or RELEASE step.
+    """Return whether a correct coordinator could have sent this two-phase commit decision (COMMIT, HOLD or RELEASE).
 
-    Each leg must match the stored leg, and its amount must not exceed the prepared or reserved amount.
+    Each transfer must match its stored version, and its amount must not exceed the prepared or reserved amount.
     """
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
     if np.int64(read_leg_count(steps.steps, step_index)) < leg_count:
@@ -153,13 +154,13 @@ def is_valid_decision(
             is_nonzero_release = (
                 kind == RELEASE and work.batch[record_index, AMOUNT] | work.batch[record_index, AMOUNT + 1] != ZERO
             )
-            differs = (
+            is_amount_different = (
                 work.batch[record_index, AMOUNT] != work.requested[record_index, 0]
                 or work.batch[record_index, AMOUNT + 1] != work.requested[record_index, 1]
             )
             if (
                 is_nonzero_release
-                or (needs_requested_amount and differs)
+                or (needs_requested_amount and is_amount_different)
                 or not _is_covered_by_reservation(tables, work, steps, step_index, record_index)
             ):
                 return False
@@ -189,7 +190,10 @@ def is_valid_decision(
 def _is_prepared_leg(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, record_index: I64, transaction_row: I64
 ) -> bool:
-    """Return whether a record matches the leg that was prepared, using the transaction's field hash if it has one."""
+    """Return whether a transfer in a coordinator's decision matches the transfer that this group prepared.
+
+    If the open transaction keeps a hash of the transfer's fields, only the hashes are compared.
+    """
     if tables.transactions[transaction_row, FIELD_HASH] == ZERO:
         return matches_stored_leg(work, steps, step_index, record_index)
     return bool(
@@ -202,9 +206,9 @@ def _is_prepared_leg(
 def _is_covered_by_reservation(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, record_index: I64
 ) -> bool:
-    """Return whether a leg's reservation covers the amounts that the leg posts and returns.
+    """Return whether a reservation covers the amount that a commit or release posts, plus the amount that it frees.
 
-    The reservation may also be an earlier leg of the same transaction, which is not open yet.
+    The reservation may also be an earlier transfer of the same transaction, which is not open yet.
     """
     returned_low, returned_high = steps.returned[record_index, 0], steps.returned[record_index, 1]
     low, high = add(work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1], returned_low, returned_high)
@@ -233,7 +237,7 @@ def _is_covered_by_reservation(
 
 @outlined
 def read_expected_return(work: WorkArrays, steps: StepArrays, record_index: I64) -> tuple[U64, U64]:
-    """Return the amount that a leg was expected to return from its reservation when it was prepared."""
+    """Return the amount that a commit or release was expected to free from its reservation when it was prepared."""
     stored_index, preloaded_count = find_stored_by_id(work, record_index), len(work.preloaded_rows)
     if stored_index < preloaded_count:
         return work.preloaded_expected_return[stored_index, 0], work.preloaded_expected_return[stored_index, 1]
@@ -255,9 +259,11 @@ def choose_first_refusal(
     reason: U64,
     failed_leg: I64,
 ) -> tuple[U64, I64]:
-    """Return the (reason, leg) that takes precedence: the participant's refusal in an ABORT, or the coordinator's own.
+    """Choose the refusal to report for an aborted transaction: the participant's, or the one that the coordinator
+    finds.
 
-    The step's records are about to be stored as refused from `row_index` on.
+    Returns the (reason, leg number) that takes precedence. The ABORT step's transfers are about to be stored as refused
+    from `row_index` on.
     """
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
     if work.counts[RULES_VERSION] < RULES_2 or _RANKS[reason] == 0:
@@ -277,7 +283,7 @@ def choose_first_refusal(
 
 @helper
 def _takes_precedence(own_refusal: U64, leg: I64, reason: U64, failed_leg: I64) -> bool:
-    """Return whether the coordinator's own refusal takes precedence.
+    """Return whether the coordinator's own reason to refuse a transaction takes precedence over the participant's.
 
     A provisional refusal never does, and neither does ACCOUNT_IN_ANOTHER_GROUP.
     """
@@ -300,7 +306,10 @@ _EXPIRE_KIND_BITS: Final = np.uint64(Kind.EXPIRE << 16)
 def apply_remote_expiry(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, row_index: I64
 ) -> I64:
-    """Apply an EXPIRE step by returning the amount that the coordinator returned. Return the next row index."""
+    """Expire a reservation as its coordinator group reported in an EXPIRE step, freeing the amount that the step gives.
+
+    Return the index of the next journal row.
+    """
     record_index = read_first_record(steps.steps, step_index)
     stored_index = find_stored_by_id(work, record_index)
     reservation_row = find_reservation(tables, work.batch[record_index, ID], work.batch[record_index, ID + 1])
@@ -356,8 +365,10 @@ def _is_valid_expiry(
     stored_index: I64,
     reservation_row: I64,
 ) -> bool:
-    """Return whether an EXPIRE step fits a reservation: open, remotely coordinated, of this transaction, and large
-    enough.
+    """Return whether a coordinator's report that a reservation expired can be applied in this group.
+
+    The reservation must be open, be coordinated by another group, belong to the step's transaction, and cover the
+    amount to free.
     """
     if tables.reservations[reservation_row, OPEN] != ONE or is_coordinated_here(tables, reservation_row):
         return False
@@ -376,7 +387,7 @@ _EFFECTIVE_OUTCOME_MAX: Final = np.uint64(9)
 _PROVISIONAL: Final = UNDERFUNDED_BIT | IN_DOUBT_BIT
 
 _LOOKUP_BLOCK_STEPS: Final = np.int64(64)
-"""The number of steps whose accounts and open transactions are looked up together.
+"""The number of two-phase commit steps whose accounts and open transactions are looked up together.
 
 The rows of this many steps stay in the L1 cache until they are used, whereas those of a whole log record would not.
 """
@@ -399,7 +410,11 @@ def _is_decision_step(step: U64) -> bool:
 def _apply_first_step(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, step: U64, row_index: I64
 ) -> I64:
-    """Validate a RESERVE or DECIDE step, store it as accepted or refused, and return the next row index."""
+    """Validate a new cross-group transaction, store it as accepted or refused, and return the index of the next journal
+    row.
+
+    The step is either a participant's prepare (RESERVE) or the coordinator's decision (DECIDE).
+    """
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
     existing_index = find_stored_by_id(work, first_record)
     if existing_index < 0:
@@ -437,9 +452,9 @@ def _apply_first_step(
 
 @helper
 def _fits_group_role(tables: LedgerTables, steps: StepArrays, step_index: I64, step: U64) -> bool:
-    """Return whether a step fits this group's role.
+    """Return whether a two-phase commit step fits this group's role in the transaction.
 
-    Only participants take RESERVE, and only the coordinator decides.
+    Only participants take RESERVE (prepare) steps, and only the coordinator decides.
     """
     return bool((read_coordinator(steps.steps, step_index) == tables.counters[GROUP]) == (step != STEP_RESERVE))
 
@@ -448,8 +463,9 @@ def _fits_group_role(tables: LedgerTables, steps: StepArrays, step_index: I64, s
 def _find_plan_mismatch(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, first_record: I64, leg_count: I64
 ) -> I64:
-    """Return the stored index of an original transfer whose groups differ from its leg's plan, or -1 if there
-    is none.
+    """Find a commit, release or reversal that was routed to different groups than its original transfer was.
+
+    Returns the index of that original among the preloaded and newly written journal rows, or -1 if there is none.
     """
     for record_index in range(first_record, first_record + leg_count):
         if extract_kind(work.batch[record_index, LAST_WORD]) > RESERVE:
@@ -482,7 +498,10 @@ def _has_same_plan(
 def _accept_transaction(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, step: U64, row_index: I64
 ) -> I64:
-    """Store an accepted RESERVE or DECIDE step, prepare or execute its legs, and return the next row index."""
+    """Store an accepted cross-group transaction, and return the index of the next journal row.
+
+    A participant (RESERVE step) then reserves the funds. The coordinator (DECIDE step) executes the transfers.
+    """
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
     is_coordinator, has_reserve_leg = step == STEP_DECIDE, False
     for leg in range(leg_count):
@@ -525,7 +544,9 @@ def _prepare_transaction(
     row_index: I64,
     leg_count: I64,
 ) -> None:
-    """Reserve the funds of an accepted RESERVE step, and add its transaction to the open transactions."""
+    """Reserve the funds for a cross-group transaction that this participant accepted, and add it to the open
+    transactions.
+    """
     low = high = packed_accounts = field_hash = ZERO
     if leg_count == 1:
         low, high = work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1]
@@ -576,22 +597,30 @@ def _execute_decided_leg(
     step_index: I64,
     since_ns: U64,
 ) -> None:
-    """Execute a decided leg, and update its original's stored record if the leg ended or reversed it."""
+    """Execute one transfer of a decided cross-group transaction.
+
+    If the transfer ends a reservation or reverses a transfer, that is also recorded for the original.
+    """
     coordinator = read_coordinator(steps.steps, step_index)
     kind = extract_kind(work.batch[row_index, LAST_WORD])
     if kind == REVERSE:
         save_reversal_origin(
             tables, work, record_index, row_index, _find_row_original(tables, work, record_index, row_index)
         )
-    ended, end_code = execute_leg(tables, work, steps, record_index, row_index, coordinator, since_ns)
+    has_ended, end_code = execute_leg(tables, work, steps, record_index, row_index, coordinator, since_ns)
     flag_amount_difference(work, steps, row_index)
     if kind > RESERVE:
-        _update_original(tables, work, record_index, row_index, ended, end_code, coordinator == tables.counters[GROUP])
+        _update_original(
+            tables, work, record_index, row_index, has_ended, end_code, coordinator == tables.counters[GROUP]
+        )
 
 
 @outlined
 def _find_row_original(tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64) -> I64:
-    """Return the stored index of a journal row's original transfer, or -1 if it is not stored."""
+    """Find the transfer that a new journal row commits, releases or reverses, or return -1 if it is not stored.
+
+    The returned index counts the preloaded journal rows first, and then the rows that this batch has written.
+    """
     stored_index, low, high = (
         work.original_row[record_index],
         work.batch[row_index, FOLLOWED],
@@ -634,7 +663,9 @@ def _refuse_transaction(
     reason: U64,
     failed_leg: I64,
 ) -> I64:
-    """Store all legs of a transaction as refused, which is permanent for their ids. Return the next row index."""
+    """Store all transfers of a cross-group transaction as permanently refused, and return the index of the next journal
+    row.
+    """
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
     for leg in range(leg_count):
         record_index = first_record + leg
@@ -659,10 +690,10 @@ def _refuse_transaction(
 
 @outlined
 def _apply_abort(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, row_index: I64) -> I64:
-    """Apply an ABORT step, which stores a tombstone for an unknown transaction. Return the next row index.
+    """Abort a cross-group transaction that this group has not seen, by storing a tombstone for it.
 
     The coordinator thereby refuses the transaction. A participant records that refusal, so that the ids stay refused
-    there.
+    there. Returns the index of the next journal row.
     """
     existing_index = find_stored_by_id(work, read_first_record(steps.steps, step_index))
     failed_leg = read_step_leg(steps.steps, step_index)
@@ -686,7 +717,7 @@ def _apply_abort(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step
 def _apply_decision(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, step: U64, row_index: I64
 ) -> I64:
-    """Apply the coordinator's decision to a prepared transaction, and return the next row index."""
+    """Apply the coordinator's decision to a prepared transaction, and return the index of the next journal row."""
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
     transaction_row = _find_step_transaction(tables, work, steps, step_index, first_record)
     if transaction_row < 0 or not has_same_digest(tables, transaction_row, steps.steps, step_index):
@@ -769,7 +800,11 @@ def _apply_decision(
 def _find_step_transaction(
     tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, first_record: I64
 ) -> I64:
-    """Return the row of a step's open transaction, or -1. The earlier lookup is reused if it is still valid."""
+    """Return the table index of the prepared transaction that a two-phase commit step refers to, or -1 if there is
+    none.
+
+    An earlier lookup is reused if it is still valid.
+    """
     transaction_row = work.stored_indices[first_record]
     if transaction_row >= 0 and has_transaction_id(tables, transaction_row, steps.steps, step_index):
         return transaction_row
@@ -786,7 +821,9 @@ def _find_new_transits(tables: LedgerTables, work: WorkArrays, first_record: I64
 
 @helper
 def _free_single_leg(tables: LedgerTables, work: WorkArrays, first_record: I64, transaction_row: I64) -> None:
-    """Free the amount that a single-leg transaction prepared, using the account rows saved with the transaction."""
+    """Free the funds reserved for a prepared one-transfer transaction, on the accounts recorded when it was
+    prepared.
+    """
     packed_accounts, kind = (
         tables.transactions[transaction_row, ACCOUNTS],
         extract_kind(work.batch[first_record, LAST_WORD]),
@@ -809,9 +846,10 @@ def _free_single_leg(tables: LedgerTables, work: WorkArrays, first_record: I64, 
 
 @entry((TABLES_TYPE, WORK_TYPE, STEPS_TYPE))
 def scan_steps(tables: LedgerTables, work: WorkArrays, steps: StepArrays) -> tuple[I64, I64, I64]:
-    """Look up the transit accounts of all records, and return upper bounds on the rows that the steps will create.
+    """Scan a log record of two-phase commit steps, and return how much room the in-memory tables need for it.
 
-    The bounds are for transit accounts, reservations and open transactions.
+    The result holds upper bounds on the new transit accounts, reservations and open transactions. The scan also looks
+    up the transfers' transit accounts.
     """
     transits_max = reservations_max = transactions_max = np.int64(0)
     for step_index in range(len(steps.steps)):
@@ -841,7 +879,9 @@ def scan_steps(tables: LedgerTables, work: WorkArrays, steps: StepArrays) -> tup
 
 @helper
 def _prefetch_slots(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64) -> None:
-    """Hash a step's ids, and prefetch the hash table slots of its ids, accounts and transaction."""
+    """Hash the transfer ids of a two-phase commit step, and prefetch the hash table slots that applying it will
+    read.
+    """
     step, first_record = read_step_kind(steps.steps, step_index), read_first_record(steps.steps, step_index)
     for record_index in range(first_record, first_record + read_record_count(steps.steps, step_index)):
         work.hashes[record_index] = hash_id_at(tables, work.batch, record_index, ID)
@@ -855,7 +895,10 @@ def _prefetch_slots(tables: LedgerTables, work: WorkArrays, steps: StepArrays, s
 
 @helper
 def _prefetch_rows(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64) -> None:
-    """Prefetch a step's account rows or its open transaction's row, after their slots were prefetched."""
+    """Prefetch into the CPU cache the accounts or the open transaction that a two-phase commit step will use.
+
+    Call this after their hash table slots have been prefetched.
+    """
     step, first_record = read_step_kind(steps.steps, step_index), read_first_record(steps.steps, step_index)
     if _is_decision_step(step):
         transaction_hash = hash_id_at(tables, steps.steps, step_index, ID)
@@ -873,9 +916,9 @@ def _prefetch_rows(tables: LedgerTables, work: WorkArrays, steps: StepArrays, st
 
 @helper
 def _look_up_step(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64) -> None:
-    """Find a step's account rows.
+    """Look up the accounts of a two-phase commit step's transfers in the account table.
 
-    For a decision, find its open transaction and prefetch that transaction's accounts.
+    For a coordinator's decision, look up the prepared transaction instead, and prefetch its accounts.
     """
     step, first_record = read_step_kind(steps.steps, step_index), read_first_record(steps.steps, step_index)
     if _is_validating_step(step):
@@ -909,7 +952,10 @@ def _apply_step(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_
 
 @entry((TABLES_TYPE, WORK_TYPE, STEPS_TYPE))
 def apply_step_batch(tables: LedgerTables, work: WorkArrays, steps: StepArrays) -> I64:
-    """Apply the steps in place, and return the number of the batch's leading rows that are now journal rows."""
+    """Apply the two-phase commit steps of a log record, and return the number of journal rows that they produced.
+
+    The journal rows overwrite the start of the batch.
+    """
     row_index, step_count = np.int64(0), np.int64(len(steps.steps))
     for start in range(np.int64(0), step_count, _LOOKUP_BLOCK_STEPS):
         end = min(start + _LOOKUP_BLOCK_STEPS, step_count)

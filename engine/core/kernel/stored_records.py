@@ -69,43 +69,47 @@ UPDATE_ACCOUNT: Final = np.uint64(Kind.UPDATE_ACCOUNT)
 
 @helper
 def extract_kind(last_word: U64) -> U64:
-    """Extract the kind from a record's last word."""
+    """Extract a record's operation type (`Kind`) from the final 64-bit word of its 128-byte row."""
     return (last_word >> KIND_SHIFT) & _MASK_8
 
 
 @helper
 def extract_flag_bits(last_word: U64) -> U64:
-    """Extract the flags from a record's last word."""
+    """Extract a record's flags from the final 64-bit word of its 128-byte row."""
     return (last_word >> FLAGS_SHIFT) & _MASK_8
 
 
 @helper
 def is_exempt(last_word: U64) -> bool:
-    """Return whether a transfer's last word has the LIMIT_EXEMPT flag."""
+    """Return whether a transfer is exempt from velocity limits, given the 64-bit word of its row that holds the
+    flags.
+    """
     return bool(last_word & LIMIT_EXEMPT_BIT != ZERO)
 
 
 @helper
 def is_payment(last_word: U64) -> bool:
-    """Return whether velocity limits check and count the transfer with this last word."""
+    """Return whether velocity limits apply to a transfer, given the 64-bit word of its row that holds its kind and
+    flags.
+    """
     return bool(extract_kind(last_word) <= RESERVE and not is_exempt(last_word))
 
 
 @helper
 def extract_outcome(last_word: U64) -> U64:
-    """Extract the outcome from a stored record's last word."""
+    """Extract a stored record's outcome code from the final 64-bit word of its 128-byte row."""
     return (last_word >> OUTCOME_SHIFT) & MASK_16
 
 
 @helper
 def extract_leg(last_word: U64) -> U64:
-    """Extract the leg number from a stored record's last word."""
+    """Extract a stored transfer's index within its linked chain from the final 64-bit word of its 128-byte row."""
     return (last_word >> LEG_SHIFT) & _LEG_MASK
 
 
 @helper
 def read_stored_last_word(work: WorkArrays, stored_index: I64) -> U64:
-    """Return the last word of a stored record, which holds its kind, flags, outcome and leg."""
+    """Return the final 64-bit word of a stored record's row, which packs its kind, flags, outcome and leg number."""
     preloaded_count = len(work.preloaded_rows)
     return (
         work.preloaded_rows[stored_index, LAST_WORD]
@@ -143,7 +147,10 @@ def read_stored_requested(work: WorkArrays, stored_index: I64) -> tuple[U64, U64
 
 @helper
 def is_last_leg(work: WorkArrays, stored_index: I64, row_count: I64) -> bool:
-    """Return whether a stored record is the last leg of its chain. `row_count` is the number of rows stored so far."""
+    """Return whether a stored transfer is the last of its linked chain.
+
+    `row_count` is the number of journal rows that the batch has written so far.
+    """
     preloaded_count = len(work.preloaded_rows)
     if stored_index < preloaded_count:
         return bool(work.preloaded_is_last_leg[stored_index])
@@ -153,7 +160,10 @@ def is_last_leg(work: WorkArrays, stored_index: I64, row_count: I64) -> bool:
 
 @helper
 def find_in_batch(work: WorkArrays, id_hash: U64, low: U64, high: U64) -> I64:
-    """Return the stored index of the row that this batch has stored under an id, or -1 if there is none."""
+    """Find the journal row that the current batch has already written for an id, or return -1 if there is none.
+
+    The returned index is offset by the number of preloaded journal rows.
+    """
     mask = np.uint64(len(work.id_slots) - 1)
     slot = id_hash & mask
     while work.id_slots[slot] != 0:
@@ -166,7 +176,10 @@ def find_in_batch(work: WorkArrays, id_hash: U64, low: U64, high: U64) -> I64:
 
 @helper
 def add_to_id_table(work: WorkArrays, id_hash: U64, row_index: I64) -> None:
-    """Add a journal row to the batch's id table. If the id is already there, lookups keep finding the earlier row."""
+    """Add a new journal row to the hash table of ids written by this batch.
+
+    If the id is already there, lookups keep finding the earlier row.
+    """
     mask = np.uint64(len(work.id_slots) - 1)
     slot = id_hash & mask
     while work.id_slots[slot] != 0:
@@ -178,7 +191,10 @@ def add_to_id_table(work: WorkArrays, id_hash: U64, row_index: I64) -> None:
 def write_result(
     work: WorkArrays, record_index: I64, position: U64, timestamp_ns: U64, outcome: U64, group: U64
 ) -> None:
-    """Write a record's result. Bits 16 and up of `outcome` hold the result flags."""
+    """Write the result that the caller receives for one transfer or account command.
+
+    Bits 16 and up of `outcome` hold the result flags.
+    """
     work.results[record_index, 0] = position
     work.results[record_index, 1] = timestamp_ns
     work.results[record_index, 2] = outcome | (group << SHIFT_32)
@@ -211,7 +227,10 @@ def write_redirect_result(work: WorkArrays, record_index: I64, coordinator: I64)
 
 @helper
 def remove_from_id_table(work: WorkArrays, id_hash: U64, row_index: I64) -> None:
-    """Remove the most recently added row from the batch's id table. Removing an older row would break probing."""
+    """Remove the most recently added journal row from the hash table of ids written by this batch.
+
+    Removing an older row would break linear probing.
+    """
     mask = np.uint64(len(work.id_slots) - 1)
     slot = id_hash & mask
     while work.id_slots[slot] != np.uint32(row_index + 1):
@@ -223,7 +242,11 @@ def remove_from_id_table(work: WorkArrays, id_hash: U64, row_index: I64) -> None
 def write_provisional_result(
     work: WorkArrays, record_index: I64, leg: I64, reason: U64, in_doubt: bool, group: U64
 ) -> None:
-    """Write an IN_DOUBT or SHORT result with the failing leg's number and its reason. Nothing is stored."""
+    """Write a result that reports a transfer as not stored and retryable, with the failing leg's number and its reason.
+
+    The result is flagged IN_DOUBT if it depends on an undecided cross-group transaction, or SHORT if a split account's
+    local bucket is underfunded.
+    """
     write_result(
         work,
         record_index,
@@ -271,7 +294,9 @@ def set_moved_amount(work: WorkArrays, row_index: I64, low: U64, high: U64) -> N
 
 @outlined
 def rewrite_as_refused(work: WorkArrays, record_index: I64, row_index: I64, outcome: U64, group: U64) -> None:
-    """Rewrite a stored journal row and its result as a refusal, after its chain was rolled back."""
+    """Rewrite a transfer's new journal row and result as a refusal, after its chain of linked transfers was rolled
+    back.
+    """
     work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1] = (
         work.requested[row_index, 0],
         work.requested[row_index, 1],
@@ -284,11 +309,11 @@ def rewrite_as_refused(work: WorkArrays, record_index: I64, row_index: I64, outc
 
 @outlined
 def find_id_conflict(work: WorkArrays, record_index: I64, stored_index: I64) -> U64:
-    """Compare a record with the stored record of the same id, and return the first conflict outcome, or 0 if they
-    match.
+    """Compare a request with the stored record that has the same id, and return an outcome naming the first differing
+    field.
 
-    Fields are compared in the order of the model's `CONFLICT_FIELDS`. The only property of the chain compared here is
-    the LINKED flag.
+    Returns 0 if they match. Fields are compared in the order of the model's `CONFLICT_FIELDS`. The only property of the
+    chain compared here is the LINKED flag.
     """
     record, preloaded_count = work.batch[record_index], len(work.preloaded_rows)
     stored_record = (

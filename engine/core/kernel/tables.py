@@ -76,7 +76,7 @@ The row must be within the array. Only compiled code can call this.
 
 @helper
 def prefetch_row(rows: Words, row: I64) -> None:
-    """Prefetch both cache lines of a row of sixteen words."""
+    """Prefetch both CPU cache lines of a 128-byte table row."""
     prefetch(rows, row, 0)
     prefetch(rows, row, 8)
 
@@ -98,9 +98,10 @@ def prefetch_slot(slots: npt.NDArray[Any], id_hash: U64) -> None:
 
 @helper
 def prefetch_matching_id(slots: U64Array, rows: Words, id_hash: U64) -> I64:
-    """Prefetch the id of the first row whose fingerprint matches a hash, and return that row, or -1 if there is none.
+    """Prefetch into the CPU cache the id field of the table row that a hash table lookup will probably find.
 
-    Call this some time after `prefetch_slot`.
+    Returns the index of the first row whose fingerprint (upper 32 hash bits) matches, or -1 if there is none. Call this
+    some time after `prefetch_slot`.
     """
     mask = np.uint64(len(slots) - 1)
     slot = id_hash & mask
@@ -115,7 +116,10 @@ def prefetch_matching_id(slots: U64Array, rows: Words, id_hash: U64) -> I64:
 
 @helper
 def prefetch_matching_row(slots: U64Array, rows: Words, id_hash: U64) -> I64:
-    """Prefetch the whole first row whose fingerprint matches a hash, and return that row, or -1 if there is none."""
+    """Prefetch into the CPU cache the whole table row that a hash table lookup will probably find.
+
+    Returns the index of the first row whose fingerprint (upper 32 hash bits) matches, or -1 if there is none.
+    """
     row = prefetch_matching_id(slots, rows, id_hash)
     if row >= 0:
         prefetch(rows, row, 8)
@@ -124,7 +128,9 @@ def prefetch_matching_row(slots: U64Array, rows: Words, id_hash: U64) -> I64:
 
 @helper
 def prefetch_next_entry(slots: U64Array, rows: Words, id_hash: U64) -> None:
-    """Prefetch the id in the slot after a hash's first slot, which `delete_entry` reads first."""
+    """Prefetch the id of the hash table entry that follows a hash's home slot, because deleting an entry reads it
+    first.
+    """
     entry = slots[(id_hash + ONE) & np.uint64(len(slots) - 1)]
     if entry != ZERO:
         prefetch(rows, np.int64((entry & _ROW_MASK) - ONE), 0)
@@ -132,14 +138,17 @@ def prefetch_next_entry(slots: U64Array, rows: Words, id_hash: U64) -> None:
 
 @helper
 def hash_id_at(tables: LedgerTables, rows: Words, row: I64, word: int) -> U64:
-    """Return the hash of the id that starts at `word` of a row."""
+    """Return the seeded hash of a 16-byte id field in a row. `word` is the field's offset in 64-bit words."""
     words = rows[row]
     return hash_id(words[word], words[word + 1], tables.counters[HASH_SEED])
 
 
 @helper
 def find_hashed(slots: U64Array, rows: Words, id_hash: U64, low: U64, high: U64) -> I64:
-    """Return the row that has the id (low, high), or -1 if there is none. `id_hash` is the id's hash."""
+    """Look up the 128-bit id (low, high) in a hash table, and return its row's index, or -1.
+
+    `id_hash` is the id's hash.
+    """
     mask = np.uint64(len(slots) - 1)
     slot = id_hash & mask
     while slots[slot] != ZERO:
@@ -186,17 +195,17 @@ def delete_entry(slots: U64Array, rows: Words, row: I64, seed: U64) -> None:
 
 @helper
 def _is_placed_here(tables: LedgerTables, id_hash: U64, low: U64, high: U64) -> bool:
-    """Return whether the slot map assigns an account to this group, given the hash of its id."""
+    """Return whether an account's placement slot belongs to this group, given the hash of its id."""
     seed, version = tables.counters[HASH_SEED], tables.counters[PLACEMENT_HASH]
     return bool(version == ZERO or tables.slot_is_ours[slot_from_hash(id_hash, low, high, seed, version)])
 
 
 @helper
 def find_account(tables: LedgerTables, low: U64, high: U64) -> I64:
-    """Return the row of an account that a caller names, or `ACCOUNT_NOT_FOUND` or `ACCOUNT_REMOTE`.
+    """Return the table index of an account that a caller names, or `ACCOUNT_NOT_FOUND` or `ACCOUNT_REMOTE`.
 
-    The slot map decides whether an account is remote, even if its row is still here. Buckets are the exception, because
-    every group has one. Internal accounts are never found.
+    The account's placement slot decides whether another group owns it, even if its row is still here. Split accounts
+    are the exception, because every group has a bucket of them. Internal accounts are never found.
     """
     id_hash = hash_id(low, high, tables.counters[HASH_SEED])
     if low == ALL_ONES:
@@ -215,20 +224,28 @@ def _find_bucket(tables: LedgerTables, id_hash: U64, low: U64, high: U64) -> I64
 
 @helper
 def is_home_group(tables: LedgerTables, low: U64, high: U64) -> bool:
-    """Return whether the slot map assigns an account to this group."""
+    """Return whether this group is an account's home group, which owns the placement slot that the account id hashes
+    to.
+    """
     return _is_placed_here(tables, hash_id(low, high, tables.counters[HASH_SEED]), low, high)
 
 
 @helper
 def find_home_account(tables: LedgerTables, low: U64, high: U64) -> I64:
-    """Look up an account as `find_account` does, but treat a bucket outside its home group as `ACCOUNT_REMOTE`."""
+    """Return an account's table index as `find_account` does, but only if this group is the account's home group.
+
+    A local bucket of a split account whose home is another group gives `ACCOUNT_REMOTE`.
+    """
     row = find_account(tables, low, high)
     return row if row < 0 or is_home_group(tables, low, high) else ACCOUNT_REMOTE
 
 
 @helper
 def find_account_anywhere(tables: LedgerTables, low: U64, high: U64) -> I64:
-    """Return an account's row regardless of the slot map, or `ACCOUNT_NOT_FOUND`. Internal accounts are included."""
+    """Return an account's table index without checking which group owns it, or `ACCOUNT_NOT_FOUND`.
+
+    Internal accounts are included.
+    """
     id_hash = hash_id(low, high, tables.counters[HASH_SEED])
     return find_hashed(tables.account_slots, tables.accounts, id_hash, low, high)
 
@@ -249,7 +266,9 @@ def index_accounts(slots: U64Array, rows: Words, row_count: I64, seed: U64) -> N
 
 @entry((U64_TYPE, WORDS_TYPE, I64_NUMBER, U64_NUMBER))
 def index_reservations(slots: U64Array, rows: Words, row_count: I64, seed: U64) -> None:
-    """Add the open rows among the first `row_count` reservation or transaction rows to an empty hash table."""
+    """Index the open reservations, or open transactions, among a table's first `row_count` rows in an empty
+    hash table.
+    """
     for row in range(row_count):
         if rows[row, _OPEN_WORD] != ZERO:
             insert_entry(slots, hash_id(rows[row, ID], rows[row, ID + 1], seed), np.int64(row))
@@ -257,7 +276,10 @@ def index_reservations(slots: U64Array, rows: Words, row_count: I64, seed: U64) 
 
 @entry((U64_TYPE, WORDS_TYPE, WORDS_TYPE, U64_NUMBER, I64_TYPE))
 def find_rows(slots: U64Array, rows: Words, ids: Words, seed: U64, found_rows: npt.NDArray[np.int64]) -> None:
-    """Write the row of each id, shape (n, 2), to `found_rows`, shape (n,). An unknown id gets -1."""
+    """Look up `n` ids, shape (n, 2), in a hash table, and write their row indices to `found_rows`.
+
+    An unknown id gets -1.
+    """
     for start in range(0, len(ids), _LOOKUP_BLOCK_IDS):
         end = min(start + _LOOKUP_BLOCK_IDS, len(ids))
         for id_index in range(start, end):
@@ -271,6 +293,9 @@ def find_rows(slots: U64Array, rows: Words, ids: Words, seed: U64, found_rows: n
 
 @entry((TABLES_TYPE, WORDS_TYPE, I64_TYPE))
 def find_local_accounts(tables: LedgerTables, ids: Words, found_rows: npt.NDArray[np.int64]) -> None:
-    """Write the result of `find_account` for each id, shape (n, 2), to `found_rows`, shape (n,)."""
+    """Look up `n` account ids, shape (n, 2), and write their account table indices to `found_rows`, shape (n,).
+
+    As in `find_account`, an id may also get `ACCOUNT_NOT_FOUND` or `ACCOUNT_REMOTE`.
+    """
     for id_index in range(len(ids)):
         found_rows[id_index] = find_account(tables, ids[id_index, 0], ids[id_index, 1])

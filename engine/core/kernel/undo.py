@@ -1,4 +1,7 @@
-"""The undo log with which a chain is rolled back. Old values are saved before each change and restored in reverse."""
+"""The undo log that rolls back a chain of linked transfers.
+
+Old values are saved before each change and restored in reverse.
+"""
 
 from typing import Final
 
@@ -33,7 +36,7 @@ def _append_entry(work: WorkArrays, entry_kind: U64, target: I64) -> U64:
 
 @helper
 def save_accounts(tables: LedgerTables, work: WorkArrays, debit: I64, credit: I64) -> None:
-    """Save a leg's two accounts and their velocity limit rows in the undo log. Call this before changing them."""
+    """Save a transfer's two accounts and their velocity limit usage in the undo log. Call this before changing them."""
     _save_account(tables, work, debit)
     _save_account(tables, work, credit)
     if has_velocity_rows(tables.accounts, debit, credit):
@@ -52,7 +55,10 @@ def _save_velocity_rows(tables: LedgerTables, work: WorkArrays, debit: I64, cred
 
 @outlined
 def _save_account(tables: LedgerTables, work: WorkArrays, account_row: I64) -> None:
-    """Save an account's counters in the undo log, and for a bucket also its total of returned amounts."""
+    """Save an account's posted and reserved totals in the undo log.
+
+    For a bucket of a split account, also save its running total of reserved amounts that were returned.
+    """
     undo_index = _append_entry(work, _ACCOUNT, account_row)
     for word in range(8):
         work.undo[undo_index, word + 2] = tables.accounts[account_row, word + 2]
@@ -92,7 +98,7 @@ def log_reservation_ended(tables: LedgerTables, work: WorkArrays, reservation_ro
 
 @outlined
 def save_reversed_total(work: WorkArrays, stored_index: I64) -> None:
-    """Save a stored transfer's reversed total in the undo log. Call this before increasing the total."""
+    """Save in the undo log how much of a transfer has been reversed so far. Call this before increasing that total."""
     undo_index, preloaded_count = _append_entry(work, _REVERSED, stored_index), len(work.preloaded_rows)
     for word in range(2):
         if stored_index < preloaded_count:
@@ -134,7 +140,9 @@ def roll_back(tables: LedgerTables, work: WorkArrays) -> None:
 
 @outlined
 def _restore_stored_record(work: WorkArrays, undo_index: U64, entry_kind: U64, target: I64) -> None:
-    """Restore the end code or the reversed total of a stored record from an undo log entry."""
+    """Undo the marking of a reservation as ended, or an increase of a transfer's reversed total, from an undo log
+    entry.
+    """
     preloaded_count = len(work.preloaded_rows)
     if entry_kind == _ENDED:
         if target < preloaded_count:

@@ -21,12 +21,17 @@ class CutoverModel(StepModel):
     """The complete reference model of one group, which also applies resharding cutovers."""
 
     def __init__(self, group: int, *, future_groups: tuple[int, ...] = (), **bounds: int) -> None:
-        """Create an empty group. `future_groups` lists the groups that it becomes at later cutovers."""
+        """Create the model of an empty group.
+
+        `future_groups` lists the group numbers that it takes at later resharding cutovers.
+        """
         super().__init__(group, **bounds)
         self.future_groups, self._local_rows_group = future_groups, group
 
     def can_apply_cutover(self, cutover: SlotCutover) -> bool:
-        """Return whether no cross-group transaction is open, and no account that would move is split."""
+        """Return whether a resharding cutover can be applied now: no cross-group transaction is open, and no moving
+        account is split.
+        """
         if any(transaction_state.state is State.RESERVED for transaction_state in self.states.values()):
             return False
         return self.group != cutover.source or not any(
@@ -34,9 +39,11 @@ class CutoverModel(StepModel):
         )
 
     def apply_slot_cutover(self, cutover: SlotCutover) -> None:
-        """Apply a cutover as the source group, as the new group or as an uninvolved group."""
+        """Apply a resharding cutover as the group that gives up accounts, the new group that gets them, or an
+        uninvolved group.
+        """
         self._local_rows_group = cutover.source if self.group == cutover.source else self.group
-        moved = {account_id for account_id in self.accounts if self._is_moved(account_id, cutover)}
+        moved_account_ids = {account_id for account_id in self.accounts if self._is_moved(account_id, cutover)}
         reservations = [
             reservation
             for reservation in self.history.values()
@@ -44,7 +51,10 @@ class CutoverModel(StepModel):
         ]
         for reservation in reservations:
             self._adjust_reserved(reservation, -1)
-        is_source, ledgers = self.group == cutover.source, {self.accounts[account_id].ledger for account_id in moved}
+        is_source, ledgers = (
+            self.group == cutover.source,
+            {self.accounts[account_id].ledger for account_id in moved_account_ids},
+        )
         if not is_source:
             ledgers = {
                 reservation.event.ledger
@@ -60,7 +70,7 @@ class CutoverModel(StepModel):
             self.group, self.future_groups = cutover.group, self.future_groups[1:]
         self._remap_old_transfers(cutover)
         if is_source:
-            self._book_on_transit(transits, moved, is_new_group)
+            self._book_on_transit(transits, moved_account_ids, is_new_group)
         for reservation in reservations:
             if (
                 reservation.accounts is None
@@ -81,7 +91,7 @@ class CutoverModel(StepModel):
             )
 
     def _is_moved(self, account_id: bytes, cutover: SlotCutover) -> bool:
-        """Return whether an account is on a slot that the cutover moves."""
+        """Return whether a resharding cutover moves an account to the new group."""
         if self.settings is None or is_internal_account(account_id):
             return False
         slot = compute_account_slot(account_id, self.settings.hash_seed, self.settings.placement_hash)
@@ -95,7 +105,9 @@ class CutoverModel(StepModel):
             credit.credits.reserved += sign * reservation.remaining
 
     def _book_on_transit(self, transits: dict[int, bytes], moved: set[bytes], is_new_group: bool) -> None:
-        """Book the balances that this group does not keep on the transit accounts, and zero their accounts."""
+        """Zero the accounts that this group does not keep after resharding, and offset their balances on transit
+        accounts.
+        """
         for ledger, transit in transits.items():
             moved_accounts = [
                 self.accounts[account_id] for account_id in moved if self.accounts[account_id].ledger == ledger
@@ -119,18 +131,22 @@ class CutoverModel(StepModel):
                     account.overdraft, account.version = 0, 0
 
     def _recreate_share_accounts(self) -> None:
-        """Create a new share account for each bucket, because a share account's id contains its group's number."""
+        """Give each bucket of a split account a new internal share account, after resharding has changed the group
+        number.
+
+        This is necessary because a share account's id contains its group's number.
+        """
         for account in self.accounts.values():
             if account.flags & AccountFlag.SHARE:
                 account.returned_total = 0
         for account_id, head in [item for item in self.accounts.items() if item[1].is_head]:
             head.overdraft = 0  # Only an account's home group keeps its overdraft limit.
             share = build_share_id(self.group, len(self.accounts))
-            created = StoredRecord(
+            creation_record = StoredRecord(
                 Event(id=share), Outcome.BUCKET_MADE, self.next_position, self.time, RecordedChain(), 0
             )
             flags = head.flags & LIMIT_FLAGS | AccountFlag.SHARE
-            self.accounts[share] = ModelAccount(head.ledger, head.code, flags, 0, created, partner=account_id)
+            self.accounts[share] = ModelAccount(head.ledger, head.code, flags, 0, creation_record, partner=account_id)
             head.partner = share
 
     # ---- Transfers from before the cutover ----
@@ -156,9 +172,9 @@ class CutoverModel(StepModel):
         )
 
     def _remap_old_transfers(self, cutover: SlotCutover) -> None:
-        """Rewrite the placement of all old transfers as if the new group had always existed.
+        """Update the groups recorded for the accounts of past transfers, as if the new group had always existed.
 
-        Coordinators stay the same.
+        Each transfer keeps its coordinator.
         """
         chains = {
             id(record.chain): record.chain
@@ -192,7 +208,9 @@ class CutoverModel(StepModel):
     def _build_transaction_state(
         self, legs: list[StoredRecord], sides: list[LegGroups], coordinator: int, old_state: TransactionState | None
     ) -> TransactionState:
-        """Return the transaction state of an old chain under its new placement."""
+        """Return the cross-group transaction state of a past chain of transfers, with its accounts' groups updated by
+        resharding.
+        """
         if old_state is not None:
             chain = build_transaction(
                 old_state.transaction.rows, TransactionPlan(tuple(sides), old_state.transaction.coordinator)

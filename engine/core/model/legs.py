@@ -1,4 +1,6 @@
-"""The reference model of one group's legs of a cross-group transaction: validating, preparing and executing them."""
+"""The reference model of how one group validates, prepares and executes the transfers (legs) of a cross-group
+transaction.
+"""
 
 import heapq
 from collections.abc import Iterable, Iterator
@@ -38,7 +40,9 @@ AccountPair = tuple[bytes, bytes]
 
 
 class AmountRole(Enum):
-    """A group's role in determining the amount of a leg."""
+    """A group's role in determining the amount of a cross-group transfer, such as a balancing transfer or a full
+    reversal.
+    """
 
     GIVEN = "the group moves the requested amount, or the amount that the other groups prepared"
     SECURES = "another group determines the amount, so this group prepares as much as it can"
@@ -46,7 +50,7 @@ class AmountRole(Enum):
 
 
 class StepLeg(NamedTuple):
-    """One leg of a cross-group transaction, as carried by a step."""
+    """One transfer (leg) of a cross-group transaction, as carried by a two-phase commit step."""
 
     event: Event
     """The transfer as the caller sent it."""
@@ -54,7 +58,7 @@ class StepLeg(NamedTuple):
     number: int
     amount: int
     returned: int = 0
-    """The amount that the leg returns from the reservation that it commits or releases."""
+    """The unused amount that this transfer frees from the reservation that it commits or releases."""
 
 
 def build_transit_id(other_group: int, ledger: int) -> bytes:
@@ -63,7 +67,11 @@ def build_transit_id(other_group: int, ledger: int) -> bytes:
 
 
 def _is_share_transfer(event: Event, side: LegGroups) -> bool:
-    """Return whether a transfer is between the share accounts of two groups, each on the side that its id names."""
+    """Return whether a transfer moves money between two groups' buckets of a split account.
+
+    Such a transfer is between two internal share accounts. The group in each account's id must match the group given
+    for that side of the transfer.
+    """
     id_groups = [int.from_bytes(account_id[10:12], "little") for account_id in (event.debit, event.credit)]
     share_prefixes = [build_share_id(group, 0)[:12] for group in id_groups]
     return (
@@ -74,15 +82,15 @@ def _is_share_transfer(event: Event, side: LegGroups) -> bool:
 
 
 class LegRules(LedgerRules):
-    """Extends the rules with the handling of cross-group legs in one group."""
+    """Extends the reference model's ledger rules with one group's handling of cross-group transfers (legs)."""
 
     states: dict[bytes, TransactionState]
     """The state of each cross-group transaction, by transaction id."""
 
     def find_leg_accounts(self, event: Event, side: LegGroups) -> tuple[bytes, bytes] | None:
-        """Return a leg's debit and credit account, with the transit account for a remote side.
+        """Return the accounts on which this group books a cross-group transfer, as (debit, credit).
 
-        None if both are remote.
+        A transit account stands in for an account of another group. Returns None if other groups own both accounts.
         """
         if self.group not in side:
             return None
@@ -90,7 +98,7 @@ class LegRules(LedgerRules):
         return debit, event.credit if side.credit == self.group else build_transit_id(side.credit, event.ledger)
 
     def build_placement(self, leg: StepLeg, transaction_id: bytes, coordinator: int) -> LegPlacement:
-        """Build the record of which groups and local accounts a leg involves."""
+        """Describe which transaction, groups and local accounts a cross-group transfer involves."""
         return LegPlacement(transaction_id, leg.side, coordinator, self.find_leg_accounts(leg.event, leg.side))
 
     def ensure_transit_account(self, other_group: int, ledger: int, position: int) -> bytes:
@@ -98,10 +106,10 @@ class LegRules(LedgerRules):
         account_id = build_transit_id(other_group, ledger)
         if account_id not in self.accounts and ledger in self.ledgers:
             row = position - self.next_position
-            created = StoredRecord(
+            creation_record = StoredRecord(
                 Event(id=account_id), Outcome.ACCOUNT_CREATED, position, self.time + row, RecordedChain(), 0
             )
-            self.accounts[account_id] = ModelAccount(ledger, 0, AccountFlag.TRANSIT, 0, created)
+            self.accounts[account_id] = ModelAccount(ledger, 0, AccountFlag.TRANSIT, 0, creation_record)
         return account_id
 
     next_position: int
@@ -122,7 +130,8 @@ class LegRules(LedgerRules):
         return state is not State.RELEASED and (state is not State.RESERVED or event.kind == Kind.REVERSE)
 
     def check_leg(self, leg: StepLeg, is_coordinator: bool) -> tuple[Refusal | None, int]:
-        """Validate a leg, and return its first refusal (None if it is accepted) and the amount to move.
+        """Validate one transfer of a cross-group transaction, and return its first refusal (or None) and the amount to
+        move.
 
         The coordinator always checks the original transfer, and every group checks the accounts that it owns.
         """
@@ -150,9 +159,10 @@ class LegRules(LedgerRules):
         return refusal, amount
 
     def check_bucket_covers(self, leg: StepLeg, reason: Outcome) -> Underfunded | None:
-        """Check that a bucket covers a measured transfer's amount plus the deficits of the account's other buckets.
+        """Check that this group's bucket of a split account covers a transfer plus any deficits of the other buckets.
 
-        `reason` selects the debit or the credit side.
+        This applies to a transfer whose amount the router determined from the buckets' balances. `reason` selects the
+        debit or the credit side.
         """
         accounts, by_credit = self.find_leg_accounts(leg.event, leg.side), reason is Outcome.CREDIT_LIMIT_EXCEEDED
         if self.rules < RULES_5 or accounts is None or not (bucket := self.accounts[accounts[by_credit]]).is_head:
@@ -161,7 +171,9 @@ class LegRules(LedgerRules):
         return Underfunded(reason) if max(0, available) < leg.amount + leg.returned else None
 
     def _find_amount_role(self, leg: StepLeg, is_coordinator: bool) -> AmountRole:
-        """Return this group's role in determining a leg's amount."""
+        """Return whether a cross-group transfer's amount is fixed, determined by this group or determined by another
+        group.
+        """
         event, side = leg.event, leg.side
         if self.is_full_reversal(event):
             return AmountRole.FINDS if is_coordinator else AmountRole.SECURES
@@ -173,9 +185,9 @@ class LegRules(LedgerRules):
         return AmountRole.SECURES if side.debit == self.group and not is_coordinator else AmountRole.GIVEN
 
     def _compute_preparable_amount(self, local_event: Event) -> int:
-        """Return the largest amount that this group can prepare.
+        """Return the largest amount that this group can reserve for a cross-group transfer in the prepare phase.
 
-        A limit caps the amount instead of refusing the leg.
+        A balance limit caps the amount instead of refusing the transfer.
         """
         debited, credited = (self.accounts[account_id] for account_id in self._order_accounts(local_event))
         amount = self._amount_to_prepare_max(local_event)
@@ -196,7 +208,11 @@ class LegRules(LedgerRules):
         return amount
 
     def _check_prepare_in_doubt(self, local_event: Event) -> InDoubt | None:
-        """Return an `InDoubt` if undecided amounts could change how much this group can prepare, otherwise None."""
+        """Return a provisional refusal (`InDoubt`) if undecided transactions could change how much this group can
+        reserve.
+
+        Otherwise return None.
+        """
         debited, credited = self._order_accounts(local_event)
         for account_id, limit, available, reason in (
             (debited, _DEBITS_LIMITED, self.available_to_debit, Outcome.INSUFFICIENT_FUNDS),
@@ -221,14 +237,16 @@ class LegRules(LedgerRules):
         return self.history[local_event.followed].moved if local_event.kind == Kind.REVERSE else local_event.amount
 
     def _choose_remote_refusal(self, leg: StepLeg) -> Outcome:
-        """Return the refusal reason for a leg whose amount exceeds what another group could prepare."""
+        """Return the refusal reason for a cross-group transfer whose amount exceeds what the other group could
+        reserve.
+        """
         debited = leg.side.credit if leg.event.kind == Kind.REVERSE else leg.side.debit
         return Outcome.CREDIT_LIMIT_EXCEEDED if debited == self.group else Outcome.INSUFFICIENT_FUNDS
 
     def _compute_leg_amount(self, local_event: Event, has_local_side: bool, is_coordinator: bool) -> int:
-        """Return the amount that a leg moves.
+        """Return the amount that a cross-group transfer moves.
 
-        Only the coordinator can resolve a request for the whole remaining amount.
+        Only the coordinator can resolve a request to commit or reverse the whole remaining amount.
         """
         if local_event.kind == Kind.COMMIT or self.is_full_reversal(local_event):
             return self.amount_to_move(local_event) if is_coordinator else local_event.amount
@@ -252,9 +270,10 @@ class LegRules(LedgerRules):
         return refusal or (Outcome.FOLLOWED_MISSING if is_original_missing else None)
 
     def _check_leg_original(self, event: Event, is_coordinator: bool) -> Outcome | None:
-        """Check a dependent leg against its original transfer.
+        """Check a cross-group commit, release or reversal against its original transfer.
 
-        A participant can refuse safely, because the coordinator never has more of the original remaining than it does.
+        A participant can refuse safely, because the original's remaining amount is never larger in the coordinator than
+        in the participant.
         """
         if self._is_original_missing(event):
             return Outcome.FOLLOWED_MISSING
@@ -279,8 +298,8 @@ class LegRules(LedgerRules):
         self.accounts.update(accounts)
         for original, copy in zip(originals, copies, strict=True):
             vars(original).update(vars(copy))
-        for tried in self._tentative_legs:
-            del self.history[tried.event.id]
+        for tentative_record in self._tentative_legs:
+            del self.history[tentative_record.event.id]
         self._tentative_legs = []
 
     _tentative_legs: tuple[StoredRecord, ...] | list[StoredRecord] = ()
@@ -296,13 +315,13 @@ class LegRules(LedgerRules):
         if is_payment(leg.event):
             self.add_velocity_usage(accounts, leg.amount)
         if self.rules >= RULES_2:
-            tried = StoredRecord(leg.event, Outcome.POSTED, 0, self.time, RecordedChain(), leg.amount)
-            tried.placement = self.build_placement(leg, transaction_id, coordinator)
-            self.history[leg.event.id] = tried
-            self._tentative_legs = [*self._tentative_legs, tried]
+            tentative_record = StoredRecord(leg.event, Outcome.POSTED, 0, self.time, RecordedChain(), leg.amount)
+            tentative_record.placement = self.build_placement(leg, transaction_id, coordinator)
+            self.history[leg.event.id] = tentative_record
+            self._tentative_legs = [*self._tentative_legs, tentative_record]
             if kind == Kind.RESERVE and (accounts or is_coordinator):
-                tried.reservation_start = self.build_reservation_start(leg, 0, self.time, self.time)
-                self._adjust_reservation(tried, leg.amount)
+                tentative_record.reservation_start = self.build_reservation_start(leg, 0, self.time, self.time)
+                self._adjust_reservation(tentative_record, leg.amount)
                 return
         if accounts is None and not is_coordinator:
             return
@@ -319,9 +338,10 @@ class LegRules(LedgerRules):
     def execute_leg(
         self, leg: StepLeg, record: StoredRecord | None, placement: LegPlacement, start: ReservationStart
     ) -> int:
-        """Execute a decided leg, and return the amount that it returned from its reservation.
+        """Apply one transfer of a decided cross-group transaction, and return the unused amount that it freed from a
+        reservation.
 
-        For a RESERVE leg, `record` is the leg's first stored record.
+        If the transfer is a RESERVE, `record` is its first stored record.
         """
         is_coordinator = placement.coordinator == self.group
         if placement.accounts is None and not is_coordinator:
@@ -329,11 +349,11 @@ class LegRules(LedgerRules):
         if is_coordinator and is_payment(leg.event):  # Participants counted the payment when they prepared it.
             self.add_velocity_usage(placement.accounts, leg.amount)
         if record is None or leg.event.kind != Kind.RESERVE:
-            returned = self._execute_non_reserve(leg, placement.accounts, is_coordinator)
+            returned_amount = self._execute_non_reserve(leg, placement.accounts, is_coordinator)
             if leg.event.kind in (Kind.POST, Kind.REVERSE):
                 for account_id in placement.accounts or ():
                     self.accounts[account_id].net_share_counters()
-            return returned
+            return returned_amount
         is_late = not is_coordinator and self.has_day_ended(placement.accounts, record.timestamp)
         record.reservation_start = start._replace(timestamp=record.timestamp) if is_late else start
         self._adjust_reservation(record, leg.amount)
@@ -362,17 +382,17 @@ class LegRules(LedgerRules):
         original, kind = self.history.get(leg.event.followed), leg.event.kind
         if original is None:
             return leg.returned
-        keeps_remaining, returned = bool(leg.event.flags & Flag.KEEP_REST and kind == Kind.COMMIT), leg.returned
+        keeps_remaining, returned_amount = bool(leg.event.flags & Flag.KEEP_REST and kind == Kind.COMMIT), leg.returned
         if is_coordinator:
-            returned = 0 if keeps_remaining else original.remaining - leg.amount
-        self._adjust_reservation(original, -(leg.amount + returned))
-        self.add_returned_amount(original.accounts, returned)
-        self.refund_velocity_usage(original.accounts, original, returned)
+            returned_amount = 0 if keeps_remaining else original.remaining - leg.amount
+        self._adjust_reservation(original, -(leg.amount + returned_amount))
+        self.add_returned_amount(original.accounts, returned_amount)
+        self.refund_velocity_usage(original.accounts, original, returned_amount)
         if accounts:
             self._post(*accounts, leg.amount)
         if original.ended is None and not (keeps_remaining and original.remaining):
             original.ended = _END_OUTCOME_BY_KIND[Kind(kind)]
-        return returned
+        return returned_amount
 
     def build_reservation_start(self, leg: StepLeg, position: int, timestamp: int, since_ns: int) -> ReservationStart:
         """Return the start and the deadline of the reservation that a RESERVE leg opens in this group."""
@@ -385,14 +405,14 @@ class LegRules(LedgerRules):
         self, legs: Iterable[StepLeg], coordinator: int, sign: int, position: int, *, uses_peak_need: bool
     ) -> None:
         """Reserve (`sign` +1) or free (-1) the amounts that a transaction needs on this group's accounts."""
-        unbalanced: dict[int, int] = {}
+        imbalance_by_ledger: dict[int, int] = {}
         for account_id, (debits, credits) in self.compute_required_funds(legs, uses_peak_need).items():
             account = self.accounts[account_id]
             account.debits.reserved += sign * debits
             account.credits.reserved += sign * credits
             self._adjust_in_doubt(account_id, sign * debits, sign * credits)
-            unbalanced[account.ledger] = unbalanced.get(account.ledger, 0) + debits - credits
-        for ledger, amount in ((ledger_number, to_signed(net)) for ledger_number, net in unbalanced.items()):
+            imbalance_by_ledger[account.ledger] = imbalance_by_ledger.get(account.ledger, 0) + debits - credits
+        for ledger, amount in ((ledger_number, to_signed(net)) for ledger_number, net in imbalance_by_ledger.items()):
             if amount:  # A reservation spends money that an earlier leg provides.
                 account_id = self.ensure_transit_account(coordinator, ledger, position)
                 transit = self.accounts[account_id]
@@ -401,11 +421,11 @@ class LegRules(LedgerRules):
                 transit.credits.reserved += sign * max(amount, 0)
 
     def _adjust_in_doubt(self, account_id: bytes, debits: int, credits_: int) -> None:
-        before = self.in_doubt.get(account_id, UndecidedAmounts())
-        self.in_doubt[account_id] = UndecidedAmounts(before.debits + debits, before.credits + credits_)
+        old_amounts = self.in_doubt.get(account_id, UndecidedAmounts())
+        self.in_doubt[account_id] = UndecidedAmounts(old_amounts.debits + debits, old_amounts.credits + credits_)
 
     def compute_required_funds(self, legs: Iterable[StepLeg], uses_peak_need: bool) -> dict[bytes, tuple[int, int]]:
-        """Return the debits and credits that the legs must reserve, by account id."""
+        """Return the debits and credits that preparing a cross-group transaction must reserve here, by account id."""
         legs_with_accounts = ((leg, self.find_leg_accounts(leg.event, leg.side)) for leg in legs)
         local_legs = [
             (leg, leg.event._replace(debit=accounts[0], credit=accounts[1]))

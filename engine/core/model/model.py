@@ -44,7 +44,9 @@ ANY_LIMIT_FLAGS: Final = sum(
 
 
 class ModelResult(NamedTuple):
-    """The result of one record, with the same fields as `batch_io.RESULT_DTYPE`."""
+    """The reference model's result for one transfer or account command, with the same fields as
+    `batch_io.RESULT_DTYPE`.
+    """
 
     position: int
     timestamp: int
@@ -54,9 +56,11 @@ class ModelResult(NamedTuple):
 
 
 class ModelBatchResult(NamedTuple):
-    """The model's equivalent of `batch_io.BatchResult`.
+    """The reference model's result of applying one log record: the new journal rows, and one result per transfer or
+    command.
 
-    `requested_amounts` maps a row index to its requested amount, if the row moved a different amount.
+    It is the equivalent of `batch_io.BatchResult`. `requested_amounts` maps a row index to its requested amount, if the
+    row moved a different amount.
     """
 
     rows: list[bytes]
@@ -77,12 +81,17 @@ class Model(LedgerRules):
         self._rows: list[bytes] = []
         self._requested_amounts: dict[int, int] = {}
         self._waiting_events: list[Event] = []
-        """The in-doubt records so far in the ordered range that is being applied."""
+        """The transfers and commands that await a cross-group decision, among those that the current caller wants kept
+        in order.
+        """
 
     # ---- One log record ----
 
     def apply(self, packed: bytes, timestamp_ns: int, in_order: Sequence[range] = ()) -> ModelBatchResult:
-        """Apply the packed rows of an EVENTS record. `in_order` lists the ranges of rows that must stay in order."""
+        """Apply a log record of packed transfers and account commands.
+
+        `in_order` lists the ranges of rows that must stay in order.
+        """
         return self.apply_chains(split_into_chains(unpack(packed)), timestamp_ns, in_order=in_order)
 
     def apply_chains(
@@ -92,7 +101,8 @@ class Model(LedgerRules):
         burned: Collection[int] = frozenset(),
         in_order: Sequence[range] = (),
     ) -> ModelBatchResult:
-        """Apply an EVENTS record that is already divided into chains and single records.
+        """Apply a log record of transfers and account commands that is already divided into linked chains and single
+        records.
 
         `burned` lists the indices of chains that reused an id of which the model has no record. Their legs get
         CHAIN_FAILED.
@@ -118,7 +128,10 @@ class Model(LedgerRules):
         return self._adopt_settings(settings)
 
     def apply_change(self, change: SettingsChange, timestamp_ns: int) -> ModelBatchResult:
-        """Apply a CHANGE record. It writes a marker row to the journal only if it changes the settings."""
+        """Apply a log record that changes one setting.
+
+        A marker row is written to the journal only if the settings change.
+        """
         self._start_batch(timestamp_ns)
         if isinstance(change, DayEnds):
             self.day_ends = change
@@ -133,14 +146,16 @@ class Model(LedgerRules):
         return self._finish_batch([]) if settings is None else self._adopt_settings(settings)
 
     def can_apply_cutover(self, _: SlotCutover) -> bool:
-        """Return whether a cutover can be applied now. Always False here; `CutoverModel` overrides it."""
+        """Return whether a resharding cutover can be applied now. Always False here; `CutoverModel` overrides it."""
         return False
 
     def apply_slot_cutover(self, cutover: SlotCutover) -> None:
-        """Apply a cutover. This does nothing here; `CutoverModel` overrides it."""
+        """Apply a resharding cutover. This does nothing here; `CutoverModel` overrides it."""
 
     def advance_time(self, timestamp_ns: int) -> ModelBatchResult:
-        """Advance the group's time for a log record that changes nothing else, such as TEXTS."""
+        """Advance the group's clock for a log record that changes no other ledger state, such as one that only stores
+        transfer descriptions.
+        """
         self._start_batch(timestamp_ns)
         return self._finish_batch([])
 
@@ -226,15 +241,16 @@ class Model(LedgerRules):
         return is_here and bool(int(self.accounts[account_id].flags) & ANY_LIMIT_FLAGS)
 
     def _apply_new_chain(self, events: list[Event]) -> list[ModelResult]:
-        """Validate and execute a chain of new ids atomically.
+        """Validate and execute a chain of linked transfers atomically. All their ids are new.
 
-        If a leg is refused, it gets the reason and the other legs get CHAIN_FAILED. If a leg is in doubt or its bucket
-        is underfunded, nothing is stored, because a retry may succeed.
+        If a transfer is refused, it gets the reason and the others get CHAIN_FAILED. If a transfer depends on an
+        undecided cross-group transaction, or a split account's local bucket is underfunded, nothing is stored, because
+        a retry may succeed.
         """
         accounts, originals = self._take_snapshot(events)
-        chain, failed = RecordedChain(), False
+        chain, has_failed = RecordedChain(), False
         for event in events:
-            refusal = Outcome.CHAIN_FAILED if failed else self.check_transfer(event)
+            refusal = Outcome.CHAIN_FAILED if has_failed else self.check_transfer(event)
             if isinstance(refusal, Underfunded | InDoubt):
                 self._restore(accounts, originals)
                 self._discard_chain(chain)
@@ -243,8 +259,8 @@ class Model(LedgerRules):
             record = self._store(event, chain, refusal)
             if refusal is None:
                 self.execute(record)
-            elif not failed:
-                failed = True
+            elif not has_failed:
+                has_failed = True
                 self._restore(accounts, originals)
                 for leg in chain.legs[:-1]:
                     leg.undo(Outcome.CHAIN_FAILED)
@@ -267,7 +283,9 @@ class Model(LedgerRules):
             vars(original).update(vars(copy))
 
     def _discard_chain(self, chain: RecordedChain) -> None:
-        """Remove a chain that is in doubt or underfunded from the history, so that its ids stay unused."""
+        """Remove a provisionally refused chain of linked transfers from the history, so that its ids stay unused for a
+        retry.
+        """
         for leg in chain.legs:
             leg.undo(Outcome.CHAIN_FAILED)
             del self.history[leg.event.id]
@@ -303,27 +321,27 @@ class Model(LedgerRules):
     def _respond_to_known_ids(
         self, events: list[Event], stored_records: list[StoredRecord | None]
     ) -> list[ModelResult]:
-        """Return the results of a chain that contains at least one known id.
+        """Return the results for a chain of linked transfers in which at least one id was used before.
 
         An exact retry gets its stored outcomes. Otherwise the known ids are conflicts, and the new ids are stored as
         refused.
         """
-        recorded = self._find_retried_chain(events, stored_records)
+        retried_chain = self._find_retried_chain(events, stored_records)
         refused_results = iter(
             self._store_as_failed(
-                [event for event, stored in zip(events, stored_records, strict=True) if stored is None]
+                [event for event, stored_record in zip(events, stored_records, strict=True) if stored_record is None]
             )
         )
         results = []
-        for event, stored in zip(events, stored_records, strict=True):
-            if stored is None:
+        for event, stored_record in zip(events, stored_records, strict=True):
+            if stored_record is None:
                 results.append(next(refused_results))
-            elif recorded is not None and stored.chain is recorded:
-                results.append(self._build_result(stored, ResultFlag.REPLAYED))
+            elif retried_chain is not None and stored_record.chain is retried_chain:
+                results.append(self._build_result(stored_record, ResultFlag.REPLAYED))
             else:
                 results.append(
                     self._build_unstored_result(
-                        find_id_conflict(event, stored) or Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
+                        find_id_conflict(event, stored_record) or Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
                     )
                 )
         return results
@@ -337,20 +355,24 @@ class Model(LedgerRules):
         legs must appear in the request in the same order and with the same fields. They must be all legs of the
         request, unless the chain had a conflict and stored only its new ids.
         """
-        stored_legs = [stored for stored in stored_records if stored is not None]
+        stored_legs = [stored_record for stored_record in stored_records if stored_record is not None]
         if len(stored_legs) < len(events):
             return None
-        chain = max(stored_legs, key=lambda stored: stored.position).chain
+        chain = max(stored_legs, key=lambda stored_record: stored_record.position).chain
         matching_legs = [
-            (event, stored) for event, stored in zip(events, stored_legs, strict=True) if stored.chain is chain
+            (event, stored_record)
+            for event, stored_record in zip(events, stored_legs, strict=True)
+            if stored_record.chain is chain
         ]
-        is_same = [stored for _, stored in matching_legs] == chain.legs and not any(
-            find_id_conflict(event, stored) for event, stored in matching_legs
+        is_same = [stored_record for _, stored_record in matching_legs] == chain.legs and not any(
+            find_id_conflict(event, stored_record) for event, stored_record in matching_legs
         )
         return chain if is_same and chain.had_conflict == (len(matching_legs) < len(events)) else None
 
     def _store_as_failed(self, events: list[Event]) -> list[ModelResult]:
-        """Store the new ids of a chain that reused a known id, each with the outcome CHAIN_FAILED."""
+        """Permanently refuse the new transfers of a linked chain that reused an id, each with the outcome
+        CHAIN_FAILED.
+        """
         chain = RecordedChain(had_conflict=True)
         for event in events:
             self._store(event, chain, Outcome.CHAIN_FAILED)
@@ -359,32 +381,35 @@ class Model(LedgerRules):
     # ---- Account commands ----
 
     def _apply_bucket(self, event: Event) -> ModelResult:
-        """Apply a BUCKET command. It needs no id, because a refused or redundant command stores nothing."""
+        """Create or update this group's bucket of a split account.
+
+        The command needs no id, because a refused or redundant command stores nothing.
+        """
         refusal = self.check_bucket(event)
         if refusal is not None:
             return self._build_unstored_result(refusal)
         account = self.accounts.get(event.debit)
         is_newer = account is None or (self.has_remote_home(event.debit) and account.version < event.timeout_or_version)
         if account is not None and account.is_head and not is_newer:
-            created = self.accounts[account.partner].created
-            return self._build_result(created, ResultFlag.REPLAYED)
+            creation_record = self.accounts[account.partner].created
+            return self._build_result(creation_record, ResultFlag.REPLAYED)
         row, chain = len(self._rows), RecordedChain()
-        created = StoredRecord(
+        creation_record = StoredRecord(
             event, Outcome.BUCKET_MADE, self.next_position + row, self.time + row, chain, event.amount
         )
-        chain.legs.append(created)
-        self.execute(created)
+        chain.legs.append(creation_record)
+        self.execute(creation_record)
         return self._write_chain(chain)[0]
 
     def _apply_create_account(self, event: Event) -> ModelResult:
         """Apply a CREATE_ACCOUNT command. The account's id is the idempotency key, and a refusal stores nothing."""
         if event.id in self.accounts and not self.has_remote_home(event.id) and not is_internal_account(event.id):
-            created = self.accounts[event.id].created
-            conflict_outcome = find_id_conflict(event, created)
+            creation_record = self.accounts[event.id].created
+            conflict_outcome = find_id_conflict(event, creation_record)
             return (
                 self._build_unstored_result(conflict_outcome)
                 if conflict_outcome
-                else self._build_result(created, ResultFlag.REPLAYED)
+                else self._build_result(creation_record, ResultFlag.REPLAYED)
             )
         if event.ledger not in self.ledgers:
             return self._build_unstored_result(Outcome.LEDGER_UNKNOWN)
@@ -394,14 +419,14 @@ class Model(LedgerRules):
             return self._build_unstored_result(Outcome.ACCOUNT_ID_RESERVED)
         row = len(self._rows)
         chain = RecordedChain()
-        created = StoredRecord(
+        creation_record = StoredRecord(
             event, Outcome.ACCOUNT_CREATED, self.next_position + row, self.time + row, chain, event.amount
         )
-        chain.legs.append(created)
+        chain.legs.append(creation_record)
         self.accounts[event.id] = ModelAccount(
-            event.ledger, event.code, event.flags & ~SETS_LIMITS_FLAG, event.amount, created
+            event.ledger, event.code, event.flags & ~SETS_LIMITS_FLAG, event.amount, creation_record
         )
-        self.set_limits(self.accounts[event.id], created)
+        self.set_limits(self.accounts[event.id], creation_record)
         return self._write_chain(chain)[0]
 
 
@@ -414,7 +439,10 @@ def find_id_conflict(event: Event, stored: StoredRecord) -> Outcome | None:
 
 
 def split_into_chains(events: Iterable[Event]) -> Iterator[list[Event]]:
-    """Divide a batch into chains. A record that is not linked forms a chain of one leg."""
+    """Divide a batch into chains of linked transfers.
+
+    An unlinked transfer or an account command forms a chain of one.
+    """
     chain: list[Event] = []
     for event in events:
         if chain and event.is_account_command:

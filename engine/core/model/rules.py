@@ -32,7 +32,10 @@ BALANCE_BOUND: Final = 1 << BALANCE_BITS
 LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 _U128: Final = 1 << 128
 PREPARED_AMOUNT_MAX: Final = 1 << 110
-"""The amount prepared on an account without a limit, if the requested amount would overflow the account."""
+"""The fallback amount that two-phase commit reserves on an account without a balance limit.
+
+It applies if reserving the requested amount would overflow the account's counters.
+"""
 STATUS_FLAGS: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
 _DEBIT_REFUSALS: Final = (Outcome.DEBIT_ACCOUNT_UNKNOWN, Outcome.DEBIT_ACCOUNT_OF_ANOTHER_LEDGER)
 _CREDIT_REFUSALS: Final = (Outcome.CREDIT_ACCOUNT_UNKNOWN, Outcome.CREDIT_ACCOUNT_OF_ANOTHER_LEDGER)
@@ -49,15 +52,18 @@ def is_internal_account(account_id: bytes) -> bool:
 
 
 def build_share_id(group: int, row: int) -> bytes:
-    """Return the id of the share account in this row of a group's account table."""
+    """Return the id of the share account at index `row` of a group's account table.
+
+    A share account is the internal account that books money moved between the buckets of a split account.
+    """
     return b"\xff" * 8 + (2).to_bytes(2, "little") + group.to_bytes(2, "little") + row.to_bytes(4, "little")
 
 
 class Underfunded(NamedTuple):
-    """A provisional refusal: this group's bucket cannot cover the amount, but the account's other buckets may."""
+    """A provisional refusal: this group's bucket of a split account cannot cover the amount, but other buckets may."""
 
     reason: Outcome
-    """The outcome to refuse with if all buckets together prove insufficient."""
+    """The outcome with which to refuse the transfer if all buckets of the split account together prove insufficient."""
 
 
 class BalancingSide(NamedTuple):
@@ -135,7 +141,10 @@ class LedgerRules:
         return Outcome.DAY_CLOSED if is_closed and not event.flags & Flag.LATE else None
 
     def has_remote_home(self, account_id: bytes) -> bool:
-        """Return whether the slot map assigns an account to another group. Internal accounts are never assigned."""
+        """Return whether an account's placement slot belongs to another group.
+
+        The result is always False for internal accounts.
+        """
         settings = self.settings
         if is_internal_account(account_id):
             return False
@@ -147,7 +156,9 @@ class LedgerRules:
         )
 
     def is_remote(self, account_id: bytes) -> bool:
-        """Return whether an account belongs to another group, and this group has no bucket of it."""
+        """Return whether an account belongs to another group, and is not a split account of which this group has a
+        bucket.
+        """
         account = self.accounts.get(account_id)
         return self.has_remote_home(account_id) and not (account is not None and account.is_head)
 
@@ -167,10 +178,10 @@ class LedgerRules:
         is_share_transfer: bool = False,
         is_original_missing: bool = False,
     ) -> Outcome | None:
-        """Check that the accounts on the sides marked in `is_local` exist in this group.
+        """Check that a transfer's debit and credit accounts exist in this group, skipping any not marked in `is_local`.
 
-        `is_share_transfer` allows internal accounts. A dependent transfer is routed to its original's groups, so an
-        account that belongs to another group is reported as differing from the original's account.
+        `is_share_transfer` allows internal accounts. A commit, release or reversal is routed to its original's groups,
+        so an account that belongs to another group is reported as differing from the original's account.
         """
         both_sides = ((event.debit, *_DEBIT_REFUSALS), (event.credit, *_CREDIT_REFUSALS))
         sides = [side for side, is_side_local in zip(both_sides, is_local, strict=True) if is_side_local]
@@ -198,9 +209,9 @@ class LedgerRules:
         return None
 
     def _is_original_missing(self, event: Event) -> bool:
-        """Return whether a dependent transfer's original never took effect.
+        """Return whether the transfer that a commit, release or reversal refers to is unknown or never took effect.
 
-        This is checked before the slot map, because a transfer without an original may be routed to any group.
+        This is checked before account ownership, because a transfer without an original may be routed to any group.
         """
         original = self.history.get(event.followed)
         return original is None or not self.is_usable_original(event, original)
@@ -210,21 +221,23 @@ class LedgerRules:
         return took_effect(original.outcome)
 
     def _check_original(self, event: Event) -> Outcome | None:
-        """Check that a dependent transfer matches its original, and that enough of the original's amount remains."""
+        """Check that a commit, release or reversal matches its original transfer, and that enough of the original's
+        amount remains.
+        """
         original = self.history[event.followed]
         refusal = self._explain_mismatch(event, original)
         if refusal is not None or event.kind != Kind.REVERSE:
             return refusal or self._check_open_reservation(event, original)
         remaining = original.moved - original.reversed
-        exceeds = remaining == 0 if self.is_full_reversal(event) else event.amount > remaining
-        return Outcome.AMOUNT_EXCEEDS_ORIGINAL if exceeds else None
+        exceeds_original = remaining == 0 if self.is_full_reversal(event) else event.amount > remaining
+        return Outcome.AMOUNT_EXCEEDS_ORIGINAL if exceeds_original else None
 
     def is_full_reversal(self, event: Event) -> bool:
         """Return whether a transfer is a REVERSE of the whole remaining amount of its original."""
         return event.kind == Kind.REVERSE and event.amount == AMOUNT_ALL and self.rules >= RULES_2
 
     def _explain_mismatch(self, event: Event, original: StoredRecord) -> Outcome | None:
-        """Check that a dependent transfer matches its original's kind, ledger and accounts.
+        """Check that a commit, release or reversal matches its original transfer's kind, ledger and accounts.
 
         If a differing account is unknown here or in another ledger, that reason takes precedence, even for a remote
         side.
@@ -319,13 +332,19 @@ class LedgerRules:
         return used >= BALANCE_BOUND and not (account.flags & AccountFlag.TRANSIT and self.rules >= RULES_2)
 
     def _build_overflow_refusal(self, account_id: bytes, side: str, amount: int, reason: Outcome) -> Outcome | InDoubt:
-        """Return the refusal for an overflow, which is in doubt if returning the undecided amounts would avoid it."""
+        """Return the refusal for a transfer that would overflow an account's counters.
+
+        The refusal is provisional (`InDoubt`) if aborting the undecided cross-group transactions would avoid the
+        overflow.
+        """
         used = getattr(self.accounts[account_id], side).used - getattr(self.sum_undecided(account_id), side)
         return InDoubt(reason) if used + amount < BALANCE_BOUND else reason
 
     def _build_limit_refusal(self, account_id: bytes, shortfall: int, reason: Outcome) -> Refusal:
-        """Return the refusal for a failed balance limit, which is in doubt if undecided amounts could cover the
-        shortfall.
+        """Return the refusal for a transfer that would break an account's balance limit.
+
+        The refusal is provisional if undecided cross-group transactions, or a split account's other buckets, could
+        cover the shortfall.
         """
         return (
             InDoubt(reason)
@@ -362,24 +381,32 @@ class LedgerRules:
         return total
 
     def _list_pooled_accounts(self, account: ModelAccount) -> list[ModelAccount]:
-        """Return the accounts that share one balance limit: a bucket's head and share account, or else just the
-        account.
+        """Return the accounts whose balances count together against this account's balance limit.
+
+        For a bucket of a split account, these are its head account and its internal share account. Any other account
+        stands alone.
         """
         return [account, self.accounts[account.partner]] if account.partner else [account]
 
     def copy_accounts(self, account_ids: Iterable[bytes]) -> dict[bytes, ModelAccount]:
-        """Copy accounts, together with the other account of each bucket, so that a chain can be rolled back."""
+        """Copy accounts so that a chain of linked transfers can be rolled back.
+
+        For a split account, both accounts that form its local bucket are copied.
+        """
         pool = {row for account_id in account_ids for row in (account_id, self.accounts[account_id].partner) if row}
         return {account_id: self.accounts[account_id].copy() for account_id in pool}
 
     def available_to_debit(self, account: ModelAccount) -> int:
-        """Return the amount that can be debited, which is negative if overdrawn. A bucket's two accounts are summed."""
+        """Return the amount that can be debited from an account, which is negative if it is overdrawn.
+
+        For a split account, the two accounts that form its local bucket are summed.
+        """
         return sum(member.available_to_debit() for member in self._list_pooled_accounts(account))
 
     def available_to_credit(self, account: ModelAccount) -> int:
-        """Return the amount that can be credited, which is negative if overdrawn.
+        """Return the amount that can be credited to an account, which is negative if it is overdrawn.
 
-        A bucket's two accounts are summed.
+        For a split account, the two accounts that form its local bucket are summed.
         """
         return sum(member.available_to_credit() for member in self._list_pooled_accounts(account))
 
@@ -400,7 +427,10 @@ class LedgerRules:
         return min([event.amount, *(min(side.available, BALANCE_BOUND - 1 - side.used) for side in sides)])
 
     def _list_balancing_sides(self, event: Event) -> list[BalancingSide]:
-        """Return the sides that cap a balancing transfer. A remote side is omitted, because its own group checks it."""
+        """Return the account sides whose available balance caps a balancing transfer's amount.
+
+        An account in another group is omitted, because that group checks it.
+        """
         sides = []
         if event.flags & Flag.BALANCING_DEBIT and event.kind == Kind.POST:
             debit = self.accounts[event.debit]
@@ -468,7 +498,8 @@ class LedgerRules:
         original.ended = outcome
 
     def add_returned_amount(self, account_ids: Iterable[bytes] | None, amount: int) -> None:
-        """Add to each bucket's running total of amounts that were reserved and then returned.
+        """For each split account among these, add to the local bucket's total of amounts that were reserved and then
+        returned.
 
         The total only grows. A router uses it to prove insufficient funds from bucket balances read at different times.
         """
@@ -508,7 +539,9 @@ class LedgerRules:
     def _list_velocity_limits(
         self, account_ids: Iterable[bytes] | None
     ) -> list[tuple[int, bytes, ModelAccount, VelocityLimit]]:
-        """Return (side, account id, account, limit) for the debit account's debits and the credit account's credits."""
+        """Return the velocity limits on a payment's debit account and credit account, each as (side, account id,
+        account, limit).
+        """
         sides = [(side, account_id, self.accounts[account_id]) for side, account_id in enumerate(account_ids or ())]
         return [
             (side, account_id, account, velocity_limit)
@@ -540,7 +573,10 @@ class LedgerRules:
     def refund_velocity_usage(
         self, account_ids: Iterable[bytes] | None, payment: StoredRecord, amount: int, decided: int = 0
     ) -> None:
-        """Refund part of a payment to the day and month in which it was counted, if those periods are still current."""
+        """Subtract an amount from the daily and monthly velocity limit usage in which a payment was counted.
+
+        A period's usage is left alone if a later period has replaced it.
+        """
         if payment.event.flags & Flag.LIMIT_EXEMPT:
             return
         for side, _, account, velocity_limit in self._list_velocity_limits(account_ids):
@@ -563,7 +599,10 @@ class LedgerRules:
         )
 
     def _set_zone(self, account: ModelAccount, command: Event) -> None:
-        """Apply the time zone that a command names, or the default zone with an account's first limit."""
+        """Set the time zone of an account's velocity limits from an account command.
+
+        If the command sets the account's first limit and names no zone, the default zone applies.
+        """
         zone = decode_zone_number(command)
         if not any(account.velocity_limits):
             zone = (zone or default_zone(self.zones)) if _has_limit(decode_limits(command)) else 0
@@ -582,7 +621,10 @@ class LedgerRules:
                 account.set_velocity_limit(side, velocity_limit._replace(day=day, month=month))
 
     def set_limits(self, account: ModelAccount, command: StoredRecord) -> None:
-        """Apply the velocity limits in an account command. After its first limit, a side's usage is always counted."""
+        """Set an account's velocity limits from an account command.
+
+        After the debit or credit side gets its first limit, the usage of that side is always counted.
+        """
         self._set_zone(account, command.event)
         command_limits = decode_limits(command.event)
         for side, velocity_limit in enumerate(account.velocity_limits):
@@ -625,7 +667,8 @@ class LedgerRules:
     # ---- Account commands ----
 
     def _check_update_with_doubt(self, event: Event) -> Refusal | None:
-        """Validate an UPDATE_ACCOUNT, and mark the refusal as in doubt if undecided amounts could change it.
+        """Validate an account update, and mark a refusal as provisional if undecided cross-group transactions could
+        change it.
 
         ACCOUNT_NOT_EMPTY is certain if the account has a reservation that is not in doubt, or has no undecided amounts.
         """
@@ -662,7 +705,9 @@ class LedgerRules:
         return Outcome.ACCOUNT_IS_SPLIT if account.is_head and _has_limit(decode_limits(event)) else None
 
     def headroom(self, account: ModelAccount) -> int | None:
-        """Return the amount available on an account's limited side, or None if neither side is limited."""
+        """Return how much more an account's balance limit allows to be debited or credited, or None if it has no such
+        limit.
+        """
         if account.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
             return self.available_to_debit(account)
         if account.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
@@ -683,7 +728,10 @@ class LedgerRules:
         account.version += 1
 
     def check_bucket(self, event: Event) -> Outcome | None:
-        """Validate a BUCKET command. The account must exist in its home group, and any other group creates its head."""
+        """Validate a command to create this group's bucket of a split account.
+
+        In the account's home group, the account must already exist. Any other group creates its own copy.
+        """
         account = self.accounts.get(event.debit)
         if event.ledger not in self.ledgers:
             return Outcome.LEDGER_UNKNOWN
@@ -702,9 +750,10 @@ class LedgerRules:
         )
 
     def _create_bucket(self, record: StoredRecord) -> None:
-        """Create a bucket's share account, and outside the home group also its head.
+        """Create this group's bucket of a split account, or update an existing bucket's flags.
 
-        An existing bucket's flags are updated.
+        A bucket consists of a head account, which books callers' transfers, and an internal share account. In the home
+        group, the existing account becomes the head.
         """
         event = record.event
         account = self.accounts.get(event.debit)
@@ -729,5 +778,7 @@ def _has_limit(limits: Iterable[int | None]) -> bool:
 
 
 def _mark_underfunded_if_bucket(account: ModelAccount, reason: Outcome) -> Outcome | Underfunded:
-    """Return the refusal reason, or an `Underfunded` if the account is a bucket whose siblings may cover the amount."""
+    """Return a refusal reason, made provisional (`Underfunded`) if the account is split and its other buckets may have
+    funds.
+    """
     return Underfunded(reason) if account.is_head else reason

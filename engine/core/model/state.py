@@ -28,25 +28,31 @@ class SideTotals:
 
 @dataclass
 class RecordedChain:
-    """The records that were stored together: the legs of a chain, or one single record."""
+    """The records that were stored together: a chain of linked transfers, or a single transfer or account command."""
 
     legs: list["StoredRecord"] = field(default_factory=list)
     had_conflict: bool = False
-    """Whether the chain reused a known id. If so, only its new legs are stored, each as CHAIN_FAILED."""
+    """Whether the chain of linked transfers reused an id.
+
+    If so, only its new transfers are stored, each as CHAIN_FAILED.
+    """
 
 
 class LegPlacement(NamedTuple):
-    """The transaction, groups and local accounts of one cross-group leg."""
+    """The transaction that a cross-group transfer belongs to, and the groups and local accounts that it involves."""
 
     transaction_id: bytes
     side: plan.LegGroups
     coordinator: int
     accounts: tuple[bytes, bytes] | None
-    """The debit and credit account, with the transit account for a remote side. None if both sides are remote."""
+    """The debit and credit accounts on which this group books the transfer, or None if other groups own both.
+
+    A transit account stands in for an account of another group.
+    """
 
 
 class ReservationStart(NamedTuple):
-    """The position, time, deadline and amount with which a cross-group leg became a reservation in this group."""
+    """The journal position, time, deadline and amount with which a cross-group reservation was opened in this group."""
 
     position: int
     timestamp: int
@@ -70,7 +76,10 @@ class StoredRecord:
     ended: Outcome | None = None
     """For a RESERVE that has ended, the outcome with which later commits and releases are refused."""
     placement: LegPlacement | None = None
-    """Set only for a cross-group leg. Such a reservation can have ended and still have a remaining amount."""
+    """The transaction, groups and local accounts of a cross-group transfer, or None for a local record.
+
+    A cross-group reservation can have ended and still have a remaining amount.
+    """
     reservation_start: ReservationStart | None = None
 
     @property
@@ -97,7 +106,9 @@ class StoredRecord:
         return replace_fields(self)
 
     def undo(self, outcome: Outcome) -> None:
-        """Turn a leg that took effect into a refusal with the given outcome."""
+        """Change this transfer from successful to refused with the given outcome, after its linked chain is rolled
+        back.
+        """
         self.outcome, self.moved, self.reversed, self.remaining, self.ended = outcome, self.event.amount, 0, 0, None
 
     def to_journal_row(self, leg: int) -> Event:
@@ -118,13 +129,23 @@ class ModelAccount:
     debits: SideTotals = field(default_factory=SideTotals)
     credits: SideTotals = field(default_factory=SideTotals)
     partner: bytes = b""
-    """For a bucket's head or share account, the id of the other one."""
+    """The id of the other account in this group's bucket of a split account, or empty if the account is not in a
+    bucket.
+
+    A bucket consists of a head account, which books callers' transfers, and an internal share account.
+    """
     returned_total: int = 0
-    """For a share account, the total that reservations on its head have returned, modulo 2^128."""
+    """The running total, modulo 2^128, of amounts that were reserved and then returned in one bucket of a split
+    account.
+
+    It is kept on the bucket's internal share account.
+    """
     velocity_limits: tuple[VelocityLimit | None, ...] = (None, None)
     """The velocity limits of the debit side and the credit side."""
     velocity_pair_number: int = 0
-    """The number, from 1, of the account's pair of velocity limit rows, or 0 if it has none."""
+    """The 1-based number of the account's pair of rows (debit and credit) in the velocity limit table, or 0 if it has
+    none.
+    """
 
     def copy(self) -> "ModelAccount":
         """Return a copy whose balances can change independently."""
@@ -148,7 +169,11 @@ class ModelAccount:
         )
 
     def net_share_counters(self) -> None:
-        """Net a share account's posted debits and credits if both are near overflow. The balance does not change."""
+        """Subtract the smaller of posted debits and posted credits from both if both are near overflow, keeping the
+        balance.
+
+        This applies only to a share account, which books the money moved between the buckets of a split account.
+        """
         common = min(self.debits.posted, self.credits.posted)
         if self.flags & AccountFlag.SHARE and common >= SHARE_NETTING_THRESHOLD:
             self.debits.posted -= common

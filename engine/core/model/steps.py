@@ -46,7 +46,7 @@ from engine.core.velocity_limits import is_payment
 
 
 class DecodedStep(NamedTuple):
-    """One step of a STEPS record, decoded into Python values."""
+    """One two-phase commit step of a cross-group transaction, decoded from a log record into Python values."""
 
     step: Step
     transaction_id: bytes
@@ -59,7 +59,7 @@ class DecodedStep(NamedTuple):
 
 
 def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
-    """Decode the steps of a record that has the format version `rules`."""
+    """Decode the two-phase commit steps of a log record into Python values. `rules` is the record's format version."""
     amounts, returned_amounts = dense_amounts(record.rows[:, 6:8], record.amounts)
     steps = []
     for entry in record.steps:
@@ -106,20 +106,24 @@ _STATE_BY_END_OUTCOME: Final = {
 
 
 class ModelStepResult(NamedTuple):
-    """The model's equivalent of `batch_io.StepBatchResult`."""
+    """The reference model's result of applying a log record of two-phase commit steps (see
+    `batch_io.StepBatchResult`).
+    """
 
     rows: list[bytes]
     requested_amounts: dict[int, int]
     extra: bytes
     responses: list[ReportedState]
-    """One response per step. The response to an ignored step has no state."""
+    """One response per two-phase commit step. The response to an ignored step has no transaction state."""
     positions: list[int]
-    """For each ignored step, the position of a row of the transaction whose state must be returned."""
+    """For each ignored two-phase commit step, the journal position at which to look up the transaction state to
+    report.
+    """
     timestamp_ns: int
 
 
 class StepModel(LegRules, Model):
-    """The reference model of one group, extended to apply STEPS records."""
+    """The reference model of one group, extended to apply the two-phase commit steps of cross-group transactions."""
 
     def __init__(self, group: int, **bounds: int) -> None:
         """Create an empty group without settings."""
@@ -134,27 +138,29 @@ class StepModel(LegRules, Model):
     # ---- One log record ----
 
     def apply_steps(self, record: StepRecord, timestamp_ns: int) -> ModelStepResult:
-        """Apply one STEPS record whose header has the time `timestamp_ns`."""
+        """Apply one log record of two-phase commit steps, whose header has the time `timestamp_ns`."""
         self._start_batch(timestamp_ns)
         self._expire_due()
-        expired_count, responses, positions, changed = len(self._rows), [], [], []
+        expired_count, responses, positions, changed_flags = len(self._rows), [], [], []
         self._row_amounts = []
         for decoded_step in decode_model_steps(record, self.rules):
             row_count = len(self._rows)
             response = self._apply_step(decoded_step)
-            changed.append(len(self._rows) > row_count)
+            changed_flags.append(len(self._rows) > row_count)
             positions.append(response if isinstance(response, int) else NO_POSITION)
             responses.append(_to_step_response(response))
-        extra = self._encode_journal_payload(record, np.array(changed, np.bool_), expired_count)
-        applied = self._finish_batch([])
+        extra = self._encode_journal_payload(record, np.array(changed_flags, np.bool_), expired_count)
+        batch_result = self._finish_batch([])
         return ModelStepResult(
-            applied.rows, applied.requested_amounts, extra, responses, positions, applied.timestamp_ns
+            batch_result.rows, batch_result.requested_amounts, extra, responses, positions, batch_result.timestamp_ns
         )
 
     def _encode_journal_payload(
         self, record: StepRecord, changed: "np.ndarray[tuple[int], np.dtype[np.bool_]]", expired_count: int
     ) -> bytes:
-        """Encode the journal payload: the steps that changed the state, with their final amounts."""
+        """Encode, for the journal, the two-phase commit steps that changed a transaction's state, with their final
+        amounts.
+        """
         if not changed.any():
             return b""
         moved_amounts = [next(unpack(row)).amount for row in self._rows[expired_count:]]
@@ -170,10 +176,10 @@ class StepModel(LegRules, Model):
         return encode_steps(select_steps(record, changed)._replace(amounts=amounts))
 
     def _apply_step(self, decoded_step: DecodedStep) -> TransactionState | int | ReportedState:
-        """Apply one step, and return the transaction's new state.
+        """Apply one two-phase commit step, and return its transaction's new state.
 
-        For an ignored step, return the position of a row of the transaction whose state applies. If a leg is in doubt
-        or underfunded, return the response that says so.
+        For an ignored step, return the journal position of a row of the transaction whose state applies. If a leg is in
+        doubt or underfunded, return the response that says so.
         """
         if decoded_step.step in (Step.RESERVE, Step.DECIDE, Step.ABORT):
             return self._apply_first_step(decoded_step)
@@ -207,7 +213,9 @@ class StepModel(LegRules, Model):
         )
 
     def _write_row(self, step: Step, leg: StepLeg, outcome: int, amount: int, returned: int = 0) -> None:
-        """Append a journal row for a leg, tagged with the step that stored it."""
+        """Append a journal row for a cross-group transfer, tagged with the type of two-phase commit step that stored
+        it.
+        """
         if amount != leg.event.amount:
             self._requested_amounts[len(self._rows)] = leg.event.amount
         event = leg.event._replace(amount=amount, timestamp=self.time + len(self._rows), outcome=outcome)
@@ -274,7 +282,9 @@ class StepModel(LegRules, Model):
         return transaction_state
 
     def _choose_first_refusal(self, decoded_step: DecodedStep) -> DecodedStep:
-        """Return an ABORT step with whichever refusal takes precedence: the participant's or the coordinator's own."""
+        """Return an ABORT step with the refusal reason that takes precedence: the participant's or the coordinator's
+        own.
+        """
         # Legs with a mismatched plan cannot be validated.
         has_plan_mismatch = len(decoded_step.legs) > 1 and self._find_plan_mismatch(decoded_step) != NO_POSITION
         if decoded_step.reason not in PRECEDENCE or has_plan_mismatch:
@@ -296,7 +306,10 @@ class StepModel(LegRules, Model):
         return decoded_step
 
     def _find_plan_mismatch(self, decoded_step: DecodedStep) -> int:
-        """Return the position of an original transfer whose groups differ from the step's plan, or `NO_POSITION`."""
+        """Find a commit, release or reversal that was routed to different groups than its original transfer was.
+
+        Returns the journal position of that original, or `NO_POSITION` if there is none.
+        """
         for leg in decoded_step.legs:
             original = self.history.get(leg.event.followed)
             is_usable = leg.event.kind in DEPENDENT_KINDS and original is not None and self._took_effect(original)
@@ -305,10 +318,10 @@ class StepModel(LegRules, Model):
         return NO_POSITION
 
     def _took_effect(self, original: StoredRecord) -> bool:
-        released = (
+        is_released = (
             original.placement is not None and self.states[original.placement.transaction_id].state is State.RELEASED
         )
-        return took_effect(original.outcome) and not released
+        return took_effect(original.outcome) and not is_released
 
     def _find_original_plan(self, original: StoredRecord) -> tuple[LegGroups, int]:
         if original.placement is None:
@@ -322,8 +335,9 @@ class StepModel(LegRules, Model):
                     self.ensure_transit_account(other_group, leg.event.ledger, position)
 
     def _check_legs(self, decoded_step: DecodedStep) -> LegValidation | ReportedState:
-        """Validate a step's legs in order, each against the effects of the earlier legs, and then undo those
-        effects.
+        """Validate a cross-group transaction's transfers in order, each against the effects of the earlier ones.
+
+        All effects are undone afterwards.
         """
         amounts, returned_amounts, is_coordinator = [], [], decoded_step.step is not Step.RESERVE
         with self.tentatively(decoded_step.legs):
@@ -343,17 +357,17 @@ class StepModel(LegRules, Model):
                     return ReportedState(None, flag, reason=refusal.reason, leg=leg.number)
                 if refusal is not None:
                     return LegValidation(refusal, leg.number)
-                returned = (
+                returned_amount = (
                     self._compute_expected_return(leg._replace(amount=amount), is_coordinator)
                     if len(decoded_step.legs) > 1
                     else 0
                 )
-                if returned is None and is_coordinator:
+                if returned_amount is None and is_coordinator:
                     return LegValidation(Outcome.CHAIN_ABORTED, leg.number)
-                if returned is None:
+                if returned_amount is None:
                     return ReportedState(None, IN_DOUBT, reason=Outcome.AMOUNT_EXCEEDS_RESERVATION, leg=leg.number)
                 amounts.append(amount)
-                returned_amounts.append(returned)
+                returned_amounts.append(returned_amount)
                 if len(decoded_step.legs) > 1:
                     self.execute_tentatively(
                         leg._replace(amount=amount), decoded_step.transaction_id, decoded_step.coordinator
@@ -361,7 +375,7 @@ class StepModel(LegRules, Model):
         return LegValidation(0, 0, tuple(amounts), tuple(returned_amounts) if any(returned_amounts) else ())
 
     def _compute_expected_return(self, leg: StepLeg, is_coordinator: bool) -> int | None:
-        """Return the amount that a participant expects a leg to return from its reservation, for later legs to spend.
+        """Return the amount that a participant expects a commit or release to free, which later transfers may spend.
 
         Returns None if the amount is uncertain. In a participant, another open transaction may use the same
         reservation. In the coordinator, less may remain than the participant expected.
@@ -370,11 +384,11 @@ class StepModel(LegRules, Model):
         if self.rules < RULES_3 or event.kind not in _ENDING_KINDS or (accounts is None and not is_coordinator):
             return 0
         keeps_remaining = event.kind == Kind.COMMIT and event.flags & Flag.KEEP_REST
-        moved = leg.amount if event.kind == Kind.COMMIT else 0
-        returned = 0 if keeps_remaining else self.history[event.followed].remaining - moved
+        moved_amount = leg.amount if event.kind == Kind.COMMIT else 0
+        returned_amount = 0 if keeps_remaining else self.history[event.followed].remaining - moved_amount
         if is_coordinator:
-            return None if returned < leg.returned else 0
-        return None if returned and self._is_reservation_in_use(event.followed) else returned
+            return None if returned_amount < leg.returned else 0
+        return None if returned_amount and self._is_reservation_in_use(event.followed) else returned_amount
 
     def _is_reservation_in_use(self, reservation_id: bytes) -> bool:
         """Return whether an open transaction may commit or release this reservation.
@@ -401,7 +415,9 @@ class StepModel(LegRules, Model):
     def _store_legs(
         self, decoded_step: DecodedStep, legs: list[StepLeg], validation: LegValidation
     ) -> list[StoredRecord]:
-        """Create the stored record of each leg, and add it to the history unless its id is already there."""
+        """Create a stored record for each transfer of a cross-group transaction, and add those with new ids to the
+        history.
+        """
         reason, failed_leg = validation.reason, validation.leg
         if decoded_step.step is Step.ABORT:
             reason, failed_leg = decoded_step.reason, decoded_step.leg
@@ -443,7 +459,10 @@ class StepModel(LegRules, Model):
     def _build_command(
         self, decoded_step: DecodedStep, stored_transaction: PlannedTransaction | None = None
     ) -> StepCommand:
-        """Build the protocol command for a step, for either the stored transaction or the one that the step carries."""
+        """Convert a decoded two-phase commit step into the `StepCommand` that the protocol's state machine takes.
+
+        The command refers to `stored_transaction` if given, and otherwise to the transaction that the step carries.
+        """
         legs, returned = decoded_step.legs, tuple(leg.returned for leg in decoded_step.legs)
         transaction = stored_transaction
         if transaction is None:
@@ -492,16 +511,17 @@ class StepModel(LegRules, Model):
         self.states[decoded_step.transaction_id] = new_state
         for leg in legs:
             if new_state.state is State.RELEASED:
-                returned = self._with_prepared_amounts([leg], transaction_state)[0].returned
-                self._write_row(decoded_step.step, leg, Outcome.CHAIN_FAILED, leg.event.amount, returned)
+                returned_amount = self._with_prepared_amounts([leg], transaction_state)[0].returned
+                self._write_row(decoded_step.step, leg, Outcome.CHAIN_FAILED, leg.event.amount, returned_amount)
             else:
                 self._execute_committed_leg(leg, decoded_step.time_ns)
                 self._write_row(decoded_step.step, leg, Outcome.POSTED, leg.amount, leg.returned)
         return new_state
 
     def _refund_unused_amounts(self, decoded_step: DecodedStep, transaction_state: TransactionState) -> None:
-        """Refund the amounts that were prepared but will not move to velocity limits and to buckets' returned
-        totals.
+        """Account for the amounts that a cross-group transaction reserved but will not move after its decision.
+
+        They are subtracted from velocity limit usage, and added to the returned totals of split accounts' buckets.
         """
         legs = self._with_prepared_amounts(decoded_step.legs, transaction_state)
         for leg, decided_leg in zip(legs, decoded_step.legs, strict=True):
@@ -522,7 +542,9 @@ class StepModel(LegRules, Model):
             )
 
     def _with_prepared_amounts(self, legs: list[StepLeg], transaction_state: TransactionState) -> list[StepLeg]:
-        """Return the legs with the amounts that were prepared, and the returns that were expected at that time."""
+        """Return a transaction's transfers with their amounts as they were prepared, including the amounts expected to
+        be freed from reservations.
+        """
         returned_amounts = transaction_state.given_back or (0,) * transaction_state.transaction.leg_count
         return [
             leg._replace(amount=transaction_state.amounts[leg.number], returned=returned_amounts[leg.number])
@@ -530,18 +552,22 @@ class StepModel(LegRules, Model):
         ]
 
     def _execute_committed_leg(self, leg: StepLeg, since_ns: int) -> None:
-        stored = self.history[leg.event.id]
+        stored_record = self.history[leg.event.id]
         start = self.build_reservation_start(leg, self._next_row_position, self.time + len(self._rows), since_ns)
-        if stored.placement is not None:
-            self.execute_leg(leg, stored, stored.placement, start)
+        if stored_record.placement is not None:
+            self.execute_leg(leg, stored_record, stored_record.placement, start)
 
     def _is_valid_decision(self, decoded_step: DecodedStep, leg: StepLeg, transaction_state: TransactionState) -> bool:
-        """Return whether a correct coordinator could have sent this decision for a leg.
+        """Return whether a correct coordinator could have sent this two-phase commit decision for one transfer.
 
-        The leg must match the stored leg, and its amount must not exceed the prepared or reserved amount.
+        The transfer must match its stored version, and its amount must not exceed the prepared or reserved amount.
         """
-        kind, stored = leg.event.kind, self.history.get(leg.event.id)
-        if stored is None or stored.placement is None or (stored.event, stored.placement.side) != (leg.event, leg.side):
+        kind, stored_record = leg.event.kind, self.history.get(leg.event.id)
+        if (
+            stored_record is None
+            or stored_record.placement is None
+            or (stored_record.event, stored_record.placement.side) != (leg.event, leg.side)
+        ):
             return False
         if transaction_state.transaction.rows[leg.number * 128 :][:16] != leg.event.id:
             return False
@@ -589,38 +615,38 @@ class StepModel(LegRules, Model):
     def _apply_remote_expiry(self, decoded_step: DecodedStep) -> TransactionState | int:
         """Apply an EXPIRE step, in which the coordinator reports the amount that an expired reservation returned."""
         (leg,) = decoded_step.legs
-        stored = self.history.get(leg.event.id)
+        stored_record = self.history.get(leg.event.id)
         if (
-            stored is None
-            or stored.placement is None
-            or stored.reservation_start is None
-            or stored.placement.coordinator == self.group
+            stored_record is None
+            or stored_record.placement is None
+            or stored_record.reservation_start is None
+            or stored_record.placement.coordinator == self.group
         ):
             return self._find_position(leg.event.id)
-        transaction_state = self.find_transaction_state(stored.placement.transaction_id)
+        transaction_state = self.find_transaction_state(stored_record.placement.transaction_id)
         if (
             transaction_state is None
-            or stored.ended is not None
+            or stored_record.ended is not None
             or transaction_state.transaction.digest != decoded_step.digest
         ):
-            return stored.position
-        leg = leg._replace(number=stored.chain.legs.index(stored))
+            return stored_record.position
+        leg = leg._replace(number=stored_record.chain.legs.index(stored_record))
         command = self._build_command(decoded_step._replace(leg=leg.number, legs=[leg]), transaction_state.transaction)
-        if not is_accepted(transaction_state, command) or leg.returned > stored.remaining:
-            return stored.position
+        if not is_accepted(transaction_state, command) or leg.returned > stored_record.remaining:
+            return stored_record.position
         position, timestamp_ns = self._next_row_position, self.time + len(self._rows)
-        self._adjust_reservation(stored, -leg.returned)
-        self.add_returned_amount(stored.accounts, leg.returned)
-        self.refund_velocity_usage(stored.accounts, stored, leg.returned)
-        stored.ended = Outcome.RESERVATION_EXPIRED
+        self._adjust_reservation(stored_record, -leg.returned)
+        self.add_returned_amount(stored_record.accounts, leg.returned)
+        self.refund_velocity_usage(stored_record.accounts, stored_record, leg.returned)
+        stored_record.ended = Outcome.RESERVATION_EXPIRED
         row = Event(
             id=leg.event.id,
             kind=Kind.EXPIRE,
-            debit=stored.event.debit,
-            credit=stored.event.credit,
+            debit=stored_record.event.debit,
+            credit=stored_record.event.credit,
             amount=leg.returned,
             followed=leg.event.id,
-            ledger=stored.event.ledger,
+            ledger=stored_record.event.ledger,
         )
         self._write_row(
             Step.EXPIRE, StepLeg(row, leg.side, decoded_step.leg, 0), Outcome.POSTED, leg.returned, leg.returned
@@ -637,10 +663,11 @@ class StepModel(LegRules, Model):
         return [ModelResult(NO_POSITION, 0, 0, ResultFlag.DECIDED_ELSEWHERE, coordinator)] * len(events)
 
     def _find_remote_coordinator(self, events: list[Event]) -> int | None:
-        """Return the coordinator to which a chain must be redirected, or None if this group can apply the chain.
+        """Return the coordinator group to which a chain of linked transfers must be redirected, or None if it can be
+        applied here.
 
-        A chain is redirected if another group coordinates one of its ids, or if one of its originals is a cross-group
-        transfer.
+        A chain is redirected if another group coordinates one of its ids, or if it commits, releases or reverses a
+        cross-group transfer.
         """
         stored_records = [self.history[event.id] for event in events if event.id in self.history]
         coordinators = [
@@ -660,7 +687,7 @@ class StepModel(LegRules, Model):
 
 
 def find_precedence_rank(reason: int) -> int:
-    """Return a reason's rank in `PRECEDENCE`, from 1.
+    """Return a refusal reason's rank, from 1, in the order in which reasons are checked (`PRECEDENCE`).
 
     Reasons that are not listed get 0, and take precedence over all.
     """
