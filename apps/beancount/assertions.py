@@ -44,8 +44,9 @@ class FailedAssertion(NamedTuple):
 
 
 class KeptTransactions:
-    """The balance contributions of imported transactions that this file does not contain but that are kept for another
-    file.
+    """The effect on account balances of transactions that were imported from another file of the same Beancount ledger.
+
+    They stay posted although the current file does not contain them, so its balance assertions must leave them out.
     """
 
     def __init__(self, transactions: Iterable[ImportedLegs]) -> None:
@@ -62,12 +63,16 @@ class KeptTransactions:
         }
 
     def balance_at(self, account: bytes, time_ns: int) -> int:
-        """Return the kept transactions' credits minus debits on the account, up to a value time."""
+        """Return the credits minus debits that transactions imported from other files contribute to the account, up to
+        a value time.
+        """
         return self._sums[account][bisect_right(self._times[account], time_ns)] if account in self._sums else 0
 
 
 class BalanceReader:
-    """Reads the balances of the planned accounts with Beancount's signs: debits minus credits, in major units."""
+    """Reads the engine's balances for the accounts of a Beancount import, in Beancount's convention: debits minus
+    credits, in major units.
+    """
 
     def __init__(
         self, channel: grpc.aio.Channel, accounts: Iterable[PlannedAccount], scales: Mapping[str, int]
@@ -79,9 +84,10 @@ class BalanceReader:
         self._permits = asyncio.Semaphore(CONCURRENT_READS_MAX)
 
     async def check_assertions(self, assertions: Sequence[Assertion], kept: KeptTransactions) -> list[FailedAssertion]:
-        """Return the assertions that do not hold.
+        """Return the Beancount balance assertions that do not hold in the engine.
 
-        Each is checked at the start of its date, without the kept transactions.
+        Each is checked at the start of its date, leaving out the `kept` transactions, which were imported from other
+        files.
         """
         balances = await asyncio.gather(*(self._balance_before(assertion, kept) for assertion in assertions))
         return [
@@ -99,7 +105,7 @@ class BalanceReader:
         ]
 
     async def read_balances(self) -> dict[tuple[str, str], Decimal]:
-        """Return the current balance of every planned account, by (account, commodity)."""
+        """Return the current balance of every account in the import, keyed by (Beancount account name, commodity)."""
         balances: dict[tuple[str, str], Decimal] = {}
         for first in range(0, len(self._accounts), ACCOUNTS_PER_READ_MAX):
             batch = self._accounts[first : first + ACCOUNTS_PER_READ_MAX]

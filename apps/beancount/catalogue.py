@@ -1,4 +1,4 @@
-"""Records in the cluster that a file was imported and where its accounts are.
+"""Records in the cluster that a Beancount file was imported, and which accounts it used.
 
 Both kinds of record are frozen accounts. An origin record has an id derived from the file's path. The start records of
 a path are numbered, and each refers to an account that the file has used. There is one start record per set of
@@ -27,7 +27,7 @@ from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 # The import retries its calls while a group has no leader or is overloaded.
 
 CALL_TIMEOUT_S: Final = 30.0
-"""Timeout for one attempt of a call."""
+"""Timeout for one attempt of an RPC during a Beancount import."""
 RETRY_TIMEOUT_S: Final = 120.0
 RETRY_PAUSE_S: Final = 0.2
 _NOT_FOUND: Final = grpc.StatusCode.NOT_FOUND.value[0]
@@ -64,20 +64,28 @@ async def call_with_retries(
 
 RECORDS_PER_READ: Final = 64
 SEVERAL_FILES_ORIGIN: Final = "several"
-"""Stands in for a path in the origin record of a book that is made up of several files."""
+"""The placeholder that is recorded instead of a file path to mark a Beancount ledger as imported from several files."""
 
 
 class ImportCatalogue:
-    """Reads and writes the origin and start records for one file of a book."""
+    """Reads and writes the records that say that a Beancount file was imported and which accounts it used.
+
+    They let a later import find the earlier transactions.
+    """
 
     def __init__(self, channel: grpc.aio.Channel, book: str, path: Path, ledger: int) -> None:
-        """Create the catalogue for a file. `ledger` can be any ledger, because the records hold no money."""
+        """Prepare to access the import records of one Beancount file.
+
+        `ledger` can be any ledger, because the records are accounts that hold no money.
+        """
         self._stub = PostingServiceStub(channel)
         self._book, self._path, self._ledger = book, str(path.resolve()), ledger
         self._starts: list[bytes] = []
 
     async def load_start_accounts(self) -> Sequence[bytes]:
-        """Return the accounts from which the search for this file's earlier transactions starts."""
+        """Return the accounts that earlier imports of this file recorded as starting points for finding its
+        transactions.
+        """
         while True:
             first = len(self._starts)
             ids = [self._start_id(number) for number in range(first, first + RECORDS_PER_READ)]
@@ -90,14 +98,19 @@ class ImportCatalogue:
                 return self._starts
 
     async def add_start_accounts(self, accounts: Iterable[bytes]) -> None:
-        """Add start records for the accounts, skipping record numbers that a concurrent import has used."""
+        """Record the accounts as starting points from which a later import finds this file's transactions.
+
+        Record numbers that a concurrent import has used are skipped.
+        """
         for account in accounts:
             while not await self._create_record(self._start_id(len(self._starts)), account):
                 self._starts.append(b"")
             self._starts.append(account)
 
     async def load_origins(self) -> tuple[bool, bool]:
-        """Return whether the book was imported from this path before, and whether it is made up of several files."""
+        """Return two flags: whether this Beancount ledger was imported from this path before, and whether it is made up
+        of several files.
+        """
         ids = [self._origin_id(self._path), self._origin_id(SEVERAL_FILES_ORIGIN)]
         response = await call_with_retries(
             self._stub.GetAccounts, GetAccountsRequest(ids=ids), lambda reply: reply.accounts
@@ -106,7 +119,7 @@ class ImportCatalogue:
         return from_here, from_several
 
     async def add_origin(self, *, several: bool) -> None:
-        """Record that the book is imported from this path or, if `several` is set, that it is made up of
+        """Record that this Beancount ledger is imported from this path or, if `several` is set, that it is made up of
         several files.
         """
         await self._create_record(self._origin_id(SEVERAL_FILES_ORIGIN if several else self._path), b"")
@@ -118,7 +131,7 @@ class ImportCatalogue:
         return hash_values("origin", self._book, origin)
 
     async def _create_record(self, note: bytes, reference: bytes) -> bool:
-        """Create a record account. Return False if its id is already used by a different record."""
+        """Store an import record as a frozen account. Return False if its id is already used by a different record."""
         account = Account(
             id=note, ledger=self._ledger, flags=[AccountFlag.ACCOUNT_FLAG_FROZEN], reference=reference, kept_by="import"
         )

@@ -1,4 +1,6 @@
-"""Works out what an import changes, by comparing its plan with the transactions that earlier imports posted."""
+"""Works out what a Beancount import must post and reverse, by comparing the file with the transactions that earlier
+imports posted.
+"""
 
 from collections.abc import Mapping, Sequence
 from enum import Enum
@@ -31,11 +33,16 @@ class RemovalPolicy(Enum):
 
 
 class BookOptions(NamedTuple):
-    """The name of the book that is imported, and the user's options for the import."""
+    """The user's options for a Beancount import, including the book name, which keeps separate Beancount ledgers apart
+    in one cluster.
+    """
 
     name: str = ""
     removal_policy: RemovalPolicy | None = None
-    """The action for removed transactions. None reverses them if the file is recognizably the one imported before."""
+    """What to do with previously imported transactions that the file no longer contains.
+
+    With None, they are reversed if the file is recognizably the one imported before.
+    """
     late: bool = False
     """Whether to post into closed business days."""
 
@@ -50,12 +57,13 @@ class ImportChanges(NamedTuple):
     kept: tuple[ImportedLegs, ...]
     """Previously imported transactions that the file does not contain and that are kept."""
     disconnected_count: int
-    """The number of transactions imported earlier from this path whose accounts are no longer connected to the file.
+    """The number of transactions that were imported from this path before, but share no accounts with the current file,
+    even indirectly.
 
-    They are kept, because they may belong to another book.
+    They are not reversed, because they may belong to another Beancount ledger.
     """
     start_accounts: tuple[bytes, ...]
-    """The accounts for which start records must be added to the catalogue."""
+    """The accounts to record as starting points, from which a later import finds this file's transactions."""
 
 
 class ImportComparison:
@@ -69,19 +77,20 @@ class ImportComparison:
     async def compute_changes(
         self, source: BeancountFile, scales: Mapping[str, int], plan: ImportPlan
     ) -> ImportChanges:
-        """Return the changes that the import must make. Raise `EngineStopped` if the file seems to be a different book.
+        """Return the postings and reversals that bring the cluster in line with the Beancount file.
 
-        `plan` is the plan for a cluster without earlier imports.
+        `plan` is the plan for a cluster without earlier imports. Raise `EngineStopped` if the file seems to be a
+        different Beancount ledger from the one imported before.
         """
         exchanges = {AccountKey(account_name, code) for account_name in (TRADING, ROUNDING) for code in self._ledgers}
-        shared = {plan_account(key, self._book.name).id for key in exchanges}
-        previous = PreviousImports(self._channel, shared)
-        spent = set[bytes]()
+        shared_accounts = {plan_account(key, self._book.name).id for key in exchanges}
+        previous = PreviousImports(self._channel, shared_accounts)
+        spent_references = set[bytes]()
         while newly_spent := await previous.find_spent_references(
-            {chain[0].reference for chain in plan.chains} - spent
+            {chain[0].reference for chain in plan.chains} - spent_references
         ):
-            spent |= newly_spent
-            plan = make_plan(source, scales, self._book.name, spent)
+            spent_references |= newly_spent
+            plan = make_plan(source, scales, self._book.name, spent_references)
         late = self._book.late
         plan = plan._replace(
             chains=tuple(
@@ -89,38 +98,51 @@ class ImportComparison:
                 for planned_chain in plan.chains
             )
         )
-        opened = (AccountKey(directive.account, code) for directive in source.opened_accounts for code in self._ledgers)
-        seeds = {planned.id for planned in plan.accounts} | {plan_account(key, self._book.name).id for key in opened}
-        reachable = await previous.explore(await self._filter_existing(sorted(seeds)))
-        catalogued = await previous.explore(await self.catalogue.load_start_accounts())
+        opened_keys = (
+            AccountKey(directive.account, code) for directive in source.opened_accounts for code in self._ledgers
+        )
+        seeds = {planned.id for planned in plan.accounts} | {
+            plan_account(key, self._book.name).id for key in opened_keys
+        }
+        reachable_imports = await previous.explore(await self._filter_existing(sorted(seeds)))
+        catalogued_imports = await previous.explore(await self.catalogue.load_start_accounts())
         planned_references = {chain[0].reference for chain in plan.chains}
-        live = reachable.live | (catalogued.live if self._book.removal_policy == RemovalPolicy.REVERSE else {})
-        removed = {reference: legs for reference, legs in live.items() if reference not in planned_references}
-        if removed and self._book.removal_policy is None:
-            await self._require_same_book(live, removed)
-        used = (
-            {account for transfer in chain for account in (transfer.debit, transfer.credit)} - shared
+        live_transactions = reachable_imports.live | (
+            catalogued_imports.live if self._book.removal_policy == RemovalPolicy.REVERSE else {}
+        )
+        removed_transactions = {
+            reference: legs for reference, legs in live_transactions.items() if reference not in planned_references
+        }
+        if removed_transactions and self._book.removal_policy is None:
+            await self._require_same_book(live_transactions, removed_transactions)
+        used_accounts = (
+            {account for transfer in chain for account in (transfer.debit, transfer.credit)} - shared_accounts
             for chain in plan.chains
         )
-        reversing = {} if self._book.removal_policy == RemovalPolicy.KEEP else removed
+        transactions_to_reverse = {} if self._book.removal_policy == RemovalPolicy.KEEP else removed_transactions
         return ImportChanges(
             plan,
-            new_count=len(planned_references - live.keys()),
-            reversals=await self._plan_reversals(previous, reversing),
-            kept=tuple(legs for reference, legs in removed.items() if reference not in reversing),
-            disconnected_count=len(catalogued.live.keys() - live.keys() - planned_references),
+            new_count=len(planned_references - live_transactions.keys()),
+            reversals=await self._plan_reversals(previous, transactions_to_reverse),
+            kept=tuple(
+                legs for reference, legs in removed_transactions.items() if reference not in transactions_to_reverse
+            ),
+            disconnected_count=len(catalogued_imports.live.keys() - live_transactions.keys() - planned_references),
             start_accounts=tuple(
-                min(accounts) for accounts in find_connected_accounts(used) if not accounts & catalogued.accounts
+                min(accounts)
+                for accounts in find_connected_accounts(used_accounts)
+                if not accounts & catalogued_imports.accounts
             ),
         )
 
     async def _require_same_book(
         self, live: Mapping[bytes, ImportedLegs], removed: Mapping[bytes, ImportedLegs]
     ) -> None:
-        """Raise `EngineStopped` if the file may not be the book that was imported before.
+        """Raise `EngineStopped` if the file may not be the Beancount ledger that was imported before, because its
+        missing transactions would be reversed.
 
-        That is the case if the book has several files, or if the file has a new path and is missing the earliest
-        transactions or most of them.
+        One such case is a ledger that was imported from several files. The other is a file at a new path that is
+        missing the earliest transactions or most of them.
         """
         from_here, from_several = await self.catalogue.load_origins()
         first_ns = min(legs[0].effective_at_ns for legs in live.values())
@@ -136,13 +158,15 @@ class ImportComparison:
     async def _plan_reversals(
         self, previous: PreviousImports, removed: Mapping[bytes, ImportedLegs]
     ) -> tuple[tuple[PlannedTransfer, ...], ...]:
-        """Plan the reversal of the transactions, using ids that have not been refused before."""
+        """Plan the transfers that reverse the transactions removed from the file, using ids that have not been refused
+        before.
+        """
         commodities = {number: code for code, number in self._ledgers.items()}
         parents = {reference: hash_values("reversal", reference.hex(), 0) for reference in removed}
         attempt = 0
-        while refused := await previous.find_spent_references(set(parents.values())):
+        while refused_parents := await previous.find_spent_references(set(parents.values())):
             attempt += 1
-            to_retry = (reference for reference, parent in parents.items() if parent in refused)
+            to_retry = (reference for reference, parent in parents.items() if parent in refused_parents)
             parents |= {reference: hash_values("reversal", reference.hex(), attempt) for reference in to_retry}
         chains = (
             (parents[original], build_reversal_chain(original, legs, parents[original], commodities))
@@ -152,9 +176,9 @@ class ImportComparison:
 
     async def _filter_existing(self, accounts: Sequence[bytes]) -> set[bytes]:
         """Return the ids of those accounts that exist."""
-        stub, existing = PostingServiceStub(self._channel), set[bytes]()
+        stub, existing_ids = PostingServiceStub(self._channel), set[bytes]()
         for first in range(0, len(accounts), BATCH_TRANSFERS_MAX):
             request = GetAccountsRequest(ids=accounts[first : first + BATCH_TRANSFERS_MAX])
             response = await call_with_retries(stub.GetAccounts, request, lambda reply: reply.accounts)
-            existing |= {result.state.account.id for result in response.accounts if result.HasField("state")}
-        return existing
+            existing_ids |= {result.state.account.id for result in response.accounts if result.HasField("state")}
+        return existing_ids

@@ -49,7 +49,7 @@ class Movement(NamedTuple):
 
 
 class DecomposedTransaction(NamedTuple):
-    """A Beancount transaction expressed as an ordered list of movements."""
+    """A Beancount transaction expressed as an ordered list of movements, each with one debit and one credit account."""
 
     movements: tuple[Movement, ...]
     zero_postings: int
@@ -67,7 +67,10 @@ AccountAmounts = list[tuple[str, int]]
 
 
 def decompose(transaction: Transaction, scales: Mapping[str, int]) -> DecomposedTransaction:
-    """Split a transaction into movements. Raise `ValueError` if a number has more decimals than its ledger."""
+    """Split a Beancount transaction into movements that each have one debit and one credit account.
+
+    Raise `ValueError` if a number has more decimals than its ledger.
+    """
     by_commodity: dict[str, AccountAmounts] = {}
     for posting in transaction.postings:
         units = minor_units(posting.number, scales[posting.commodity])
@@ -77,24 +80,26 @@ def decompose(transaction: Transaction, scales: Mapping[str, int]) -> Decomposed
     movements: list[Movement] = []
     for commodity, amounts in by_commodity.items():
         movements += _pair_postings(commodity, _add_counterpart(_net_accounts(amounts), counterpart))
-    moving = sum(len(amounts) for amounts in by_commodity.values())
-    return DecomposedTransaction(tuple(movements), len(transaction.postings) - moving)
+    nonzero_count = sum(len(amounts) for amounts in by_commodity.values())
+    return DecomposedTransaction(tuple(movements), len(transaction.postings) - nonzero_count)
 
 
 def _net_accounts(amounts: AccountAmounts) -> AccountAmounts:
-    """Net each account that appears on both sides at its first posting, because a transfer needs two different
-    accounts.
+    """Merge the postings of each account that is both debited and credited into one net posting, because a transfer
+    needs two different accounts.
+
+    The net posting takes the place of the account's first posting.
     """
     on_both_sides = {account for account, units in amounts if units > 0} & {
         account for account, units in amounts if units < 0
     }
-    netted: AccountAmounts = []
+    netted_amounts: AccountAmounts = []
     for account, units in amounts:
         if account not in on_both_sides:
-            netted.append((account, units))
-        elif all(account != earlier for earlier, _ in netted):
-            netted.append((account, sum(posted for other, posted in amounts if other == account)))
-    return [(account, units) for account, units in netted if units]
+            netted_amounts.append((account, units))
+        elif all(account != earlier for earlier, _ in netted_amounts):
+            netted_amounts.append((account, sum(posted for other, posted in amounts if other == account)))
+    return [(account, units) for account, units in netted_amounts if units]
 
 
 def _add_counterpart(amounts: AccountAmounts, counterpart: str) -> AccountAmounts:
@@ -109,7 +114,7 @@ def _pair_postings(commodity: str, amounts: AccountAmounts) -> Iterable[Movement
     credits = [(AccountKey(account, commodity), -units) for account, units in amounts if units < 0]
     while debits:
         (debit, debit_left), (credit, credit_left) = debits[0], credits[0]
-        moved = min(debit_left, credit_left)
-        yield Movement(debit, credit, moved)
-        debits[:1] = [(debit, debit_left - moved)] if debit_left > moved else []
-        credits[:1] = [(credit, credit_left - moved)] if credit_left > moved else []
+        moved_amount = min(debit_left, credit_left)
+        yield Movement(debit, credit, moved_amount)
+        debits[:1] = [(debit, debit_left - moved_amount)] if debit_left > moved_amount else []
+        credits[:1] = [(credit, credit_left - moved_amount)] if credit_left > moved_amount else []

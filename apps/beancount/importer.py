@@ -105,17 +105,20 @@ class BeancountImport:
         self._comparison = ImportComparison(channel, path, book, self._ledger_numbers)
 
     async def prepare(self) -> ImportChanges:
-        """Compare the file with the cluster. Raise `EngineStopped` if the file seems to be a different book."""
+        """Compare the Beancount file with the cluster, and return the changes to make.
+
+        Raise `EngineStopped` if the file seems to be a different ledger from the one imported before.
+        """
         return await self._comparison.compute_changes(self.source, self._scales, self.plan)
 
     async def run(self, changes: ImportChanges, pace: PostingPace, progress: ProgressCallback) -> ImportReport:
-        """Apply the changes and verify the balances.
+        """Post the import's reversals and new transactions, and verify the balances against Beancount's.
 
         Refusals appear in the report. Raise `EngineStopped` if the cluster is unavailable.
         """
         plan = changes.plan
         await self._comparison.catalogue.add_origin(several=bool(changes.kept))
-        created = await self._create_accounts(plan.accounts, self._ledger_numbers)
+        created_count = await self._create_accounts(plan.accounts, self._ledger_numbers)
         await self._comparison.catalogue.add_start_accounts(changes.start_accounts)
         reversal_tally = await ChainPoster(self._channel, self._ledger_numbers, pace, lambda _: None).post(
             changes.reversals
@@ -130,7 +133,7 @@ class BeancountImport:
             empty_transactions=plan.empty_transactions,
             zero_postings_skipped=plan.zero_postings,
             accounts=len(plan.accounts),
-            accounts_created=created,
+            accounts_created=created_count,
             transfers=sum(map(len, plan.chains)),
             posted=tally.posted,
             replayed=tally.replayed,
@@ -148,15 +151,19 @@ class BeancountImport:
         )
 
     def _compute_expected_balances(self, changes: ImportChanges) -> Balances:
-        """Return the balances that the file's accounts should have: Beancount's balances plus the kept transactions."""
-        expected = dict(self.source.balances)
+        """Return the balances that the file's accounts should have: Beancount's balances plus the transactions that
+        stay posted from other files.
+        """
+        expected_balances = dict(self.source.balances)
         keys = {planned.id: planned.key for planned in changes.plan.accounts}
         for leg in (leg for legs in changes.kept for leg in legs):
             for account, units in ((leg.debit, leg.remaining), (leg.credit, -leg.remaining)):
                 if account in keys:
                     kept_amount = EXACT_CONTEXT.scaleb(Decimal(units), -self._scales[keys[account].commodity])
-                    expected[keys[account]] = EXACT_CONTEXT.add(expected.get(keys[account], Decimal(0)), kept_amount)
-        return expected
+                    expected_balances[keys[account]] = EXACT_CONTEXT.add(
+                        expected_balances.get(keys[account], Decimal(0)), kept_amount
+                    )
+        return expected_balances
 
     async def _create_accounts(self, accounts: Sequence[PlannedAccount], numbers: Mapping[str, int]) -> int:
         """Create the accounts that do not exist yet, and return how many were created."""
@@ -190,7 +197,7 @@ def resolve_ledgers(source: BeancountFile, ledgers: Sequence[LedgerInfo]) -> dic
     Raise `EngineStopped` if a ledger is missing or has too few decimal places.
     """
     by_code = {ledger_info.code: ledger_info for ledger_info in ledgers}
-    needed = compute_required_scales(source)
+    required_scales = compute_required_scales(source)
     for transaction in source.transactions:
         for number, commodity in ((posting.number, posting.commodity) for posting in transaction.postings):
             ledger = by_code.get(commodity)
@@ -204,4 +211,4 @@ def resolve_ledgers(source: BeancountFile, ledgers: Sequence[LedgerInfo]) -> dic
                     f"{transaction.location}: {number} {commodity} is finer than its ledger, which has {ledger.scale}"
                 )
                 raise EngineStopped(ExitCode.USAGE, f"{message} decimal places: import into a cluster with a finer one")
-    return {code: by_code[code] for code in needed}
+    return {code: by_code[code] for code in required_scales}

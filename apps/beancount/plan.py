@@ -58,7 +58,9 @@ class PlannedTransfer(NamedTuple):
     """The amount in minor units."""
     effective_at_ns: int
     reference: bytes
-    """The transaction's digest, which all of its legs share."""
+    """A hash of the Beancount transaction's contents and occurrence number, which all of its transfers share as their
+    reference.
+    """
     linked: bool
     """Whether the next transfer belongs to the same transaction."""
     reverses: bytes = b""
@@ -74,7 +76,7 @@ class ImportPlan(NamedTuple):
 
     accounts: tuple[PlannedAccount, ...]
     chains: tuple[tuple[PlannedTransfer, ...], ...]
-    """One chain per transaction that moves money, in file order."""
+    """One chain of linked transfers per Beancount transaction that moves money, in file order."""
     transactions: int
     zero_postings: int
     empty_transactions: int
@@ -84,25 +86,28 @@ class ImportPlan(NamedTuple):
 def make_plan(
     source: BeancountFile, scales: Mapping[str, int], book: str = "", spent: Collection[bytes] = ()
 ) -> ImportPlan:
-    """Plan the import, given each commodity's scale. Raise `EngineStopped` if a number does not fit its ledger.
+    """Return the accounts and transfers that import a Beancount file, given each commodity's decimal places. Raise
+    `EngineStopped` if a number does not fit its ledger.
 
-    `book` separates these accounts and ids from those of other books. `spent` holds references that must not be used
-    again.
+    `book` is a name that separates these accounts and ids from those of other Beancount ledgers. `spent` holds
+    references that must not be used again.
     """
     chains, zero_postings, occurrences = [], 0, Counter[bytes]()
     accounts: dict[AccountKey, PlannedAccount] = {}
     for transaction in source.transactions:
         content = hash_transaction(transaction, book)
-        decomposed = _decompose(transaction, scales)
-        for key in decomposed.accounts():
+        decomposed_transaction = _decompose(transaction, scales)
+        for key in decomposed_transaction.accounts():
             accounts.setdefault(key, plan_account(key, book))
         while (reference := derive_child_id(content, occurrences[content])) in spent:
             occurrences[content] += 1
-        chains.append(_build_chain(transaction, reference, decomposed.movements, accounts))
+        chains.append(_build_chain(transaction, reference, decomposed_transaction.movements, accounts))
         occurrences[content] += 1
-        zero_postings += decomposed.zero_postings
-    moving = tuple(chain for chain in chains if chain)
-    return ImportPlan(tuple(accounts.values()), moving, len(chains), zero_postings, len(chains) - len(moving))
+        zero_postings += decomposed_transaction.zero_postings
+    nonempty_chains = tuple(chain for chain in chains if chain)
+    return ImportPlan(
+        tuple(accounts.values()), nonempty_chains, len(chains), zero_postings, len(chains) - len(nonempty_chains)
+    )
 
 
 def _decompose(transaction: Transaction, scales: Mapping[str, int]) -> DecomposedTransaction:
@@ -143,8 +148,9 @@ def plan_account(key: AccountKey, book: str = "") -> PlannedAccount:
 
 
 def compute_required_scales(source: BeancountFile) -> dict[str, int]:
-    """Return the decimal places that each commodity needs to hold all of its numbers exactly, and at least those of the
-    currency.
+    """Return the decimal places that each commodity's ledger needs to hold all of the file's amounts exactly.
+
+    A currency gets at least its usual number.
     """
     scales: dict[str, int] = {}
     for transaction in source.transactions:
@@ -169,8 +175,9 @@ def hash_values(*content: object) -> bytes:
 
 
 def derive_child_id(parent: bytes, number: int) -> bytes:
-    """Derive the numbered child of a digest: a transaction's reference from its contents, or a leg's id from the
-    reference.
+    """Derive a 16-byte id by hashing a parent id with a sequence number.
+
+    This gives a transaction's reference from the hash of its contents, and each transfer's id from that reference.
     """
     return _hash_bytes(parent + number.to_bytes(8, "big"))
 

@@ -1,4 +1,6 @@
-"""Posts planned chains in small, rate-limited, concurrent batches, and retries unanswered batches with the same ids."""
+"""Posts the transfers of a Beancount import in small, rate-limited, concurrent batches, and retries unanswered batches
+with the same ids.
+"""
 
 import asyncio
 import time
@@ -53,7 +55,7 @@ class PostingPace(NamedTuple):
     transfers_per_s: float = 0
     """The rate limit, or 0 for no limit."""
     attempt_timeout_s: float = 5.0
-    """Timeout of the first attempt.
+    """Timeout of the first attempt to post a batch.
 
     It doubles with each retry up to `ATTEMPT_TIMEOUT_S_MAX`, because constant short timeouts would add load to a slow
     machine.
@@ -123,8 +125,8 @@ class ChainPoster:
             async with asyncio.TaskGroup() as group:
                 for _ in range(self._pace.in_flight_batches):
                     group.create_task(self._run_worker(batches))
-        except* EngineStopped as stopped:
-            failure = stopped.exceptions[0]
+        except* EngineStopped as errors:
+            failure = errors.exceptions[0]
         else:
             return self.tally
         raise failure
@@ -160,8 +162,8 @@ class ChainPoster:
                 pause_s = min(2 * pause_s, RETRY_PAUSE_S_MAX)
 
     async def _attempt(self, chains: list[Chain], attempt: int) -> list[Chain]:
-        """Send the chains once, and return those that must be retried."""
-        transfers = [self._build_message(planned) for chain in chains for planned in chain]
+        """Send a batch of linked transfer chains once, and return the chains that must be retried."""
+        transfers = [self._build_message(planned_transfer) for chain in chains for planned_transfer in chain]
         request = PostTransfersRequest(transfers=transfers, attempt=attempt)
         self.tally.in_flight += 1
         sent_at_s = time.monotonic()
@@ -186,9 +188,10 @@ class ChainPoster:
         return max(first_s, min(first_s * 2.0 ** min(attempt - 1, TIMEOUT_DOUBLINGS_MAX), ATTEMPT_TIMEOUT_S_MAX))
 
     def _count_outcomes(self, chain: Chain, results: list[TransferResult]) -> bool:
-        """Count a chain's outcomes.
+        """Add the outcomes of one chain of linked transfers to the import's counts, and return True.
 
-        Return False if any leg got a fault, in which case the whole chain must be retried.
+        Return False instead if any transfer got an error rather than an outcome, in which case the whole chain must be
+        retried.
         """
         faults = [result.fault for result in results if result.HasField("fault")]
         if faults:

@@ -1,7 +1,7 @@
-"""Finds the transactions that earlier imports posted, by walking from account to account.
+"""Finds the transactions that earlier Beancount imports posted, by following transfers from account to account.
 
-No list of imported transactions is stored. An imported transfer identifies itself, because its reference is its
-transaction's digest and its id is derived from that digest.
+No list of imported transactions is stored. An imported transfer identifies itself, because its reference is a hash of
+its transaction and its id is derived from that hash.
 """
 
 import asyncio
@@ -47,7 +47,9 @@ ImportedLegs = tuple[ImportedLeg, ...]
 
 
 class ReachableImports(NamedTuple):
-    """The accounts and imported transactions that are reachable from some starting accounts."""
+    """The accounts and previously imported Beancount transactions that are found by following transfers from some
+    starting accounts.
+    """
 
     accounts: set[bytes]
     live: dict[bytes, ImportedLegs]
@@ -58,9 +60,10 @@ class PreviousImports:
     """Looks up previously imported transactions and caches the results."""
 
     def __init__(self, channel: grpc.aio.Channel, shared: Collection[bytes]) -> None:
-        """Create the lookup.
+        """Create an empty cache of previously imported transactions.
 
-        The walk does not pass through the `shared` accounts, because unrelated books all use them.
+        Searches do not follow transfers through the `shared` accounts, because unrelated Beancount ledgers all use
+        them.
         """
         self._stub = PostingServiceStub(channel)
         self._permits = asyncio.Semaphore(CONCURRENT_READS_MAX)
@@ -84,38 +87,42 @@ class PreviousImports:
     def align_with_posted(
         self, parent: bytes, chain: Sequence[PlannedTransfer], *, late: bool
     ) -> tuple[PlannedTransfer, ...]:
-        """Return the chain with the descriptions and flags of the legs that are already posted, because the same ids
-        would be refused with different values.
+        """Return the planned transfers with the descriptions and flags of those already posted, because the engine
+        would refuse the same ids with different values.
 
-        `parent` is the digest from which the chain's ids are derived, and must have been looked up. `late` applies to
-        legs that are not posted yet.
+        `parent` is the hash from which the transfers' ids are derived, and must have been looked up. `late` applies to
+        transfers that are not posted yet.
         """
-        posted = {leg.id: leg for leg in self._legs_by_reference[parent]}
+        posted_legs = {leg.id: leg for leg in self._legs_by_reference[parent]}
         return tuple(
-            planned._replace(description=posted[planned.id].description, late=posted[planned.id].late)
-            if planned.id in posted
-            else planned._replace(late=late)
-            for planned in chain
+            planned_transfer._replace(
+                description=posted_legs[planned_transfer.id].description, late=posted_legs[planned_transfer.id].late
+            )
+            if planned_transfer.id in posted_legs
+            else planned_transfer._replace(late=late)
+            for planned_transfer in chain
         )
 
     async def explore(self, accounts: Iterable[bytes]) -> ReachableImports:
         """Find all imported transactions of these accounts and of every account that is connected to them."""
-        reached, live = set[bytes](), dict[bytes, ImportedLegs]()
+        reached_accounts, live_transactions = set[bytes](), dict[bytes, ImportedLegs]()
         frontier = set(accounts) - self._shared
         while frontier:
-            reached |= frontier
+            reached_accounts |= frontier
             references = set[bytes]().union(
                 *await asyncio.gather(*(self._get_references(account_id) for account_id in frontier))
             )
             await self._look_up(references)
-            live |= {
+            live_transactions |= {
                 reference: self._legs_by_reference[reference]
                 for reference in references
                 if any(leg.remaining for leg in self._legs_by_reference[reference])
             }
             legs = [leg for reference in references for leg in self._legs_by_reference[reference]]
-            frontier = {account for leg in legs for account in (leg.debit, leg.credit)} - reached - self._shared
-        return ReachableImports(reached, live)
+            frontier = (
+                {account for leg in legs for account in (leg.debit, leg.credit)} - reached_accounts - self._shared
+            )
+        return ReachableImports(reached_accounts, live_transactions)
 
     async def _get_references(self, account: bytes) -> set[bytes]:
         """Return the references of the transfers on an account, reading them only once."""
@@ -135,22 +142,25 @@ class PreviousImports:
             request.page_token = page.next_page_token
 
     async def _look_up(self, references: Collection[bytes]) -> None:
-        """Read and cache the legs of each transaction. A transaction that was never imported has no legs."""
+        """Read and cache the transfers of each Beancount transaction, given its reference.
+
+        A transaction that was never imported has none.
+        """
         legs: dict[bytes, list[ImportedLeg]] = {
             reference: [] for reference in references if reference not in self._legs_by_reference
         }
-        pending, first, count = list(legs), 0, 1
-        while pending:
+        pending_references, first, count = list(legs), 0, 1
+        while pending_references:
             ids = {
                 reference: [derive_child_id(reference, number) for number in range(first, first + count)]
-                for reference in pending
+                for reference in pending_references
             }
             legs_by_id = await self._read_transfers([leg_id for members in ids.values() for leg_id in members])
             for reference, members in ids.items():
                 legs[reference] += [legs_by_id[leg_id] for leg_id in members if leg_id in legs_by_id]
-            pending = [
+            pending_references = [
                 reference
-                for reference in pending
+                for reference in pending_references
                 if len(legs[reference]) == first + count and legs[reference][-1].linked
             ]
             first, count = first + count, 2 * count
@@ -174,12 +184,12 @@ def to_imported_leg(stored: StoredTransfer) -> ImportedLeg:
     """Convert a stored transfer to an `ImportedLeg`. Raise `EngineStopped` if its reversed amount is not available."""
     transfer = stored.transfer
     # A cross-group transfer in progress has no outcome yet. Its import may have been interrupted.
-    moved = stored.moved if stored.outcome == Outcome.OUTCOME_POSTED else transfer.amount
-    refused = stored.outcome not in (Outcome.OUTCOME_POSTED, Outcome.OUTCOME_UNSPECIFIED)
+    moved_amount = stored.moved if stored.outcome == Outcome.OUTCOME_POSTED else transfer.amount
+    is_refused = stored.outcome not in (Outcome.OUTCOME_POSTED, Outcome.OUTCOME_UNSPECIFIED)
     if unavailable_reason := explain_unknown_reversed_amount(stored):
         message = f"how much of transfer {id_text(transfer.id)} was reversed is {unavailable_reason}"
         raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: start the import again once it does")
-    remaining = 0 if refused else unsigned(moved) - unsigned(stored.reversed)
+    remaining = 0 if is_refused else unsigned(moved_amount) - unsigned(stored.reversed)
     return ImportedLeg(
         transfer.id,
         transfer.debit_account,
@@ -196,11 +206,12 @@ def to_imported_leg(stored: StoredTransfer) -> ImportedLeg:
 def build_reversal_chain(
     reference: bytes, legs: ImportedLegs, parent: bytes, commodities: Mapping[int, str]
 ) -> tuple[PlannedTransfer, ...]:
-    """Build the chain that reverses the remainder of a transaction at its original business date.
+    """Build the linked transfers that reverse the unreversed part of an imported transaction, at its original business
+    date.
 
     The ids are derived from `parent`.
     """
-    moving = [leg for leg in legs if leg.remaining]
+    unreversed_legs = [leg for leg in legs if leg.remaining]
     return tuple(
         PlannedTransfer(
             id=derive_child_id(parent, number),
@@ -210,8 +221,8 @@ def build_reversal_chain(
             amount=leg.remaining,
             effective_at_ns=leg.effective_at_ns,
             reference=reference,
-            linked=number + 1 < len(moving),
+            linked=number + 1 < len(unreversed_legs),
             reverses=leg.id,
         )
-        for number, leg in enumerate(moving)
+        for number, leg in enumerate(unreversed_legs)
     )

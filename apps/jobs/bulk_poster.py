@@ -24,7 +24,10 @@ from postingengine.texts import Record
 from postingengine.v1.outcomes import Outcome
 
 BATCHES_PER_S_MIN: Final = 10
-"""At a low rate limit, batches are made small enough to send this many per second."""
+"""Fewest batches that a rate-limited job sends per second.
+
+At a low rate limit, batches are made smaller to reach this number.
+"""
 UNDECIDED_MESSAGE: Final = "a cross-group transfer with this id and other fields is in progress, and may still be paid"
 _RESULT_DTYPE: Final = np.dtype(
     [("position", "<u8"), ("timestamp", "<u8"), ("outcome", "<u2"), ("flags", "<u2"), ("group", "<u4")]
@@ -33,7 +36,10 @@ _RESULT_DTYPE: Final = np.dtype(
 
 RowIndexes = npt.NDArray[np.intp]
 TextsByReference = Mapping[bytes, bytes]
-"""Maps each 16-byte reference in the rows to the packed texts that it stands for. See `postingengine.texts.Record`."""
+"""Maps each 16-byte reference in a job's transfer rows to the packed description and text reference that it stands for.
+
+See `postingengine.texts.Record`.
+"""
 
 
 class PaymentState(IntEnum):
@@ -76,8 +82,8 @@ class RateLimiter:
         self._next_s = 0.0
 
     def reserve_start_s(self, transfers: int, now_s: float) -> float:
-        """Reserve a slot for a batch that is ready at `now_s`, and return the time at which it may be sent, on the same
-        clock.
+        """Reserve rate limit capacity for a batch that is ready at `now_s`, and return the time at which it may be
+        sent, on the same clock.
         """
         start_s = max(now_s, self._next_s)
         if self._transfers_per_s > 0:
@@ -86,22 +92,22 @@ class RateLimiter:
 
 
 class JobResults(NamedTuple):
-    """The results of posting a job's transfers, indexed by row."""
+    """The results of posting a batch job's transfers, as arrays with one element per transfer."""
 
     rows: Words
-    """The rows as they were posted, each with the last id that was tried."""
+    """The job's 128-byte transfer rows as they were posted, each with the last id that was tried."""
     states: npt.NDArray[np.uint8]
-    """The `PaymentState` of each row."""
+    """The `PaymentState` of each of the job's transfers, such as paid or not paid."""
     outcomes: npt.NDArray[np.uint16]
-    """The last outcome of each row, or 0 if it got a fault instead."""
+    """The engine's last outcome code for each of the job's transfers, or 0 if the transfer got an error instead."""
     faults: dict[int, str]
 
     def count(self, state: PaymentState) -> int:
-        """Count the transfers that are in a state."""
+        """Count the job's transfers that ended in the given payment state."""
         return int((self.states == state).sum())
 
     def as_sole_run(self) -> "JobResults":
-        """Return the results with replayed transfers counted as paid by this run.
+        """Return the results with the transfers that the engine reported as already posted counted as paid by this run.
 
         Use this only if no other run of the job exists.
         """
@@ -109,7 +115,9 @@ class JobResults(NamedTuple):
         return self._replace(states=states)
 
     def list_unserved(self) -> Iterator[tuple[int, str]]:
-        """Yield the index of each unpaid row, with its fault message or the name of its outcome."""
+        """Yield the index of each transfer that was not paid, with its error message or the name of the outcome that
+        refused it.
+        """
         for index in np.flatnonzero(self.states == PaymentState.UNSERVED).tolist():
             yield index, self.faults.get(index) or Outcome(int(self.outcomes[index])).name
 
@@ -121,15 +129,16 @@ ProgressCallback = Callable[[int], object]
 async def post_rows(
     client: AsyncClient, rows: Words, pace: JobPace, progress: ProgressCallback, texts: TextsByReference | None = None
 ) -> JobResults:
-    """Post rows that `apps.jobs.transfers` built, in no particular order.
+    """Post a batch job's 128-byte transfer rows in no particular order, and return the result of each.
 
-    Raise `Fault` if some rows got no answer. It is always safe to post the same rows again.
+    `apps.jobs.transfers` builds the rows. Raise `Fault` if some rows got no answer. It is always safe to post the same
+    rows again.
     """
     return await _BulkPoster(client, rows.copy(), pace, progress, texts or {}).run()
 
 
 class _BulkPoster:
-    """The state of one run over a job's rows."""
+    """Posts all transfers of one run of a batch job, and keeps the result of each."""
 
     def __init__(
         self, client: AsyncClient, rows: Words, pace: JobPace, progress: ProgressCallback, texts: TextsByReference
@@ -137,7 +146,9 @@ class _BulkPoster:
         self._client, self._rows, self._pace, self._progress, self._texts = client, rows, pace, progress, texts
         self._states, self._outcomes = np.zeros(len(rows), np.uint8), np.zeros(len(rows), np.uint16)
         self._is_replayed = np.zeros(len(rows), np.bool_)
-        """For each row, whether its last outcome was replayed rather than newly decided."""
+        """For each transfer, whether the engine returned the stored outcome of an earlier request instead of deciding a
+        new one.
+        """
         self._faults: dict[int, str] = {}
         self._rate_limiter = RateLimiter(pace.transfers_per_s)
 
@@ -151,7 +162,7 @@ class _BulkPoster:
         return JobResults(self._rows, self._states, self._outcomes, self._faults)
 
     async def _post(self, indexes: RowIndexes, progress: ProgressCallback) -> None:
-        """Post the rows at these indexes, several batches at a time."""
+        """Post the job's transfers at these indexes, several batches at a time."""
         step = self._pace.batch_size
         batches = (indexes[start : start + step] for start in range(0, len(indexes), step))
         try:
@@ -199,30 +210,35 @@ class _BulkPoster:
         )
 
     async def _prepare_retries(self, indexes: RowIndexes) -> RowIndexes:
-        """Give the next id to each of these rows that was refused before this run, and return their indexes.
+        """Give a new derived id to each of these transfers that an earlier run had refused, and return their indexes so
+        that they are posted again.
 
-        If a row's id belongs to a transfer with different fields, a user corrected and retried the payment. The stored
-        outcome of that transfer then decides.
+        If an id belongs to a stored transfer with different fields, a user corrected and retried the payment. The
+        outcome of that stored transfer then decides.
         """
         outcomes = self._outcomes[indexes]
         is_conflict = (outcomes >= CONFLICT_MIN) & (outcomes <= CONFLICT_MAX)
-        refused = indexes[
+        refused_indexes = indexes[
             self._is_replayed[indexes] & (self._states[indexes] == PaymentState.UNSERVED) & ~is_conflict
         ].tolist()
-        conflicting = indexes[is_conflict].tolist()
-        for start in range(0, len(conflicting), IDS_PER_READ_MAX):
-            batch = conflicting[start : start + IDS_PER_READ_MAX]
-            stored = await self._client.transfers(map(self._get_row_id, batch), timeout_s=self._pace.timeout_s)
-            for index, record in zip(batch, stored, strict=True):
+        conflicting_indexes = indexes[is_conflict].tolist()
+        for start in range(0, len(conflicting_indexes), IDS_PER_READ_MAX):
+            batch = conflicting_indexes[start : start + IDS_PER_READ_MAX]
+            stored_transfers = await self._client.transfers(
+                map(self._get_row_id, batch), timeout_s=self._pace.timeout_s
+            )
+            for index, record in zip(batch, stored_transfers, strict=True):
                 if record is not None and 1 <= record.outcome <= TOOK_EFFECT_MAX:
                     self._states[index] = PaymentState.PAID_OTHERWISE
                 elif record is not None and record.chain_state is ChainState.OPEN:
                     self._faults[index] = UNDECIDED_MESSAGE
                 elif record is not None:
-                    refused.append(index)
-        if refused:
-            self._rows[refused, ID : ID + 2] = as_ids(derive_retry_id(self._get_row_id(index)) for index in refused)
-        return np.array(refused, np.intp)
+                    refused_indexes.append(index)
+        if refused_indexes:
+            self._rows[refused_indexes, ID : ID + 2] = as_ids(
+                derive_retry_id(self._get_row_id(index)) for index in refused_indexes
+            )
+        return np.array(refused_indexes, np.intp)
 
     def _get_row_id(self, index: int) -> bytes:
         return self._rows[index, ID : ID + 2].tobytes()

@@ -21,22 +21,25 @@ from postingengine.results import Result
 FINGERPRINT_DIGITS: Final = 16
 """The number of hexadecimal digits in an input fingerprint."""
 JOB_NOTE_PREFIX: Final = "job "
-"""The reference of a job's note is this prefix followed by the kind of job."""
+"""Prefix of the reference on the frozen accounts that store a job's metadata. The kind of job follows it."""
 PRODUCT_NOTE_PREFIX: Final = "interest of "
-"""The reference of a note of `apps.jobs.products` is this prefix followed by the account code."""
+"""Prefix of the reference on the frozen accounts that store an interest product's terms and progress.
+
+The product's account code follows it.
+"""
 
 INPUT_NOTE: Final = "list"
 RESTART_NOTE: Final = "again"
 ENDED_NOTE: Final = "ended"
 REPLACED_NOTE: Final = "replaced"
-"""The four notes that a job can have: its first start, a restart, the end of a payroll, and the replacement of a
-payroll's list.
+"""The names of the four events that are recorded for a job, each in a frozen account: its first start, a restart, the
+end of a payroll, and the replacement of a payroll's payment list.
 """
 
 RETRY_THRESHOLD_S: Final = 1.0
-"""If creating a new note took this long, the client retried.
+"""If recording a job's first start took at least this long, the client is assumed to have retried the request.
 
-A replayed result then comes from this run rather than from a concurrent one.
+A result that says "already created" then comes from this run rather than from a concurrent one.
 """
 DATE_DISTANCE_DAYS_MAX: Final = 31
 """Most days between today and a job's date before starting the job needs confirmation."""
@@ -51,7 +54,7 @@ def compute_fingerprint(parts: Iterable[bytes]) -> str:
 
 
 def is_note(account: AccountState) -> bool:
-    """Return whether the account is a note of a job or of an interest product."""
+    """Return whether the account exists only to store metadata of a batch job or an interest product."""
     return bool(account.flags & AccountFlag.FROZEN) and account.reference.text.startswith(
         (JOB_NOTE_PREFIX, PRODUCT_NOTE_PREFIX)
     )
@@ -79,7 +82,7 @@ async def mark_ended(client: AsyncClient, job: Job) -> None:
 
 
 async def mark_list_replaced(client: AsyncClient, job: Job) -> None:
-    """Record that the list of a payroll's first start was replaced by a corrected list."""
+    """Record that the payment list with which a payroll was first started has been replaced by a corrected list."""
     await _create_note(client, job, REPLACED_NOTE, f"{job} has a corrected list")
 
 
@@ -89,13 +92,14 @@ async def require_refused_payments(client: AsyncClient, job: Job, transfers: IdA
     If the column held a spreadsheet's own numbers, they would repeat next month and count as already paid. If the file
     listed refused fees, the payroll would credit the accounts that owe them.
     """
-    stored = await client.transfers([id.tobytes() for id in transfers[:IDS_PER_READ_MAX]])
+    stored_transfers = await client.transfers([id.tobytes() for id in transfers[:IDS_PER_READ_MAX]])
     if any(
-        record and as_id(record.transfer.debit) == id.tobytes() for record, id in zip(stored, accounts, strict=False)
+        record and as_id(record.transfer.debit) == id.tobytes()
+        for record, id in zip(stored_transfers, accounts, strict=False)
     ):
         message = "these accounts were to be debited, and a payroll would credit them"
         raise MatchingError(f"{message}; nothing was posted: fix them, and rerun the job that wrote this file")
-    if not any(stored) and not await has_started(client, job):
+    if not any(stored_transfers) and not await has_started(client, job):
         message = f"its column 'transfer' names none that was refused, and the {job} was not begun; nothing was posted"
         raise MatchingError(f"{message}: use the options of the run that wrote it, or give the column another title")
 
@@ -106,31 +110,31 @@ async def record_input(client: AsyncClient, job: Job, summary: str, digest: str)
     `summary` describes the input in a few words, such as its length and total. Raise `MatchingError` if the job was
     started with a different input.
     """
-    described = f"{job}: {summary}, list {digest}"
+    input_description = f"{job}: {summary}, list {digest}"
     is_new, now_s = not await has_started(client, job), asyncio.get_running_loop().time
     sent_s = now_s()
-    result = await _create_note(client, job, INPUT_NOTE, described)
+    result = await _create_note(client, job, INPUT_NOTE, input_description)
     if result.posted and (not result.replayed or (is_new and now_s() - sent_s >= RETRY_THRESHOLD_S)):
         return True
     if result.conflict:
         stored_description = (await client.account(job.derive_key(INPUT_NOTE))).description
         if not stored_description.endswith(digest):  # Otherwise only the ledger was renamed.
-            message = f"it was started as {stored_description!r}, and this is {described!r}"
+            message = f"it was started as {stored_description!r}, and this is {input_description!r}"
             advice = (
                 "continue with the original list; under a --name of its own, all of this list is posted in addition"
             )
-            corrected = (
+            corrected_advice = (
                 ", and with --corrected only its unpaid lines, if this is the whole list"
                 if job.kind == "payroll"
                 else ""
             )
-            raise MatchingError(f"{message}; nothing was posted: {advice}{corrected}")
+            raise MatchingError(f"{message}; nothing was posted: {advice}{corrected_advice}")
     await _create_note(client, job, RESTART_NOTE, f"{job} was started again")
     return False
 
 
 async def is_only_run(client: AsyncClient, jobs: Iterable[Job]) -> bool:
-    """Return whether none of the jobs was ever restarted or had its list replaced.
+    """Return whether none of the jobs was ever restarted or had its payment list replaced.
 
     If so, their first start posted all of their transfers.
     """
@@ -140,7 +144,7 @@ async def is_only_run(client: AsyncClient, jobs: Iterable[Job]) -> bool:
 
 
 async def _create_note(client: AsyncClient, job: Job, purpose: str, text: str) -> Result:
-    """Create one of the job's notes.
+    """Record an event of the job by creating a frozen account with `text` as its description.
 
     Raise `MatchingError` if the engine refuses it for any reason other than a conflict.
     """

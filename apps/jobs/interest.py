@@ -40,7 +40,7 @@ class InterestTerms(NamedTuple):
     percent: Decimal
     """The annual rate in percent."""
     basis: str
-    """A key of `CONVENTIONS`."""
+    """The short name of the day count convention, such as "ACT/365". It is a key of `CONVENTIONS`."""
 
     def __str__(self) -> str:
         """Format the rate and the convention for the user."""
@@ -57,10 +57,11 @@ class InterestDue(NamedTuple):
 
 
 def compute_weights(terms: Sequence[InterestTerms], last: date) -> list[int]:
-    """Return the weight of each date from the start of the first terms through `last`, for interest earned through
-    `last`.
+    """Return, for each date from the start of the first terms through `last`, the factor that turns an amount booked on
+    that date into its interest through `last`.
 
-    `terms` must be in ascending order. Each applies until the day before the next one starts.
+    The factor is rate × days, scaled by `WEIGHTED_UNITS_PER_MINOR_UNIT`. `terms` must be in ascending order. Each
+    applies until the day before the next one starts.
     """
     date_weights = [0] * ((last - terms[0].since).days + 1)
     ends = [*(period.since for period in terms[1:]), last + _DAY]
@@ -88,31 +89,31 @@ def compute_due(packed: bytes) -> InterestDue:
     """
     rows = np.frombuffer(packed, "<u8").reshape(-1, 8)
     accounts, sums = _sum_by_account(rows)
-    unpaid = _add(_to_minor_units(sums[:, :3]), _negate(sums[:, 3:]))
-    owes = unpaid[:, 2] >> _SIGN_SHIFT != 0
-    unpaid[owes] = _negate(unpaid[owes])
-    if unpaid[:, 2].any() or (unpaid[:, 1] >> _SIGN_SHIFT).any():
+    unpaid_interest = _add(_to_minor_units(sums[:, :3]), _negate(sums[:, 3:]))
+    owes = unpaid_interest[:, 2] >> _SIGN_SHIFT != 0
+    unpaid_interest[owes] = _negate(unpaid_interest[owes])
+    if unpaid_interest[:, 2].any() or (unpaid_interest[:, 1] >> _SIGN_SHIFT).any():
         raise OverflowError
-    is_nonzero = unpaid.any(axis=1)
-    return InterestDue(accounts[is_nonzero], unpaid[is_nonzero, :2], owes[is_nonzero])
+    is_nonzero = unpaid_interest.any(axis=1)
+    return InterestDue(accounts[is_nonzero], unpaid_interest[is_nonzero, :2], owes[is_nonzero])
 
 
 def _sum_by_account(rows: Words) -> tuple[IdArray, Words]:
-    """Add up the rows of each account.
+    """Add up the partial interest sums that different groups returned for the same account.
 
     Return the account ids, shape (n, 2), and the earned and paid sums, shape (n, 6).
     """
     order = np.lexsort((rows[:, 1], rows[:, 0]))
-    ordered = rows[order]
-    run_starts = np.flatnonzero(np.diff(ordered[:, :2], axis=0, prepend=~ordered[:1, :2]).any(axis=1))
+    sorted_rows = rows[order]
+    run_starts = np.flatnonzero(np.diff(sorted_rows[:, :2], axis=0, prepend=~sorted_rows[:1, :2]).any(axis=1))
     counts = np.diff(run_starts, append=len(rows))
-    sums = ordered[run_starts, 2:]
+    sums = sorted_rows[run_starts, 2:]
     for repeat in range(1, int(counts.max(initial=1))):
-        repeated = np.flatnonzero(counts > repeat)
-        others = ordered[run_starts[repeated] + repeat, 2:]
-        sums[repeated, :3] = _add(sums[repeated, :3], others[:, :3])
-        sums[repeated, 3:] = _add(sums[repeated, 3:], others[:, 3:])
-    return ordered[run_starts, :2], sums
+        repeated_indexes = np.flatnonzero(counts > repeat)
+        other_sums = sorted_rows[run_starts[repeated_indexes] + repeat, 2:]
+        sums[repeated_indexes, :3] = _add(sums[repeated_indexes, :3], other_sums[:, :3])
+        sums[repeated_indexes, 3:] = _add(sums[repeated_indexes, 3:], other_sums[:, 3:])
+    return sorted_rows[run_starts, :2], sums
 
 
 def _add(left: Int192Array, right: Int192Array) -> Int192Array:
@@ -131,7 +132,7 @@ def _negate(numbers: Int192Array) -> Int192Array:
 
 
 def _to_minor_units(totals: Int192Array) -> Int192Array:
-    """Convert weighted totals to minor units, rounding down, by long division with 16-bit digits."""
+    """Convert scaled 192-bit interest totals to minor units, rounding down, by long division with 16-bit digits."""
     # For a negative a, ~(~a // b) equals a // b.
     mask = np.where(totals[:, 2] >> _SIGN_SHIFT != 0, _ALL_BITS, np.uint64(0))
     quotient, remainder, divisor = (

@@ -69,7 +69,10 @@ SIDE_TITLE: Final = re.compile(r"s ?/ ?h|soll ?/ ?haben|d ?/ ?c|c ?/ ?d|dr ?/ ?c
 """Matches the title of a debit/credit indicator column."""
 DECIMALS: Final = re.compile(r"[.,]([0-9]{1,2})$")
 UNSERVED_FILE_TITLES: Final = ("reason",)
-"""Titles of columns that only an `--unserved` file has, and that are ignored without a warning."""
+"""Titles of the columns that appear only in the file of unpaid lines that `--unserved` writes.
+
+They are ignored without a warning.
+"""
 LINES_MAX: Final = 1_000_000
 DUPLICATES_SHOWN_MAX: Final = 10
 
@@ -84,8 +87,9 @@ class PayrollLine(NamedTuple):
     cells: dict[str, str]
     """The non-empty cells, by title."""
     is_labelled_total: bool = False
-    """Whether a cell labels the line as a total while its account is a number, which may be a spreadsheet's row
-    count.
+    """Whether this payroll line has a label such as "Total" and a number in its account column.
+
+    That number may be a spreadsheet's row count rather than an account.
     """
 
 
@@ -98,9 +102,15 @@ class Payroll(NamedTuple):
     """The amount of each payment, in minor units."""
     references: IdArray
     texts: dict[bytes, bytes]
-    """The packed texts that the references stand for. See `postingengine.texts.Record`."""
+    """The packed description and text reference of the payments, keyed by the 16-byte reference that stands for them.
+
+    See `postingengine.texts.Record`.
+    """
     refused_ids: IdArray | None
-    """The ids of the refused transfers if this is an `--unserved` file, otherwise None."""
+    """The ids of the refused transfers to retry, if this is a file of unpaid lines that `--unserved` wrote.
+
+    Otherwise None.
+    """
     decimal: str
     """The file's decimal separator."""
     ignored_titles: list[str]
@@ -127,7 +137,7 @@ class Payroll(NamedTuple):
         }
 
     def build_rows(self, job: Job, payer: bytes, code: int) -> Words:
-        """Build the payroll's transfer rows, shape (n, 16)."""
+        """Build a 128-byte transfer row for each payment of the payroll, as an array of shape (n, 16)."""
         (debit,) = as_ids([payer])
         amounts = as_amounts(self.amounts)
         rows = build_transfer_rows(
@@ -162,10 +172,10 @@ def read_payroll(
         _require_complete_file(lines)
     accounts = as_ids(_parse_id_cell(line, "account", parse_id) for line in lines)
     references, texts = _pack_line_texts(lines, default_description)
-    refused = None
+    refused_ids = None
     if any(TRANSFER in line.cells for line in lines):
-        refused = as_ids(_parse_id_cell(line, TRANSFER, parse_id) for line in lines)
-        if len(np.unique(refused, axis=0)) < len(lines):
+        refused_ids = as_ids(_parse_id_cell(line, TRANSFER, parse_id) for line in lines)
+        if len(np.unique(refused_ids, axis=0)) < len(lines):
             raise MatchingError("it has a transfer twice that was refused once: remove one of the two lines")
     parser = _build_amount_parser(lines, [total] if total else [], account_currency, decimal)
     amounts = [_parse_amount(line, parser) for line in lines]
@@ -174,13 +184,13 @@ def read_payroll(
         raise MatchingError(
             f"{message} {whole_units(sum(amounts), account_currency.scale):f}: is one missing, or hidden by a filter?"
         )
-    if refused is None:
+    if refused_ids is None:
         _require_no_sum(lines, amounts)
-    if not repeated and refused is None:
+    if not repeated and refused_ids is None:
         _require_no_duplicates(lines, accounts, amounts)
-    unread = [title for title in titles if title and title not in TITLES and title not in UNSERVED_FILE_TITLES]
+    ignored_titles = [title for title in titles if title and title not in TITLES and title not in UNSERVED_FILE_TITLES]
     total_line = total.number if total else None
-    return Payroll(lines, accounts, amounts, references, texts, refused, parser.decimal, unread, total_line)
+    return Payroll(lines, accounts, amounts, references, texts, refused_ids, parser.decimal, ignored_titles, total_line)
 
 
 def _find_header(text: FileText, account_currency: AccountCurrency) -> tuple[HeaderRow, list[str]]:
@@ -188,11 +198,13 @@ def _find_header(text: FileText, account_currency: AccountCurrency) -> tuple[Hea
     missing_title = REQUIRED_TITLES[0]
     for header in list_header_candidates(text):
         titles = _canonicalize_titles(header)
-        missing = [required for required in REQUIRED_TITLES if required not in titles]
-        if not missing:
-            if twice := next((title for title in TITLES if titles.count(title) > 1), None):
-                both = " and ".join(cell for cell, title in zip(header.cells, titles, strict=True) if title == twice)
-                raise MatchingError(f"it has two columns {twice!r}, {both}: rename one")
+        missing_titles = [required for required in REQUIRED_TITLES if required not in titles]
+        if not missing_titles:
+            if duplicate_title := next((title for title in TITLES if titles.count(title) > 1), None):
+                duplicate_cells = " and ".join(
+                    cell for cell, title in zip(header.cells, titles, strict=True) if title == duplicate_title
+                )
+                raise MatchingError(f"it has two columns {duplicate_title!r}, {duplicate_cells}: rename one")
             title = header.cells[titles.index("amount")]
             net = next((cell for cell in header.cells if _strip_title_currency(cell.lower()) in NET_PAY_TITLES), title)
             if net != title and _strip_title_currency(title.lower()) not in NET_PAY_TITLES:
@@ -204,7 +216,7 @@ def _find_header(text: FileText, account_currency: AccountCurrency) -> tuple[Hea
             if CURRENCY not in titles and not unit:
                 require_heading_currency(text, header, account_currency.currency)
             return header, titles
-        missing_title = missing[0] if len(missing) < len(REQUIRED_TITLES) else missing_title
+        missing_title = missing_titles[0] if len(missing_titles) < len(REQUIRED_TITLES) else missing_title
     message = f"none of its first lines has the title {missing_title!r}"
     raise MatchingError(
         f"{message}: one must name the columns account and amount; reference and description may follow"
@@ -212,7 +224,8 @@ def _find_header(text: FileText, account_currency: AccountCurrency) -> tuple[Hea
 
 
 def _canonicalize_titles(header: HeaderRow) -> list[str]:
-    """Translate a row's titles to canonical titles. An exact canonical title takes precedence over its synonyms.
+    """Translate the column titles of a payroll's header row to the standard English titles. An exact standard title
+    takes precedence over its synonyms.
 
     If the row has the exact titles `account` and `amount`, synonyms of the text columns are ignored, so that a payroll
     that was started by an earlier version keeps its fingerprint.
@@ -272,10 +285,10 @@ def _read_lines(text: FileText, header: HeaderRow, titles: Sequence[str]) -> Ite
         if header.separator == "," and titles[-1] != "amount" and TRANSFER not in titles
         else None
     )
-    unread = {
+    ignored_titles = {
         key: title for key, title in zip(keys, titles, strict=True) if title not in (*TITLES, *UNSERVED_FILE_TITLES)
     }
-    sides = {key: "" for key, title in unread.items() if SIDE_TITLE.fullmatch(title)}
+    sides = {key: "" for key, title in ignored_titles.items() if SIDE_TITLE.fullmatch(title)}
     for row in read_data_rows(text, header, keys, str.strip, allow_short_last_row=True):
         if row.line_number > LINES_MAX:
             raise MatchingError(f"it has more than {LINES_MAX} lines: divide it, and give each part a --name")
@@ -283,7 +296,7 @@ def _read_lines(text: FileText, header: HeaderRow, titles: Sequence[str]) -> Ite
         if any(cells.get(required) != header.cells[titles.index(required)] for required in REQUIRED_TITLES):
             if split_detector:
                 split_detector.observe(row)
-            for key, title in unread.items():
+            for key, title in ignored_titles.items():
                 cell = row.cell(key)
                 if key in sides:
                     sides[key] = sides[key] or cell
@@ -307,7 +320,9 @@ def _clean_cell(title: str, cell: str) -> str:
 
 
 def _add_total_label(cells: dict[str, str], all_cells: Iterable[str]) -> dict[str, str]:
-    """Use a label such as "Total" from any column as the account of a line that has none."""
+    """If a cell of the payroll line is a label such as "Total", return the cells with that label as the account, so
+    that the line is recognized as the total.
+    """
     label = next((cell for cell in all_cells if TOTAL_LABEL.fullmatch(cell)), None)
     return cells | {"account": label} if label else cells
 
@@ -318,9 +333,11 @@ def _is_total(lines: Sequence[PayrollLine]) -> bool:
 
 
 def _require_no_sum(lines: Sequence[PayrollLine], amounts: Sequence[int]) -> None:
-    """Refuse a line that may be a total with a number in the account column.
+    """Raise `MatchingError` if a payroll line may be a spreadsheet's total row that has a number in the account column,
+    because it would be paid.
 
-    Such a line is labelled as a total, or it is the last line and its account equals the number of other lines.
+    A line is suspect if it is labelled as a total. The last line is also suspect if its account equals the number of
+    other lines.
     """
     sums, others = [0, *accumulate(amounts)], len(lines) - 1
     for index, line in enumerate(lines):
@@ -371,11 +388,11 @@ def _require_no_duplicates(lines: Sequence[PayrollLine], accounts: IdArray, amou
         if first_line != line.number:
             duplicates.append((line.number, first_line))
     if duplicates:
-        listed = ", ".join(
+        duplicates_text = ", ".join(
             f"line {number} as line {first_line}" for number, first_line in duplicates[:DUPLICATES_SHOWN_MAX]
         )
         more = f", and {len(duplicates) - DUPLICATES_SHOWN_MAX} more" if len(duplicates) > DUPLICATES_SHOWN_MAX else ""
-        message = f"the same account, amount and reference appear twice: {listed}{more}"
+        message = f"the same account, amount and reference appear twice: {duplicates_text}{more}"
         raise MatchingError(f"{message}; remove the copies, or pass --repeated if each is to be paid")
 
 
@@ -418,7 +435,8 @@ def _parse_amount(line: PayrollLine, parser: AmountParser) -> int:
 
 
 def _pack_line_texts(lines: Iterable[PayrollLine], default_description: str) -> tuple[IdArray, dict[bytes, bytes]]:
-    """Return each line's 16-byte reference, and the packed texts by reference.
+    """Return the 16-byte transfer reference of each payroll line, and the packed description and text reference that
+    each one stands for.
 
     Lines with equal texts share a reference.
     """

@@ -22,18 +22,21 @@ _NOTE_HASH_PREFIX: Final = b"posting-engine interest note\0"
 
 
 class TermsNote(msgspec.Struct, frozen=True, tag="agreed", tag_field="note"):
-    """A note with the interest terms that apply from a day onwards."""
+    """A stored record of the interest terms that apply to a product's accounts from a day onwards."""
 
     since: date
     percent: Decimal
     """The annual rate in percent."""
     basis: str
     expense: str
-    """The hexadecimal id of the expense account that pays the interest. It is the same in all notes."""
+    """The hexadecimal id of the expense account that pays the interest.
+
+    It stays the same when a product's terms change.
+    """
     accrued: str
     """The hexadecimal id of the account that holds accrued interest until it is credited.
 
-    It is the same in all notes.
+    It stays the same when a product's terms change.
     """
 
 
@@ -50,13 +53,13 @@ class TermsRequest(NamedTuple):
 
 
 class CapitalisationStarted(msgspec.Struct, frozen=True, tag="capitalising", tag_field="note"):
-    """A note that the crediting of interest through a day has started."""
+    """A stored record that the crediting of interest earned through `day` has started."""
 
     day: date
 
 
 class CapitalisationFinished(msgspec.Struct, frozen=True, tag="capitalised", tag_field="note"):
-    """A note that the interest through a day was posted or refused for every account."""
+    """A stored record that the interest earned through `day` was posted or refused for every account."""
 
     day: date
 
@@ -65,7 +68,9 @@ ProductNote = TermsNote | CapitalisationStarted | CapitalisationFinished
 
 
 class InterestProduct(NamedTuple):
-    """The accounts of one code in a ledger, with all notes about their interest."""
+    """An interest-bearing product: all accounts of one code in a ledger, with the stored records of their interest
+    terms and capitalisations.
+    """
 
     ledger: int
     code: int
@@ -73,7 +78,7 @@ class InterestProduct(NamedTuple):
 
     @property
     def terms_notes(self) -> list[TermsNote]:
-        """The notes with interest terms, oldest first."""
+        """The stored records of the product's interest terms, oldest first."""
         return [note for note in self.notes if isinstance(note, TermsNote)]
 
     @property
@@ -107,7 +112,8 @@ class InterestProduct(NamedTuple):
 def resolve_new_terms(
     product: InterestProduct, request: TermsRequest, day: date, booked: date | None
 ) -> TermsNote | None:
-    """Return the note for the terms that the request sets from `day` on, or None if the terms do not change.
+    """Return the record to store for the interest terms that the request sets from `day` on, or None if the terms do
+    not change.
 
     `booked` is the last day whose interest has been posted. Raise `MatchingError` if the request is incomplete or
     conflicts with the stored terms.
@@ -148,18 +154,25 @@ def resolve_new_terms(
 
 
 def derive_note_id(product: InterestProduct, index: int) -> bytes:
-    """Return the id of the account that holds the product's note at an index."""
+    """Return the id of the frozen account that stores an interest product's record at this index, such as a change of
+    terms.
+    """
     text = f"{product.ledger}\0{product.code}\0{index}"
     return custom(hashlib.sha256(_NOTE_HASH_PREFIX + text.encode()).digest())
 
 
 def encode_note(note: ProductNote) -> str:
-    """Encode a note as an account description."""
+    """Encode an interest product's record (terms or capitalisation progress) as JSON, to be stored as an account
+    description.
+    """
     return msgspec.json.encode(note).decode()
 
 
 def decode_note(text: str) -> ProductNote:
-    """Decode a note from an account description. Raise `MatchingError` if only a newer version can read it."""
+    """Decode an interest product's record (terms or capitalisation progress) from an account description.
+
+    Raise `MatchingError` if only a newer version can read it.
+    """
     try:
         note: ProductNote = msgspec.json.decode(text, type=ProductNote)
     except msgspec.DecodeError as error:

@@ -46,7 +46,10 @@ IDS_PER_READ_MAX: Final = 8190
 _JOB_HASH_PREFIX: Final = b"posting-engine job\0"
 _RETRY_HASH_PREFIX: Final = b"posting-engine another try\0"
 _LATE_POST_BITS: Final = np.uint64(Kind.POST) << KIND_SHIFT | np.uint64(Flag.LATE) << FLAGS_SHIFT
-"""The kind and flags of a job's transfers. LATE lets a job resume after its business day has been closed."""
+"""The kind and flag bits of a job's transfers, as stored in the last 64-bit word of a transfer row.
+
+LATE lets a job resume after its business day has been closed.
+"""
 
 
 class Job(NamedTuple):
@@ -63,8 +66,8 @@ class Job(NamedTuple):
 
     def __str__(self) -> str:
         """Describe the job, as in "payroll bonus of 2026-12-24"."""
-        named = f"{self.kind} {self.name}" if self.name else self.kind
-        return f"{named} of {self.period or self.day}"
+        label = f"{self.kind} {self.name}" if self.name else self.kind
+        return f"{label} of {self.period or self.day}"
 
     def derive_key(self, purpose: str) -> bytes:
         """Derive a 16-byte id that is unique to this job and `purpose`."""
@@ -98,7 +101,7 @@ def build_transfer_rows(
     reference: IdArray | None = None,
     is_dated: bool = True,
 ) -> Words:
-    """Build one POST row for each account of a job, shape (n, 16).
+    """Build one 128-byte row for a POST transfer per account of a batch job, as an array of shape (n, 16).
 
     `debits`, `credits` and `reference` have shape (n, 2), or (2,) if all rows share the value. With `is_dated`, the
     transfers take effect on the job's day, and otherwise when they are posted.
@@ -121,9 +124,10 @@ def build_transfer_rows(
 
 
 async def may_exempt(client: AsyncClient, rows: Words) -> bool:
-    """Return whether the caller's roles allow LIMIT_EXEMPT in the ledger of a job's rows.
+    """Return whether the caller's roles allow the LIMIT_EXEMPT flag, which bypasses velocity limits, in the ledger of a
+    job's transfers.
 
-    The probe is a transfer without an id, which is checked against the roles but is invalid and never logged.
+    The check sends a transfer without an id, which is checked against the roles but is invalid and never logged.
     """
     probe = rows[:1].copy()
     probe[:, ID : ID + 2] = probe[:, REFERENCE : REFERENCE + 2] = 0
@@ -136,25 +140,26 @@ async def may_exempt(client: AsyncClient, rows: Words) -> bool:
 
 
 async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -> Words:
-    """Return a job's rows, shape (n, 16), with LIMIT_EXEMPT set or cleared on those that are still to be posted.
+    """Return a job's transfer rows, shape (n, 16), with the LIMIT_EXEMPT flag (bypass velocity limits) set or cleared
+    on those that are still to be posted.
 
     The flag is part of a transfer's identity, and an earlier run may have chosen differently. A transfer that is posted
     or undecided therefore keeps its stored flag, so that it is replayed. A refused transfer moves on to its next id.
     """
     rows, exempt = rows.copy(), np.full(len(rows), is_exempt)
     for start in range(0, len(rows), IDS_PER_READ_MAX):
-        pending = list(range(start, min(start + IDS_PER_READ_MAX, len(rows))))
-        while pending:
-            ids, refused = [rows[index, ID : ID + 2].tobytes() for index in pending], []
-            for index, id, stored in zip(pending, ids, await client.transfers(ids), strict=True):
-                if stored is None:
+        pending_indexes = list(range(start, min(start + IDS_PER_READ_MAX, len(rows))))
+        while pending_indexes:
+            ids, refused_indexes = [rows[index, ID : ID + 2].tobytes() for index in pending_indexes], []
+            for index, id, stored_transfer in zip(pending_indexes, ids, await client.transfers(ids), strict=True):
+                if stored_transfer is None:
                     continue
-                if stored.chain_state is ChainState.OPEN or 1 <= stored.outcome <= TOOK_EFFECT_MAX:
-                    exempt[index] = bool(stored.transfer.flags & Flag.LIMIT_EXEMPT)
+                if stored_transfer.chain_state is ChainState.OPEN or 1 <= stored_transfer.outcome <= TOOK_EFFECT_MAX:
+                    exempt[index] = bool(stored_transfer.transfer.flags & Flag.LIMIT_EXEMPT)
                 else:
                     rows[index, ID : ID + 2] = as_ids([derive_retry_id(id)])[0]
-                    refused.append(index)
-            pending = refused
+                    refused_indexes.append(index)
+            pending_indexes = refused_indexes
     rows[:, LAST_WORD] = np.where(exempt, rows[:, LAST_WORD] | LIMIT_EXEMPT_BIT, rows[:, LAST_WORD] & ~LIMIT_EXEMPT_BIT)
     return rows
 
@@ -187,11 +192,11 @@ def derive_retry_id(id: bytes) -> bytes:
 
 
 def _count_occurrences(accounts: IdArray) -> npt.NDArray[np.intp]:
-    """Return for each row how many earlier rows have the same account, shape (n,)."""
+    """Return, for each account id in the array, how many times it appears earlier in the array. Shape (n,)."""
     order = np.lexsort((accounts[:, 1], accounts[:, 0]))  # The sort is stable.
-    ordered = accounts[order]
+    sorted_accounts = accounts[order]
     indexes = np.arange(len(accounts))
-    is_run_start = np.concatenate([[True], (ordered[1:] != ordered[:-1]).any(axis=1)])[: len(accounts)]
+    is_run_start = np.concatenate([[True], (sorted_accounts[1:] != sorted_accounts[:-1]).any(axis=1)])[: len(accounts)]
     occurrences = np.empty(len(accounts), np.intp)
     occurrences[order] = indexes - np.maximum.accumulate(np.where(is_run_start, indexes, 0))
     return occurrences

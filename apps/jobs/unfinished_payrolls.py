@@ -1,7 +1,7 @@
-"""Finds other payrolls of the same payer that have already paid some lines of a list.
+"""Finds other payrolls of the same payer that have already made some of the payments in a payroll file.
 
-Transfer ids depend on a payroll's day and name. Without these checks, running the same lines under another day or name
-would pay them again.
+Transfer ids depend on a payroll's day and name. Without these checks, running the same payments under another day or
+name would pay them again.
 """
 
 import re
@@ -30,23 +30,30 @@ from postingengine.statements import ChainState
 from postingengine.v1.outcomes import Outcome
 
 FINISHED_AFTER_DAYS: Final = 7
-"""Days after which a payroll that was refused only by some payees counts as finished, so that the same lines are a new
-payroll.
+"""Days after which a payroll counts as finished if its only failed payments were refused because of the payees'
+accounts.
+
+The same payments may then be run as a new payroll.
 """
 CLOCK_SKEW_NS_MAX: Final = 3600 * 10**9
-"""Allowance for the clock of the group that stores a note being ahead of the clock of the payer's group."""
+"""Largest clock difference that is allowed for between the group that recorded a payroll's start and the group that
+holds the payer's account.
+"""
 _INPUT_NOTE_PATTERN: Final = re.compile(
     r"payroll (?:(?P<name>.+) )?of (?P<day>[0-9]{4}-[0-9]{2}-[0-9]{2}): (?P<count>[0-9]+) payments of (?P<sum>[0-9.]+)"
     r" \S+(?: from (?P<payer>\S+))?, list \w+"
 )
-"""Parses a payroll's input note. Earlier versions did not record the payer, and wrote no note at the end."""
+"""Parses the description that is stored when a payroll first starts.
+
+Earlier versions did not record the payer, and did not record the payroll's end.
+"""
 
 Payment = tuple[bytes, int]
 """A payee's account id and an amount in minor units."""
 
 
 class StartedPayroll(NamedTuple):
-    """A payroll as described by the note from its first start."""
+    """A payroll's identity, size and payer, as recorded when it was first started."""
 
     job: Job
     payments: int
@@ -62,7 +69,7 @@ class StartedPayroll(NamedTuple):
 
 
 class PayrollResults(NamedTuple):
-    """The results of a payroll's lines, keyed by the id of each line's first attempt."""
+    """The results of a payroll's payments. Each dictionary is keyed by the transfer id of a payment's first attempt."""
 
     paid: dict[bytes, Payment]
     """The payments that are posted or in progress."""
@@ -73,13 +80,13 @@ class PayrollResults(NamedTuple):
     owed: dict[bytes, Payment]
     """The payments whose last attempt was refused."""
     unreversed: dict[bytes, tuple[bytes, int]]
-    """For each paid line, the id of its transfer and the amount that has not been reversed."""
+    """For each payment that was made, the id of its transfer and the amount that has not been reversed."""
 
 
 def format_input_summary(payments: int, total: str, payer: bytes) -> str:
-    """Return the summary for a payroll's input note.
+    """Return the summary of a payroll's payments that is stored when it first starts.
 
-    `total` includes the currency. The text is stored and parsed back, so it must not change.
+    `total` includes the currency. The text is parsed back later, so it must not change.
     """
     return f"{payments} payments of {total} from {IdBytes(payer)}"
 
@@ -87,7 +94,7 @@ def format_input_summary(payments: int, total: str, payer: bytes) -> str:
 async def find_unfinished_payrolls(
     client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]
 ) -> AsyncGenerator[tuple[StartedPayroll, PayrollResults], None]:
-    """Yield the payer's other unfinished payrolls that have paid or still owe some of these lines."""
+    """Yield the payer's other unfinished payrolls that have made or still owe some of the payments in `lines`."""
     others = (payroll for payroll, has_ended in await _list_other_payrolls(client, job) if not has_ended)
     async for other, record in _load_related_results(client, others, payer, lines):
         if _is_finished(other, record, job.day):
@@ -100,9 +107,10 @@ async def find_unfinished_payrolls(
 async def find_same_day_payroll(
     client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]
 ) -> tuple[Job, int] | None:
-    """Return another payroll of this payer and day that overlaps this list, and the number of shared lines.
+    """Return another payroll of this payer and day that already made many of the payments in `lines`, and the number of
+    shared payments. Return None if there is none.
 
-    More than half of the shorter list must be shared, because a few lines can be equal by chance.
+    More than half of the shorter payroll must be shared, because a few payments can be equal by chance.
     """
     others = (payroll for payroll, _ in await _list_other_payrolls(client, job) if payroll.job.day == job.day)
     async with aclosing(_load_related_results(client, others, payer, lines)) as records:
@@ -116,27 +124,28 @@ async def find_same_day_payroll(
 async def find_follow_up_payroll(
     client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]
 ) -> tuple[Job, int] | None:
-    """Return a later payroll, within a month, that mostly consists of this payroll's unpaid lines, and the number of
-    those lines.
+    """Return a payroll that was started later and mostly consists of this payroll's unpaid payments, and the number of
+    those payments.
 
-    Such a payroll exists if a user made a separate list of the remaining payments.
+    Such a payroll exists if a user made a separate list of the remaining payments. Only payrolls dated within a month
+    are considered.
     """
     (note,) = await client.accounts([job.derive_key(INPUT_NOTE)])
     if not (own_payroll := note and parse_input_note(job, note)):
         return None
-    later = (
+    later_payrolls = (
         payroll for payroll, _ in await _list_other_payrolls(client, job) if payroll.started_ns > own_payroll.started_ns
     )
-    others = (payroll for payroll in later if abs((payroll.job.day - job.day).days) <= DATE_DISTANCE_DAYS_MAX)
-    unpaid = None
+    others = (payroll for payroll in later_payrolls if abs((payroll.job.day - job.day).days) <= DATE_DISTANCE_DAYS_MAX)
+    unpaid_payments = None
     async with aclosing(_load_related_results(client, others, payer, lines)) as records:
         async for other, record in records:
-            if unpaid is None:
-                paid = (await load_payroll_results(client, job, payer, own_payroll.payments + len(lines))).paid
-                unpaid = Counter(lines) - Counter(paid.values())
-            if not unpaid:
+            if unpaid_payments is None:
+                paid_payments = (await load_payroll_results(client, job, payer, own_payroll.payments + len(lines))).paid
+                unpaid_payments = Counter(lines) - Counter(paid_payments.values())
+            if not unpaid_payments:
                 break
-            shared_count = (unpaid & Counter(record.paid.values())).total()
+            shared_count = (unpaid_payments & Counter(record.paid.values())).total()
             if 2 * shared_count > other.payments:
                 return other.job, shared_count
     return None
@@ -145,19 +154,21 @@ async def find_follow_up_payroll(
 async def _load_related_results(
     client: AsyncClient, others: Iterable[StartedPayroll], payer: bytes, lines: Sequence[Payment]
 ) -> AsyncGenerator[tuple[StartedPayroll, PayrollResults], None]:
-    """Yield each of the payer's payrolls that has a transfer for any of these accounts, with its results."""
+    """Yield each of the payer's other payrolls that has a transfer to any payee in `lines`, with its results."""
     accounts = as_ids(account for account, _ in lines)
     for other in others:
         is_far_shorter = len(lines) > max(IDS_PER_READ_MAX, 2 * other.payments)
         if not other.may_have_payer(payer) or (is_far_shorter and not other.payer):
             continue
         transfers = await read_all(client.transfers, [id.tobytes() for id in other.job.derive_transfer_ids(accounts)])
-        if known := [stored for stored in transfers if stored is not None and as_id(stored.transfer.debit) == payer]:
-            yield other, await load_payroll_results(client, other.job, payer, other.payments, known)
+        if known_transfers := [
+            stored for stored in transfers if stored is not None and as_id(stored.transfer.debit) == payer
+        ]:
+            yield other, await load_payroll_results(client, other.job, payer, other.payments, known_transfers)
 
 
 async def has_posted(client: AsyncClient, job: Job, lines: Sequence[Payment]) -> bool:
-    """Return whether the payroll was started and has a stored transfer for any of these lines."""
+    """Return whether the payroll was started and the engine has stored a transfer for any of these payments."""
     ids = job.derive_transfer_ids(as_ids(account for account, _ in lines)) if await has_started(client, job) else ()
     for start in range(0, len(ids), IDS_PER_READ_MAX):
         if any(await client.transfers([id.tobytes() for id in ids[start : start + IDS_PER_READ_MAX]])):
@@ -166,9 +177,10 @@ async def has_posted(client: AsyncClient, job: Job, lines: Sequence[Payment]) ->
 
 
 async def abandon_replaced_payrolls(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> None:
-    """Mark the unfinished payrolls that this list replaces as ended, so that they do not block later payrolls.
+    """Mark as ended the payer's unfinished payrolls that the payments in `lines` replace, so that they do not block
+    later payrolls.
 
-    A list does not replace a payroll that has at least twice as many lines.
+    A payroll with at least twice as many payments as `lines` is not replaced.
     """
     async for other, _ in find_unfinished_payrolls(client, job, payer, lines):
         if 2 * len(lines) > other.payments:
@@ -186,7 +198,8 @@ async def _list_other_payrolls(client: AsyncClient, job: Job) -> list[tuple[Star
 
 
 def parse_input_note(template: Job, note: AccountState) -> StartedPayroll | None:
-    """Parse the payroll that an input note describes, or return None for any other note.
+    """Parse the payroll described by the metadata account that was created at its first start. Return None for any
+    other account.
 
     `template` is any payroll of the same ledger.
     """
@@ -203,7 +216,7 @@ def parse_input_note(template: Job, note: AccountState) -> StartedPayroll | None
 async def load_payroll_results(
     client: AsyncClient, job: Job, payer: bytes, payments: int, known: Iterable[StoredTransfer] | None = None
 ) -> PayrollResults:
-    """Load the results of a started payroll without its list, by recognizing its transfers from their ids.
+    """Load the results of a started payroll without its input file, by recognizing its transfers from their ids.
 
     `payments` is an upper bound on its number of lines. If `known` gives some of its transfers, the search stops after
     `payments` are found.
@@ -230,20 +243,20 @@ async def load_payroll_results(
         retries = await read_all(
             client.transfers, [derive_retry_id(as_id(last_attempts[id].transfer.id)) for id in to_follow]
         )
-        later = {id: stored for id, stored in zip(to_follow, retries, strict=True) if stored is not None}
-        last_attempts |= later
-        to_follow = [id for id, stored in later.items() if _is_refused(stored)]
-    refused = {id: stored.outcome for id, stored in last_attempts.items() if _is_refused(stored)}
+        later_attempts = {id: stored for id, stored in zip(to_follow, retries, strict=True) if stored is not None}
+        last_attempts |= later_attempts
+        to_follow = [id for id, stored in later_attempts.items() if _is_refused(stored)]
+    refusals = {id: stored.outcome for id, stored in last_attempts.items() if _is_refused(stored)}
     payment = {id: (as_id(stored.transfer.credit), int(stored.transfer.amount)) for id, stored in last_attempts.items()}
     paid, owed = (
-        {id: line_payment for id, line_payment in payment.items() if (id in refused) == is_owed}
+        {id: line_payment for id, line_payment in payment.items() if (id in refusals) == is_owed}
         for is_owed in (False, True)
     )
     unreversed = {
         id: (as_id(last_attempts[id].transfer.id), amount - (last_attempts[id].reversed or 0))
         for id, (_, amount) in paid.items()
     }
-    return PayrollResults(paid, refused, was_refused, owed, unreversed)
+    return PayrollResults(paid, refusals, was_refused, owed, unreversed)
 
 
 def _is_refused(stored: StoredTransfer) -> bool:
@@ -251,7 +264,9 @@ def _is_refused(stored: StoredTransfer) -> bool:
 
 
 def _is_finished(other: StartedPayroll, record: PayrollResults, day: date) -> bool:
-    """Return whether a payroll counts as finished on `day`, so that the same lines would be a new payroll."""
+    """Return whether an earlier payroll counts as finished on `day`, so that repeating its payments would be a new
+    payroll rather than a duplicate.
+    """
     if len(record.paid) + len(record.refused) < other.payments:
         return False
     if not record.refused:  # A clean run without an end note was stopped before it could write one.
@@ -261,15 +276,15 @@ def _is_finished(other: StartedPayroll, record: PayrollResults, day: date) -> bo
 
 
 def _has_paid(other: StartedPayroll, record: PayrollResults, lines: Sequence[Payment]) -> bool:
-    """Return whether a payroll has paid or still owes any of these lines.
+    """Return whether another payroll has made or still owes any of the payments in `lines`.
 
-    It also counts if the lines for the accounts that it has not paid add up to its unpaid total, because then all of
-    its paid lines were corrected.
+    The result is also true if the payments to the accounts that it has not paid add up to its unpaid total. `lines` is
+    then the same payroll with all of its paid amounts corrected.
     """
     if not set(lines).isdisjoint([*record.paid.values(), *record.owed.values()]):
         return True
-    served = {account for account, _ in record.paid.values()}
-    unserved_amounts = [amount for account, amount in lines if account not in served]
+    paid_accounts = {account for account, _ in record.paid.values()}
+    unserved_amounts = [amount for account, amount in lines if account not in paid_accounts]
     unpaid_total = other.total - sum(amount for _, amount in record.paid.values())
     return 0 < len(unserved_amounts) < len(lines) and sum(unserved_amounts) == unpaid_total
 
@@ -277,10 +292,12 @@ def _has_paid(other: StartedPayroll, record: PayrollResults, lines: Sequence[Pay
 def assign_corrected_ids(
     job: Job, rows: Words, lines: Sequence[Payment], record: PayrollResults
 ) -> list[tuple[bytes, Payment]]:
-    """Assign ids to the rows of a corrected list, so that paid lines replay and all other lines get ids that have paid
-    nothing.
+    """Assign transfer ids for a corrected payroll file, so that no payment is made twice.
 
-    Return the transfer id and the payment of everything that was paid, is not reversed, and is no longer in the list.
+    Payments that were already made keep their ids and are replayed. A payee whose earlier payment is no longer listed
+    and is not reversed keeps that id too. All other payments get ids that have paid nothing.
+
+    Return the transfer id and the payment of everything that was paid, is not reversed, and is no longer in the file.
     """
     ids_by_payment: dict[Payment, list[bytes]] = defaultdict(list)
     for id, payment in sorted(record.paid.items(), key=lambda item: record.unreversed[item[0]][1]):
@@ -289,7 +306,7 @@ def assign_corrected_ids(
     unlisted_by_account: dict[bytes, list[bytes]] = defaultdict(list)
     for (account, _), remaining_ids in ids_by_payment.items():
         unlisted_by_account[account] += (id for id in remaining_ids if record.unreversed[id][1])
-    unlisted = [
+    unlisted_payments = [
         (record.unreversed[id], account)
         for account, remaining_ids in unlisted_by_account.items()
         for id in remaining_ids
@@ -302,14 +319,19 @@ def assign_corrected_ids(
             id = (int.from_bytes(account) ^ int.from_bytes(job.derive_mask(next(nth[account])))).to_bytes(ID_BYTES)
             ids[index] = b"" if id in record.paid else id
     rows[:, ID : ID + 2] = as_ids(_reuse_refused_ids(ids, lines, record))
-    unpaid = {line for line, id in zip(lines, ids, strict=True) if record.paid.get(id) != line}
-    return [(id, (account, amount)) for (id, amount), account in unlisted if (account, amount) not in unpaid]
+    unpaid_payments = {line for line, id in zip(lines, ids, strict=True) if record.paid.get(id) != line}
+    return [
+        (id, (account, amount))
+        for (id, amount), account in unlisted_payments
+        if (account, amount) not in unpaid_payments
+    ]
 
 
 def _reuse_refused_ids(ids: list[bytes], lines: Sequence[Payment], record: PayrollResults) -> list[bytes]:
-    """Give new lines the ids of refused lines that are no longer listed, preferring equal amounts.
+    """Give the new payments of a corrected payroll the transfer ids of refused payments that it no longer lists,
+    preferring equal amounts.
 
-    A line whose account is corrected both here and in the `--unserved` file is then a single transfer.
+    A payment whose account is corrected both here and in the `--unserved` file is then a single transfer.
     """
     dropped_by_amount: dict[int, list[bytes]] = defaultdict(list)
     for id in sorted(record.owed.keys() - set(ids)):

@@ -1,4 +1,7 @@
-"""Parses amounts as files write them. Amounts are never rounded, and an ambiguous amount is refused."""
+"""Parses money amounts in imported files into minor units.
+
+Amounts are never rounded, and an ambiguous amount is refused.
+"""
 
 import re
 from collections.abc import Iterable
@@ -14,7 +17,7 @@ _IGNORED_CHARACTERS: Final = re.compile(r"[\s'’_$€£¥\u200e\u200f\u202a-\u2
 _NEGATIVE: Final = re.compile(r"[-−](.*)|(.*[0-9])[-−]|\((.*)\)")
 """Matches a negative amount. A dash after the decimal separator means zero cents, so `12,-` is not negative."""
 _ZERO_CELLS: Final = frozenset({"", "-", "−"})
-"""Cells that mean zero. Accounting formats in spreadsheets show zero as a dash."""
+"""CSV cell values that mean an amount of zero. Accounting formats in spreadsheets show zero as a dash."""
 SCIENTIFIC_NOTATION: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+", re.IGNORECASE)
 """Matches the scientific notation to which a spreadsheet shortens a long number."""
 _FORMATTED_COUNTER: Final = re.compile(r"([0-9]{1,3}(?:[., '’][0-9]{3})+|[0-9]+)(?:[.,]0+)?", re.ASCII)
@@ -42,7 +45,9 @@ CURRENCIES_BY_SYMBOL: Final = {
 """The currencies that use each currency symbol."""
 _SURROUNDING_CHARACTERS: Final = "-−+()" + ascii_uppercase
 _FAST_PATH_DIGITS_MAX: Final = 38
-"""Any number with at most this many digits fits into an amount."""
+"""Largest digit count for which `parse_units` skips the range check, because any such number fits into a 128-bit
+amount.
+"""
 
 
 def normalize_counter(text: str) -> str:
@@ -132,7 +137,9 @@ class AmountParser:
         decimals = set[str]()
         """Separators that are known to be followed by three or more decimals."""
         ambiguous: dict[str, tuple[int, str]] = {}
-        """Separators followed by exactly three digits, which could be thousands, each with an example."""
+        """Separators that are followed by exactly three digits and so could be thousands separators, each with an
+        example cell.
+        """
         for line_number, text in cells:
             bare = _IGNORED_CHARACTERS.sub("", text).strip(_SURROUNDING_CHARACTERS)
             marks = [character for character in bare if character in DECIMAL_SEPARATORS]
@@ -181,7 +188,7 @@ CURRENCIES: Final = frozenset(
         ]
     ).split()
 ).union(*CURRENCIES_BY_SYMBOL.values())
-"""The currency codes that are recognized in headings and mappings."""
+"""The currency codes that are recognized in the text above a CSV header row and in CSV column mappings."""
 DEFAULT_DECIMALS: Final = 2
 _DECIMALS_BY_CURRENCY: Final = {
     code: digits for digits, codes in CURRENCIES_BY_DECIMALS.items() for code in codes.split()

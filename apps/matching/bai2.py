@@ -38,26 +38,32 @@ REFUSED_GROUP_STATUSES: Final = {
     "2": "deletes the data of an earlier file: see `match --forget`",
     "4": ("is a test transmission from the bank"),
 }
-"""The reason for refusing a group, by its status code."""
+"""The error text for refusing a BAI2 group (a section of the file), keyed by the status code in the group's header."""
 INTERIM_MODIFIERS: Final = frozenset({"1", "3"})
-"""The as-of modifiers of interim groups, which are skipped because the day's final statement repeats their lines."""
+"""The values of a BAI2 group header's "as-of modifier" field that mark an interim report.
+
+Such groups are skipped, because the day's final statement repeats their bookings.
+"""
 MODIFIER_DIGITS_MAX: Final = 2
-"""Most digits of an as-of modifier. This distinguishes it from the time field, which has four."""
+"""Most digits in the "as-of modifier" field of a BAI2 group header.
+
+The limit distinguishes it from the four-digit time field.
+"""
 DEFAULT_CURRENCY: Final = "USD"
 """The currency that BAI2 assumes if a file names none."""
 FIELDS_PER_FUNDS_TYPE: Final = {"V": 2, "S": 3}
-"""The number of fields that follow each funds type. Type D gives its own count."""
+"""The number of extra fields that follow each BAI2 funds availability type. Type D gives its own count."""
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,60}", re.ASCII)
 _COUNT: Final = re.compile(r"[0-9]{1,60}", re.ASCII)
 _RECORD_SEPARATOR: Final = re.compile(r"/\s+(?=(?:02|03|16|49|88|98|99),)", re.ASCII)
-"""Matches the separator between records that share a line."""
+"""Matches the separator between BAI2 records that share one text line."""
 _SINGLE_LINE_SEPARATOR: Final = re.compile(_RECORD_SEPARATOR.pattern.replace("+", "*"), re.ASCII)
 """Matches the separator between records in a file that has only one line."""
 _RECORD_START: Final = re.compile(r"\s*[0-9]{2},", re.ASCII)
 _FUNDS_FIELD: Final = re.compile(r"\s*+(?:[A-Z]|[+-]?[0-9]*+)\s*", re.ASCII)
-"""Matches a funds type or one of its fields.
+"""Matches a BAI2 funds availability type or one of the fields that follow it.
 
-Any other value in that position is a reference that has commas missing before it.
+Any other value in that position is a payment reference, shifted there because commas are missing before it.
 """
 _TYPE_CODE: Final = re.compile(r"[0-9]{3}", re.ASCII)
 
@@ -82,7 +88,7 @@ class _Group(NamedTuple):
 
 
 class _AccountSection(NamedTuple):
-    """The balances and lines that have been parsed for one account section."""
+    """The balances and bookings that have been parsed for one bank account in a BAI2 file."""
 
     location: str
     number: str
@@ -92,7 +98,9 @@ class _AccountSection(NamedTuple):
     """The amounts that count towards the account's control total, as written in the file."""
     lines: ParsedLines
     currency_mismatch: CurrencyMismatch | None
-    """Set if the account is in another currency."""
+    """The error to report if this bank account's currency differs from that of the ledger account being reconciled,
+    otherwise None.
+    """
 
     def to_statement(self, day: date) -> ParsedStatement:
         """Return the account section as a statement for the given day."""
@@ -110,10 +118,10 @@ def read_bai2(text: FileText, account_currency: AccountCurrency) -> Iterator[Par
     totals, counts = dict.fromkeys(TRAILER_NAMES, 0), dict.fromkeys(TRAILER_NAMES, 0)
     groups = [_Group(date.min, "", "")]
     account: _AccountSection | None = None
-    last = ""
+    last_record_code = ""
     for record in _read_records(text):
         location, fields = f"line {record.line_number}", record.fields
-        last = record.code
+        last_record_code = record.code
         for code in TRAILER_NAMES:
             counts[code] += record.records
         if record.code == FILE_HEADER:
@@ -139,7 +147,7 @@ def read_bai2(text: FileText, account_currency: AccountCurrency) -> Iterator[Par
             _require_total(record, totals[record.code], counts[record.code], location)
             totals[GROUP_TRAILER] += totals[ACCOUNT_TRAILER] if record.code == ACCOUNT_TRAILER else 0
             totals[FILE_TRAILER] += totals[GROUP_TRAILER] if record.code == GROUP_TRAILER else 0
-    _require_final(last, groups[1:])
+    _require_final(last_record_code, groups[1:])
 
 
 def _require_final(last_code: str, groups: list[_Group]) -> None:
@@ -151,24 +159,24 @@ def _require_final(last_code: str, groups: list[_Group]) -> None:
 
 def _read_records(text: FileText) -> Iterator[_Record]:
     """Yield records with their continuations joined. The text of a detail record may contain commas and slashes."""
-    pending: _Record | None = None
+    pending_record: _Record | None = None
     for line_number, record in _read_physical_records(text):
         code, _, rest = record.partition(",")
         code = code.removesuffix("/")
-        if code == CONTINUATION and pending is not None:
-            pending.fields.extend(_split_fields(rest))
-            pending = pending._replace(records=pending.records + 1)
+        if code == CONTINUATION and pending_record is not None:
+            pending_record.fields.extend(_split_fields(rest))
+            pending_record = pending_record._replace(records=pending_record.records + 1)
             continue
-        if pending is not None:
-            yield pending
+        if pending_record is not None:
+            yield pending_record
         if code not in (FILE_HEADER, GROUP_HEADER, ACCOUNT_HEADER, DETAIL, *TRAILER_NAMES):
             raise MatchingError(f"line {line_number}: {code[:20]!r} is not a BAI2 record type")
         # Several files may have been concatenated.
-        if code == FILE_HEADER and pending is not None and pending.code != FILE_TRAILER:
+        if code == FILE_HEADER and pending_record is not None and pending_record.code != FILE_TRAILER:
             raise MatchingError(f"line {line_number}: the file before it has no trailer: it is truncated")
-        pending = _Record(code, _split_fields(rest), line_number, 1)
-    if pending is not None:
-        yield pending
+        pending_record = _Record(code, _split_fields(rest), line_number, 1)
+    if pending_record is not None:
+        yield pending_record
 
 
 def _read_physical_records(text: FileText) -> Iterator[tuple[int, str]]:
@@ -177,21 +185,23 @@ def _read_physical_records(text: FileText) -> Iterator[tuple[int, str]]:
     Several records may share a line. A record may also continue on the next line without a continuation code, if a
     program wrapped long lines.
     """
-    line_number, pending = 0, ""
-    joined = _RECORD_SEPARATOR if len(list(islice(split_into_lines(text), 2))) > 1 else _SINGLE_LINE_SEPARATOR
+    line_number, pending_record = 0, ""
+    separator_pattern = (
+        _RECORD_SEPARATOR if len(list(islice(split_into_lines(text), 2))) > 1 else _SINGLE_LINE_SEPARATOR
+    )
     for number, line in enumerate(split_into_lines(text), 1):
         if not line.strip():
             continue
-        if pending and not pending.endswith("/") and not _RECORD_START.match(line):
-            pending += " " + line.strip()
+        if pending_record and not pending_record.endswith("/") and not _RECORD_START.match(line):
+            pending_record += " " + line.strip()
             continue
-        if pending:
-            yield line_number, pending
-        *complete_records, pending = (record.strip() for record in joined.split(line))
+        if pending_record:
+            yield line_number, pending_record
+        *complete_records, pending_record = (record.strip() for record in separator_pattern.split(line))
         line_number = number
         yield from ((line_number, record) for record in complete_records)
-    if pending:
-        yield line_number, pending
+    if pending_record:
+        yield line_number, pending_record
 
 
 def _parse_group(fields: list[str], location: str) -> _Group:
@@ -258,9 +268,10 @@ def _parse_account(
 
 
 def _find_next_type_code(fields: list[str], index: int, location: str) -> int:
-    """Return the index of the type code that follows the one at `index`.
+    """Return the index of the next balance or summary type code in a BAI2 account record, after the code at `index`.
 
-    Missing commas are tolerated, because a balance has no item count and no funds type has several digits.
+    Missing commas can be tolerated, because a balance never has an item count and a funds type never has several
+    digits.
     """
     items, funds = _get_field(fields, index + 2), _get_field(fields, index + 3)
     if _TYPE_CODE.fullmatch(items) and int(items) and (_get_field(fields, index) < "100" or len(funds) > 1):
@@ -303,7 +314,9 @@ def _parse_references_and_text(fields: list[str]) -> tuple[tuple[str, ...], str]
 
 
 def _skip_funds_fields(fields: list[str], index: int, location: str) -> int:
-    """Return the index of the first field after a funds type and its fields."""
+    """Return the index of the first field that follows the BAI2 funds availability type at `index` and its extra
+    fields.
+    """
     kind = _get_field(fields, index)
     if kind != "D":
         return index + 1 + FIELDS_PER_FUNDS_TYPE.get(kind, 0)

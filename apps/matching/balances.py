@@ -1,7 +1,8 @@
-"""Finds missing lines by comparing the balances that files state with the imported lines.
+"""Finds missing bank statement lines by comparing the balances stated in imported files with the sum of the imported
+lines.
 
-A statement with both an opening and a closing balance is refused on import if it does not fit. This module handles all
-other files, whose gaps are only reported.
+A statement with both an opening and a closing balance is refused on import if it does not continue the imported
+balance. This module handles all other files, whose gaps are only reported.
 """
 
 from bisect import bisect_left
@@ -14,11 +15,11 @@ from typing import Final, NamedTuple
 from apps.matching.lines import DayBalances, LineKind, ParsedStatement, StoredLine, is_bank_line
 
 STEPS_MIN: Final = 3
-"""Fewest row-to-row steps needed to reject a column as not being a running balance."""
+"""Fewest pairs of adjacent CSV rows that are needed to conclude that a balance column is not a running balance."""
 
 
 class BalanceStep(NamedTuple):
-    """A row's amount and the balance after it, in minor units."""
+    """The date and amount of one row of a statement file, and the running balance after that row, in minor units."""
 
     day: date
     amount: int
@@ -28,7 +29,9 @@ class BalanceStep(NamedTuple):
 
 
 class BalanceGap(NamedTuple):
-    """A period in which the imported lines do not lead from one stated balance to the next."""
+    """A period in which statement lines are missing, because the imported lines do not explain the change between two
+    reported balances.
+    """
 
     first: date
     last: date
@@ -37,9 +40,9 @@ class BalanceGap(NamedTuple):
 
 
 def derive_day_balances(steps: Sequence[BalanceStep], *, is_bank_balance: bool) -> tuple[DayBalances, ...]:
-    """Return each day's opening and closing balance, or nothing if the column is not a running balance.
+    """Return each day's opening and closing balance from the balance column of a CSV statement.
 
-    The rows may be newest first.
+    The result is empty if the column is not a running balance. The rows may be newest first.
     """
     directions = Counter[bool]()
     forward_fits = backward_fits = inverted_fits = 0
@@ -61,23 +64,31 @@ def derive_day_balances(steps: Sequence[BalanceStep], *, is_bank_balance: bool) 
 
 
 def count_consistent_steps(steps: Iterable[BalanceStep]) -> int:
-    """Count the rows whose amount explains the change in balance from a neighbouring row."""
+    """Count the pairs of adjacent statement rows in which the change in balance equals a row's amount."""
     return sum(other.balance - step.balance in (other.amount, -step.amount) for step, other in pairwise(steps))
 
 
 def _summarize_day(steps: Sequence[BalanceStep], *, is_bank_balance: bool) -> DayBalances:
-    """Return the balances of one day. Its rows may be in any order, or may all show the end-of-day balance."""
-    before, after = Counter(step.balance - step.amount for step in steps), Counter(step.balance for step in steps)
-    closing = next(reversed(after - before), steps[-1].balance)
-    opening = next(iter(before - after), closing)
-    if len(after) == 1:
+    """Return the opening and closing balance of one day's statement rows.
+
+    The rows may be in any order, or may all show the end-of-day balance.
+    """
+    balances_before, balances_after = (
+        Counter(step.balance - step.amount for step in steps),
+        Counter(step.balance for step in steps),
+    )
+    closing = next(reversed(balances_after - balances_before), steps[-1].balance)
+    opening = next(iter(balances_before - balances_after), closing)
+    if len(balances_after) == 1:
         opening = closing - sum(step.amount for step in steps)
     return DayBalances(steps[0].day, opening, closing, is_bank_balance, all(step.is_line for step in steps))
 
 
 def collect_day_balances(statements: Sequence[ParsedStatement]) -> list[DayBalances]:
-    """Return the daily balances that a file states, or nothing if it has both an opening and a closing balance, which
-    the import checks.
+    """Return the daily opening and closing balances that a statement file reports.
+
+    The result is empty if the file as a whole has both an opening and a closing balance, because the import already
+    checks such files.
     """
     if statements[0].opening is not None and statements[-1].closing is not None:
         return []
@@ -100,10 +111,10 @@ def find_balance_gaps(
     files: Mapping[bytes, Collection[bytes]],
     since: date | None,
 ) -> list[BalanceGap]:
-    """Return the periods in which lines are missing. Bank files and provider files are checked separately, because each
-    has its own balance.
+    """Return the periods in which statement lines are missing. Files from banks and from payment providers are checked
+    separately, because each reports its own balance.
 
-    `day_balances` pairs each stated balance with its file's id, in import order. Before the day `since`, the bank
+    `day_balances` pairs each reported balance with its file's id, in import order. Before the day `since`, the bank
     account was empty.
     """
     gaps = list[BalanceGap]()
@@ -112,7 +123,7 @@ def find_balance_gaps(
         for file, is_own in {(file, balances.is_bank_balance == is_bank_balance) for file, balances in day_balances}:
             (own_lines if is_own else other_lines).update(files.get(file, ()))
         has_csv_rows = not is_bank_balance or any(line.id in own_lines and not is_bank_line(line) for line in lines)
-        counted = (
+        counted_lines = (
             line for line in lines if line.kind != LineKind.OPENING and line.id not in other_lines and not line.batch
         )
         side_balances = [balances for _, balances in day_balances if balances.is_bank_balance == is_bank_balance]
@@ -121,14 +132,15 @@ def find_balance_gaps(
                 [line for line in lines if is_bank_line(line)], since, min(side_balances).day
             )
         gaps += _scan_for_gaps(
-            side_balances, (line for line in counted if (is_bank_balance if is_bank_line(line) else has_csv_rows))
+            side_balances, (line for line in counted_lines if (is_bank_balance if is_bank_line(line) else has_csv_rows))
         )
     return sorted(gaps)
 
 
 def _derive_statement_balance(bank_lines: Sequence[StoredLine], since: date | None, first: date) -> list[DayBalances]:
-    """Return the last balance that complete statements give before the day `first`, or their opening balance if they
-    start later.
+    """Return the bank balance on the last booking day before `first`, computed from the imported bank statements.
+
+    If those statements start later, return their opening balance.
     """
     opening = next((line for line in bank_lines if line.kind == LineKind.OPENING), None)
     if (begin := opening.day if opening else since) is None:
@@ -140,9 +152,10 @@ def _derive_statement_balance(bank_lines: Sequence[StoredLine], since: date | No
 
 
 def _scan_for_gaps(day_balances: Iterable[DayBalances], lines: Iterable[StoredLine]) -> Iterator[BalanceGap]:
-    """Yield a gap wherever the stated balance minus the sum of all earlier lines changes.
+    """Yield each period in which the reported balance changes by a different amount than the imported statement lines
+    add up to.
 
-    Files may start and end within a day, so it is enough that one file gives the day's opening balance and one its
+    Files may start and end within a day, so it is enough that one file gives the day's opening balance and another its
     closing balance.
     """
     day_totals, by_day = Counter[date](), defaultdict[date, list[DayBalances]](list)
@@ -154,24 +167,24 @@ def _scan_for_gaps(day_balances: Iterable[DayBalances], lines: Iterable[StoredLi
     sums = list(accumulate((day_totals[day] for day in days), initial=0))
     last, previous_ends = date.min, list[int]()
     for day, stated_on_day in sorted(by_day.items()):
-        before = sums[bisect_left(days, day)]
-        begins, ends = (
-            [balances.opening - before for balances in stated_on_day],
-            [balances.closing - before - day_totals[day] for balances in stated_on_day],
+        earlier_total = sums[bisect_left(days, day)]
+        opening_offsets, closing_offsets = (
+            [balances.opening - earlier_total for balances in stated_on_day],
+            [balances.closing - earlier_total - day_totals[day] for balances in stated_on_day],
         )
-        consistent = [offset for offset in begins if offset in ends]
-        continuing = [offset for offset in begins if offset in previous_ends]
-        begin = (continuing or consistent or begins)[0]
-        if previous_ends and not continuing:
+        consistent_offsets = [offset for offset in opening_offsets if offset in closing_offsets]
+        continuing_offsets = [offset for offset in opening_offsets if offset in previous_ends]
+        begin = (continuing_offsets or consistent_offsets or opening_offsets)[0]
+        if previous_ends and not continuing_offsets:
             yield BalanceGap(last, day, begin - previous_ends[-1])
-        last, previous_ends = day, sorted(ends, key=lambda offset: offset in consistent)
-        if not consistent and all(balances.is_moved_by_lines_only for balances in stated_on_day):
+        last, previous_ends = day, sorted(closing_offsets, key=lambda offset: offset in consistent_offsets)
+        if not consistent_offsets and all(balances.is_moved_by_lines_only for balances in stated_on_day):
             end = next(
                 (
                     offset
-                    for offset, start_offset in zip(ends[::-1], begins[::-1], strict=True)
+                    for offset, start_offset in zip(closing_offsets[::-1], opening_offsets[::-1], strict=True)
                     if start_offset != begin
                 ),
-                ends[-1],
+                closing_offsets[-1],
             )
             yield BalanceGap(day, day, end - begin)

@@ -29,7 +29,9 @@ from apps.matching.lines import (
 )
 
 MESSAGE_TYPE: Final = re.compile(r"\b[a-z]{4}\.[0-9]{3}\b")
-"""Finds the message type within a namespace, because some countries use their own namespaces."""
+"""Finds the ISO 20022 message type, such as camt.053, anywhere in an XML namespace, because some countries use their
+own namespaces.
+"""
 OTHER_MESSAGES: Final = {"camt.052": "an interim report", "camt.054": "a notification of individual bookings"}
 STATEMENT_MESSAGE_TAG: Final = "BkToCstmrStmt"
 REMITTANCE_TEXT_PATHS: Final = ("RfrdDocInf/Nb", "AddtlRmtInf")
@@ -95,7 +97,7 @@ def read_camt(data: InputFile, account_currency: AccountCurrency) -> Iterator[Pa
     """Cache of local tag names by namespaced tag."""
     lines = ParsedLines()
     reversals = set[int]()
-    """The indexes of the lines that are reversals."""
+    """The indexes of the current statement's lines that reverse an earlier booking."""
     entries = 0
     currencies, statement_day = set[str](), ""
     """The currencies of the statement's balances, which precede its entries, and the date of the last balance."""
@@ -216,29 +218,37 @@ def _parse_statement(
             _get_text(balance, "Tp/CdOrPrtry/Cd") or _get_text(balance, "Tp/CdOrPrtry/Prtry"), []
         ).append(balance)
     pages = balances.get(INTERIM_BALANCE_CODE, [])
-    opens = next((balances[code][0] for code in OPENING_BALANCE_CODES if code in balances), pages[0] if pages else None)
-    closes = next(
+    opening_element = next(
+        (balances[code][0] for code in OPENING_BALANCE_CODES if code in balances), pages[0] if pages else None
+    )
+    closing_element = next(
         (balances[code][-1] for code in CLOSING_BALANCE_CODES if code in balances), pages[-1] if pages else None
     )
-    if opens is None or closes is None:
-        raise MatchingError(f"{location} has no {'opening' if opens is None else 'closing'} balance")
+    if opening_element is None or closing_element is None:
+        raise MatchingError(f"{location} has no {'opening' if opening_element is None else 'closing'} balance")
     number = _get_text(statement_element, "Acct/Id/IBAN") or _get_text(statement_element, "Acct/Id/Othr/Id")
     try:
-        opening = _parse_amount(opens, f"{location}, opening balance", account_currency)
+        opening = _parse_amount(opening_element, f"{location}, opening balance", account_currency)
     except CurrencyMismatch as mismatch:
         return build_skipped_statement(location, number, mismatch)
-    closing = _parse_amount(closes, f"{location}, closing balance", account_currency)
+    closing = _parse_amount(closing_element, f"{location}, closing balance", account_currency)
     number_texts = (_get_text(statement_element, tag) for tag in SEQUENCE_NUMBER_TAGS)
     sequence = next((int(text) for text in number_texts if text.isdecimal() and len(text) <= NUMBER_DIGITS_MAX), None)
-    day, last_day = _parse_day_element(opens, "Dt", location), _parse_day_element(closes, "Dt", location)
-    is_over = _get_text(opens, "Tp/CdOrPrtry/Cd") == PREVIOUS_CLOSING_CODE and all(line.day > day for line in lines)
+    day, last_day = (
+        _parse_day_element(opening_element, "Dt", location),
+        _parse_day_element(closing_element, "Dt", location),
+    )
+    is_over = _get_text(opening_element, "Tp/CdOrPrtry/Cd") == PREVIOUS_CLOSING_CODE and all(
+        line.day > day for line in lines
+    )
     return ParsedStatement(location, number, opening, closing, lines, day, last_day, sequence, is_over)
 
 
 def _fix_reversal_signs(statement: ParsedStatement, reversals: Collection[int]) -> ParsedStatement:
-    """Return the statement with each reversal signed in the direction that it moves money.
+    """Return the bank statement with each reversal line signed in the direction in which it moves money.
 
-    Some banks give the direction of the reversed entry instead. The balances show which convention the file uses.
+    Some banks give the direction of the original booking instead. The opening and closing balances show which
+    convention the file uses.
     """
     if not reversals:
         return statement
@@ -255,9 +265,10 @@ def _fix_reversal_signs(statement: ParsedStatement, reversals: Collection[int]) 
 def _parse_entry(
     entry: Element, number: int, statement: int, account_currency: AccountCurrency, statement_day: str
 ) -> list[ParsedLine]:
-    """Convert an entry to one line, or to one line per payment if it gives their amounts.
+    """Convert a camt.053 `Ntry` element (one booking) to a statement line, or to one line per payment if it lists the
+    amounts of several payments.
 
-    `statement_day` is used if the entry has no date.
+    `statement_day` is used if the element has no date.
     """
     location = f"entry {number} of statement {statement}"
     if (_get_text(entry, "Sts/Cd") or _get_text(entry, "Sts")).upper() not in ("BOOK", ""):
@@ -267,22 +278,26 @@ def _parse_entry(
         filter(None, (_find_day_text(entry, path) for path in ("BookgDt", "ValDt", *PAYMENT_DATE_PATHS))), statement_day
     )
     day = _read_day(day_text, location)
-    common = [_get_text(entry, name) for name in ("NtryRef", "AcctSvcrRef")]
-    common += [
+    common_references = [_get_text(entry, name) for name in ("NtryRef", "AcctSvcrRef")]
+    common_references += [
         _get_text(element, name) for element in _find_all(entry, "NtryDtls/Btch") for name in ("PmtInfId", "MsgId")
     ]
     entry_text = _get_text(entry, "AddtlNtryInf")
     details = _find_all(entry, "NtryDtls/TxDtls")
-    parts = (
+    payment_amounts = (
         [_parse_payment_amount(element, amount, account_currency) for element in details] if len(details) > 1 else []
     )
-    if parts and None not in parts and sum(part or 0 for part in parts) == amount:
+    if (
+        payment_amounts
+        and None not in payment_amounts
+        and sum(payment_amount or 0 for payment_amount in payment_amounts) == amount
+    ):
         return [
-            _build_line(day, part or 0, [element], common, entry_text)
-            for element, part in zip(details, parts, strict=True)
+            _build_line(day, payment_amount or 0, [element], common_references, entry_text)
+            for element, payment_amount in zip(details, payment_amounts, strict=True)
         ]
     line, charge_marker = (
-        _build_line(day, amount, details, common, entry_text),
+        _build_line(day, amount, details, common_references, entry_text),
         CHARGE_MARKER_BY_CODE.get(_get_text(entry, "BkTxCd/Domn/Fmly/SubFmlyCd")),
     )
     return [line._replace(charge_marker=charge_marker) if charge_marker else line]
@@ -293,10 +308,10 @@ def _build_line(day: date, amount: int, details: list[Element], common: list[str
         _collect_references(details, common),
         " ".join([*map(_collect_text, details), entry_text]).strip(),
     )
-    remitted = [element for detail in details for element in _find_all(detail, "RmtInf/Strd")]
+    remittances = [element for detail in details for element in _find_all(detail, "RmtInf/Strd")]
     extra_text = [
         _get_text(element)
-        for remittance in remitted
+        for remittance in remittances
         for path in REMITTANCE_TEXT_PATHS
         for element in _find_all(remittance, path)
     ]
@@ -311,7 +326,9 @@ def _build_line(day: date, amount: int, details: list[Element], common: list[str
 
 
 def _parse_payment_amount(detail: Element, total: int, account_currency: AccountCurrency) -> int | None:
-    """Return the signed amount of one payment within an entry, or None if it is not given in the account's currency."""
+    """Return the signed amount of one payment within a batched camt.053 booking, or None if it is not given in the
+    account's currency.
+    """
     for path in ("Amt", "AmtDtls/TxAmt/Amt"):
         element = _find(detail, path)
         if element is not None and element.get("Ccy") == account_currency.currency:
@@ -347,7 +364,7 @@ def _collect_text(detail: Element) -> str:
 
 
 def _parse_amount(parent: Element, location: str, account_currency: AccountCurrency) -> int:
-    """Return the signed amount of a balance or an entry, in minor units."""
+    """Return the signed amount of a camt.053 balance or booking element, in minor units."""
     amount, side = _find(parent, "Amt"), _get_text(parent, "CdtDbtInd").upper()
     if amount is None or side not in ("CRDT", "DBIT"):
         raise MatchingError(f"{location} has no amount with its side")
@@ -380,7 +397,10 @@ def _split_path(path: str) -> list[str]:
 
 
 def _find(parent: Element, path: str) -> Element | None:
-    """Return the first element at a path. The lookup goes one tag at a time, because ElementTree does that in C."""
+    """Return the first XML element at a slash-separated path, or None.
+
+    The lookup goes one tag at a time, because ElementTree does that quickly in C.
+    """
     for name in _split_path(path):
         element = parent.find(name)
         if element is None:
@@ -390,7 +410,7 @@ def _find(parent: Element, path: str) -> Element | None:
 
 
 def _find_all(parent: Element, path: str) -> list[Element]:
-    """Return all elements at a path."""
+    """Return all XML elements at a slash-separated path below `parent`."""
     elements = [parent]
     for name in _split_path(path):
         elements = [element for ancestor in elements for element in ancestor.findall(name)]

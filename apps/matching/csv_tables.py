@@ -18,7 +18,7 @@ SEPARATORS: Final = ",;\t|"
 HEADER_ROWS_MAX: Final = 30
 """Number of leading rows that are searched for the header row."""
 CELL_CACHE_SIZE: Final = 1000
-"""Size of the cache that lets rows share the strings of common cells."""
+"""Number of distinct CSV cell values that are cached, so that rows with equal cells share one string in memory."""
 SPLIT_AMOUNT: Final = re.compile(r"[0-9]+(?:\.[0-9]{3})*,[0-9]{1,2}|[0-9]{1,3},[0-9]{3}(?:\.[0-9]+)?")
 """Matches two adjacent cells that may be one amount that was split at an unquoted comma."""
 WITH_CENTS: Final = re.compile(r".*(?:,[0-9]{2}|,[0-9]{3}\.[0-9]+)")
@@ -46,20 +46,22 @@ class CsvRow(NamedTuple):
     cells: tuple[str, ...]
     """The cells of the selected columns."""
     index_by_title: Mapping[str, int]
-    """The index into `cells` for each lower-case title. All rows share this mapping."""
+    """Maps each lower-case column title to its index in `cells`. All rows of a file share this dictionary."""
     length: int
     """The number of cells in the original row, including empty cells beyond the last title."""
     label: str = ""
-    """The first of the searched labels that equals one of the row's cells, or empty."""
+    """The label, such as "total", that the caller searched for and that equals one of this row's cells, or empty if
+    none does.
+    """
 
     def cell(self, title: str) -> str:
-        """Return the cell under a title, or an empty string if there is no such column."""
+        """Return the row's cell in the column with this title, or an empty string if there is no such column."""
         index = self.index_by_title.get(title.lower())
         return "" if index is None else self.cells[index]
 
 
 def list_header_candidates(text: FileText) -> Iterator[HeaderRow]:
-    """Yield each leading row, split with each possible separator, as a header candidate.
+    """Yield each of the CSV file's first rows as a possible header row, once per possible separator.
 
     Raise `MatchingError` for invalid CSV.
     """
@@ -73,9 +75,11 @@ def list_header_candidates(text: FileText) -> Iterator[HeaderRow]:
 
 def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -> None:
     """Raise `MatchingError` if the text above the header row names currencies, but not this one."""
-    named = CURRENCIES.intersection(HEADING_CURRENCY.findall("\n".join(islice(split_into_lines(text), header.number))))
-    if named and currency.upper() not in named:
-        raise MatchingError(f"its heading says {min(named)}, and the accounts are in {currency}")
+    named_currencies = CURRENCIES.intersection(
+        HEADING_CURRENCY.findall("\n".join(islice(split_into_lines(text), header.number)))
+    )
+    if named_currencies and currency.upper() not in named_currencies:
+        raise MatchingError(f"its heading says {min(named_currencies)}, and the accounts are in {currency}")
 
 
 def read_data_rows(
@@ -116,19 +120,22 @@ def read_data_rows(
             raise MatchingError(
                 f"line {line_number} ends a cell that has other rows in it: remove the quote that begins it"
             )
-        selected = [tidy(cells[index]) if index < len(cells) else "" for index in columns.values()]
+        selected_cells = [tidy(cells[index]) if index < len(cells) else "" for index in columns.values()]
         label = min(labels.intersection(cell.strip(" :").lower() for cell in cells), default="") if labels else ""
-        yield CsvRow(line_number, tuple(selected), index_by_title, len(cells), label)
+        yield CsvRow(line_number, tuple(selected_cells), index_by_title, len(cells), label)
     if not is_complete and len(cells) < len(titles):
         raise MatchingError(f"line {line_number} ends within a row: the file is truncated")
 
 
 def _has_swallowed_rows(cells: Sequence[str], separator: str, date_title: int) -> bool:
-    """Return whether a stray quote has swallowed other rows into a cell, recognized by a date in the date column's
-    position.
+    """Return whether a stray quote has pulled later CSV rows into one cell.
+
+    Such rows are recognized by a date at the position of the date column.
     """
-    within = ((index, line.split(separator)) for index, cell in enumerate(cells) for line in cell.splitlines()[1:])
-    return any(len(row) > max(index, date_title, 1) and DAY.fullmatch(row[date_title]) for index, row in within)
+    embedded_rows = (
+        (index, line.split(separator)) for index, cell in enumerate(cells) for line in cell.splitlines()[1:]
+    )
+    return any(len(row) > max(index, date_title, 1) and DAY.fullmatch(row[date_title]) for index, row in embedded_rows)
 
 
 class SplitAmountDetector:
@@ -137,7 +144,7 @@ class SplitAmountDetector:
     """
 
     def __init__(self, titles: Sequence[str], amount: str, *, has_numbers: bool = False) -> None:
-        """Watch the column titled `amount`, which must not be the last.
+        """Prepare to check the CSV column whose title is `amount`, which must not be the last column.
 
         `has_numbers` says whether the next column is known to hold numbers.
         """
@@ -145,26 +152,30 @@ class SplitAmountDetector:
         self.next_title, self._shortest = titles[titles.index(amount) + 1], len(titles)
         self._longest: CsvRow | None = None
         self._with_cents: CsvRow | None = None
-        """The first row that may be split and whose second part looks like cents."""
+        """The first row whose amount may have been split at a comma and whose next cell looks like the cents."""
         self._has_numbers = has_numbers
-        """Whether the next column holds a number that cannot be part of an amount."""
+        """Whether the column after the amount column holds a number that cannot be the second half of a split
+        amount.
+        """
 
     def observe(self, row: CsvRow) -> None:
-        """Examine the next row."""
-        joined = self._join_cells(row)
+        """Check one CSV row for an amount that may have been split at a comma, and remember the evidence."""
+        joined_cells = self._join_cells(row)
         self._shortest = min(self._shortest, row.length)
-        if not SPLIT_AMOUNT.fullmatch(joined):
+        if not SPLIT_AMOUNT.fullmatch(joined_cells):
             self._has_numbers |= row.cell(self.next_title).replace(".", "").isdecimal()
             return
         if self._longest is None or row.length > self._longest.length:
             self._longest = row
         self._has_numbers |= len(row.cell(self.next_title)) == 1  # A single digit is probably a row counter.
-        if self._with_cents is None and WITH_CENTS.fullmatch(joined):
+        if self._with_cents is None and WITH_CENTS.fullmatch(joined_cells):
             self._with_cents = row
 
     def require_no_split_amount(self) -> None:
-        """Raise `MatchingError` if a row that may be split is longer than other rows, or has cents in a column without
-        numbers.
+        """Raise `MatchingError` if an observed row seems to have its amount split across two cells.
+
+        One sign is that the suspect row has more cells than other rows. The other is that its next cell looks like
+        cents in a column that otherwise holds no numbers.
         """
         is_longer = self._longest is not None and self._longest.length > self._shortest
         row = self._longest if is_longer else None if self._has_numbers else self._with_cents

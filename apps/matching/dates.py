@@ -25,7 +25,10 @@ _CENTURY: Final = 2000
 
 @lru_cache(DATE_CACHE_SIZE)
 def parse_day(text: str, order: str = "dmy") -> date:
-    """Parse the date in a date or timestamp. Raise `ValueError` with a message for the user if it is invalid."""
+    """Parse a date, or the date part of a timestamp.
+
+    Raise `ValueError` with a message for the user if it is invalid.
+    """
     bare = _normalize_dotted(text)
     if iso := _ISO.fullmatch(bare):
         year, month, day = int(iso[1]), int(iso[3]), int(iso[4])

@@ -43,23 +43,25 @@ FORMAT_BY_EXTENSION: Final = {
 
 
 def detect_format(name: str, start: str) -> str:
-    """Return the format that the start of a file shows.
+    """Return the statement format (camt.053, MT940, BAI2 or CSV) that the first characters of a file indicate.
 
-    Raise `MatchingError` if the file's extension implies another.
+    Raise `MatchingError` if the file's extension implies another format.
     """
     text = start.lstrip().lstrip("\x01\x02").lstrip()
     if text.startswith("<"):
-        detected = CAMT
+        detected_format = CAMT
     elif text.startswith("01,"):
-        detected = BAI2
+        detected_format = BAI2
     elif MT940_START.match(text) or "\n:61:" in start or "\n:60F:" in start:
-        detected = MT940
+        detected_format = MT940
     else:
-        detected = CSV
-    implied = FORMAT_BY_EXTENSION.get(PurePath(name).suffix.lower(), detected)
-    if implied != detected:
-        raise MatchingError(f"its name says {implied} and its content {detected}: rename it, or use the right file")
-    return detected
+        detected_format = CSV
+    implied_format = FORMAT_BY_EXTENSION.get(PurePath(name).suffix.lower(), detected_format)
+    if implied_format != detected_format:
+        raise MatchingError(
+            f"its name says {implied_format} and its content {detected_format}: rename it, or use the right file"
+        )
+    return detected_format
 
 
 class DecodedText:
@@ -72,13 +74,15 @@ class DecodedText:
         """
         self._data, self._encoding = data, encoding
         self.length, self.last_character, self.is_blank = 0, "", True
-        """The text's length, last character and blankness, ignoring `TRAILING_PADDING`."""
-        seen = 0
+        """The decoded text's length, its last character and whether it is all whitespace, ignoring
+        `TRAILING_PADDING`.
+        """
+        characters_seen = 0
         for chunk in self._decode_chunks():
             if bare := chunk.rstrip(TRAILING_PADDING):
-                self.length, self.last_character = seen + len(bare), bare[-1]
+                self.length, self.last_character = characters_seen + len(bare), bare[-1]
                 self.is_blank &= bare.isspace()
-            seen += len(chunk)
+            characters_seen += len(chunk)
 
     def __iter__(self) -> Iterator[str]:
         """Yield the text in chunks, which may end in the middle of a line."""
@@ -105,20 +109,22 @@ FileText = str | DecodedText
 
 def decode_file(data: InputFile, encoding: str | None = None) -> DecodedText:
     """Decode a file. Raise `MatchingError` if it is empty or binary, or if its code page would have to be guessed."""
-    first = data.first_chunk
+    first_chunk = data.first_chunk
     for start, description in BINARY_FORMAT_MESSAGES.items():
-        if first.startswith(start):
+        if first_chunk.startswith(start):
             raise MatchingError(f"it is {description}")
-    bom_encoding = detect_bom(first)
+    bom_encoding = detect_bom(first_chunk)
     is_explicit = encoding and encoding.lower().replace("-", "") != "utf16"  # "utf-16" does not give the byte order.
-    chosen = bom_encoding or (is_explicit and encoding) or _guess_encoding(first)
+    chosen_encoding = bom_encoding or (is_explicit and encoding) or _guess_encoding(first_chunk)
     try:
-        text = DecodedText(data, chosen)
+        text = DecodedText(data, chosen_encoding)
     except LookupError as error:
-        raise MatchingError(f"there is no encoding {chosen}") from error
+        raise MatchingError(f"there is no encoding {chosen_encoding}") from error
     except UnicodeError as error:
         if bom_encoding or encoding:
-            raise MatchingError(f"line {error} is not {chosen}: the file is damaged, or in another encoding") from error
+            raise MatchingError(
+                f"line {error} is not {chosen_encoding}: the file is damaged, or in another encoding"
+            ) from error
         raise MatchingError(f"line {error} is not UTF-8: name its code page, such as --encoding cp1252") from error
     if text.is_blank:
         raise MatchingError("it is empty")
@@ -126,7 +132,7 @@ def decode_file(data: InputFile, encoding: str | None = None) -> DecodedText:
 
 
 def get_first_chunk(text: FileText) -> str:
-    """Return the first chunk of a text."""
+    """Return the start of a file's text, up to about `CHUNK_BYTES` characters."""
     return text[:CHUNK_BYTES] if isinstance(text, str) else next(iter(text))
 
 

@@ -1,4 +1,5 @@
-"""Works out which lines of a file are new, and which lines to reverse when a file is withdrawn.
+"""Works out which lines of a bank statement file are not imported yet, and which lines to reverse when an import is
+withdrawn (undone).
 
 Each line is imported once, however files overlap. Identical lines that are separate payments are all kept.
 """
@@ -49,40 +50,40 @@ def find_new_lines(
     ids = {stored_line.id for stored_line in imported}
     if opening is None or closing is None:
         lines = list_lines(statements)
-        new = _drop_imported(account, lines, imported)
-        _require_same_batches(account, lines, new, imported)
-        return assign_line_ids(account, new, ids, withdrawn)
+        new_lines = _drop_imported(account, lines, imported)
+        _require_same_batches(account, lines, new_lines, imported)
+        return assign_line_ids(account, new_lines, ids, withdrawn)
     bank_lines = [stored_line for stored_line in imported if is_bank_line(stored_line)]
     if not bank_lines:
         return assign_line_ids(
             account, chain(build_opening_lines(statements[0]), iterate_lines(statements)), ids, withdrawn
         )
     running_balances = compute_running_balances(bank_lines)
-    if later := find_next_statements(statements, numbers):
-        numbered_lines = list_numbered_lines(account, later, withdrawn)
+    if next_statements := find_next_statements(statements, numbers):
+        numbered_lines = list_numbered_lines(account, next_statements, withdrawn)
         # An interrupted import is being retried.
-        new = [stored_line for stored_line in numbered_lines if stored_line.id not in ids]
+        new_lines = [stored_line for stored_line in numbered_lines if stored_line.id not in ids]
         balance_before = (
             running_balances[-1]
             - sum(stored_line.amount for stored_line in numbered_lines)
-            + sum(stored_line.amount for stored_line in new)
+            + sum(stored_line.amount for stored_line in new_lines)
         )
-        if balance_before == later[0].opening and not _repeats_past_days(
-            account, later[0], numbered_lines, bank_lines, max(numbers)
+        if balance_before == next_statements[0].opening and not _repeats_past_days(
+            account, next_statements[0], numbered_lines, bank_lines, max(numbers)
         ):
-            return new
+            return new_lines
     lines = list_lines(statements)
     # The lines may have been posted in a different order.
     for index in (*find_start_indexes(lines, bank_lines, running_balances, opening), 0):
-        new = _drop_imported(account, lines, bank_lines[index:])
+        new_lines = _drop_imported(account, lines, bank_lines[index:])
         fits = (
-            running_balances[-1] + sum(stored_line.amount for stored_line in new) == closing
-            if new
+            running_balances[-1] + sum(stored_line.amount for stored_line in new_lines) == closing
+            if new_lines
             else _had_balances(running_balances, opening, closing)
         )
-        is_late = opening == closing and len(new) == len(lines)
-        if fits or (is_late and _fits_between_lines(new, bank_lines, running_balances, opening)):
-            return assign_line_ids(account, new, ids, withdrawn)
+        is_late = opening == closing and len(new_lines) == len(lines)
+        if fits or (is_late and _fits_between_lines(new_lines, bank_lines, running_balances, opening)):
+            return assign_line_ids(account, new_lines, ids, withdrawn)
     reason = (
         f"{statements[0].name} opens with {account_currency.format_amount(opening)}, and the last one "
         "that was matched closed with"
@@ -106,7 +107,8 @@ def _repeats_past_days(
     bank_lines: Iterable[StoredLine],
     last: StatementNumber,
 ) -> bool:
-    """Return whether statements that end after the last imported one repeat imported lines of completed days.
+    """Return whether a file that seems to be the next bank statement in fact repeats already imported lines of earlier
+    days.
 
     This happens with a multi-day export whose opening balance fits only because the account is swept to the same
     balance every day.
@@ -124,19 +126,23 @@ def _repeats_past_days(
 
 
 def list_lines(statements: Iterable[ParsedStatement]) -> list[StoredLine]:
-    """Return the file's lines that have a non-zero amount, without ids."""
+    """Return the statement lines that have a non-zero amount, in stored form but without ids."""
     return list(iterate_lines(statements))
 
 
 def iterate_lines(statements: Iterable[ParsedStatement]) -> Iterator[StoredLine]:
-    """Yield the file's lines that have a non-zero amount, without ids."""
+    """Yield the statement lines that have a non-zero amount, in stored form but without ids."""
     return (to_stored_line(line) for statement in statements for line in statement.lines if line.amount)
 
 
 def list_numbered_lines(
     account: bytes, statements: Iterable[ParsedStatement], withdrawn: Collection[bytes] = ()
 ) -> list[StoredLine]:
-    """Return the lines of numbered statements, with the ids that they get if these statements are imported next."""
+    """Return the lines of statements that the bank has numbered, each with an id derived from its contents and its
+    statement's number and date.
+
+    These are the ids that the lines get if these statements are imported next.
+    """
     keyed_lines = (
         (f"{statement.last_day} {statement.sequence}", line)
         for statement in statements
@@ -152,7 +158,8 @@ def first_complete_day(first: ParsedStatement) -> date | None:
 
 
 def build_opening_lines(first: ParsedStatement) -> list[StoredLine]:
-    """Return the first statement's opening balance as a line, so that balances agree from then on.
+    """Return the first statement's opening balance as a synthetic statement line, so that the imported lines add up to
+    the bank balance.
 
     A zero balance gives no line.
     """
@@ -165,7 +172,7 @@ def build_opening_lines(first: ParsedStatement) -> list[StoredLine]:
 
 
 def is_opening_balance(account: bytes, first: ParsedStatement, remaining: Sequence[StoredLine]) -> bool:
-    """Return whether the lines are exactly the opening balance line of the first statement.
+    """Return whether `remaining` consists only of the synthetic line for the first statement's opening balance.
 
     Earlier versions always dated that line on the statement's first day, so both dates are accepted.
     """
@@ -179,14 +186,14 @@ def is_opening_balance(account: bytes, first: ParsedStatement, remaining: Sequen
 
 
 def compute_running_balances(bank_lines: Iterable[StoredLine]) -> list[int]:
-    """Return the bank balance before the first line and after each line."""
+    """Return the bank balance before the first statement line and after each one."""
     return list(accumulate((stored_line.amount for stored_line in bank_lines), initial=0))
 
 
 def find_start_indexes(
     lines: Sequence[StoredLine], bank_lines: Sequence[StoredLine], running_balances: Sequence[int], opening: int
 ) -> Iterator[int]:
-    """Yield the indexes among the imported bank lines at which a file could start.
+    """Yield the indexes in the imported bank statement lines at which a file's first line could belong.
 
     At such an index the running balance equals the file's opening balance, and the line there, if any, is not dated
     before the file's first day.
@@ -198,25 +205,26 @@ def find_start_indexes(
 
 
 def _drop_imported(account: bytes, lines: Sequence[StoredLine], imported: Iterable[StoredLine]) -> list[StoredLine]:
-    """Return the lines that are not imported yet. Of several identical lines, the last ones count as new."""
+    """Return the statement lines that are not imported yet. Of several identical lines, the last ones count as new."""
     days = {stored_line.day for stored_line in lines}
     unmatched_counts = Counter(hash_line(account, stored_line) for stored_line in imported if stored_line.day in days)
     if not unmatched_counts:
         return list(lines)
-    new = []
+    new_lines = []
     for line in lines:
         digest = hash_line(account, line)
         if unmatched_counts[digest]:
             unmatched_counts[digest] -= 1
         else:
-            new.append(line)
-    return new
+            new_lines.append(line)
+    return new_lines
 
 
 def _require_same_batches(
     account: bytes, lines: Sequence[StoredLine], new: Sequence[StoredLine], imported: Iterable[StoredLine]
 ) -> None:
-    """Raise `MatchingError` if a payout was imported with different lines than this file has.
+    """Raise `MatchingError` if a payment provider's payout batch was already imported with different rows than this
+    file has.
 
     Saving a file in a spreadsheet can change its texts, and every payment would then be imported twice.
     """
@@ -246,13 +254,13 @@ def _require_same_batches(
             )
             advice = "import the unedited file, or withdraw the earlier one with --forget"
             raise MatchingError(f"{reason}: {advice}; another merchant account needs an account of its own")
-    shared = {
+    shared_batches = {
         batch
         for batch, stored_line in imported_batch_lines
         if batch in changed_batches and hash_line(account, stored_line) in digests
     }
     for stored_line in new:
-        if stored_line.kind == LineKind.PAYOUT and normalize_counter(stored_line.batch) in shared:
+        if stored_line.kind == LineKind.PAYOUT and normalize_counter(stored_line.batch) in shared_batches:
             reason = (
                 f"batch {stored_line.batch} was imported with some of these rows and another sum, and would be paid "
                 "out twice"
@@ -263,14 +271,17 @@ def _require_same_batches(
 
 
 def _had_balances(running_balances: Sequence[int], opening: int, closing: int) -> bool:
-    """Return whether the running balance was once the opening balance and, then or later, the closing balance."""
+    """Return whether the imported running balance ever equalled `opening`, and equalled `closing` at that point or
+    later.
+    """
     return opening in running_balances and closing in running_balances[running_balances.index(opening) :]
 
 
 def _fits_between_lines(
     new: Sequence[StoredLine], bank_lines: Sequence[StoredLine], running_balances: Sequence[int], opening: int
 ) -> bool:
-    """Return whether the new lines fit between two imported lines, at a point where the balance was `opening`.
+    """Return whether the new statement lines fit by date between two imported lines, at a point where the balance was
+    `opening`.
 
     A statement that adds up to zero can arrive late, because later statements fit without it.
     """
@@ -287,20 +298,22 @@ def _fits_between_lines(
 def find_complete_file(
     account: bytes, statements: Sequence[ParsedStatement], imported: Sequence[StoredLine]
 ) -> list[StoredLine] | None:
-    """Return the imported lines of a file, or None if some of its lines are not imported."""
+    """Return the stored statement lines that correspond to a file, or None if some of the file's lines are not
+    imported.
+    """
     searches = _search_each_start(account, statements, imported, set())
     return next((search.lines for search in searches if search.is_complete), None)
 
 
 class _FileSearch(NamedTuple):
-    """The result of searching for a file's lines among the imported lines from some index onwards."""
+    """The result of searching the imported statement lines, from some index onwards, for the lines of one file."""
 
     lines: list[StoredLine]
     others: list[StoredLine]
-    """The searched lines that belong to other files."""
+    """The imported statement lines in the searched range that do not belong to the file."""
     is_complete: bool
     is_remainder_withdrawn: bool
-    """Whether every line that was not found had been withdrawn."""
+    """Whether every line of the file that the search did not find had been withdrawn earlier."""
 
 
 def find_file_lines(
@@ -322,12 +335,12 @@ def find_file_lines(
     bank_lines = [stored_line for stored_line in imported if is_bank_line(stored_line)]
     search = next((candidate for candidate in searches if candidate.is_complete), None)
     if search is None:  # The file was already withdrawn, completely or in part.
-        partial = (
+        partial_searches = (
             candidate
             for candidate in searches
             if candidate.is_remainder_withdrawn and not _find_later_line(candidate, lines)
         )
-        search = max(partial, key=lambda candidate: len(candidate.lines), default=None)
+        search = max(partial_searches, key=lambda candidate: len(candidate.lines), default=None)
     if search is None:  # A line was reversed by hand, so the running balances have changed.
         search = _require_imported(
             _search_lines(account, _count_digests(account, lines), withdrawn_digests, bank_lines)
@@ -336,17 +349,23 @@ def find_file_lines(
             return []
         last_day = max(stored_line.day for stored_line in lines)
         search = search._replace(others=[stored_line for stored_line in search.others if stored_line.day > last_day])
-    if later := _find_later_line(search, lines):
-        raise MatchingError(f"lines of {later.day} were imported after it: forget the files that have them first")
+    if later_line := _find_later_line(search, lines):
+        raise MatchingError(f"lines of {later_line.day} were imported after it: forget the files that have them first")
     ids = {stored_line.id for stored_line in search.lines}
-    remaining = [stored_line for stored_line in bank_lines if stored_line.id not in ids]
-    return [*search.lines, *remaining] if is_opening_balance(account, statements[0], remaining) else search.lines
+    remaining_lines = [stored_line for stored_line in bank_lines if stored_line.id not in ids]
+    return (
+        [*search.lines, *remaining_lines]
+        if is_opening_balance(account, statements[0], remaining_lines)
+        else search.lines
+    )
 
 
 def _search_each_start(
     account: bytes, statements: Sequence[ParsedStatement], imported: Sequence[StoredLine], withdrawn_digests: set[bytes]
 ) -> Iterator[_FileSearch]:
-    """Search for a file's lines from each index at which the file could start, latest index first."""
+    """Search the imported statement lines for a file's lines, once from each index at which the file could start,
+    latest index first.
+    """
     lines, opening = list_lines(statements), statements[0].opening
     digests = _count_digests(account, lines)
     if opening is None:
@@ -382,7 +401,7 @@ def _require_imported(search: _FileSearch) -> _FileSearch:
 
 
 def _find_later_line(search: _FileSearch, lines: Iterable[StoredLine]) -> StoredLine | None:
-    """Return a line that was imported after the file, or None.
+    """Return a statement line that was imported after the searched file, or None.
 
     An older statement that adds up to zero and arrived late does not count.
     """
@@ -401,11 +420,11 @@ def _find_later_line(search: _FileSearch, lines: Iterable[StoredLine]) -> Stored
 
 _FILE_HASH_PREFIX: Final = b"posting-engine file of statements\0"
 LineIdsByFile = dict[bytes, frozenset[bytes]]
-"""Maps the id of each imported file to the ids of its lines."""
+"""Maps the id of each imported statement file to the ids of its statement lines."""
 
 
 class Withdrawal(NamedTuple):
-    """The effect of withdrawing a file: the lines to reverse and the statements that remain."""
+    """The effect of undoing a file's import: the statement lines to reverse, and the statements that stay imported."""
 
     lines: list[StoredLine]
     shared_statements: list[ParsedStatement]
@@ -440,10 +459,11 @@ def is_file_record_valid(
     imported: Iterable[StoredLine],
     withdrawn: Mapping[bytes, StoredLine],
 ) -> bool:
-    """Return whether the recorded ids are the lines of this file, some of which may have been withdrawn.
+    """Return whether the line ids recorded for a statement file match the file's contents. Some of the lines may have
+    been withdrawn.
 
-    The record can be incomplete, because earlier versions stored id ranges in file order while the engine had posted
-    the lines in another order.
+    The recorded ids can be incomplete, because earlier versions stored id ranges in file order while the engine had
+    posted the lines in another order.
     """
     if not recorded_ids:
         return next(iterate_lines(statements), None) is None
@@ -470,33 +490,35 @@ def plan_withdrawal(
     If the file's lines were not recorded, or were recorded wrongly, they are found by their contents. Raise
     `MatchingError` if later files depend on them.
     """
-    file = derive_file_id(account, statements)
-    line_ids = files.get(file, frozenset())
+    file_id = derive_file_id(account, statements)
+    line_ids = files.get(file_id, frozenset())
     numbered_ids = frozenset(stored_line.id for stored_line in list_numbered_lines(account, statements, withdrawn))
     if numbered_ids and numbered_ids <= {stored_line.id for stored_line in imported}:
         line_ids = numbered_ids  # Another statement may have identical lines.
-    elif file not in files or not is_file_record_valid(account, statements, line_ids, imported, withdrawn):
+    elif file_id not in files or not is_file_record_valid(account, statements, line_ids, imported, withdrawn):
         line_ids = frozenset(
             stored_line.id
             for stored_line in find_file_lines(account, statements, imported, withdrawn)
             if stored_line.kind != LineKind.OPENING
         )
-    others = frozenset[bytes]().union(*(lines for id, lines in files.items() if id != file))
-    own = [stored_line for stored_line in imported if stored_line.id in line_ids - others]
+    other_file_line_ids = frozenset[bytes]().union(*(lines for id, lines in files.items() if id != file_id))
+    own_lines = [stored_line for stored_line in imported if stored_line.id in line_ids - other_file_line_ids]
     shared_statements = _find_contained_statements(
-        account, statements, [stored_line for stored_line in imported if stored_line.id in line_ids & others]
+        account,
+        statements,
+        [stored_line for stored_line in imported if stored_line.id in line_ids & other_file_line_ids],
     )
-    remaining = _list_remaining_bank_lines(own, imported)
-    if is_opening_balance(account, statements[0], remaining):
-        own += remaining
-    return Withdrawal(own, shared_statements)
+    remaining_lines = _list_remaining_bank_lines(own_lines, imported)
+    if is_opening_balance(account, statements[0], remaining_lines):
+        own_lines += remaining_lines
+    return Withdrawal(own_lines, shared_statements)
 
 
 def _find_contained_statements(
     account: bytes, statements: Iterable[ParsedStatement], lines: Iterable[StoredLine]
 ) -> list[ParsedStatement]:
     """Return the statements whose lines are all among `lines`."""
-    unmatched_counts, contained = (
+    unmatched_counts, contained_statements = (
         Counter(hash_line(account, stored_line) for stored_line in lines),
         list[ParsedStatement](),
     )
@@ -504,17 +526,17 @@ def _find_contained_statements(
         digests = Counter(hash_line(account, line) for line in list_lines([statement]))
         if digests and digests <= unmatched_counts:
             unmatched_counts -= digests
-            contained.append(statement)
-    return contained
+            contained_statements.append(statement)
+    return contained_statements
 
 
 def _list_remaining_bank_lines(file_lines: Sequence[StoredLine], imported: Sequence[StoredLine]) -> list[StoredLine]:
-    """Return the bank lines that remain after a withdrawal.
+    """Return the bank statement lines that stay imported after `file_lines` are withdrawn.
 
     Raise `MatchingError` if the running balance at any of them would change.
     """
     ids, removed_amount = {stored_line.id for stored_line in file_lines}, 0
-    remaining = list[StoredLine]()
+    remaining_lines = list[StoredLine]()
     for stored_line in filter(is_bank_line, imported):
         if stored_line.id in ids:
             removed_amount += stored_line.amount
@@ -523,12 +545,15 @@ def _list_remaining_bank_lines(file_lines: Sequence[StoredLine], imported: Seque
                 f"lines of {stored_line.day} were imported after it: forget the files that have them first"
             )
         else:
-            remaining.append(stored_line)
-    return remaining
+            remaining_lines.append(stored_line)
+    return remaining_lines
 
 
 def encode_spans(lines: Collection[bytes], order: Iterable[bytes]) -> Iterator[str]:
-    """Encode a set of line ids as text ranges, each holding the first and last id of a run in posting order."""
+    """Encode a set of statement line ids as text ranges.
+
+    Each range holds the first and last id of lines that were posted consecutively.
+    """
     first = last = b""
     for id in order:
         if id in lines:

@@ -1,4 +1,4 @@
-"""Recognizes imported lines that a new file repeats with different wording.
+"""Recognizes already imported bank statement lines that a new file repeats with different wording.
 
 The wording can differ because of another format, language or time zone, or because another version parsed the file. If
 such a line were imported again, it would show as `missing here`, and a repair would book it twice.
@@ -47,15 +47,17 @@ def reword_repeated_lines(
     withdrawn: Collection[StoredLine],
     numbers: Collection[StatementNumber] = (),
 ) -> list[ParsedStatement]:
-    """Return the statements with each repeated line reworded to equal the imported or withdrawn line that it
-    repeats.
+    """Return the statements with each line that repeats an earlier import rewritten to the earlier wording, so that it
+    is recognized as a duplicate.
+
+    Lines of withdrawn imports count too.
     """
     if not (imported or withdrawn):
         return list(statements)
-    unmatched = _index_nearby_lines(
+    unmatched_by_hash = _index_nearby_lines(
         account, (line for item in statements for line in item.lines), chain(withdrawn, imported)
     )
-    if not unmatched:
+    if not unmatched_by_hash:
         return list(statements)
     renumbered_count = len(list(takewhile(lambda item: _is_renumbered(account, item, imported, numbers), statements)))
     statements = [
@@ -63,7 +65,7 @@ def reword_repeated_lines(
         *statements[renumbered_count:],
     ]
     lines = [line for item in statements for line in item.lines]
-    new, withdrawn_ids = list[int](), {item.id for item in withdrawn}
+    new_indexes, withdrawn_ids = list[int](), {item.id for item in withdrawn}
     for index, line in enumerate(lines):
         legacy_variants = [line._replace(charge_marker="")] if line.charge_marker else []
         legacy_variants += (
@@ -72,27 +74,27 @@ def reword_repeated_lines(
             else []
         )
         for variant in (line, *legacy_variants):
-            if candidates := unmatched.get(hash_line(account, to_stored_line(variant))):
+            if candidates := unmatched_by_hash.get(hash_line(account, to_stored_line(variant))):
                 lines[index] = variant
                 if candidates.pop().id in withdrawn_ids and statements[0].opening is not None:
-                    new.append(index)  # The withdrawn line may have been imported again with different wording.
+                    new_indexes.append(index)  # The withdrawn line may have been imported again with different wording.
                 break
         else:
-            new += [index] if line.amount else []
+            new_indexes += [index] if line.amount else []
     if statements[0].opening is None:
         pairs = _pair_by_provider_id(
             lines,
-            new,
+            new_indexes,
             (
                 stored_line
-                for candidates in unmatched.values()
+                for candidates in unmatched_by_hash.values()
                 for stored_line in candidates
                 if stored_line.id not in withdrawn_ids
             ),
         )
     else:
-        overlaps = new and (renumbered_count or _starts_within_imported(statements, imported, numbers))
-        pairs = _pair_by_balance(statements[0].opening, lines, new, imported) if overlaps else iter(())
+        overlaps = new_indexes and (renumbered_count or _starts_within_imported(statements, imported, numbers))
+        pairs = _pair_by_balance(statements[0].opening, lines, new_indexes, imported) if overlaps else iter(())
     for index, original in list(pairs):
         lines[index] = ParsedLine(
             original.day,
@@ -101,14 +103,16 @@ def reword_repeated_lines(
             original.description[DAY_CHARACTERS:],
             LineKind(original.kind),
         )
-    reworded = iter(lines)
-    return [item._replace(lines=ParsedLines(islice(reworded, len(item.lines)))) for item in statements]
+    reworded_lines = iter(lines)
+    return [item._replace(lines=ParsedLines(islice(reworded_lines, len(item.lines)))) for item in statements]
 
 
 def _index_nearby_lines(
     account: bytes, lines: Iterable[ParsedLine], imported: Iterable[StoredLine]
 ) -> dict[bytes, list[StoredLine]]:
-    """Index by hash the imported lines that are dated within `ZONE_DAYS_MAX` of any of the given lines."""
+    """Return the imported statement lines dated within `ZONE_DAYS_MAX` days of any of `lines`, keyed by the hash of
+    their contents.
+    """
     line_days = {line.day.toordinal() for line in lines}
     days = {day + shift for day in line_days for shift in range(-ZONE_DAYS_MAX, ZONE_DAYS_MAX + 1)}
     by_digest: dict[bytes, list[StoredLine]] = defaultdict(list)
@@ -121,8 +125,9 @@ def _index_nearby_lines(
 def _pair_by_provider_id(
     lines: Sequence[ParsedLine], new: Sequence[int], others: Iterable[StoredLine]
 ) -> Iterator[tuple[int, StoredLine]]:
-    """Yield the index of each new provider line together with the imported line that has the same provider id and
-    amount.
+    """Pair new lines of a payment provider's report with imported lines that have the same provider id and amount.
+
+    Yield the index of the new line and the imported line.
     """
     index_by_key = {(word, lines[index].amount): index for index in new for word in lines[index].provider_ids.split()}
     for stored_line in others if index_by_key else ():
@@ -140,10 +145,11 @@ def _pair_by_provider_id(
 def _is_renumbered(
     account: bytes, statement: ParsedStatement, imported: Sequence[StoredLine], numbers: Collection[StatementNumber]
 ) -> bool:
-    """Return whether a statement that adds up to zero was already imported under another number.
+    """Return whether a bank statement whose lines add up to zero was already imported under another statement number.
 
-    The balances of such a statement fit any number of times. If it has the next number, it counts as a new statement
-    unless its references show otherwise, because a bank may sweep an account twice a day.
+    The balance check cannot detect this, because such a statement leaves the balance unchanged. If it has the next
+    number, it counts as a new statement unless its references show otherwise, because a bank may sweep an account twice
+    a day.
     """
     own_numbers = collect_statement_numbers([statement])
     if (
@@ -173,9 +179,9 @@ def _is_renumbered(
 def _starts_within_imported(
     statements: Sequence[ParsedStatement], imported: Iterable[StoredLine], numbers: Collection[StatementNumber]
 ) -> bool:
-    """Return whether the file starts within the imported lines.
+    """Return whether the file's first statement overlaps the bank statements that are already imported.
 
-    If it could also be the next statement, its number decides.
+    If its opening balance also allows it to be the next statement, its statement number decides.
     """
     balance = sum(stored_line.amount for stored_line in imported if is_bank_line(stored_line))
     own_numbers, last = collect_statement_numbers(statements[:1]), max(numbers, default=None)
@@ -188,8 +194,10 @@ def _starts_within_imported(
 def _pair_by_balance(
     opening: int, lines: Sequence[ParsedLine], new: Sequence[int], imported: Iterable[StoredLine]
 ) -> Iterator[tuple[int, StoredLine]]:
-    """Yield the index of each bank line together with the imported line of the same date and amount, starting where the
+    """Pair a file's bank statement lines with imported lines of the same date and amount, starting where the imported
     running balance equals `opening`.
+
+    Yield the index of the file's line and the imported line.
     """
     bank_lines = [stored_line for stored_line in imported if is_bank_line(stored_line)]
     running_balances = compute_running_balances(bank_lines)
@@ -198,16 +206,16 @@ def _pair_by_balance(
     for start, first in enumerate(bank_lines):
         if running_balances[start] != opening or first.kind == LineKind.OPENING or first.day not in days:
             continue
-        unpaired: dict[tuple[date, int], list[int]] = defaultdict(list)
+        unpaired_indexes: dict[tuple[date, int], list[int]] = defaultdict(list)
         for index in reversed(nonzero_indexes):
-            unpaired[lines[index].day, lines[index].amount].append(index)
-        run = bank_lines[start : start + len(nonzero_indexes)]
+            unpaired_indexes[lines[index].day, lines[index].amount].append(index)
+        consecutive_lines = bank_lines[start : start + len(nonzero_indexes)]
         pairs = [
             (candidates.pop(), stored_line)
-            for stored_line in run
-            if (candidates := unpaired[stored_line.day, stored_line.amount])
+            for stored_line in consecutive_lines
+            if (candidates := unpaired_indexes[stored_line.day, stored_line.amount])
         ]
-        if len(pairs) == len(run) and all(
+        if len(pairs) == len(consecutive_lines) and all(
             have_compatible_references(to_stored_line(lines[index]), stored_line) for index, stored_line in pairs
         ):
             yield from pairs
@@ -221,10 +229,11 @@ def require_no_duplicates(
     imported: Sequence[StoredLine],
     numbers: Collection[StatementNumber] = (),
 ) -> None:
-    """Raise `MatchingError` if new lines resemble lines that other files gave for the same days and no balance can
-    decide.
+    """Raise `MatchingError` if new statement lines look like duplicates of lines imported from other files for the same
+    days.
 
-    Examples are a bank's CSV export that overlaps its statement, and a CSV file whose texts were edited.
+    This check covers the cases that a balance check cannot decide. Examples are a bank's CSV export that overlaps its
+    statement, and a CSV file whose texts were edited.
     """
     if new:
         _require_statements_once(statements)
@@ -289,14 +298,14 @@ def _require_uncovered_days(
 
 
 def _require_statements_once(statements: Sequence[ParsedStatement]) -> None:
-    """Raise `MatchingError` if the file contains a statement twice.
+    """Raise `MatchingError` if the file contains the same bank statement twice.
 
-    The balances miss this if the statement adds up to zero.
+    The balance check misses this if the statement's lines add up to zero.
     """
-    seen = dict[tuple[object, ...], ParsedStatement]()
+    statement_by_key = dict[tuple[object, ...], ParsedStatement]()
     for statement in statements:
         if statement.sequence and statement.lines:
-            other = seen.setdefault(
+            other = statement_by_key.setdefault(
                 (statement.last_day, statement.sequence, statement.opening, len(statement.lines), statement.lines[0]),
                 statement,
             )
@@ -352,10 +361,10 @@ def _require_rows_once(new: Iterable[StoredLine], imported: Iterable[StoredLine]
                     yield match[0], stored_line.kind, stored_line.amount
 
     rows = Counter(named(new))
-    if twice := next((row for row, count in rows.items() if count > 1), None):
-        raise MatchingError(f"the row {twice[0]} appears twice in it: remove one")
-    if repeated := next((row for row in named(imported if rows else ()) if row in rows), None):
-        reason = f"the row {repeated[0]} was imported from another file, with another payout, day or text"
+    if duplicate_row := next((row for row, count in rows.items() if count > 1), None):
+        raise MatchingError(f"the row {duplicate_row[0]} appears twice in it: remove one")
+    if imported_row := next((row for row in named(imported if rows else ()) if row in rows), None):
+        reason = f"the row {imported_row[0]} was imported from another file, with another payout, day or text"
         raise MatchingError(f"{reason}, and would be there twice: if this one is right, {_FORGET_ADVICE}")
 
 
@@ -367,7 +376,7 @@ def _require_uncorrected(
     *,
     is_repeat: bool,
 ) -> None:
-    """Raise `MatchingError` if the file seems to correct an imported line.
+    """Raise `MatchingError` if the file seems to contain a corrected version of an already imported statement line.
 
     That is the case if the file omits an imported line of its period, but has the same reference with another date or
     amount. `is_repeat` says whether the statement's number shows that it overlaps imported statements.

@@ -42,7 +42,9 @@ PACKED_ROW_DTYPE: Final = np.dtype(
 _SIGN_BIT: Final = np.uint64(1 << 63)
 
 ReferenceKey = str | bytes
-"""A lookup key: a text reference, or 16 bytes that are a binary reference, a transfer id or a line id."""
+"""A key for finding ledger entries: a text reference, or 16 bytes that are a binary reference, a transfer id or a
+statement line id.
+"""
 ReadPage = Callable[[ListEntriesRequest], ListEntriesResponse]
 
 
@@ -59,9 +61,11 @@ class EntryPage(NamedTuple):
     keys: list[ReferenceKey]
     """The reference of each entry, or an empty value if it has none."""
     descriptions: dict[int, str]
-    """The non-empty descriptions, by row index."""
+    """The non-empty transfer descriptions, keyed by the entry's index in the page."""
     original_ids: dict[int, bytes]
-    """The id of the original transfer, by row index, for entries that reverse or commit one."""
+    """The id of the original transfer for each entry that reverses or commits one, keyed by the entry's index in the
+    page.
+    """
     last_ns: int
     """The engine's timestamp of the last entry."""
 
@@ -161,11 +165,16 @@ def _decode_signed_amounts(rows: npt.NDArray[np.void], is_credited: npt.NDArray[
 
 EPOCH_DAY: Final = date(1970, 1, 1).toordinal()
 REFERENCE_WORDS_MAX: Final = 4
-"""Most words in a reference that is searched for within a line's text."""
+"""Most words that a ledger entry's reference may have and still be found within the text of a statement line."""
 WORD_CHARACTERS_MIN: Final = 5
-"""Shortest word that can count as a reference. Shorter words, and words without a digit, would match by chance."""
+"""Fewest characters that a word in a statement line needs to count as a payment reference.
+
+Shorter words, and words without a digit, would match by chance.
+"""
 REPAIR_PREFIX: Final = "repair, "
-"""The prefix of a repair's description."""
+"""The description prefix of a repair, which is a transfer that corrects a difference between the ledger and a
+statement.
+"""
 _WORD: Final = re.compile(r"[^\s,;|()\[\]\"'+?]+")
 _WORD_PART: Final = re.compile(r"[^/\\:&=#*]+")
 """Splits a word at the separators that payers put between invoice numbers.
@@ -173,8 +182,9 @@ _WORD_PART: Final = re.compile(r"[^/\\:&=#*]+")
 A reference may also contain these characters.
 """
 _REFERENCE_BOUNDARY: Final = re.compile(r"(/{2,}|/(?=[a-z]{2,9}/)|[:&=#*])")
-"""Finds where a reference that contains slashes may start or end within a word, including at any `/CODE/` tag of a
-bank.
+"""Finds where a payment reference that contains slashes may start or end within a word of statement text.
+
+A bank's `/CODE/` tag is such a boundary too.
 """
 _ABBREVIATION_PREFIX: Final = re.compile(r"^(?:[^\W\d]+\.)+")
 """Matches abbreviations that precede a reference without a space, such as `inv.no.`."""
@@ -199,7 +209,10 @@ class EntryTable:
         """The reference of each entry, or an empty value if it has none."""
         self.original_ids: dict[int, bytes] = {}
         self.repairs: set[int] = set()
-        """The indexes of repair entries, which no statement will ever report."""
+        """The indexes of the entries posted by `match repair` to correct a difference.
+
+        No bank statement will ever report them.
+        """
         self.words_max = 1
         """The word count of the longest reference, capped at `REFERENCE_WORDS_MAX`."""
         self._by_id: dict[ReferenceKey, int] = {}
@@ -237,14 +250,14 @@ class EntryTable:
                 continue
             if isinstance(key, str):
                 key = key.casefold()  # noqa: PLW2901
-            existing = by_key.setdefault(key, index)
-            if existing == index:
+            existing_indexes = by_key.setdefault(key, index)
+            if existing_indexes == index:
                 if isinstance(key, str) and " " in key:
                     self.words_max = max(self.words_max, min(key.count(" ") + 1, REFERENCE_WORDS_MAX))
-            elif isinstance(existing, list):
-                existing.append(index)
+            elif isinstance(existing_indexes, list):
+                existing_indexes.append(index)
             else:
-                by_key[key] = [existing, index]
+                by_key[key] = [existing_indexes, index]
 
     def __len__(self) -> int:
         """Return the number of entries."""
@@ -267,8 +280,8 @@ class EntryTable:
 
         A text key must be case-folded.
         """
-        indexed = self._by_key.get(key, [])
-        by_reference = indexed if isinstance(indexed, list) else [indexed]
+        stored_indexes = self._by_key.get(key, [])
+        by_reference = stored_indexes if isinstance(stored_indexes, list) else [stored_indexes]
         by_id = self._by_id.get(key)
         return by_reference if by_id is None else [by_id, *(entry for entry in by_reference if entry != by_id)]
 
@@ -282,13 +295,14 @@ class EntryTable:
             yield from ((index, entry) for entry in self.find_by_key(original) if entry != index)
         for key in self._by_key:
             if key in self._by_id:
-                referenced, *others = self.find_by_key(key)
-                yield from ((entry, referenced) for entry in others)
+                referenced_entry, *others = self.find_by_key(key)
+                yield from ((entry, referenced_entry) for entry in others)
 
 
 def derive_reference_keys(reference: str) -> Iterator[ReferenceKey]:
-    """Yield the keys that a line's reference could stand for: the text, an id written as text, or the id derived from
-    it as a name.
+    """Yield the keys under which a statement line's reference could match a ledger entry.
+
+    The keys are the text itself, the id that the text spells out, and the id derived from the text as a name.
     """
     if not reference:
         return
@@ -309,8 +323,8 @@ def _parse_ids(text: str) -> Iterator[bytes]:
 
 
 def extract_text_keys(text: str, words_max: int = 1) -> Iterator[ReferenceKey]:
-    """Yield the possible references within a text: each word with a digit, alone and with its neighbours, and the parts
-    of such words.
+    """Yield the possible payment references in a statement line's text: each word with a digit, alone and with its
+    neighbours, and the parts of such words.
     """
     words = [stripped for word in _WORD.findall(text.casefold()) if (stripped := word.strip(".:/-"))]
     has_digit = [bool(_DIGIT.search(word)) for word in words]

@@ -1,4 +1,4 @@
-"""Recognizes well-known file formats, so that a command can refuse a file by the name of its format.
+"""Recognizes well-known file formats, so that the error for an unsupported file can name its format.
 
 Callers use this only after their own reader has refused the file. A wrong guess can therefore change an error message,
 but can never reject a readable file.
@@ -11,7 +11,7 @@ from typing import Final
 from apps.matching.decoding import BAI2, BINARY_FORMAT_MESSAGES, MT940, MT940_START, detect_encoding
 
 START_BYTES: Final = 1 << 14
-"""The number of bytes at the start of a file that are examined."""
+"""The number of bytes at the start of a file that are examined to recognize its format."""
 _CONTAINERS: Final = {magic: message.partition(":")[0] for magic, message in BINARY_FORMAT_MESSAGES.items()}
 _BINARY: Final = _CONTAINERS | {b"PAR1": "Parquet", b"SQLite format 3": "SQLite", b"7z\xbc\xaf": "a 7-Zip archive"}
 _ISO_20022: Final = re.compile(
@@ -32,7 +32,10 @@ _XML: Final = {
     "an Excel XML workbook": r"urn:schemas-microsoft-com:office:spreadsheet",
     "HTML": r"(?i)<!doctype html|<html\b",
 }
-"""Patterns that may occur anywhere at the start of an XML file."""
+"""Regular expressions that identify XML-based formats, keyed by format name.
+
+Each may match anywhere in the start of the file.
+"""
 _TEXT: Final = {
     "OFX": r"OFXHEADER\s*:",
     "QIF": r"(?i)!(?:Type:|Account\s*[\r\n]|Option:)",
@@ -51,7 +54,7 @@ _TEXT: Final = {
     "JSON": r'(?:\[\s*)?\{\s*"',
     BAI2: r"01,[^\r\n]*[\r\n]+\s*(?:02|88),",
 }
-"""Patterns that the first characters of a text file match."""
+"""Regular expressions that identify text formats by the first characters of a file, keyed by format name."""
 
 
 def detect_format_name(start: bytes) -> str | None:

@@ -25,7 +25,7 @@ def escape_formulas(text: str) -> str:
 
 
 def unescape_start(cell: str) -> str:
-    """Remove the apostrophe that protects the start of a cell."""
+    """Remove the leading apostrophe that was added to keep a spreadsheet from evaluating the cell as a formula."""
     return cell[1:] if cell.startswith("'") and _LEADING.match(cell, 1) else cell
 
 

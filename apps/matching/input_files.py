@@ -9,9 +9,9 @@ from stat import S_ISREG
 from typing import Final
 
 FILE_BYTES_MAX: Final = 1 << 30
-"""Largest input file. Its parsed contents may need as much memory again."""
+"""Size limit for an input file, in bytes. Its parsed contents may need as much memory again."""
 LINE_BYTES_MAX: Final = 16 << 20
-"""Longest line, or longest XML text between two tags."""
+"""Size limit, in bytes, for one line of an input file or for the XML text between two tags."""
 PIPE_TIMEOUT_S: Final = 30.0
 """Timeout for a pipe that delivers no data."""
 CHUNK_BYTES: Final = 1 << 20
@@ -63,13 +63,13 @@ def _read_chunks(file: int, bytes_max: int, timeout_s: float) -> Iterator[bytes]
     while True:
         if not is_regular and not poller.poll(timeout_s * 1000):
             raise InputFileError(f"it is a pipe that received no data for {timeout_s:g} s")
-        part = os.read(file, CHUNK_BYTES - len(chunk))
-        chunk, size = chunk + part, size + len(part)
+        bytes_read = os.read(file, CHUNK_BYTES - len(chunk))
+        chunk, size = chunk + bytes_read, size + len(bytes_read)
         _require_size(size, bytes_max)
-        if not part or len(chunk) == CHUNK_BYTES:
+        if not bytes_read or len(chunk) == CHUNK_BYTES:
             yield chunk
             chunk = b""
-        if not part:
+        if not bytes_read:
             return
 
 

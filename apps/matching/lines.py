@@ -52,20 +52,21 @@ class ParsedLine(NamedTuple):
     amount: int
     """Amount in minor units, positive if money came in."""
     references: tuple[str, ...]
-    """The line's references, starting with the one most likely to have been assigned by us."""
+    """The statement line's payment references, starting with the one most likely to match a reference in our ledger."""
     text: str
     kind: LineKind = LineKind.BANK
     batch: str = ""
     """The provider's batch number, shared by all lines that add up to one payout."""
     legacy_fields: tuple[tuple[str, ...], str] | None = None
-    """The references and text as earlier versions parsed them, or None if they are the same.
+    """The line's references and text as earlier versions of this program parsed them, or None if they are unchanged.
 
-    They identify lines that those versions imported.
+    They are used to recognize statement lines that those versions imported.
     """
     provider_ids: str = ""
     """The provider's ids for the row, separated by spaces. They are the same in every report type and language."""
     charge_marker: str = ""
-    """`FEE_MARKER` or `INTEREST_MARKER` if the bank's transaction code says so.
+    """A note that marks the line as a bank fee or interest (`FEE_MARKER` or `INTEREST_MARKER`), based on the bank's
+    transaction code. It is empty otherwise.
 
     Earlier versions did not store the marker.
     """
@@ -92,7 +93,7 @@ class CompressedList(Sequence[T]):
         self.extend(items)
 
     def extend(self, items: Iterable[T]) -> None:
-        """Append the tuples, compressing each chunk after it fills up."""
+        """Append items to the list, and compress each chunk after it fills up."""
         for item in items:
             if len(self._tail) == LINES_PER_CHUNK:
                 self._chunks.append(zlib.compress(pickle.dumps(list(map(tuple, self._tail))), 1))
@@ -100,24 +101,24 @@ class CompressedList(Sequence[T]):
             self._tail.append(item)
 
     def pop(self) -> T:
-        """Remove and return the most recently appended tuple."""
+        """Remove and return the last item of the list."""
         return self._tail.pop()
 
     def _decompress(self, chunk: bytes) -> list[T]:
         return [tuple.__new__(self._tuple_type, fields) for fields in pickle.loads(zlib.decompress(chunk))]
 
     def __iter__(self) -> Iterator[T]:
-        """Yield the tuples in order."""
+        """Yield the list's items in order, decompressing one chunk at a time."""
         for chunk in self._chunks:
             yield from self._decompress(chunk)
         yield from self._tail
 
     def __len__(self) -> int:
-        """Return the number of tuples."""
+        """Return the number of items in the list."""
         return len(self._chunks) * LINES_PER_CHUNK + len(self._tail)
 
     def __getitem__(self, index: int) -> T:  # type: ignore[override]
-        """Return the tuple at an index. Consecutive lookups within one chunk are fast."""
+        """Return the list item at an index. Consecutive lookups within one compressed chunk are fast."""
         chunk_index, offset = divmod(range(len(self))[index], LINES_PER_CHUNK)
         if chunk_index == len(self._chunks):
             return self._tail[offset]
@@ -126,7 +127,7 @@ class CompressedList(Sequence[T]):
         return self._cached_chunk[1][offset]
 
     def __eq__(self, other: object) -> bool:
-        """Return whether the other list holds equal tuples in the same order."""
+        """Return whether the other list holds equal items in the same order."""
         return isinstance(other, CompressedList | list) and list(self) == list(other)
 
     __hash__ = None  # type: ignore[assignment]
@@ -144,11 +145,16 @@ class DayBalances(NamedTuple):
     is_bank_balance: bool = True
     """True for balances at the bank, False for balances at a payment provider."""
     is_moved_by_lines_only: bool = True
-    """Whether only statement lines moved the balance, as opposed to rows such as provider holds."""
+    """Whether statement lines account for every balance change on that day.
+
+    False if other rows, such as a provider's temporary holds, also moved the balance.
+    """
 
 
 class ParsedStatement(NamedTuple):
-    """A sequence of lines, with the opening and closing balance if the file gives them."""
+    """One statement from a bank or payment provider: its lines, and its opening and closing balance if the file gives
+    them.
+    """
 
     name: str
     """A label that identifies the statement in messages."""
@@ -166,7 +172,10 @@ class ParsedStatement(NamedTuple):
     is_first_day_over: bool = False
     """Whether the opening balance is dated at the end of `first_day`, as the previous statement's closing balance."""
     currency_mismatch: CurrencyMismatch | None = None
-    """Set if the statement is in another currency. Its lines are then not parsed."""
+    """The error to report if the statement's currency is not the account's, otherwise None.
+
+    Such a statement's lines are not parsed.
+    """
     skipped_note: str = ""
     """A description, for the user, of the parts of the file that were skipped because they belong to another
     account.
@@ -176,7 +185,7 @@ class ParsedStatement(NamedTuple):
     is_plain_csv: bool = False
     """Whether the file is a CSV without fees or payouts, such as a bank's export.
 
-    Its rows then duplicate bank lines instead of itemizing them.
+    Its rows then describe the same bookings as a bank statement, rather than the payments within a provider's payout.
     """
     day_balances: tuple[DayBalances, ...] = ()
     """The daily balances taken from the file's running balance column."""
@@ -239,8 +248,9 @@ class StoredLine(NamedTuple):
     """A statement line as stored in the statement ledger."""
 
     id: bytes
-    """The id of the line's transfer, derived from the account, the line's contents and the count of identical lines
-    before it.
+    """The id of the transfer that stores this statement line.
+
+    It is derived from the account, the line's contents and the count of identical lines before it.
     """
     amount: int
     """Amount in minor units, positive if money came in."""
@@ -248,11 +258,13 @@ class StoredLine(NamedTuple):
     """A `LineKind` value."""
     reference: str
     description: str
-    """The line's date, its batch in brackets, its other references and its text."""
+    """The stored description: the booking date, the provider's batch number in brackets, any further references and the
+    free text.
+    """
     previous_ids: tuple[bytes, ...] = ()
-    """The ids that the line had before its file was withdrawn and imported again.
+    """The ids that this statement line had before its file was withdrawn and imported again.
 
-    Decisions about those ids still apply.
+    Accepted matches and repairs that name those ids still apply.
     """
 
     @property
@@ -271,7 +283,10 @@ class StoredLine(NamedTuple):
 
     @property
     def is_dated(self) -> bool:
-        """Whether the description starts with a date. A transfer that does not was posted by hand and is not a line."""
+        """Whether the description starts with a date.
+
+        A transfer without such a date was posted by hand and is not an imported statement line.
+        """
         try:
             return bool(self.day)
         except ValueError:
@@ -289,7 +304,7 @@ class StoredLine(NamedTuple):
 
 
 def to_stored_line(line: ParsedLine) -> StoredLine:
-    """Convert a parsed line to its stored form, without an id."""
+    """Convert a parsed statement line to the form that is stored in the ledger, without an id."""
     main_reference = next(
         (reference for reference in line.references if len(reference.encode()) <= REFERENCE_BYTES_MAX), ""
     )
@@ -309,8 +324,8 @@ def to_stored_line(line: ParsedLine) -> StoredLine:
 def assign_line_ids(
     account: bytes, lines: Iterable[StoredLine], used_ids: Collection[bytes], withdrawn_ids: Collection[bytes] = ()
 ) -> list[StoredLine]:
-    """Assign ids to new lines. Each of several identical lines gets the first free id, so that an interrupted import
-    derives the same ids on retry.
+    """Assign ids to new statement lines. Each of several identical lines gets the first free id, so that an interrupted
+    import derives the same ids on retry.
 
     `used_ids` are the ids of imported lines. `withdrawn_ids` are the ids of withdrawn lines, which cannot be used
     again.
@@ -335,18 +350,19 @@ def assign_ids_per_statement(
 
     `lines` pairs each line with a string that identifies its statement.
     """
-    seen, identified = Counter[bytes](), list[StoredLine]()
+    repeat_counts, lines_with_ids = Counter[bytes](), list[StoredLine]()
     for statement, line in lines:
         digest = hashlib.sha256(hash_line(account, line) + statement.encode()).digest()
-        id = custom(hashlib.sha256(digest + seen[digest].to_bytes(8, "big")).digest())
-        seen[digest] += 1
-        identified.append(line._replace(id=first_unspent_id(id, withdrawn_ids)))
-    return attach_previous_ids(identified, withdrawn_ids)
+        id = custom(hashlib.sha256(digest + repeat_counts[digest].to_bytes(8, "big")).digest())
+        repeat_counts[digest] += 1
+        lines_with_ids.append(line._replace(id=first_unspent_id(id, withdrawn_ids)))
+    return attach_previous_ids(lines_with_ids, withdrawn_ids)
 
 
 def first_unspent_id(id: bytes, spent_ids: Collection[bytes]) -> bytes:
-    """Return the id itself or, if its transfer was reversed, the first id derived from it that is not in
-    `spent_ids`.
+    """Return `id` if it is not in `spent_ids`, the ids of reversed transfers.
+
+    Otherwise hash it repeatedly, and return the first result that is not.
     """
     while id in spent_ids:
         id = _derive_next_id(id)
@@ -354,7 +370,7 @@ def first_unspent_id(id: bytes, spent_ids: Collection[bytes]) -> bytes:
 
 
 def attach_previous_ids(lines: Iterable[StoredLine], withdrawn_ids: Collection[bytes]) -> list[StoredLine]:
-    """Fill in each line's `previous_ids` from the ids of withdrawn lines."""
+    """Return the statement lines with `previous_ids` set to the ids that they had in earlier, withdrawn imports."""
     predecessors = {_derive_next_id(id): id for id in withdrawn_ids}
 
     def ids_before(id: bytes) -> Iterator[bytes]:
@@ -378,15 +394,15 @@ def hash_line(account: bytes, line: StoredLine) -> bytes:
 
 
 def is_bank_line(line: StoredLine) -> bool:
-    """Return whether the line counts towards the bank balance.
+    """Return whether the statement line counts towards the bank balance.
 
-    Provider lines do not, because they only itemize a payout.
+    Lines from a payment provider's report do not, because they only itemize a payout.
     """
     return line.kind in (LineKind.BANK, LineKind.OPENING)
 
 
 def is_batch_end(line: StoredLine) -> bool:
-    """Return whether the line is the payout or fee that ends a batch.
+    """Return whether the line is the payout or fee that ends a payment provider's settlement batch.
 
     It may be dated days after the batch's last payment.
     """
@@ -403,8 +419,9 @@ def is_fee_or_interest(line: StoredLine) -> bool:
 
 
 def have_compatible_references(line: StoredLine, other: StoredLine) -> bool:
-    """Return whether the references allow two lines to be the same: one line's reference is empty or appears in the
-    other line.
+    """Return whether two statement lines could be the same booking, judging by their references.
+
+    They could if one line's reference is empty or appears in the other line.
     """
     return any(
         first.reference in f"{second.reference} {second.text}" for first, second in ((line, other), (other, line))

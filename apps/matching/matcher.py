@@ -33,7 +33,9 @@ AcceptedPairs = Sequence[tuple[bytes, bytes]]
 
 
 class Component(NamedTuple):
-    """The indexes of a set of lines and entries that are linked to each other."""
+    """A set of statement lines and ledger entries that references or accepted matches link to each other, given as
+    indexes.
+    """
 
     lines: list[int]
     entries: list[int]
@@ -59,16 +61,17 @@ def index_accepted_pairs(
 def inherit_repairs(
     lines: Sequence[StoredLine], entries: EntryTable, withdrawn: Iterable[StoredLine]
 ) -> Iterator[tuple[int, int]]:
-    """Yield (line index, entry index) pairs that pass the repair of a withdrawn line on to the line that corrects it.
+    """Yield (line index, entry index) pairs that hand the repair transfer of a withdrawn statement line over to the
+    line that replaces it.
 
-    The correcting line is dated within `NEAR_DAYS` and has the same reference or, without a reference, the same date
-    and text.
+    The replacement is dated within `NEAR_DAYS` of the withdrawn line. It has the same reference or, if there is no
+    reference, the same date and text.
     """
-    repaired = [candidate for candidate in withdrawn if candidate.id in entries]
-    if not repaired:
+    repaired_lines = [candidate for candidate in withdrawn if candidate.id in entries]
+    if not repaired_lines:
         return
     reimported_ids = {id for candidate in lines for id in candidate.previous_ids}
-    successors: dict[str, list[int]] = {_correction_key(candidate): [] for candidate in repaired}
+    successors: dict[str, list[int]] = {_correction_key(candidate): [] for candidate in repaired_lines}
     for index, line in enumerate(lines):
         if line.kind != LineKind.OPENING and _correction_key(line) in successors:
             successors[_correction_key(line)].append(index)
@@ -78,15 +81,15 @@ def inherit_repairs(
         for index in indexes
         if any(id in entries for id in lines[index].previous_ids)
     }
-    for withdrawn_line in (candidate for candidate in repaired if candidate.id not in reimported_ids):
-        ranked = [
+    for withdrawn_line in (candidate for candidate in repaired_lines if candidate.id not in reimported_ids):
+        ranked_successors = [
             (days_apart, index in already_repaired, abs(lines[index].amount - withdrawn_line.amount), index)
             for index in successors[_correction_key(withdrawn_line)]
             if lines[index].kind == withdrawn_line.kind
             and (days_apart := abs((lines[index].day - withdrawn_line.day).days)) <= NEAR_DAYS
         ]
-        if ranked:
-            successor = min(ranked)[-1]
+        if ranked_successors:
+            successor = min(ranked_successors)[-1]
             already_repaired.add(successor)
             yield from ((successor, entry) for entry in entries.find_by_key(withdrawn_line.id))
 
@@ -98,8 +101,9 @@ def _correction_key(line: StoredLine) -> str:
 def link_by_reference(
     lines: Sequence[StoredLine], entries: EntryTable, accepted: Sequence[tuple[int, int]]
 ) -> tuple[list[Component], list[int]]:
-    """Return the components of linked or batched lines and entries, and the indexes of the remaining lines.
+    """Group statement lines and ledger entries into sets that are linked by references or by accepted matches.
 
+    Return those sets, which also include each line of a provider's batch, and the indexes of the remaining lines.
     Entries that are linked to nothing appear in neither result. `accepted` holds (line index, entry index) pairs.
     """
     links = _UnionFind()
@@ -118,18 +122,18 @@ def link_by_reference(
 
 
 class _UnionFind:
-    """A union-find structure over lines and entries.
+    """A union-find structure over statement lines and ledger entries.
 
-    A line is its index, and an entry is the complement of its index.
+    A line's node is its index, and an entry's node is the bitwise complement of its index.
     """
 
     def __init__(self) -> None:
         self._parents: dict[int, int] = {}
         self.joined_keys: set[ReferenceKey] = set()
-        """Keys whose entries have already been joined to each other."""
+        """The references whose ledger entries have already been merged into one set."""
 
     def __contains__(self, node: int) -> bool:
-        """Return whether the node has been added."""
+        """Return whether a statement line or ledger entry has been added to the union-find structure."""
         return node in self._parents
 
     def find_root(self, node: int) -> int:
@@ -146,7 +150,7 @@ class _UnionFind:
         self._parents[self.find_root(other)] = self.find_root(node)
 
     def components(self) -> list[Component]:
-        """Return each set as a component."""
+        """Return each set of linked statement lines and ledger entries as a `Component`."""
         by_root: dict[int, Component] = defaultdict(lambda: Component([], []))
         for node in list(self._parents):
             component = by_root[self.find_root(node)]
@@ -188,7 +192,9 @@ def _list_line_keys(line: StoredLine, words_max: int) -> Iterator[ReferenceKey]:
 
 
 def _index_payouts(lines: Sequence[StoredLine]) -> dict[ReferenceKey, list[int]]:
-    """Index the provider's payout lines by the words that the bank's line may repeat."""
+    """Index a payment provider's payout lines by the words in their text, because the bank's statement line for the
+    payout may repeat those words.
+    """
     payouts_by_word: dict[ReferenceKey, list[int]] = defaultdict(list)
     for index, line in enumerate(lines):
         if line.kind == LineKind.PAYOUT:
@@ -207,10 +213,11 @@ def pair_by_date(
     days: tuple[Sequence[int], Sequence[int]],
     windows: Sequence[int | None],
 ) -> Iterator[tuple[int, int]]:
-    """Yield (line, entry) pairs by date and remove them from the two lists, which are left sorted by date.
+    """Pair statement lines with ledger entries by closeness of date, and yield the (line index, entry index) pairs.
 
-    All the indexes must have the same amount. `days` holds the dates of all lines and of all entries. `windows` gives
-    the largest distance in days for each pass, where None means any distance.
+    Paired indexes are removed from the two lists, which are left sorted by date. All the lines and entries must have
+    the same amount. `days` holds the dates of all lines and of all entries. `windows` gives the largest distance in
+    days for each pass, where None means any distance.
     """
     line_days, entry_days = days
     lines.sort(key=line_days.__getitem__)
@@ -236,13 +243,14 @@ def pair_by_date(
 # An equal amount without a linking reference is only ever a suggestion.
 
 NEAR_DAYS: Final = 5
-"""Most days between the two sides' bookings of one payment.
+"""Most days between the bank's booking and our ledger's booking of one payment.
 
 A later booking with the same reference and amount is a new payment.
 """
 EARLY_DAYS: Final = 21
-"""Most days by which an entry from before the first statement may precede its line, regardless of the opening
-balance.
+"""Most days by which a ledger entry dated before the first statement may precede its statement line.
+
+Such an entry may still have been in transit, whatever the opening balance is.
 """
 SUGGESTIONS_MAX: Final = 3
 DatedIndexes = list[tuple[int, int]]
@@ -259,10 +267,10 @@ class AmountSuggestions:
     def __init__(
         self, missing_amounts: Mapping[int, int], days: Sequence[int], entries: EntryTable, free_entries: Sequence[int]
     ) -> None:
-        """Index the candidates.
+        """Index unmatched statement lines and ledger entries by amount and date.
 
-        `missing_amounts` maps each open line to its missing amount, `days` holds the dates of all lines, and
-        `free_entries` lists the entries that belong to no line.
+        `missing_amounts` maps each open line to the amount that no entry explains, `days` holds the dates of all lines,
+        and `free_entries` lists the entries that belong to no line.
         """
         self._missing_amounts, self._days, self._all_entries = missing_amounts, days, entries
         self._lines: dict[int, DatedIndexes] = defaultdict(list)
@@ -280,7 +288,9 @@ class AmountSuggestions:
         self._first_line_by_entry = {entry: line for line, entry in self._first_entry_by_line.items()}
 
     def _pair_first_choices(self) -> Iterator[tuple[int, int]]:
-        """Yield each line with the entry that is suggested to it first."""
+        """Yield (line index, entry index) pairs that give statement lines their first suggested ledger entry, each
+        entry at most once.
+        """
         for amount, dated in self._entries.items():
             lines, entries = [index for _, index in self._lines[amount]], [index for _, index in dated]
             yield from pair_by_date(
@@ -288,13 +298,13 @@ class AmountSuggestions:
             )
 
     def entries_for(self, line: int) -> Iterator[int]:
-        """Yield up to `SUGGESTIONS_MAX` entries that could match the line."""
+        """Yield up to `SUGGESTIONS_MAX` ledger entries that could match the statement line by amount and date."""
         return _list_suggestions(
             self._first_entry_by_line.get(line), self._entries.get(self._missing_amounts[line], []), self._days[line]
         )
 
     def lines_for(self, entry: int) -> Iterator[int]:
-        """Yield up to `SUGGESTIONS_MAX` lines that could match the entry."""
+        """Yield up to `SUGGESTIONS_MAX` statement lines that could match the ledger entry by amount and date."""
         return _list_suggestions(
             self._first_line_by_entry.get(entry),
             self._lines.get(self._all_entries.amounts[entry], []),
@@ -302,15 +312,17 @@ class AmountSuggestions:
         )
 
     def is_first_choice(self, entry: int) -> bool:
-        """Return whether the entry is some line's first suggestion."""
+        """Return whether the ledger entry is the first suggested match of some statement line."""
         return entry in self._first_line_by_entry
 
     def has_first_choice(self, line: int) -> bool:
-        """Return whether the line has a first suggestion that is not also another line's first."""
+        """Return whether a ledger entry was set aside as the first suggested match of this statement line and of no
+        other.
+        """
         return line in self._first_entry_by_line
 
     def has_line(self, entry: int) -> bool:
-        """Return whether any line could match the entry."""
+        """Return whether any unmatched statement line could match the ledger entry by amount and date."""
         return self._all_entries.amounts[entry] in self._lines and next(self.lines_for(entry), None) is not None
 
 
@@ -365,62 +377,81 @@ GRACE_DAYS: Final = 3
 
 
 class OpenItem(NamedTuple):
-    """An open item that needs the user's attention: the indexes of lines and entries that share a state."""
+    """A discrepancy that needs the user's attention: the indexes of statement lines and ledger entries that do not
+    reconcile, and their shared state.
+    """
 
     state: MatchState
     lines: tuple[int, ...]
     entries: tuple[int, ...]
     difference: int
-    """The bank's amount minus our amount, in minor units. A repair posts this amount."""
-    suggested: tuple[int, ...] = ()
-    """Unmatched entries whose amount equals the difference. For an item without lines, these are lines instead."""
-    combination: tuple[int, ...] = ()
-    """Entries that add up to the difference or that the line's text mentions, if no single entry fits.
+    """The bank's amount minus our ledger's amount, in minor units.
 
-    For an item without lines, these are lines instead.
+    `match repair` posts this amount to correct the ledger.
+    """
+    suggested: tuple[int, ...] = ()
+    """The indexes of unmatched ledger entries whose amount equals this discrepancy.
+
+    If the discrepancy has no statement line, these are indexes of statement lines instead.
+    """
+    combination: tuple[int, ...] = ()
+    """The indexes of ledger entries that add up to this discrepancy or that the statement line's text mentions, if no
+    single entry fits.
+
+    If the discrepancy has no statement line, these are indexes of statement lines instead.
     """
     candidate_count: int = 0
-    """If no match was found but one cannot be ruled out, the number of open entries that could be involved.
+    """The number of unmatched ledger entries that could explain this discrepancy, if the search could neither find a
+    match nor rule one out.
 
     Otherwise 0.
     """
 
 
 class MatchResult(NamedTuple):
-    """The result of matching: a state for each line and each entry, by index."""
+    """The result of reconciling an account: a state for each statement line and each ledger entry, by index."""
 
     lines: list[MatchState]
     entries: list[MatchState]
     linked_items: list[OpenItem]
-    """The open items that have a line or that a reference links."""
+    """The discrepancies that involve a statement line or that a reference links.
+
+    `items` adds those that consist of one unlinked ledger entry.
+    """
     suggested: AmountSuggestions
     amounts: Sequence[int]
     """The amount of each entry, in minor units."""
     settled_lines_by_entry: Mapping[int, Sequence[int]]
-    """Maps each settled entry to the lines that it is settled with."""
+    """Maps each reconciled ledger entry to the statement lines that it was matched with, by index."""
     payout_line_by_batch: Mapping[str, int]
-    """Maps each batch whose payout may be booked as a single entry to the bank's line for that payout."""
+    """Maps a payment provider's batch number to the bank statement line for its payout, if the ledger may have booked
+    that payout as a single entry.
+    """
     sum_lines_by_entry: Mapping[int, Sequence[int]]
-    """Maps each entry that may be part of a sum to the lines that could be that sum."""
+    """Maps each ledger entry that may be part of a combined payment to the statement lines that could be that
+    payment.
+    """
     candidate_count: int
-    """The `OpenItem.candidate_count` for entries, each of which may be part of a line whose search was inconclusive."""
+    """The number of unmatched ledger entries that could be part of a statement line whose search for a sum was
+    inconclusive, or 0 if no search was.
+    """
 
     def items(self) -> Iterator[OpenItem]:
-        """Yield all open items."""
+        """Yield every discrepancy between the statements and the ledger that needs the user's attention."""
         yield from self.linked_items
-        linked = {index for item in self.linked_items for index in item.entries}
+        linked_entries = {index for item in self.linked_items for index in item.entries}
         for index, state in enumerate(self.entries):
-            if state not in NO_ACTION_STATES and index not in linked:
+            if state not in NO_ACTION_STATES and index not in linked_entries:
                 suggestions = tuple(self.suggested.lines_for(index)) if state is MatchState.AMBIGUOUS else ()
-                together = () if suggestions else tuple(self.sum_lines_by_entry.get(index, ()))
+                summing_lines = () if suggestions else tuple(self.sum_lines_by_entry.get(index, ()))
                 yield OpenItem(
                     state,
                     (),
                     (index,),
                     -self.amounts[index],
                     suggestions,
-                    together,
-                    0 if suggestions or together else self.candidate_count,
+                    summing_lines,
+                    0 if suggestions or summing_lines else self.candidate_count,
                 )
 
 
@@ -434,27 +465,28 @@ def match_lines(
     withdrawn: Iterable[StoredLine] = (),
     since: date | None = None,
 ) -> MatchResult:
-    """Match the lines with the entries and return the state of each.
+    """Match bank statement lines with ledger entries, and return the reconciliation state of each.
 
     - `grace_days`: how many days after an entry's date the bank may still report it.
     - `covered_until`: the last day that the statements cover, if known. The last statements may have no lines.
-    - `withdrawn`: the lines that were withdrawn.
+    - `withdrawn`: the lines whose import was undone.
     - `since`: the first day of the first statement, if its opening balance is zero.
     """
     return _Matcher(lines, entries, accepted, withdrawn, since).run(grace_days, covered_until)
 
 
 class _BookingDates:
-    """The booking dates of amounts, excluding amounts that were returned, because those may legitimately be
-    paid again.
+    """The dates on which each amount was booked, for detecting duplicate payments.
+
+    A booking that an opposite amount cancelled is left out, because a returned payment may legitimately be paid again.
     """
 
     def __init__(self, booked: Iterable[tuple[int, int]]) -> None:
         self._days: dict[int, list[int]] = defaultdict(list)
         for amount, day in sorted(booked):
             self._days[amount].append(day)
-        returned = {amount: len(self._days.get(-amount, ())) for amount in self._days}
-        self._days = {amount: left for amount, days in self._days.items() if (left := days[returned[amount] :])}
+        return_counts = {amount: len(self._days.get(-amount, ())) for amount in self._days}
+        self._days = {amount: left for amount, days in self._days.items() if (left := days[return_counts[amount] :])}
 
     def has(self, amount: int) -> bool:
         """Return whether the amount was booked on any day."""
@@ -472,9 +504,9 @@ def _flatten_indexes(parts: Iterable[SumTerm]) -> tuple[int, ...]:
 
 
 def _find_with_deduction(sums: Iterable[SumSearch], amount: int, day: int) -> tuple[int, ...] | None:
-    """Return entries that equal the amount plus a small deduction.
+    """Return the indexes of ledger entries whose total equals the amount plus a small deduction, such as a bank charge.
 
-    Return None if so many entries are close that one fits by chance.
+    Return None if so many entries are close to the amount that one fits by chance.
     """
     near_matches = [(search, parts) for search in sums if (parts := search.find_with_deduction(amount, day))]
     return (
@@ -485,7 +517,7 @@ def _find_with_deduction(sums: Iterable[SumSearch], amount: int, day: int) -> tu
 
 
 class _Matcher:
-    """The working state of one matching run."""
+    """The working state while one account's statement lines are matched with its ledger entries."""
 
     def __init__(
         self,
@@ -516,13 +548,15 @@ class _Matcher:
             for id in (stored_line.id, *stored_line.previous_ids)
             for entry in entries.find_by_key(id)
         }
-        """Maps a repair entry to the line that it repairs."""
+        """Maps each correcting entry posted by `match repair` to the statement line that it corrects, by index."""
         self._accepted_line_by_entry = {entry: line for line, entry in reversed(self._accepted)}
-        """Maps an entry to the first line that a user accepted as its match."""
+        """Maps a ledger entry to the first statement line that a user accepted as its match, by index."""
         self._accepted += [(line, entry) for entry, line in inherited_repairs.items()]
         self._settled_lines_by_entry: dict[int, Sequence[int]] = {}
         self._batch_by_payout_line: dict[int, str] = {}
-        """Maps each bank line that matches a provider's payout, but has no entry, to the payout's batch."""
+        """Maps each bank statement line that matches a provider's payout, but has no ledger entry, to the payout's
+        batch number.
+        """
         self._sum_lines_by_entry: dict[int, list[int]] = defaultdict(list)
         self._candidate_count = 0
         self._covered_days = {
@@ -541,8 +575,10 @@ class _Matcher:
             self._covered_days = {since.toordinal(), *(self._covered_days if any(map(is_bank_line, lines)) else ())}
 
     def run(self, grace_days: int, covered_until: date | None) -> MatchResult:
-        """Settle the items that references link, then the batches that a payout sums up, and classify everything that
-        remains.
+        """Run the reconciliation and return its result.
+
+        First match the statement lines and ledger entries that references link. Then match the provider batches that
+        add up to their payout, and classify everything that remains.
         """
         components, unlinked_lines = link_by_reference(self._lines, self._entries, self._accepted)
         remainders = [
@@ -585,7 +621,7 @@ class _Matcher:
         )
 
     def _compute_missing_amounts(self) -> dict[int, int]:
-        """Return the amount for which each line needs an entry.
+        """Return the amount that the ledger has not booked yet for each statement line, keyed by line index.
 
         This covers open lines, and payouts of which no part is booked, because such a payout may be booked as one sum.
         """
@@ -614,20 +650,20 @@ class _Matcher:
     def _add_combinations(
         self, items: Sequence[OpenItem], free_entries: Sequence[int], suggestions: AmountSuggestions
     ) -> list[OpenItem]:
-        """Return the items, adding the combination of entries that could explain each line that no single entry
-        explains.
+        """Return the discrepancies, each with a combination of ledger entries that could explain its statement line if
+        no single entry does.
 
         A repair of such a line would book the money twice. `free_entries` are the entries that belong to no line. An
         entry that is linked to a smaller line takes part with its remaining amount.
         """
         amounts, days = self._entries.amounts, self._entries.days
-        differing = [open_item for open_item in items if open_item.lines and open_item.entries]
-        unexplained = (
+        differing_items = [open_item for open_item in items if open_item.lines and open_item.entries]
+        unexplained_items = (
             {open_item.lines[0]: open_item for open_item in items if open_item.lines and not open_item.suggested}
-            if free_entries or differing
+            if free_entries or differing_items
             else {}
         )
-        if not unexplained:
+        if not unexplained_items:
             return list(items)
         open_parts = [SumTerm(days[index], amounts[index], (index,)) for index in free_entries]
         first_day = min(self._days)
@@ -639,88 +675,104 @@ class _Matcher:
         ]
         recent_sums = SumSearch(open_part for open_part in spare_parts if open_part.day >= first_day)
         open_parts += [
-            SumTerm(self._days[open_item.lines[0]], -open_item.difference, open_item.entries) for open_item in differing
+            SumTerm(self._days[open_item.lines[0]], -open_item.difference, open_item.entries)
+            for open_item in differing_items
         ]
-        names, sums, spare_sums = (
+        reference_index, sums, spare_sums = (
             LooseReferenceIndex(self._entries, free_entries, _flatten_indexes(spare_parts)),
             SumSearch(open_parts),
             SumSearch(spare_parts),
         )
         line_sums = SumSearch(
-            SumTerm(self._days[index], open_item.difference, (index,)) for index, open_item in unexplained.items()
+            SumTerm(self._days[index], open_item.difference, (index,)) for index, open_item in unexplained_items.items()
         )
         part_of = dict[int, tuple[int, ...]]()
-        for open_part in open_parts if len(unexplained) > 1 else ():
+        for open_part in open_parts if len(unexplained_items) > 1 else ():
             for part in line_sums.find_instalments(open_part.amount, open_part.day, len(open_parts)):
                 part_of.setdefault(part.indexes[0], open_part.indexes)
-        explanations, unsure, totals = dict[int, tuple[int, ...]](), set[int](), spare_sums.build_day_totals()
-        for index, item in unexplained.items():
+        explanations, inconclusive_lines, totals = (
+            dict[int, tuple[int, ...]](),
+            set[int](),
+            spare_sums.build_day_totals(),
+        )
+        for index, item in unexplained_items.items():
             line, own_entries, day = self._lines[index], set(item.entries), self._days[index]
-            mentioned = self._find_mentioned_entries(item, names)
-            together = _flatten_indexes(sums.find(item.difference, day, several=False))
-            if own_entries & set(together):
-                together = ()
-            if mentioned and (
-                not together or sum(amounts[entry_index] for entry_index in mentioned) == item.difference
+            mentioned_entries = self._find_mentioned_entries(item, reference_index)
+            combined_entries = _flatten_indexes(sums.find(item.difference, day, several=False))
+            if own_entries & set(combined_entries):
+                combined_entries = ()
+            if mentioned_entries and (
+                not combined_entries
+                or sum(amounts[entry_index] for entry_index in mentioned_entries) == item.difference
             ):
-                together = mentioned
+                combined_entries = mentioned_entries
             any_day_sum = spare_sums.find_on_any_day(item.difference) if day <= first_day + EARLY_DAYS else ()
             if not any_day_sum or any_day_sum[0].day < day - EARLY_DAYS:
                 any_day_sum = recent_sums.find_on_any_day(item.difference)
             explanations[index] = (
-                together
+                combined_entries
                 or part_of.get(index)
                 or _flatten_indexes(any_day_sum or spare_sums.find_large_subset(item.difference, day))
             )
             if not (explanations[index] or own_entries):
-                quoted = _flatten_indexes(spare_sums.find_quoted_amount(line.text, item.difference, day))
-                near_match = quoted or _find_with_deduction(
+                quoted_entries = _flatten_indexes(spare_sums.find_quoted_amount(line.text, item.difference, day))
+                near_match = quoted_entries or _find_with_deduction(
                     (spare_sums, totals, spare_sums.build_close_sums(item.difference, day)), item.difference, day
                 )
                 explanations[index] = near_match or ()
-                unsure.update([index] if near_match is None else [])
+                inconclusive_lines.update([index] if near_match is None else [])
         in_parts = {index for index, whole_entry in part_of.items() if explanations[index] is whole_entry}
-        summed = {entry for index, together in explanations.items() if index not in in_parts for entry in together}
+        summed_entries = {
+            entry
+            for index, combined_entries in explanations.items()
+            if index not in in_parts
+            for entry in combined_entries
+        }
         # These entries already explain another line.
-        explanations |= {index: () for index in in_parts if not summed.isdisjoint(explanations[index])}
-        remaining_lines = [index for index, together in explanations.items() if not together]
+        explanations |= {index: () for index in in_parts if not summed_entries.isdisjoint(explanations[index])}
+        remaining_lines = [index for index, combined_entries in explanations.items() if not combined_entries]
         # Try several lines against several entries.
-        if len(remaining_lines) > 1 and (total := sum(unexplained[index].difference for index in remaining_lines)):
+        if len(remaining_lines) > 1 and (
+            total := sum(unexplained_items[index].difference for index in remaining_lines)
+        ):
             explanations |= dict.fromkeys(
                 remaining_lines, _flatten_indexes(spare_sums.find(total, self._days[remaining_lines[-1]]))
             )
         remaining_lines = [index for index in remaining_lines if not explanations[index]]
         open_parts = self._drop_opening_entries(open_parts)
-        for index, certain in (
+        for index, certain_entries in (
             self._search_exhaustively(
-                [unexplained[line_index] for line_index in remaining_lines], items, open_parts, suggestions
+                [unexplained_items[line_index] for line_index in remaining_lines], items, open_parts, suggestions
             )
             if open_parts
             else ()
         ):
-            explanations[index] = certain or ()
-            unsure.update([] if certain else [index])
-        self._candidate_count = max(len(open_parts), 1) if any(not explanations[index] for index in unsure) else 0
+            explanations[index] = certain_entries or ()
+            inconclusive_lines.update([] if certain_entries else [index])
+        self._candidate_count = (
+            max(len(open_parts), 1) if any(not explanations[index] for index in inconclusive_lines) else 0
+        )
         return [
-            self._apply_explanation(open_item, explanations, unsure) if open_item.lines else open_item
+            self._apply_explanation(open_item, explanations, inconclusive_lines) if open_item.lines else open_item
             for open_item in items
         ]
 
     def _find_mentioned_entries(self, item: OpenItem, names: LooseReferenceIndex) -> tuple[int, ...]:
-        """Return the additional entries that the item's line mentions, unless they would not reduce an existing
-        difference.
+        """Return the unlinked ledger entries whose references appear in the text of a discrepancy's statement line.
+
+        If the line already has linked entries, return the new ones only if they would reduce the difference.
         """
-        line, linked = self._lines[item.lines[0]], (self._entries.keys[entry] for entry in item.entries)
-        mentioned = tuple(
+        line, linked_keys = self._lines[item.lines[0]], (self._entries.keys[entry] for entry in item.entries)
+        mentioned_entries = tuple(
             entry
-            for entry in names.find_mentioned(f"{line.reference} {line.text}", linked)
+            for entry in names.find_mentioned(f"{line.reference} {line.text}", linked_keys)
             if entry not in item.entries
         )
-        remaining = item.difference - sum(self._entries.amounts[entry] for entry in mentioned)
-        return () if item.entries and abs(remaining) >= abs(item.difference) else mentioned
+        remaining_difference = item.difference - sum(self._entries.amounts[entry] for entry in mentioned_entries)
+        return () if item.entries and abs(remaining_difference) >= abs(item.difference) else mentioned_entries
 
     def _drop_opening_entries(self, open_parts: list[SumTerm]) -> list[SumTerm]:
-        """Drop the open entries from before the first statement if they add up to its opening balance.
+        """Drop the unmatched ledger entries dated before the first statement, if they add up to its opening balance.
 
         This keeps last month's fee from being suggested for this month's. If the totals differ, any of those entries
         may still be in transit, so all are kept.
@@ -737,7 +789,8 @@ class _Matcher:
         open_parts: Sequence[SumTerm],
         suggestions: AmountSuggestions,
     ) -> Iterator[tuple[int, tuple[int, ...] | None]]:
-        """Yield each unexplained line that could be a sum of open entries or a part of such a sum.
+        """Yield each unexplained statement line that could be a sum of unmatched ledger entries, or that could add up
+        to an entry together with other lines.
 
         Each line comes with the entries, or with None if the search could not identify them.
         """
@@ -749,7 +802,7 @@ class _Matcher:
         )
         amounts = sorted({part.amount for part in open_parts if not suggestions.is_first_choice(part.indexes[0])})
         reachable_amounts = [total for total in amounts if lines.find(total) != ()]
-        """The entry amounts that some set of lines may add up to."""
+        """The amounts of unmatched ledger entries that some set of statement lines may add up to."""
         is_few = len(lines.parts) <= SEARCHED_TERMS_MAX and len(reachable_amounts) <= SEARCHED_TERMS_MAX
         for item in unexplained:
             amount, combination = item.difference, entries.find(item.difference)
@@ -773,12 +826,14 @@ class _Matcher:
         self, item: OpenItem, explanations: Mapping[int, tuple[int, ...]], unsure: Collection[int]
     ) -> OpenItem:
         line = item.lines[0]
-        together = explanations.get(line, ())
-        if not together and line not in unsure:
+        combined_entries = explanations.get(line, ())
+        if not combined_entries and line not in unsure:
             return item
-        for entry in together:
+        for entry in combined_entries:
             self._sum_lines_by_entry[entry].append(line)
-        item = item._replace(combination=together, candidate_count=0 if together else self._candidate_count)
+        item = item._replace(
+            combination=combined_entries, candidate_count=0 if combined_entries else self._candidate_count
+        )
         if item.state is not MatchState.MISSING_HERE:
             return item
         self._line_states[line] = MatchState.AMBIGUOUS
@@ -789,8 +844,10 @@ class _Matcher:
         self._settled_lines_by_entry[entry] = (line,)
 
     def _match_equal_amounts(self, component: Component) -> Component:
-        """Match equal amounts one to one, group the remainder if both sides have the same total, and return what is
-        still open.
+        """Match the statement lines and ledger entries of a linked set one to one by equal amount, and return those
+        that stay unmatched.
+
+        If the leftover lines and entries have the same total, they are matched as a group.
         """
         # The most common case.
         if len(component.lines) == 1 and len(component.entries) == 1 and not self._difference(component):
@@ -801,11 +858,11 @@ class _Matcher:
         by_amount: dict[int, Component] = defaultdict(lambda: Component([], []))
         remainder = Component([], [])
         for index in self._drop_reversed_repairs(component.entries):
-            amount, repaired = self._entries.amounts[index], self._repairs.get(index)
-            if repaired is None:
+            amount, repaired_line = self._entries.amounts[index], self._repairs.get(index)
+            if repaired_line is None:
                 by_amount[amount].entries.append(index)
-            elif self._lines[repaired].amount == amount and not self._is_matched(repaired):
-                self._match(repaired, index)
+            elif self._lines[repaired_line].amount == amount and not self._is_matched(repaired_line):
+                self._match(repaired_line, index)
             else:
                 remainder.entries.append(index)  # This repair balances a group, so it must not pair with another line.
         for index in component.lines:
@@ -821,33 +878,38 @@ class _Matcher:
         return self._settle_if_balanced(remainder)
 
     def _drop_reversed_repairs(self, entries: Sequence[int]) -> list[int]:
-        """Return the entries without reversed repairs and their reversals, so that the repaired lines are open
-        again.
+        """Return the ledger entries without any reversed repair transfers and their reversals, so that the statement
+        lines that they corrected are unmatched again.
         """
-        cancelled = set[int]()
+        cancelled_entries = set[int]()
         for index in entries:
             original = self._original_by_entry.get(index)
             if original in self._repairs and self._entries.amounts[index] == -self._entries.amounts[original]:
                 self._entry_states[index] = self._entry_states[original] = MatchState.GROUPED
-                cancelled |= {index, original}
-        return [index for index in entries if index not in cancelled]
+                cancelled_entries |= {index, original}
+        return [index for index in entries if index not in cancelled_entries]
 
     def _cancel_reversed_entries(self, remainder: list[int]) -> None:
-        """Settle and remove each pair of an entry and its reversal that the bank never reported."""
-        remaining = set(remainder)
+        """Remove from `remainder` each ledger entry that appears together with its reversal, and mark both as
+        reconciled, because the bank reported neither.
+        """
+        remaining_entries = set(remainder)
         for index in remainder:
             original = self._original_by_entry.get(index)
             if (
-                index in remaining
-                and original in remaining
+                index in remaining_entries
+                and original in remaining_entries
                 and self._entries.amounts[index] == -self._entries.amounts[original]
             ):
                 self._entry_states[index] = self._entry_states[original] = MatchState.GROUPED
-                remaining -= {index, original}
-        remainder[:] = [index for index in remainder if index in remaining]
+                remaining_entries -= {index, original}
+        remainder[:] = [index for index in remainder if index in remaining_entries]
 
     def _match_accepted(self, same_amount: Component) -> None:
-        """Match the pairs that a user accepted, before dates decide among lines and entries of the same amount."""
+        """Match the statement lines and ledger entries that a user accepted as pairs.
+
+        This runs before the others of the same amount are paired by date.
+        """
         if not self._accepted_line_by_entry:
             return
         lines = set(same_amount.lines)
@@ -859,10 +921,10 @@ class _Matcher:
         same_amount.entries[:] = [index for index in same_amount.entries if not self._is_matched(~index)]
 
     def _settle_if_balanced(self, remainder: Component, *, is_booked: bool = False) -> Component:
-        """Settle the component if both sides have the same total, and return an empty component. Otherwise return it
-        unchanged.
+        """Mark a set of statement lines and ledger entries as reconciled if both have the same total, and return an
+        empty set. Otherwise return the set unchanged.
 
-        Lines without entries are not settled just because they add up to zero. They are settled only if the payout that
+        Lines without entries are not reconciled just because they add up to zero. That happens only if the payout that
         they itemize `is_booked`, or if they are the bank's and the provider's line for the same payout.
         """
         if self._difference(remainder) or not (remainder.lines or remainder.entries):
@@ -885,23 +947,24 @@ class _Matcher:
         return Component([], [])
 
     def _is_payment_with_fee(self, remainder: Component) -> bool:
-        """Return whether the component is a provider's payment, the fee from the same row, and one entry for the net
-        amount.
+        """Return whether the set consists of a provider's payment line, the fee line from the same CSV row, and one
+        ledger entry for the net amount.
         """
         lines = [self._lines[index] for index in sorted(remainder.lines)]
         return len(remainder.entries) == 1 and len(lines) == 2 and is_fee_of(lines[1], lines[0])
 
     def _difference(self, remainder: Component) -> int:
-        ours = sum(self._entries.amounts[index] for index in remainder.entries)
-        return sum(self._lines[index].amount for index in remainder.lines) - ours
+        entry_total = sum(self._entries.amounts[index] for index in remainder.entries)
+        return sum(self._lines[index].amount for index in remainder.lines) - entry_total
 
     def _close_batches(self, remainders: Iterable[tuple[Component, Component]]) -> None:
-        """Settle the remainder of each provider batch that adds up, as it does if the payout is booked as one sum.
+        """Mark the unmatched lines of a payment provider's batch as reconciled if they add up, as they do if the ledger
+        booked the payout as one sum.
 
-        `remainders` pairs each linked component with its unmatched part.
+        `remainders` pairs each linked set of lines and entries with its unmatched part.
         """
         batches: dict[str, list[Component]] = defaultdict(list)
-        booked = set[str]()
+        booked_batches = set[str]()
         for component, remainder in remainders:
             for index in remainder.lines:
                 line = self._lines[index]
@@ -910,15 +973,15 @@ class _Matcher:
                 if not batches[line.batch] or batches[line.batch][-1] is not remainder:
                     batches[line.batch].append(remainder)
                 if line.kind == LineKind.PAYOUT and self._is_received(component):
-                    booked.add(line.batch)
+                    booked_batches.add(line.batch)
         for batch, members in batches.items():
             # Payments that are booked net of fees add up without the payout, which may come later.
-            paid = [
+            payment_members = [
                 member
                 for member in members
                 if all(self._lines[index].kind != LineKind.PAYOUT for index in member.lines)
             ]
-            for selection, is_booked in ((members, batch in booked), (paid, False)):
+            for selection, is_booked in ((members, batch in booked_batches), (payment_members, False)):
                 lines = [index for member in selection for index in member.lines]
                 entries = [index for member in selection for index in member.entries]
                 if not self._settle_if_balanced(Component(lines, entries), is_booked=is_booked).lines:
@@ -927,29 +990,33 @@ class _Matcher:
                         member.entries.clear()
 
     def _is_received(self, payout: Component) -> bool:
-        """Return whether the bank's line for a payout has a matching entry."""
+        """Return whether the bank statement line for a provider's payout has a matching ledger entry."""
         return any(self._lines[index].kind == LineKind.BANK and self._is_matched(index) for index in payout.lines)
 
     def _classify_unbalanced(self, component: Component, remainder: Component) -> None:
-        """Classify linked lines and entries that do not add up as duplicates, differing amounts or missing entries."""
+        """Classify linked statement lines and ledger entries whose totals differ as duplicates, differing amounts or
+        missing entries.
+        """
         amounts, days = self._entries.amounts, self._entries.days
         lines = _BookingDates(
             (self._lines[member].amount, self._days[member]) for member in component.lines if self._is_matched(member)
         )
-        matched = [member for member in component.entries if self._is_matched(~member)]
+        matched_entries = [member for member in component.entries if self._is_matched(~member)]
         # A repair is dated when it was made, but it stands for an entry on the date of its line.
         repairs = [
-            (amounts[member], self._days[self._repairs[member]]) for member in matched if member in self._repairs
+            (amounts[member], self._days[self._repairs[member]])
+            for member in matched_entries
+            if member in self._repairs
         ]
-        entries = _BookingDates([*((amounts[member], days[member]) for member in matched), *repairs])
-        unexplained = Component([], [])
+        entries = _BookingDates([*((amounts[member], days[member]) for member in matched_entries), *repairs])
+        unexplained_set = Component([], [])
         for index in self._drop_reversed_duplicates(remainder.lines, lines):
             amount = self._lines[index].amount
             if lines.has_near(amount, self._days[index]):
                 self._line_states[index] = MatchState.DUPLICATE
                 self._open_items.append(OpenItem(MatchState.DUPLICATE, (index,), (), amount))
             else:
-                unexplained.lines.append(index)
+                unexplained_set.lines.append(index)
         for index in remainder.entries:
             is_duplicate = (
                 entries.has(amounts[index])
@@ -960,54 +1027,71 @@ class _Matcher:
                 self._entry_states[index] = MatchState.DUPLICATE
                 self._open_items.append(OpenItem(MatchState.DUPLICATE, (), (index,), -amounts[index]))
             else:
-                unexplained.entries.append(index)
-        unexplained = self._settle_if_balanced(unexplained)
+                unexplained_set.entries.append(index)
+        unexplained_set = self._settle_if_balanced(unexplained_set)
         # If a reference recurs, an entry that is much later, or that only widens the difference, is the next payment.
-        if unexplained.lines:
-            last_day = max(self._days[member] for member in unexplained.lines)
+        if unexplained_set.lines:
+            last_day = max(self._days[member] for member in unexplained_set.lines)
             within_window, up_to_last_day = (
-                self._drop_later_entries(unexplained, day)
-                for day in (last_day + (NEAR_DAYS if matched else EARLY_DAYS), last_day)
+                self._drop_later_entries(unexplained_set, day)
+                for day in (last_day + (NEAR_DAYS if matched_entries else EARLY_DAYS), last_day)
             )
             is_nearer = up_to_last_day.entries and abs(self._difference(up_to_last_day)) < abs(
                 self._difference(within_window)
             )
-            unexplained = self._settle_if_balanced(up_to_last_day if is_nearer else within_window)
-        self._record_open_items(unexplained)
+            unexplained_set = self._settle_if_balanced(up_to_last_day if is_nearer else within_window)
+        self._record_open_items(unexplained_set)
 
     def _drop_later_entries(self, component: Component, day: int) -> Component:
-        """Return the component without entries dated after `day` that only a reference links."""
-        days, tied = self._entries.days, (self._accepted_line_by_entry, self._repairs, self._original_by_entry)
+        """Return a linked set of statement lines and ledger entries without the entries dated after `day`.
+
+        Later entries stay if they are accepted matches or repairs, or if they reverse, commit or refer to another
+        entry.
+        """
+        days, explicit_links = (
+            self._entries.days,
+            (self._accepted_line_by_entry, self._repairs, self._original_by_entry),
+        )
         return Component(
             component.lines,
-            [entry for entry in component.entries if days[entry] <= day or any(entry in links for links in tied)],
+            [
+                entry
+                for entry in component.entries
+                if days[entry] <= day or any(entry in links for links in explicit_links)
+            ],
         )
 
     def _drop_reversed_duplicates(self, indexes: Sequence[int], matched: _BookingDates) -> list[int]:
-        """Settle each line that the bank duplicated together with the bank's reversal of it, and return the other
-        lines.
+        """Mark each statement line that the bank booked twice and then reversed as reconciled, together with the
+        reversal.
+
+        Return the other lines.
         """
         by_amount: dict[int, list[int]] = defaultdict(list)
         for index in indexes:
             by_amount[self._lines[index].amount].append(index)
-        cancelled = set[int]()
+        cancelled_lines = set[int]()
         for amount, same_amount in by_amount.items():
             duplicates = [
-                line for line in same_amount if line not in cancelled and matched.has_near(amount, self._days[line])
+                line
+                for line in same_amount
+                if line not in cancelled_lines and matched.has_near(amount, self._days[line])
             ]
-            reversals = [line for line in by_amount.get(-amount, ()) if line not in cancelled]
+            reversals = [line for line in by_amount.get(-amount, ()) if line not in cancelled_lines]
             for pair in pair_by_date(duplicates, reversals, (self._days, self._days), (NEAR_DAYS, None)):
-                cancelled.update(pair)
-        for index in cancelled:
+                cancelled_lines.update(pair)
+        for index in cancelled_lines:
             self._line_states[index] = MatchState.GROUPED
-        return [line for line in indexes if line not in cancelled]
+        return [line for line in indexes if line not in cancelled_lines]
 
     def _is_matched(self, node: int) -> bool:
-        """Return whether a line (given by its index) or an entry (given by the complement of its index) is matched."""
+        """Return whether a statement line (given by its index) or a ledger entry (given by the bitwise complement of
+        its index) is matched.
+        """
         return (self._line_states[node] if node >= 0 else self._entry_states[~node]) is MatchState.MATCHED
 
     def _record_open_items(self, unmatched: Component) -> None:
-        """Record unmatched lines and entries as open items."""
+        """Record unmatched statement lines and ledger entries as discrepancies for the user to resolve."""
         if unmatched.lines and unmatched.entries:
             for index in unmatched.lines:
                 self._line_states[index] = MatchState.AMOUNT_DIFFERS
@@ -1028,7 +1112,9 @@ class _Matcher:
         grace_days: int,
         covered_until: date | None,
     ) -> None:
-        """Classify each entry without a line by whether the bank may still report it or should have done so already."""
+        """Classify each ledger entry that has no statement line by its date: the bank may still report it, or should
+        have done so already.
+        """
         covered_days = self._covered_days
         if not covered_days:
             return
@@ -1061,11 +1147,14 @@ class _Matcher:
 UNMATCHED_STATES: Final = frozenset(
     {MatchState.TIMING, MatchState.MISSING_THERE, MatchState.DUPLICATE, MatchState.AMBIGUOUS}
 )
-"""The states of entries that belong to no line."""
+"""The reconciliation states of ledger entries that are not matched to any statement line."""
 
 
 class EntryConflict(NamedTuple):
-    """A conflict in which a requested entry is already settled with another line. All fields are indexes."""
+    """The reason why a ledger entry cannot be matched as requested: it is already matched with another statement line.
+
+    All fields are indexes.
+    """
 
     entry: int
     line: int
@@ -1076,7 +1165,9 @@ class EntryConflict(NamedTuple):
 def find_entry_conflict(
     result: MatchResult, entries: EntryTable, line: int, requested: Collection[int]
 ) -> EntryConflict | None:
-    """Return the first requested entry that is settled with other lines, or None if the line may use all of them."""
+    """Return a conflict for the first requested ledger entry that is already matched with other statement lines, or
+    None if `line` may use all of them.
+    """
     for entry in requested:
         lines = result.settled_lines_by_entry.get(entry, ())
         if lines and line not in lines:

@@ -45,15 +45,18 @@ _BOOKING: Final = re.compile(
     re.ASCII,
 )
 _BOOKING_CONTINUATION: Final = re.compile(r"[0-9,]* *+[NFS][A-Z0-9]{3}", re.ASCII)
-"""Matches the continuation of a booking whose line was wrapped within or just after its amount."""
+"""Matches the second line of an MT940 `:61:` booking that was wrapped within or just after its amount."""
 _LOOSE_FIELD_START: Final = re.compile(r"[0-9\s]*+R?\s?[CD][0-9\s]*+[A-Z]{0,3}[0-9,.\s]*+[A-Z]{0,4}", re.IGNORECASE)
-"""Matches a balance, or a booking up to its references. Spaces and letter case carry no meaning in that part."""
+"""Matches an MT940 balance field, or a booking field up to its references.
+
+Spaces and letter case carry no meaning in that part.
+"""
 _DECIMAL_POINT_AMOUNT: Final = re.compile(r"[0-9]+\.[0-9]{0,2}", re.ASCII)
 """Matches an amount whose point can only be a decimal separator."""
 _THOUSANDS: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9]{3})+,[0-9]*", re.ASCII)
 _HOUR: Final = re.compile(r"[ T][0-2][0-9]")
 _MINUTES: Final = re.compile(r":[0-5][0-9]:[0-5][0-9](?![0-9A-Za-z/])")
-"""Matches the minutes and seconds of a wrapped time, which look like a tag at the start of a line."""
+"""Matches the `:MM:SS` part of a time that was wrapped onto a new line, where it looks like an MT940 field tag."""
 _FRAMING: Final = " \t\0\x01\x02\x03\x1a\ufeff"
 """Whitespace and control characters that may precede a tag."""
 PLACEHOLDER_DATE: Final = "000000"
@@ -83,11 +86,14 @@ class _Field(NamedTuple):
 
     @property
     def first_line(self) -> str:
-        """The field's first line. Further lines below an account, a number or a balance carry no information."""
+        """The first line of the MT940 field.
+
+        In account, statement number and balance fields, any further lines carry no information.
+        """
         return self.text.partition("\n")[0].strip()
 
     def match_pattern(self, pattern: re.Pattern[str]) -> tuple[re.Match[str] | None, list[str]]:
-        """Match the pattern against the first line, or against the first two if the line was wrapped.
+        """Match the pattern against the MT940 field's first line, or against its first two if the line was wrapped.
 
         Return the match and the remaining lines.
         """
@@ -118,7 +124,9 @@ def read_mt940(text: FileText, account_currency: AccountCurrency) -> Iterator[Pa
 
 
 def _scan_fields(fields: Iterable[_Field], frames: list[list[_Field]]) -> Iterator[str]:
-    """Yield the text of each `:86:` field, and append all fields that are not part of a booking to `frames`."""
+    """Yield the text of each MT940 `:86:` (remittance) field, and collect the header and balance fields in `frames`,
+    one list per statement.
+    """
     for field in fields:
         if (
             field.tag == "20"
@@ -207,7 +215,10 @@ def _find_closing_currency(frame: Iterable[_Field]) -> str:
 
 
 def _group_bookings(fields: Iterable[_Field]) -> Iterator[tuple[_Field, list[str]]]:
-    """Yield each booking with its `:86:` fields. Some banks write one such field per line of text."""
+    """Yield each MT940 `:61:` booking field with the texts of its `:86:` remittance fields.
+
+    Some banks write one such field per line of text.
+    """
     booking, remittance_texts = None, list[str]()
     for field in fields:
         if field.tag == "86":
@@ -253,7 +264,7 @@ def _parse_booking(
     if match["side"][0] == "R":  # RC is the reversal of a credit.
         is_credit = not is_credit
     customer_reference, bank_reference = (match["ours"] or "").strip(), (match["theirs"] or "").strip()
-    remittance, legacy = (
+    remittance, legacy_remittance = (
         read_remittance("\n".join(remittance_texts), width),
         read_legacy_remittance("".join(remittance_texts[:1])),
     )
@@ -261,20 +272,21 @@ def _parse_booking(
         [customer_reference, *remittance.references, bank_reference], REFERENCE_PLACEHOLDERS
     )
     legacy_references = _unique_references(
-        [customer_reference, *legacy.references, bank_reference], LEGACY_REFERENCE_PLACEHOLDERS
+        [customer_reference, *legacy_remittance.references, bank_reference], LEGACY_REFERENCE_PLACEHOLDERS
     )
     text, legacy_text = (
-        normalize_whitespace(" ".join(filter(None, [parsed.text, *extra_lines]))) for parsed in (remittance, legacy)
+        normalize_whitespace(" ".join(filter(None, [parsed.text, *extra_lines])))
+        for parsed in (remittance, legacy_remittance)
     )
     is_same = references == legacy_references and text == legacy_text
-    business = _GERMAN_TRANSACTION_CODE.match("".join(remittance_texts[:1]))
+    german_code = _GERMAN_TRANSACTION_CODE.match("".join(remittance_texts[:1]))
     return ParsedLine(
         _infer_booking_day((match["booked"] or "").strip(), value_day, period, location),
         amount if is_credit else -amount,
         references,
         text,
         legacy_fields=None if is_same else (legacy_references, legacy_text),
-        charge_marker=_CHARGE_MARKER_BY_CODE.get(business[0] if business else (match["type"] or "")[1:], ""),
+        charge_marker=_CHARGE_MARKER_BY_CODE.get(german_code[0] if german_code else (match["type"] or "")[1:], ""),
     )
 
 
@@ -287,10 +299,10 @@ def _unique_references(references: Iterable[str], placeholders: Collection[str])
 
 
 def _infer_booking_day(month_day: str, value_day: date, period: tuple[date | None, date | None], location: str) -> date:
-    """Return the booking date, which the file gives without a year.
+    """Return the full booking date of an MT940 booking, which the file gives without a year.
 
-    The result is the candidate nearest to the value date among those near the statement's period, because a correction
-    can have a value date long in the past.
+    Of the possible dates near the statement's period, the one nearest to the value date is chosen. The period matters
+    because a correction can have a value date long in the past.
     """
     if not month_day.strip("0"):
         return value_day
@@ -298,8 +310,8 @@ def _infer_booking_day(month_day: str, value_day: date, period: tuple[date | Non
     days = list(_list_candidate_days(month_day, range(first.year, last.year + 1)))
     if month_day in ("0229", "0230") and value_day.month == 2:
         days = [_parse_value_day(f"{value_day.year % 100:02}{month_day}", location)]
-    if likely := [day for day in days if first <= day <= last]:
-        return min(likely, key=lambda day: abs(day - value_day))
+    if likely_days := [day for day in days if first <= day <= last]:
+        return min(likely_days, key=lambda day: abs(day - value_day))
     month = int(month_day[:2])
     years = (month - value_day.month > _HALF_YEAR_MONTHS) - (value_day.month - month > _HALF_YEAR_MONTHS)
     return _parse_day(f"{(value_day.year - years) % 100:02}{month_day}", location)

@@ -14,7 +14,7 @@ FileStatements = Sequence[ParsedStatement]
 
 
 def sort_files(files: Sequence[FileStatements]) -> list[int]:
-    """Return the indexes of the files, oldest first. File names and argument order have no influence."""
+    """Return the indexes of the statement files, oldest first. File names and argument order have no influence."""
     by_day: dict[date, list[int]] = defaultdict(list)
     for index, file in enumerate(files):
         by_day[file[0].first_day or date.max].append(index)
@@ -26,33 +26,36 @@ def _sort_same_day_files(files: Sequence[FileStatements], indexes: Sequence[int]
     possible.
     """
     yield from (index for index in indexes if _get_balances(files[index]) is None)
-    remaining = sorted(
+    remaining_indexes = sorted(
         (index for index in indexes if _get_balances(files[index])), key=lambda index: _tie_break_key(files[index])
     )
-    while remaining:
-        balances = {index: _get_balances(files[index]) or (0, 0) for index in remaining}
+    while remaining_indexes:
+        balances = {index: _get_balances(files[index]) or (0, 0) for index in remaining_indexes}
         surplus = Counter(opening for opening, _ in balances.values())
         surplus.subtract(closing for _, closing in balances.values())
-        start = next((opening for opening, _ in balances.values() if surplus[opening] > 0), balances[remaining[0]][0])
+        start = next(
+            (opening for opening, _ in balances.values() if surplus[opening] > 0), balances[remaining_indexes[0]][0]
+        )
         trail = _chain_by_balance(start, balances)
         yield from trail
-        remaining = [index for index in remaining if index not in trail]
+        remaining_indexes = [index for index in remaining_indexes if index not in trail]
 
 
 def _chain_by_balance(start: int, balances: dict[int, tuple[int, int]]) -> list[int]:
-    """Return the files that can be chained by their balances, starting from the balance `start`.
+    """Order statement files so that each opens with the previous file's closing balance, starting from the balance
+    `start`, and return their indexes.
 
     This is an Eulerian trail, found with Hierholzer's algorithm, because the account may have the same balance several
     times a day.
     """
-    leaving: dict[int, list[int]] = defaultdict(list)
+    files_by_opening: dict[int, list[int]] = defaultdict(list)
     for index in reversed(balances):
-        leaving[balances[index][0]].append(index)
+        files_by_opening[balances[index][0]].append(index)
     trail, stack = list[int](), list[int]()
     balance = start
     while True:
-        if leaving[balance]:
-            stack.append(leaving[balance].pop())
+        if files_by_opening[balance]:
+            stack.append(files_by_opening[balance].pop())
             balance = balances[stack[-1]][1]
         elif stack:
             trail.append(stack.pop())
@@ -99,9 +102,9 @@ class StatementGap(NamedTuple):
     def __str__(self) -> str:
         """Describe the missing statements for the user."""
         first, last = self.before.number + 1, self.after.number - 1
-        which = f"statement {first} is" if first == last else f"statements {first} to {last} are"
-        between = f"between {self.before.number} of {self.before.day} and {self.after.number} of {self.after.day}"
-        return f"the bank's {which} missing, {between}: import the file, even though its lines add up to zero"
+        subject = f"statement {first} is" if first == last else f"statements {first} to {last} are"
+        period = f"between {self.before.number} of {self.before.day} and {self.after.number} of {self.after.day}"
+        return f"the bank's {subject} missing, {period}: import the file, even though its lines add up to zero"
 
 
 def collect_statement_numbers(statements: Iterable[ParsedStatement]) -> set[StatementNumber]:
@@ -121,7 +124,8 @@ def last_covered_day(imported: Iterable[StatementNumber]) -> date | None:
 def find_next_statements(
     statements: Sequence[ParsedStatement], imported: Collection[StatementNumber]
 ) -> Sequence[ParsedStatement]:
-    """Return the statements at the end of a file whose numbers come after all imported numbers.
+    """Return the statements at the end of a file whose bank-assigned numbers come after those of all imported
+    statements.
 
     Return nothing if any statement before them in the file has not been imported.
     """
@@ -140,27 +144,29 @@ def find_statement_gaps(
     statement among daily statements belongs to another series. `repeated_periods` holds the first and last day of each
     file that repeats other files.
     """
-    ordered = sorted(imported)
-    triples = zip(ordered, ordered[1:], ordered[2:], strict=False)
-    others = {statement for before, statement, after in triples if _is_of_other_series(before, statement, after)}
-    ordered = [statement for statement in ordered if statement not in others]
-    pairs = [StatementGap(*pair) for pair in pairwise(ordered)]
+    ordered_numbers = sorted(imported)
+    triples = zip(ordered_numbers, ordered_numbers[1:], ordered_numbers[2:], strict=False)
+    other_series = {statement for before, statement, after in triples if _is_of_other_series(before, statement, after)}
+    ordered_numbers = [statement for statement in ordered_numbers if statement not in other_series]
+    pairs = [StatementGap(*pair) for pair in pairwise(ordered_numbers)]
     steps = [gap.after.number - gap.before.number for gap in pairs]
-    if (1 not in steps and sum(step > 1 for step in steps) > 1) or _are_days_of_year(ordered):
+    if (1 not in steps and sum(step > 1 for step in steps) > 1) or _are_days_of_year(ordered_numbers):
         return []
     candidates = (gap for gap, step in zip(pairs, steps, strict=True) if step > 1 and not _has_date_based_numbers(gap))
-    candidates = (gap for gap in candidates if not _is_series_change(gap, ordered))
+    candidates = (gap for gap in candidates if not _is_series_change(gap, ordered_numbers))
     return [gap for gap in candidates if not any(first <= gap.before.day < last for first, last in repeated_periods)]
 
 
 def _is_series_change(gap: StatementGap, imported: Sequence[StatementNumber]) -> bool:
-    """Return whether the numbers jump by far more than the days, at a bank that issues at most one statement a day.
+    """Return whether a gap in statement numbers means that the bank switched to another numbering series, for example
+    with a new format.
 
-    Such a jump means that the bank switched to another series, for example with a new format.
+    That is assumed if the bank issues at most one statement a day, and the numbers jump by far more than the days that
+    passed.
     """
-    skipped, days = gap.after.number - gap.before.number - 1, (gap.after.day - gap.before.day).days
+    skipped_count, days = gap.after.number - gap.before.number - 1, (gap.after.day - gap.before.day).days
     before = [statement.day for statement in imported if statement <= gap.before]
-    return skipped > SKIPPED_NUMBERS_PER_DAY_MAX * days > 0 and len(set(before)) == len(before) > 1
+    return skipped_count > SKIPPED_NUMBERS_PER_DAY_MAX * days > 0 and len(set(before)) == len(before) > 1
 
 
 def _is_of_other_series(before: StatementNumber, statement: StatementNumber, after: StatementNumber) -> bool:
@@ -169,13 +175,15 @@ def _is_of_other_series(before: StatementNumber, statement: StatementNumber, aft
 
 
 def _has_date_based_numbers(gap: StatementGap) -> bool:
-    """Return whether both statement numbers are derived from their dates, so that the gap means nothing."""
+    """Return whether the statement numbers on both sides of a gap are derived from their dates, so that the gap does
+    not mean a missing statement.
+    """
     return gap.before.day != gap.after.day and all(map(_is_date_based, gap))
 
 
 def _is_date_based(statement: StatementNumber) -> bool:
-    """Return whether the number is the day of the year followed by a counter (35001) or preceded by the year (26350,
-    2026350).
+    """Return whether a statement's number is derived from its date: the day of the year followed by a counter (35001)
+    or preceded by the year (26350, 2026350).
     """
     day = statement.day.timetuple().tm_yday
     year, rest = divmod(statement.number, YEAR_PREFIX_BASE)
@@ -211,7 +219,7 @@ def collect_account_numbers(statements: Iterable[ParsedStatement]) -> set[str]:
 def check_account_number(
     statements: Iterable[ParsedStatement], known_numbers: Collection[str], *, chosen: bool
 ) -> str | None:
-    """Return the file's bank account number if it is new, and None otherwise.
+    """Return the statement file's bank account number if it is not on record yet, and None otherwise.
 
     Raise `MatchingError` if a different number is on record, unless the user chose this number explicitly.
     """
@@ -238,8 +246,8 @@ def is_same_account(number: str, other: str) -> bool:
 
 
 def _is_contained_in(number: str, other: str) -> bool:
-    joined = "".join(_split_account_number(other))
-    return all(part.lstrip("0") in joined for part in _split_account_number(number))
+    other_digits = "".join(_split_account_number(other))
+    return all(part.lstrip("0") in other_digits for part in _split_account_number(number))
 
 
 def _split_account_number(number: str) -> list[str]:

@@ -15,7 +15,10 @@ from apps.matching.amounts import DECIMAL_SEPARATORS, parse_signed_units
 from apps.matching.dates import parse_day
 
 MAPPING_NAME: Final = "paypal"
-"""The name of the built-in mapping for PayPal. The constants below are its column titles, in lower case."""
+"""The name of the built-in CSV column mapping for PayPal reports.
+
+The constants below are its column titles, in lower case.
+"""
 DATE, COUNTERPARTY, TYPE, STATUS = "date", "name", "type", "status"
 MONEY_TITLES: Final = ("currency", "gross", "fee", "net")
 ID, RELATED_ID, INVOICE, BALANCE = "transaction id", "reference txn id", "invoice number", "balance"
@@ -43,9 +46,9 @@ _MEMO: Final = re.compile(r"m[eé]mo|promemoria|nota", re.IGNORECASE)
 _CREDIT_OR_DEBIT: Final = re.compile(r"cr[eé]dit|d[eé]b[ie]t|soll|haben|addebito|accredito|abono|cargo", re.IGNORECASE)
 """Matches a value of the balance impact column that means that the row changed the balance."""
 MONTHLY_LEADING_COLUMNS_MAX: Final = 4
-"""Most columns before the currency in a monthly statement.
+"""Most columns that precede the currency column in a PayPal monthly statement.
 
-An activity report has more, because it has a type and a status.
+A PayPal activity report has more, because it has a type and a status.
 """
 TYPE_CACHE_SIZE: Final = 1000
 TIME_COLUMNS: Final = 3
@@ -70,23 +73,23 @@ _HOLD_WORDS: Final = re.compile(
     r"|tilba[gk]ehold|pidäty|penahanan|удерж|δέσμευσ|παρακράτ|עיכוב|ระงับ|冻结|凍結|保留|보류",
     re.IGNORECASE,
 )
-"""Matches the words for a hold or a release in a row's type, in many languages."""
+"""Matches the words for a hold on funds or its release, in many languages, in the type column of a PayPal report."""
 
 
 def translate_titles(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str] | None:
-    """Return the lower-case English titles of a PayPal report, or None if the file is not one.
+    """Return the column titles of a PayPal report in lower-case English, or None if the file is not a PayPal report.
 
     `rows` are its first data rows.
     """
-    translated = _translate_known_titles(titles)
-    if {DATE, ID, *MONEY_TITLES} <= set(translated):
-        inferred = _infer_titles(titles, rows) or {}
-        additional = {
+    translated_titles = _translate_known_titles(titles)
+    if {DATE, ID, *MONEY_TITLES} <= set(translated_titles):
+        inferred_titles = _infer_titles(titles, rows) or {}
+        additional_titles = {
             column: title
-            for column, title in inferred.items()
-            if title not in translated and translated[column] not in TITLE_TRANSLATIONS
+            for column, title in inferred_titles.items()
+            if title not in translated_titles and translated_titles[column] not in TITLE_TRANSLATIONS
         }
-        return [additional.get(column, title) for column, title in enumerate(translated)]
+        return [additional_titles.get(column, title) for column, title in enumerate(translated_titles)]
     inferred_only = _infer_titles(titles, rows)
     return (
         None
@@ -96,12 +99,12 @@ def translate_titles(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> li
 
 
 def _translate_known_titles(titles: Sequence[str]) -> list[str]:
-    translated = [title.lower() for title in titles]
+    translated_titles = [title.lower() for title in titles]
     for english, pattern in TITLE_TRANSLATIONS.items():
-        column = next((column for column, title in enumerate(translated) if re.fullmatch(pattern, title)), None)
-        if column is not None and english not in translated:
-            translated[column] = english
-    return translated
+        column = next((column for column, title in enumerate(translated_titles) if re.fullmatch(pattern, title)), None)
+        if column is not None and english not in translated_titles:
+            translated_titles[column] = english
+    return translated_titles
 
 
 def _infer_titles(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int, str] | None:
@@ -201,7 +204,7 @@ def _is_month_first(cell: str) -> bool:
 
 
 def _are_ids(cells: Iterator[str]) -> bool:
-    """Return whether the cells are transaction ids.
+    """Return whether the cells of a CSV column look like PayPal transaction ids.
 
     Only consecutive rows may share an id, as a payment and its cart items do.
     """
@@ -222,7 +225,7 @@ class PayPalRow(NamedTuple):
     status: str
     net_amount: int
     balance: int | None
-    """The balance after the row."""
+    """The PayPal balance after this row, in minor units, or None if the report does not give it."""
     has_impact: bool | None
     """Whether the row changed the balance, if the report has a column that says so."""
     is_pending_or_failed: bool
@@ -254,7 +257,10 @@ def find_unmoved_rows(rows: Sequence[PayPalRow]) -> set[int]:
 
 
 def find_balance_only_rows(rows: Sequence[PayPalRow], unmoved: set[int]) -> set[int]:
-    """Return the indexes of the rows in `unmoved` that changed the balance anyway, such as holds."""
+    """Return the indexes of the PayPal rows that changed the balance although they are not payments, such as holds.
+
+    Only the rows in `unmoved` are considered.
+    """
     steps = _compute_balance_changes(rows)
     first = {index for index in unmoved if steps.get(index) is None and (rows[index].has_impact or rows[index].is_hold)}
     indexes = first | {index for index in unmoved if steps.get(index)}
@@ -262,18 +268,19 @@ def find_balance_only_rows(rows: Sequence[PayPalRow], unmoved: set[int]) -> set[
 
 
 def find_rows_after_gaps(rows: Sequence[PayPalRow]) -> list[int]:
-    """Return the indexes of rows, except the oldest, whose balance does not follow from any other row's.
+    """Return the indexes of the PayPal rows whose balance does not follow from any other row's, which shows that rows
+    before them are missing.
 
-    Rows with the same timestamp may be in any order.
+    The oldest row is never returned. Rows with the same timestamp may be in any order.
     """
     balances = {row.balance for row in rows if row.balance is not None}
-    unknown = balances - {
+    unexplained_balances = balances - {
         row.balance
         for row in rows
         if row.net_amount and row.balance is not None and row.balance - row.net_amount in balances
     }
-    steps = _compute_balance_changes(rows) if len(unknown) > 1 else {}
-    return sorted(index for index, step in steps.items() if step and rows[index].balance in unknown)
+    steps = _compute_balance_changes(rows) if len(unexplained_balances) > 1 else {}
+    return sorted(index for index, step in steps.items() if step and rows[index].balance in unexplained_balances)
 
 
 def _compute_balance_changes(rows: Sequence[PayPalRow]) -> dict[int, int | None]:
@@ -292,30 +299,32 @@ def _find_holds(rows: Sequence[PayPalRow], unmoved: set[int]) -> set[int]:
     In any language, a hold refers to an authorization and has the same pending status. The payment refers to the
     authorization too, but has the status of completed rows.
     """
-    moving = {index: row for index, row in enumerate(rows) if index not in unmoved}
-    ids = {row.id for row in moving.values()}
+    moving_rows = {index: row for index, row in enumerate(rows) if index not in unmoved}
+    ids = {row.id for row in moving_rows.values()}
     authorizations = {(rows[index].id, rows[index].status) for index in unmoved if rows[index].id not in ids}
-    dependent = {
-        index for index, row in moving.items() if row.related_id and (row.related_id, row.status) in authorizations
+    dependent_indexes = {
+        index for index, row in moving_rows.items() if row.related_id and (row.related_id, row.status) in authorizations
     }
     completed_statuses = {
-        row.status for index, row in moving.items() if index not in dependent and not row.is_pending_or_failed
+        row.status
+        for index, row in moving_rows.items()
+        if index not in dependent_indexes and not row.is_pending_or_failed
     }
-    indexes = {index for index, row in moving.items() if row.is_hold}
+    indexes = {index for index, row in moving_rows.items() if row.is_hold}
     indexes |= {
         index
-        for index in dependent
+        for index in dependent_indexes
         if rows[index].is_pending_or_failed or (completed_statuses and rows[index].status not in completed_statuses)
     }
-    offsetting: dict[tuple[str, int], list[int]] = defaultdict(list)
-    for index in sorted(moving, key=lambda index: rows[index].is_hold):
-        offsetting[rows[index].related_id, -rows[index].net_amount].append(index)
-    usual_statuses = {row.status for row in moving.values() if not (row.related_id or row.is_pending_or_failed)}
+    offsetting_indexes: dict[tuple[str, int], list[int]] = defaultdict(list)
+    for index in sorted(moving_rows, key=lambda index: rows[index].is_hold):
+        offsetting_indexes[rows[index].related_id, -rows[index].net_amount].append(index)
+    usual_statuses = {row.status for row in moving_rows.values() if not (row.related_id or row.is_pending_or_failed)}
     for index, row in enumerate(rows):
         if row.net_amount >= 0 or row.has_impact is False or (index in unmoved and not row.is_pending_or_failed):
             continue
-        offsets = offsetting.get((row.id, row.net_amount)) or (
-            index in indexes and row.related_id and offsetting.get((row.related_id, row.net_amount))
+        offsets = offsetting_indexes.get((row.id, row.net_amount)) or (
+            index in indexes and row.related_id and offsetting_indexes.get((row.related_id, row.net_amount))
         )
         if offsets and (index in indexes or index in unmoved or _is_released(row, rows[offsets[-1]], usual_statuses)):
             indexes |= {index, offsets.pop()}
@@ -323,7 +332,8 @@ def _find_holds(rows: Sequence[PayPalRow], unmoved: set[int]) -> set[int]:
 
 
 def _is_released(debit: PayPalRow, credit: PayPalRow, usual: Collection[str]) -> bool:
-    """Return whether a debit and the credit that offsets it can only be a hold and its release.
+    """Return whether a PayPal debit and the credit that offsets it can only be a temporary hold on funds and its
+    release.
 
     A purchase with its funding or refund looks different: it has the usual status and another counterparty, or it
     overdraws the balance, or the offsetting row is pending.
@@ -338,7 +348,10 @@ def _is_released(debit: PayPalRow, credit: PayPalRow, usual: Collection[str]) ->
 
 
 def has_impact(cell: str) -> bool | None:
-    """Parse a cell of the balance impact column. Return None if the cell is empty or its word is unknown."""
+    """Return whether a PayPal row changed the balance, according to its "Balance Impact" cell.
+
+    Return None if the cell is empty or its word is unknown.
+    """
     return False if _MEMO.match(cell) else True if _CREDIT_OR_DEBIT.match(cell) else None
 
 

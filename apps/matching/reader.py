@@ -28,12 +28,16 @@ START_CHARACTERS: Final = 5000
 
 
 class ReadOptions(NamedTuple):
-    """Options from the user for facts that a file does not state itself."""
+    """The user's options for reading a statement file, such as its encoding and number format, which the file may not
+    state itself.
+    """
 
     encoding: str | None = None
     spelling: FormatHints = FormatHints()
     mapping: ColumnMapping | None = None
-    """The CSV column mapping, or None to try the built-in mappings."""
+    """The description of which CSV column holds which field, or None to try the built-in layouts of known payment
+    providers.
+    """
     account_number: str | None = None
     """The account number to select if the file covers several accounts."""
 
@@ -48,22 +52,22 @@ def read_file(path: Path, account_currency: AccountCurrency, options: ReadOption
         return _check_balances(
             _sort_oldest_first(_select_account(statements, options.account_number)), account_currency
         )
-    except (MatchingError, InputFileError) as refused:
-        reason = str(refused)
+    except (MatchingError, InputFileError) as error:
+        reason = str(error)
         if len(reason) > 2 * ERROR_END_CHARACTERS_MAX:
             reason = f"{reason[:ERROR_END_CHARACTERS_MAX]} ... {reason[-ERROR_END_CHARACTERS_MAX:]}"
-        raise MatchingError(f"{path}: {reason}") from refused
+        raise MatchingError(f"{path}: {reason}") from error
 
 
 def _read_statements(path: Path, account_currency: AccountCurrency, options: ReadOptions) -> list[ParsedStatement]:
     data = read_input_file(path)
     try:
         return _parse(path, data, account_currency, options)
-    except (MatchingError, InputFileError) as refused:
+    except (MatchingError, InputFileError) as error:
         if reason := explain_wrong_format(
-            data.first_chunk, "camt.053, MT940, BAI2 or CSV", str(refused), {CAMT, MT940, BAI2}
+            data.first_chunk, "camt.053, MT940, BAI2 or CSV", str(error), {CAMT, MT940, BAI2}
         ):
-            raise MatchingError(reason) from refused
+            raise MatchingError(reason) from error
         raise
 
 
@@ -104,16 +108,16 @@ def _select_account(statements: Sequence[ParsedStatement], number: str | None) -
     numbers = sorted({statement.account_number for statement in statements})
     if number is not None and number not in numbers:
         raise MatchingError(f"it is about the account {', '.join(numbers) or 'of no number'}, not {number}")
-    chosen = [statement for statement in statements if number in (None, statement.account_number)]
-    in_currency = [statement for statement in chosen if statement.currency_mismatch is None]
-    if not in_currency and chosen[0].currency_mismatch is not None:
-        raise chosen[0].currency_mismatch
+    chosen_statements = [statement for statement in statements if number in (None, statement.account_number)]
+    in_currency = [statement for statement in chosen_statements if statement.currency_mismatch is None]
+    if not in_currency and chosen_statements[0].currency_mismatch is not None:
+        raise chosen_statements[0].currency_mismatch
     numbers = sorted({statement.account_number for statement in in_currency})
     if len(numbers) > 1:
         raise MatchingError(f"it is about the accounts {', '.join(numbers)}: choose one with --number")
-    if others := sorted({statement.account_number for statement in statements} - set(numbers)):
-        left_out = filter(None, (in_currency[0].skipped_note, f"the statements of {', '.join(others)}"))
-        in_currency[0] = in_currency[0]._replace(skipped_note=", ".join(left_out))
+    if other_numbers := sorted({statement.account_number for statement in statements} - set(numbers)):
+        skipped_parts = filter(None, (in_currency[0].skipped_note, f"the statements of {', '.join(other_numbers)}"))
+        in_currency[0] = in_currency[0]._replace(skipped_note=", ".join(skipped_parts))
     return in_currency
 
 
@@ -129,8 +133,10 @@ def _is_continuous(before: ParsedStatement, after: ParsedStatement) -> bool:
 
 
 def _check_balances(statements: list[ParsedStatement], account_currency: AccountCurrency) -> list[ParsedStatement]:
-    """Check that each statement adds up and that no statement is missing between two others, and return the
-    statements.
+    """Check that each statement's lines lead from its opening to its closing balance, and that no statement is missing
+    between two others.
+
+    Return the statements unchanged.
     """
     for statement in statements:
         if statement.opening is None or statement.closing is None:

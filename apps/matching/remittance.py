@@ -8,16 +8,22 @@ from typing import Final, NamedTuple
 from apps.matching.lines import normalize_whitespace
 
 _SUBFIELDS_START: Final = re.compile(r"\s*[0-9]{0,3}([?>~<^])[0-9]{2}", re.ASCII)
-"""Matches the start of structured subfields, such as the German `166?00`. Other countries use other separators."""
+"""Matches the start of the numbered subfields in an MT940 `:86:` field, such as the German `166?00`.
+
+Other countries use other separators.
+"""
 _SPLIT_SUBFIELD_NUMBER: Final = re.compile(r"\?[0-9]|.\?", re.ASCII)
-"""Matches the end of a line that breaks in the middle of a subfield number."""
+"""Matches the end of a line that breaks in the middle of an MT940 subfield marker such as `?20`."""
 FIELD_CHARACTERS: Final = 27
-"""Length of a full subfield.
+"""The standard length of a full subfield in an MT940 remittance field, in characters.
 
 A full subfield or line continues in the next, even mid-word, while a shorter one ends a word.
 """
 LINE_CHARACTERS: Final = (27, 35)
-"""The short widths at which banks wrap lines. Any width from `LONG_LINE_CHARACTERS_MIN` up also counts as wrapping."""
+"""The short line widths at which banks wrap MT940 remittance text.
+
+Any width from `LONG_LINE_CHARACTERS_MIN` up also counts as wrapping.
+"""
 LONG_LINE_CHARACTERS_MIN: Final = 60
 TAG_CHARACTERS: Final = 4
 """Length of the `:86:` tag, which some banks count towards the width of the first line."""
@@ -35,9 +41,9 @@ MREF NAME OAMT ORDP OREF PREF PURP REMI RREF RTRN STRD SVCL SVWZ TRCD TRTP ULTB 
 """
 _KNOWN_TAGS: Final = frozenset(_KNOWN_TAGS_TEXT.split())
 REFERENCE_TAGS: Final = ("EREF", "KREF")
-"""The tags that can carry our reference, most likely first."""
+"""The SEPA remittance tags that can carry our own payment reference, most likely first."""
 ALL_REFERENCE_TAGS: Final = frozenset({*REFERENCE_TAGS, "PREF", "BREF", "RREF", "MREF", "MARF"})
-"""The tags whose value is a reference.
+"""All remittance tags whose value is a payment reference.
 
 An unknown four-letter tag ends such a value, but in other text it may be a word.
 """
@@ -89,23 +95,26 @@ def _unwrap_lines(lines: Sequence[str], width: int) -> str:
 
 
 def _join_subfields(fields: Sequence[str]) -> str:
-    """Join the subfields into one text, starting a new line at each SEPA tag."""
-    joined = ""
+    """Join the numbered subfields of an MT940 `:86:` field into one text, starting a new line at each SEPA tag."""
+    joined_text = ""
     full_length = max([FIELD_CHARACTERS, *map(len, fields)])
     is_full = True
     for field in fields:
         text = field.rstrip()
         if _PLUS_TAG.match(text):
-            joined += "\n"
+            joined_text += "\n"
         elif not is_full:
-            joined += " "
-        joined += text
+            joined_text += " "
+        joined_text += text
         is_full = len(text) in (full_length, FIELD_CHARACTERS)
-    return joined
+    return joined_text
 
 
 def _split_by_tag(plain: str) -> dict[str, str]:
-    """Split the text into values by upper-case tag. Untagged text comes first, under the key `text`."""
+    """Split remittance text into values keyed by upper-case tag, such as `EREF`.
+
+    Untagged text comes first, under the key `text`.
+    """
     values_by_tag: dict[str, list[str]] = defaultdict(list)
     start, key = 0, "text"
 
@@ -158,5 +167,5 @@ def read_legacy_remittance(field_text: str) -> Remittance:
             parts[key].append(value)
         if match:
             start, key = match.end(), match[1] or match[2]
-    joined = {name: " ".join(values) for name, values in parts.items() if any(values)}
-    return Remittance([joined.pop(tag, "") for tag in REFERENCE_TAGS], " ".join(joined.values()))
+    text_by_tag = {name: " ".join(values) for name, values in parts.items() if any(values)}
+    return Remittance([text_by_tag.pop(tag, "") for tag in REFERENCE_TAGS], " ".join(text_by_tag.values()))

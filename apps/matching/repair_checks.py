@@ -1,7 +1,8 @@
-"""Safety checks for `match repair`, which look for signs that an item's money is already booked in another form.
+"""Safety checks for `match repair`, which posts a transfer to correct a discrepancy between a statement and the ledger.
+They look for signs that the money is already booked in another form.
 
-The two sides can record one payment differently in more ways than can be listed: in parts, in a batch, or net of
-charges. The main check therefore assumes the worst case, that every open amount that could be the same money is the
+The bank and the ledger can record one payment differently in more ways than can be listed: in parts, in a batch, or net
+of charges. The main check therefore assumes the worst case, that every open amount that could be the same money is the
 same money. It passes only if the repair would still reduce the real difference, and `--checked` overrides it. Checks
 that find a specific lookalike need `--anyway`.
 """
@@ -40,39 +41,50 @@ from apps.matching.suggestions import (
 from postingengine.ids import IdBytes
 
 REPAIRED_PARTS_MAX: Final = 8
-"""Most repaired lines, nearest date first, that are tried as parts of one entry. More would add up by chance."""
-SUM_RATIO_MAX, FEE_ESTIMATE_RATIO_MAX = 100, 2
-"""How many times larger than an amount a sum that contains it can be.
+"""Most already repaired statement lines, nearest date first, that are tested as instalments of one ledger entry.
 
-The second bound is for a bank's fee or interest, which may be booked as an estimate.
+With more, some would add up by chance.
+"""
+SUM_RATIO_MAX, FEE_ESTIMATE_RATIO_MAX = 100, 2
+"""The largest ratio between a combined payment and an unmatched amount that is assumed to be part of it.
+
+The second limit is for a bank's fee or interest, which may be booked as an estimate.
 """
 SIMILAR_AMOUNT_RATIO_MAX: Final = 10
-"""Open amounts up to this many times an item's amount may have been booked in one sum with it."""
+"""Unmatched amounts up to this many times a discrepancy's amount are assumed to be possible parts of the same combined
+payment.
+"""
 CHARGE_PERCENT_MAX: Final = 15
-"""Largest shortfall, in percent, that counts as a charge. A line that falls short by more may be a first instalment."""
+"""Largest shortfall of a statement line against its ledger entry, in percent, that counts as a bank charge.
+
+A line that falls short by more may be a first instalment.
+"""
 WEEKDAYS: Final = 5
 _DIGIT: Final = re.compile(r"[0-9]")
 _SERIAL_REFERENCE_SHAPE: Final = re.compile(r"[^\W\d_]{2}.*000")
-"""The shape of an invoice or order number after its digits are replaced by zeros.
+"""Matches an invoice or order number whose digits have been replaced by zeros, such as `inv-0000`.
 
-A bank's own references rarely have it.
+A bank's own references rarely match.
 """
 
 
 class RepairObjection(NamedTuple):
-    """A reason not to repair an item."""
+    """A reason not to post a correcting transfer for a discrepancy between a statement and the ledger."""
 
     message: str
     """The message for the user, including what to do instead."""
     is_likely: bool
-    """True if something specific looks like the same money, False if that merely cannot be ruled out."""
+    """True if specific evidence suggests that the correction would be wrong.
+
+    False if that merely cannot be ruled out.
+    """
 
 
 class OpenAmount(NamedTuple):
-    """An amount on one side that has no known counterpart on the other side."""
+    """An amount in the ledger or on the bank statement that has no known counterpart in the other."""
 
     side: str
-    """`entry` or `reservation` for our side, or `line` for the bank's side."""
+    """Where the amount appears: `entry` or `reservation` for our ledger, or `line` for the bank statement."""
     id: bytes
     amount: int
     """Amount in minor units, positive if money came in."""
@@ -88,7 +100,7 @@ def check_repair(
     item: OpenItem,
     reserved: Iterable[OpenAmount] = (),
 ) -> Iterator[RepairObjection]:
-    """Yield the objections to posting the item's difference."""
+    """Yield the reasons not to post a correcting transfer for a discrepancy between a statement and the ledger."""
     free_entries = [
         index
         for index, state in enumerate(result.entries)
@@ -110,7 +122,7 @@ def check_repair(
             if 100 * abs(item.difference) > percent * abs(line.amount):
                 open_amounts.append(_line_to_open_amount(line))
     # An amount with an exact counterpart on the other side is accounted for, so it cannot explain this item.
-    unpaired = (
+    unpaired_items = (
         linked_item
         for linked_item in result.linked_items
         if linked_item.lines and linked_item != item and not result.suggested.has_first_choice(linked_item.lines[0])
@@ -120,19 +132,20 @@ def check_repair(
         for entry in (*free_entries, *in_transit)
         if entry not in item.entries and not result.suggested.is_first_choice(entry)
     )
-    others = [
-        *(_item_to_open_amount(lines, entries, candidate) for candidate in unpaired),
+    other_amounts = [
+        *(_item_to_open_amount(lines, entries, candidate) for candidate in unpaired_items),
         *(_entry_to_open_amount(entries, candidate) for candidate in our_entries),
         *reserved,
     ]
     for open_amount in open_amounts:
-        yield from _check_counterparts(open_amount, _find_possible_counterparts(open_amount, others))
+        yield from _check_counterparts(open_amount, _find_possible_counterparts(open_amount, other_amounts))
 
 
 def check_statement_coverage(
     entries: EntryTable, item: OpenItem, gaps: Iterable[tuple[date, date]], until: date, grace_days: int
 ) -> Iterator[RepairObjection]:
-    """Yield objections if lines that have not been imported yet could contain the item's entry.
+    """Yield objections to correcting a discrepancy if statements that are not imported yet could still report its
+    ledger entry.
 
     `gaps` holds the first and last day of each period that the files omit. `until` is the last day that the files
     cover.
@@ -161,9 +174,10 @@ def check_statement_coverage(
 def check_withdrawn_line(
     entries: EntryTable, item: OpenItem, withdrawn: Iterable[StoredLine], covered_days: Collection[date]
 ) -> Iterator[RepairObjection]:
-    """Yield an objection if the item is the repair of a withdrawn line and may still be correct.
+    """Yield an objection if the discrepancy is an earlier correction whose statement line was withdrawn, and no
+    imported file covers that line's day.
 
-    `covered_days` are the days that the imported files cover now.
+    The earlier correction may then still be right. `covered_days` are the days that the imported files cover now.
     """
     if item.lines or item.entries[0] not in entries.repairs:
         return
@@ -176,8 +190,8 @@ def check_withdrawn_line(
 def is_duplicate_of_repair(
     result: MatchResult, lines: Sequence[StoredLine], entries: EntryTable, item: OpenItem
 ) -> bool:
-    """Return whether the item is a duplicate entry that was posted after its line, of the same day, had been
-    repaired.
+    """Return whether the discrepancy is a ledger entry that duplicates an earlier correction, which `match repair`
+    posted for a statement line of the same day and amount.
     """
     if item.lines or item.state is not MatchState.DUPLICATE:
         return False
@@ -189,7 +203,9 @@ def is_duplicate_of_repair(
 
 
 def _item_to_open_amount(lines: Sequence[StoredLine], entries: EntryTable, item: OpenItem) -> OpenAmount:
-    """Return the item's open amount, attributed to the side that has more."""
+    """Return a discrepancy's unexplained amount, attributed to the bank statement or to the ledger, whichever shows
+    more money.
+    """
     if item.lines and item.difference * lines[item.lines[0]].amount > 0:
         return _line_to_open_amount(lines[item.lines[0]])._replace(amount=item.difference)
     return _entry_to_open_amount(entries, item.entries[0])._replace(amount=-item.difference)
@@ -206,22 +222,25 @@ def _entry_to_open_amount(entries: EntryTable, index: int) -> OpenAmount:
 def _find_entries_in_transit(
     result: MatchResult, lines: Sequence[StoredLine], entries: EntryTable, line: StoredLine
 ) -> list[int]:
-    """Return the recent entries from before the first statement, unless the opening balance equals the total of all
-    such entries.
+    """Return the ledger entries dated before the first statement that may still have been in transit shortly before the
+    line's date.
+
+    The result is empty if all entries from before the first statement add up to its opening balance.
     """
-    earlier = [index for index, state in enumerate(result.entries) if state is MatchState.EARLIER]
-    if sum(entries.amounts[member] for member in earlier) == sum(
+    earlier_entries = [index for index, state in enumerate(result.entries) if state is MatchState.EARLIER]
+    if sum(entries.amounts[member] for member in earlier_entries) == sum(
         member.amount for member in lines if member.kind == LineKind.OPENING
     ):
         return []
-    return [entry for entry in earlier if entries.days[entry] >= line.day.toordinal() - EARLY_DAYS]
+    return [entry for entry in earlier_entries if entries.days[entry] >= line.day.toordinal() - EARLY_DAYS]
 
 
 def _find_possible_counterparts(subject: OpenAmount, others: Iterable[OpenAmount]) -> list[OpenAmount]:
-    """Return the open amounts on the other side that could contain some or all of the same money.
+    """Return the unmatched amounts that could contain some or all of the same money as `subject`: ledger amounts for a
+    statement line, and the reverse.
 
-    These are all amounts in the same direction, except those with another number of the same reference series, and
-    those that dwarf the amount even after similar amounts are added to it.
+    All amounts in the same direction qualify, with two exceptions. One is an amount with another number of the same
+    reference series. The other is an amount that dwarfs `subject` even after similar amounts are added to it.
     """
     same_direction = [other for other in others if other.amount * subject.amount > 0]
     same_side = (
@@ -252,8 +271,8 @@ def _is_other_serial_number(reference: ReferenceKey, other: ReferenceKey) -> boo
 
 
 def _check_counterparts(subject: OpenAmount, others: Sequence[OpenAmount]) -> Iterator[RepairObjection]:
-    """Yield an objection if half of the amount or more may be on the other side, because a repair could then widen the
-    difference.
+    """Yield an objection if the possible counterparts in `others` add up to at least half of the unmatched amount,
+    because a correction could then widen the real difference.
     """
     if 2 * sum(abs(other.amount) for other in others) < abs(subject.amount):
         return
@@ -268,11 +287,19 @@ def _check_counterparts(subject: OpenAmount, others: Sequence[OpenAmount]) -> It
 
 
 def find_opposite_sign_items(result: MatchResult, entries: EntryTable) -> list[OpenItem]:
-    """Return the linked items whose two sides have opposite signs, unless some match confirms the money-in side."""
+    """Return the discrepancies whose statement lines and ledger entries have equal amounts with opposite signs, which
+    suggests a wrong `--money-in` setting.
+
+    The result is empty if any existing match confirms that setting.
+    """
     if any(index not in entries.repairs for index in result.settled_lines_by_entry):
         return []
-    differing = (item for item in result.linked_items if item.state is MatchState.AMOUNT_DIFFERS)
-    return [item for item in differing if item.difference == -2 * sum(entries.amounts[index] for index in item.entries)]
+    differing_items = (item for item in result.linked_items if item.state is MatchState.AMOUNT_DIFFERS)
+    return [
+        item
+        for item in differing_items
+        if item.difference == -2 * sum(entries.amounts[index] for index in item.entries)
+    ]
 
 
 def _check_money_in_side(
@@ -299,7 +326,8 @@ def _check_money_in_side(
 
 
 def _check_csv_overlap(result: MatchResult, lines: Sequence[StoredLine], line: StoredLine) -> Iterator[RepairObjection]:
-    """Yield an objection if a bank's CSV export and its statement may both contain the line.
+    """Yield an objection if the same booking may have been imported twice, from a bank's CSV export and from its
+    statement.
 
     CSV rows without a payout or a fee do not itemize a bank line. They are bank lines themselves.
     """
@@ -311,16 +339,20 @@ def _check_csv_overlap(result: MatchResult, lines: Sequence[StoredLine], line: S
     ):
         return
     bank_lines = [other for other in lines if is_bank_line(other)]
-    nearby = [other for other in bank_lines if other.kind == LineKind.BANK and other != line and _is_near(other, line)]
+    nearby_lines = [
+        other for other in bank_lines if other.kind == LineKind.BANK and other != line and _is_near(other, line)
+    ]
     if is_bank_line(line):
-        booked = [
+        booked_lines = [
             lines[other] for other in rows if result.lines[other] in SETTLED_STATES and _is_near(lines[other], line)
         ]
-        unmatched_amounts = Counter(other.amount for other in booked) - Counter(other.amount for other in nearby)
-        others = [other for other in booked if unmatched_amounts[other.amount]]
+        unmatched_amounts = Counter(other.amount for other in booked_lines) - Counter(
+            other.amount for other in nearby_lines
+        )
+        others = [other for other in booked_lines if unmatched_amounts[other.amount]]
         is_covered = any(other.day == line.day and other.amount * line.amount > 0 for other in others)
     else:
-        others = nearby
+        others = nearby_lines
         is_covered = bool(bank_lines) and min(other.day for other in bank_lines) <= line.day <= max(
             other.day for other in bank_lines
         )
@@ -336,17 +368,21 @@ def _is_near(line: StoredLine, other: StoredLine, days: int = NEAR_DAYS) -> bool
 def _check_last_instalment(
     result: MatchResult, lines: Sequence[StoredLine], entries: EntryTable, line: StoredLine, free_entries: Iterable[int]
 ) -> Iterator[RepairObjection]:
-    """Yield an objection if the line and some lines that were already repaired add up to an open entry."""
-    repaired = {index for entry in entries.repairs for index in result.settled_lines_by_entry.get(entry, ())}
-    parts = [
+    """Yield an objection if this statement line and some lines that were already repaired add up to an unmatched ledger
+    entry, so that they may be its instalments.
+    """
+    repaired_lines = {index for entry in entries.repairs for index in result.settled_lines_by_entry.get(entry, ())}
+    instalment_lines = [
         part_line
-        for part_line in repaired
+        for part_line in repaired_lines
         if lines[part_line].amount * line.amount > 0 and _is_near(lines[part_line], line, RUN_DAYS_MAX)
     ]
-    parts.sort(key=lambda index: (abs((lines[index].day - line.day).days), index))
-    sums = ExhaustiveSumSearch(SumTerm(0, lines[index].amount, (index,)) for index in parts[:REPAIRED_PARTS_MAX])
+    instalment_lines.sort(key=lambda index: (abs((lines[index].day - line.day).days), index))
+    sums = ExhaustiveSumSearch(
+        SumTerm(0, lines[index].amount, (index,)) for index in instalment_lines[:REPAIRED_PARTS_MAX]
+    )
     larger_entries = (entry for entry in free_entries if (entries.amounts[entry] - line.amount) * line.amount > 0)
-    for larger_entry in larger_entries if parts and line.kind not in (LineKind.FEE, LineKind.PAYOUT) else ():
+    for larger_entry in larger_entries if instalment_lines and line.kind not in (LineKind.FEE, LineKind.PAYOUT) else ():
         is_near = abs(entries.days[larger_entry] - line.day.toordinal()) <= RUN_DAYS_MAX
         if is_near and (combination := sums.find(entries.amounts[larger_entry] - line.amount)):
             line_ids = " and ".join(str(IdBytes(lines[part.indexes[0]].id)) for part in combination)
@@ -362,7 +398,8 @@ def _check_last_instalment(
 def _check_accidental_link(
     entries: EntryTable, line: StoredLine, free_entries: Iterable[int]
 ) -> Iterator[RepairObjection]:
-    """Yield an objection if an open entry has exactly the line's amount, although the line is linked to another entry.
+    """Yield an objection if an unmatched ledger entry has exactly the statement line's amount, although a reference
+    links the line to another entry.
 
     The link may be accidental, because a postcode can look like an invoice number.
     """

@@ -51,13 +51,18 @@ COLUMN_KEYS_HELP: Final = (
     f"{', '.join(sorted(SINGLE_COLUMN_FIELDS | MULTI_COLUMN_FIELDS))}; a signed amount is `net`, or has a "
     "`side`; `currency` may be a code"
 )
-"""The keys allowed in a mapping's `[columns]` table, as text for help and errors."""
+"""The keys allowed in the `[columns]` table of a CSV column mapping file, as text for help and errors."""
 OTHER_MAPPING_KEYS: Final = ("kinds", "skip", "batch_has_payout", "several_currencies")
 KINDS: Final = {"payment": LineKind.PAYMENT, "refund": LineKind.REFUND, "fee": LineKind.FEE, "payout": LineKind.PAYOUT}
 MAPPING_BYTES_MAX, MAPPING_LINE_BYTES_MAX = 1 << 16, 1 << 11
-"""Size limits for a mapping file, because TOML parsing is quadratic in the nesting depth of keys."""
+"""Size limits for a CSV column mapping file and for each of its lines, because TOML parsing is quadratic in the nesting
+depth of keys.
+"""
 REQUIRED_FIELDS: Final = frozenset({"date"})
-"""The column keys that every mapping needs. Without `currency`, a file is assumed to be in the account's currency."""
+"""The keys that every CSV column mapping must define.
+
+Without `currency`, a file is assumed to be in the account's currency.
+"""
 
 
 class ColumnMapping(NamedTuple):
@@ -65,36 +70,42 @@ class ColumnMapping(NamedTuple):
 
     name: str
     column: dict[str, str]
-    """The title of each single-column field.
+    """Maps each field that is read from a single CSV column, such as `date`, to that column's title.
 
     The amount is a signed `net`, or separate `credit` and `debit`. With `gross` or `fees`, each row's fee is known.
     """
     columns: dict[str, tuple[str, ...]]
     kinds: dict[str, LineKind]
-    """The line kind for each lower-case value of the `type` column."""
+    """Maps each lower-case value of the CSV `type` column to a kind of statement line: payment, refund, fee or
+    payout.
+    """
     skipped: dict[str, frozenset[str]]
     """For each column title, the cell values that mark a row as having moved no money."""
     has_payout: bool
-    """Whether the file has a row for each payout, so that a batch adds up to zero.
+    """Whether the provider's report has a row for each payout, so that the rows of a settlement batch add up to zero.
 
-    Otherwise a batch adds up to its payout.
+    Otherwise they add up to the payout.
     """
     has_currencies: bool
     """Whether a file may cover several currencies. Rows in other currencies are then skipped instead of refused."""
     alternative_titles: dict[str, tuple[str, ...]]
-    """The alternative titles of each single-column field."""
+    """Other titles under which a field's CSV column may appear, keyed by field name."""
     currency: str = ""
-    """The currency of all amounts, if the mapping fixes it."""
+    """The currency of all amounts in the CSV file, if the column mapping names a fixed one. Otherwise empty."""
     has_no_account_column: bool = False
-    """Whether the mapping declares that no column holds our account number."""
+    """Whether the column mapping declares that no CSV column holds our bank account number."""
 
     def resolve_titles(self, titles: Collection[str]) -> "ColumnMapping":
-        """Return the mapping with the title variants that this file uses. `titles` must be in lower case."""
-        chosen = {
+        """Return a copy of the column mapping that uses, of each field's alternative titles, the one in this file's
+        header.
+
+        `titles` must be in lower case.
+        """
+        chosen_titles = {
             name: next((title for title in (self.column[name], *others) if title.lower() in titles), self.column[name])
             for name, others in self.alternative_titles.items()
         }
-        column = self.column | chosen
+        column = self.column | chosen_titles
         if self.name == STRIPE and "batch" in column and column["batch"].lower() not in titles:
             del column["batch"]  # Most Stripe reports do not say which payout a row belongs to.
         if column.get("payout_date", "").lower() not in titles:
@@ -102,15 +113,15 @@ class ColumnMapping(NamedTuple):
         return self._replace(column=column)
 
     def find_missing_titles(self, titles: Collection[str]) -> list[str]:
-        """Return the required columns that are missing from the lower-case `titles`.
+        """Return the required column titles that are missing from a CSV header, which is given as lower-case `titles`.
 
-        One reference column and one skip column are enough.
+        Of the columns that hold references, one is enough. The same applies to the columns that mark rows to skip.
         """
-        missing = {title for title in self.required_titles if title.lower() not in titles}
+        missing_titles = {title for title in self.required_titles if title.lower() not in titles}
         for alternatives in (self.columns.get("references", ()), tuple(self.skipped)):
             if not any(title.lower() in titles for title in alternatives):
-                missing |= set(alternatives[:1])
-        return sorted(missing)
+                missing_titles |= set(alternatives[:1])
+        return sorted(missing_titles)
 
     @property
     def is_plain(self) -> bool:
@@ -132,12 +143,12 @@ class ColumnMapping(NamedTuple):
 
 
 def load_built_in_mapping(name: str) -> ColumnMapping:
-    """Load one of the `BUILT_IN_MAPPINGS` by name."""
+    """Load the built-in CSV column mapping of a payment provider, given one of the names in `BUILT_IN_MAPPINGS`."""
     return read_mapping(MAPPINGS_FOLDER / f"{name}.toml")
 
 
 def read_mapping(path: Path) -> ColumnMapping:
-    """Load a mapping from a TOML file. Raise `MatchingError` with the reason if it is invalid."""
+    """Load a CSV column mapping from a TOML file. Raise `MatchingError` with the reason if it is invalid."""
     try:
         data = read_input_file(path, MAPPING_BYTES_MAX)
         require_short_lines(data, bytes_max=MAPPING_LINE_BYTES_MAX)
@@ -147,16 +158,20 @@ def read_mapping(path: Path) -> ColumnMapping:
     except RecursionError as error:
         raise MatchingError(f"the mapping {path} cannot be read: its lists are nested too deep") from error
     columns = _get_table(document, "columns", path)
-    if unknown := set(columns) - SINGLE_COLUMN_FIELDS - MULTI_COLUMN_FIELDS or set(document) - {
+    if unknown_keys := set(columns) - SINGLE_COLUMN_FIELDS - MULTI_COLUMN_FIELDS or set(document) - {
         "columns",
         *OTHER_MAPPING_KEYS,
     }:
-        allowed = f"[columns] may have {COLUMN_KEYS_HELP}; the other top-level keys are {', '.join(OTHER_MAPPING_KEYS)}"
+        allowed_keys_text = (
+            f"[columns] may have {COLUMN_KEYS_HELP}; the other top-level keys are {', '.join(OTHER_MAPPING_KEYS)}"
+        )
         example = MAPPINGS_FOLDER / "adyen.toml"
-        raise MatchingError(f"the mapping {path} has the unknown key {min(unknown)!r}: {allowed}; see {example}")
-    missing = REQUIRED_FIELDS - set(columns) or (set() if {"net", "credit", "gross"} & set(columns) else {"net"})
-    if missing:
-        raise MatchingError(f"the mapping {path} does not name the column of {min(missing)!r}")
+        raise MatchingError(
+            f"the mapping {path} has the unknown key {min(unknown_keys)!r}: {allowed_keys_text}; see {example}"
+        )
+    missing_keys = REQUIRED_FIELDS - set(columns) or (set() if {"net", "credit", "gross"} & set(columns) else {"net"})
+    if missing_keys:
+        raise MatchingError(f"the mapping {path} does not name the column of {min(missing_keys)!r}")
     kinds = _get_table(document, "kinds", path)
     if not set(kinds) <= set(KINDS):
         raise MatchingError(
@@ -206,7 +221,7 @@ CURRENCY_IN_TITLE: Final = re.compile(
 )
 SIGN_BY_SIDE: Final = dict.fromkeys(("c", "cr", "crdt", "credit", "crédit", "h", "haben", "bij", "in", "+"), 1)
 SIGN_BY_SIDE.update(dict.fromkeys(("d", "dr", "db", "dbit", "debit", "débit", "s", "soll", "af", "out", "-"), -1))
-"""The sign of the amount for each lower-case value of the `side` column."""
+"""The sign of a row's amount, keyed by the lower-case text in the CSV's debit/credit indicator column."""
 _BALANCE_LABELS_TEXT: Final = """
 anfangssaldo, endsaldo, kontostand, alter kontostand, neuer kontostand, alter saldo, neuer saldo, opening balance,
 closing balance, beginning balance, ending balance, balance brought forward, balance carried forward, solde initial,
@@ -268,7 +283,10 @@ class _RowAmounts(NamedTuple):
 
 
 class _NearMiss(NamedTuple):
-    """A mapping that would fit a file if some titles were not missing."""
+    """A CSV column mapping that almost fits a file, with the titles that the file is missing.
+
+    It is used for the error message.
+    """
 
     missing_count: int
     name: str
@@ -282,7 +300,8 @@ def read_settlement(
     hints: FormatHints,
     number: str | None = None,
 ) -> Iterator[ParsedStatement]:
-    """Yield one statement per batch, or a single statement if the file has no batches.
+    """Parse a CSV report of a provider or bank, and yield one statement per settlement batch, or a single statement if
+    the file has no batches.
 
     If the file covers several accounts, only the account `number` gets lines. Raise `MatchingError` if the file is
     invalid.
@@ -293,9 +312,11 @@ def read_settlement(
         yield from _build_statements(all_rows, mapping, account_currency, hints)
         return
     numbers = sorted({row.cell(title) for row in all_rows} - {""})
-    if numbers[1:] and (unassigned := next((row for row in all_rows if not row.cell(title) and not row.label), None)):
+    if numbers[1:] and (
+        unassigned_row := next((row for row in all_rows if not row.cell(title) and not row.label), None)
+    ):
         raise MatchingError(
-            f"line {unassigned.line_number} has no account under {title}, but the file covers several accounts"
+            f"line {unassigned_row.line_number} has no account under {title}, but the file covers several accounts"
         )
     for account_number in numbers or [""]:
         if numbers[1:] and account_number != number:
@@ -315,26 +336,28 @@ def read_settlement(
 def _build_statements(
     all_rows: CompressedList[CsvRow], mapping: ColumnMapping, account_currency: AccountCurrency, hints: FormatHints
 ) -> Iterator[ParsedStatement]:
-    """Yield the statements for the rows of one account."""
+    """Convert the CSV rows of one account to statements, one per settlement batch."""
     is_paypal = mapping.name == paypal.MAPPING_NAME
     edge_lines = {
         all_rows[index].line_number for index in range(-END_ROWS, END_ROWS) if -len(all_rows) <= index < len(all_rows)
     }
-    labelled = (row for row in all_rows if row.label) if mapping.is_plain else ()
-    unbooked = {
-        row.line_number: row.label for row in labelled if row.label in PENDING_LABELS or row.line_number in edge_lines
+    labelled_rows = (row for row in all_rows if row.label) if mapping.is_plain else ()
+    unbooked_labels = {
+        row.line_number: row.label
+        for row in labelled_rows
+        if row.label in PENDING_LABELS or row.line_number in edge_lines
     }
     rows = all_rows
-    if unbooked or (mapping.skipped and not is_paypal):
+    if unbooked_labels or (mapping.skipped and not is_paypal):
         rows = CompressedList(
-            row for row in all_rows if row.line_number not in unbooked and not _is_skipped(row, mapping)
+            row for row in all_rows if row.line_number not in unbooked_labels and not _is_skipped(row, mapping)
         )
     formats = _detect_formats(rows, mapping, account_currency, hints)
     _check_unmapped_columns(rows, mapping, formats)
     gap, balance_only_rows = "", list[CsvRow]()
     if is_paypal:
-        unmoved, balance_only_rows, gap = _analyze_paypal_rows(all_rows, mapping, formats, account_currency)
-        rows = CompressedList(row for row in rows if row.line_number not in unmoved)
+        unmoved_lines, balance_only_rows, gap = _analyze_paypal_rows(all_rows, mapping, formats, account_currency)
+        rows = CompressedList(row for row in rows if row.line_number not in unmoved_lines)
     if not (rows or (is_paypal and all_rows)):
         raise MatchingError("none of its rows moved money" if all_rows else "it has no rows below its titles")
     batches: dict[str, CompressedList[CsvRow]] = defaultdict(CompressedList, {} if rows else {"": rows})
@@ -366,14 +389,14 @@ def _build_statements(
         raise MatchingError(f"{currency_error}{advice if batches and mapping.name not in BUILT_IN_MAPPINGS else ''}")
     del rows_by_currency[account_currency.currency.upper()]
     counts = {f"in {other_currency}": count for other_currency, count in rows_by_currency.items()}
-    counts |= {f"marked {word!r}": count for word, count in Counter(unbooked.values()).items()}
+    counts |= {f"marked {word!r}": count for word, count in Counter(unbooked_labels.values()).items()}
     counts["held, pending or without effect on the balance"] = (len(all_rows) - len(rows)) * is_paypal
     titles = mapping.amount_titles
     if mapping.name not in BUILT_IN_MAPPINGS and (
-        empty := [row.line_number for row in rows if not any(map(row.cell, titles))]
+        empty_lines := [row.line_number for row in rows if not any(map(row.cell, titles))]
     ):
-        counts[f"without an amount, first in line {empty[0]}"] = len(empty)
-    left_out = ", ".join(
+        counts[f"without an amount, first in line {empty_lines[0]}"] = len(empty_lines)
+    skipped_note = ", ".join(
         f"{count} {'row' if count == 1 else 'rows'} {reason}" for reason, count in counts.items() if count
     )
     for batch, members in batches.items():
@@ -384,28 +407,27 @@ def _build_statements(
                 f"{name} does not add up to its payout: {account_currency.format_amount(remainder)} "
                 "is left, so rows are missing"
             )
-        stated = () if batch else _read_day_balances(members, balance_only_rows, mapping, formats)
+        day_balances = () if batch else _read_day_balances(members, balance_only_rows, mapping, formats)
         yield ParsedStatement(
             name,
             "",
             None,
             None,
             lines,
-            skipped_note=left_out,
+            skipped_note=skipped_note,
             gap_note=gap,
             is_plain_csv=mapping.is_plain,
-            day_balances=stated,
+            day_balances=day_balances,
         )
 
 
 def _read_day_balances(
     rows: Sequence[CsvRow], balance_only_rows: Sequence[CsvRow], mapping: ColumnMapping, formats: _FileFormats
 ) -> tuple[DayBalances, ...]:
-    """Return the daily balances from a running balance column, or nothing unless every row that moves money has a
-    balance.
+    """Return each day's opening and closing balance from the CSV's running balance column.
 
-    `balance_only_rows` change the balance but are not lines. Raise `MatchingError` if the balances contradict the
-    mapping.
+    The result is empty unless every row that moves money has a balance. `balance_only_rows` change the balance but are
+    not statement lines. Raise `MatchingError` if the balances contradict the column mapping.
     """
     title = next(
         filter(
@@ -446,33 +468,37 @@ def _read_day_balances(
 def _read_table(
     text: FileText, mappings: Sequence[ColumnMapping], account_currency: AccountCurrency
 ) -> tuple[ColumnMapping, CompressedList[CsvRow]]:
-    """Find the header row and the mapping that fits it. Return the mapping and the data rows."""
-    nearest = _NearMiss(sys.maxsize, "", [])
+    """Find the CSV header row and the column mapping whose titles match it. Return that mapping and the data rows."""
+    nearest_miss = _NearMiss(sys.maxsize, "", [])
     headers = list(list_header_candidates(text))
     for header in headers:
         titles = [cell.lower() for cell in header.cells]
         for mapping in (candidate.resolve_titles(titles) for candidate in mappings):
-            missing = mapping.find_missing_titles(titles)
-            if not missing:
-                completed = _add_currency_column(mapping, titles, header.sample_rows)
-                if "currency" not in completed.column and not _find_fixed_currency(completed):
+            missing_titles = mapping.find_missing_titles(titles)
+            if not missing_titles:
+                completed_mapping = _add_currency_column(mapping, titles, header.sample_rows)
+                if "currency" not in completed_mapping.column and not _find_fixed_currency(completed_mapping):
                     require_heading_currency(text, header, account_currency.currency)
-                return completed, _read_rows(text, header, titles, completed)
-            if 3 * len(missing) <= 2 * len(mapping.required_titles) or len(mappings) == 1:
-                nearest = min(nearest, _NearMiss(len(missing), mapping.name, missing))
+                return completed_mapping, _read_rows(text, header, titles, completed_mapping)
+            if 3 * len(missing_titles) <= 2 * len(mapping.required_titles) or len(mappings) == 1:
+                nearest_miss = min(nearest_miss, _NearMiss(len(missing_titles), mapping.name, missing_titles))
     if (
         any(candidate.name == paypal.MAPPING_NAME for candidate in mappings)
         and (paypal_table := _read_translated_paypal(text, headers)) is not None
     ):
         return paypal_table
     names = ", ".join(candidate.name for candidate in mappings)
-    hint = f"; for {nearest.name} it is missing {', '.join(map(repr, nearest.titles))}" if nearest.titles else ""
+    hint = (
+        f"; for {nearest_miss.name} it is missing {', '.join(map(repr, nearest_miss.titles))}"
+        if nearest_miss.titles
+        else ""
+    )
     advice = f"describe them with --mapping FILE, as {MAPPINGS_FOLDER / 'adyen.toml'} does"
     raise MatchingError(f"its columns are not those of {names}{hint}: {advice}")
 
 
 def _add_currency_column(mapping: ColumnMapping, titles: list[str], rows: Sequence[Sequence[str]]) -> ColumnMapping:
-    """Add the currency column to a mapping that does not name one.
+    """Return the column mapping with the CSV's currency column added, if the mapping names none.
 
     The column is found by its title, or as an untitled column of currency codes after an amount. Such a column gets a
     title in `titles`.
@@ -495,7 +521,9 @@ def _add_currency_column(mapping: ColumnMapping, titles: list[str], rows: Sequen
 def _read_translated_paypal(
     text: FileText, headers: Iterable[HeaderRow]
 ) -> tuple[ColumnMapping, CompressedList[CsvRow]] | None:
-    """Return the PayPal mapping and the data rows if the file is a PayPal report in a language other than English."""
+    """Return PayPal's column mapping and the data rows if the file is a PayPal report in a language other than English,
+    otherwise None.
+    """
     for header in headers:
         width = next((count for count in range(len(header.cells), 0, -1) if header.cells[count - 1]), 0)
         titles = paypal.translate_titles(header.cells[:width], header.sample_rows)
@@ -506,13 +534,16 @@ def _read_translated_paypal(
 
 
 def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: ColumnMapping) -> CompressedList[CsvRow]:
-    """Return the file's data rows, keeping only the cells that are needed."""
-    needed = {*mapping.column.values(), *chain(*mapping.columns.values()), *mapping.skipped}
-    needed.update(filter(RUNNING_BALANCE_TITLE.fullmatch, titles))
-    needed.update(_find_significant_columns(header, titles, mapping))
+    """Return the CSV file's data rows, keeping only the columns that the column mapping and the safety checks need."""
+    needed_titles = {*mapping.column.values(), *chain(*mapping.columns.values()), *mapping.skipped}
+    needed_titles.update(filter(RUNNING_BALANCE_TITLE.fullmatch, titles))
+    needed_titles.update(_find_significant_columns(header, titles, mapping))
     if mapping.name == paypal.MAPPING_NAME:
         first = zip(titles, header.sample_rows[0] if header.sample_rows else (), strict=False)
-        needed |= {*paypal.TITLE_TRANSLATIONS, *(title for title, cell in first if paypal.EVENT_CODE.fullmatch(cell))}
+        needed_titles |= {
+            *paypal.TITLE_TRANSLATIONS,
+            *(title for title, cell in first if paypal.EVENT_CODE.fullmatch(cell)),
+        }
     amounts = (
         [amount_title.lower() for amount_title in mapping.amount_titles]
         if header.separator == "," and mapping.name not in BUILT_IN_MAPPINGS
@@ -523,10 +554,10 @@ def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: Co
         for amount_title, next_title in pairwise(titles)
         if amount_title in amounts
     ]
-    only = {*(item.lower() for item in needed), *(item.next_title for item in detectors)}
+    kept_titles = {*(item.lower() for item in needed_titles), *(item.next_title for item in detectors)}
     labels = BALANCE_LABELS | PENDING_LABELS if mapping.is_plain else frozenset()
     rows = CompressedList(
-        read_data_rows(text, header, titles, only=only, date_title=mapping.column["date"].lower(), labels=labels)
+        read_data_rows(text, header, titles, only=kept_titles, date_title=mapping.column["date"].lower(), labels=labels)
     )
     for detector in detectors:
         for row in rows:
@@ -536,8 +567,9 @@ def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: Co
 
 
 def _find_significant_columns(header: HeaderRow, titles: Sequence[str], mapping: ColumnMapping) -> Iterator[str]:
-    """Yield the columns that could mark a row as failed, outgoing or another account's, even if a custom mapping
-    ignores them.
+    """Yield the titles of CSV columns that could mark a row as failed, as outgoing or as another account's.
+
+    They are checked even if the user's column mapping ignores them.
     """
     for index, title in enumerate(titles if mapping.name not in BUILT_IN_MAPPINGS else ()):
         cells = {row[index].lower() for row in header.sample_rows if index < len(row)}
@@ -546,18 +578,27 @@ def _find_significant_columns(header: HeaderRow, titles: Sequence[str], mapping:
 
 
 def _check_unmapped_columns(rows: Sequence[CsvRow], mapping: ColumnMapping, formats: _FileFormats) -> None:
-    """Raise `MatchingError` if a column that the mapping ignores shows that a row would be misread."""
-    mapped = {name.lower() for name in (*mapping.column.values(), *chain(*mapping.columns.values()))}
+    """Raise `MatchingError` if a CSV column that the column mapping ignores shows that a row would be misread, for
+    example because the payment failed.
+    """
+    mapped_titles = {name.lower() for name in (*mapping.column.values(), *chain(*mapping.columns.values()))}
     titles = (
-        [name for name in rows[0].index_by_title if name not in mapped and not RUNNING_BALANCE_TITLE.fullmatch(name)]
+        [
+            name
+            for name in rows[0].index_by_title
+            if name not in mapped_titles and not RUNNING_BALANCE_TITLE.fullmatch(name)
+        ]
         if rows and mapping.name not in BUILT_IN_MAPPINGS
         else []
     )
-    skipped, net = {name.lower() for name in mapping.skipped}, mapping.column.get("gross") or mapping.column.get("net")
+    skip_titles, net = (
+        {name.lower() for name in mapping.skipped},
+        mapping.column.get("gross") or mapping.column.get("net"),
+    )
     for title in titles:
-        if ACCOUNT_TITLE.fullmatch(title) and not (title in skipped or "account" in mapping.column):
+        if ACCOUNT_TITLE.fullmatch(title) and not (title in skip_titles or "account" in mapping.column):
             _require_one_account(rows, title, mapping)
-        is_status = STATUS_TITLE.fullmatch(title) and title not in skipped
+        is_status = STATUS_TITLE.fullmatch(title) and title not in skip_titles
         for row in rows:
             reason = f"line {row.line_number} has {row.cell(title)!r} under {title!r}, which is not read"
             if is_status and FAILED_STATUS.match(row.cell(title)):
@@ -593,7 +634,7 @@ def _require_one_account(rows: Sequence[CsvRow], title: str, mapping: ColumnMapp
 def _analyze_paypal_rows(
     rows: Sequence[CsvRow], mapping: ColumnMapping, formats: _FileFormats, account_currency: AccountCurrency
 ) -> tuple[set[int], list[CsvRow], str]:
-    """Analyze a PayPal report.
+    """Find the rows of a PayPal report that are not real payments, and check its running balance for missing rows.
 
     Return the line numbers of rows that moved no money, those of these rows that still changed our balance, and a
     message if rows are missing.
@@ -629,11 +670,13 @@ def _analyze_paypal_rows(
         )
     unmoved_lines, balance_only_lines, gap = set[int](), set[int](), ""
     for currency, (line_numbers, paypal_rows) in by_currency.items():
-        unmoved = paypal.find_unmoved_rows(paypal_rows)
-        unmoved_lines |= {line_numbers[index] for index in unmoved}
+        unmoved_indexes = paypal.find_unmoved_rows(paypal_rows)
+        unmoved_lines |= {line_numbers[index] for index in unmoved_indexes}
         if currency.upper() != account_currency.currency.upper():
             continue
-        balance_only_lines |= {line_numbers[index] for index in paypal.find_balance_only_rows(paypal_rows, unmoved)}
+        balance_only_lines |= {
+            line_numbers[index] for index in paypal.find_balance_only_rows(paypal_rows, unmoved_indexes)
+        }
         if gaps := paypal.find_rows_after_gaps(paypal_rows):
             more = f" and {len(gaps) - 1} more" if len(gaps) > 1 else ""
             reason = f"rows are missing, because no row leads to the balance of line {line_numbers[gaps[0]]}{more}"
@@ -642,7 +685,11 @@ def _analyze_paypal_rows(
 
 
 def _find_fixed_currency(mapping: ColumnMapping) -> str | None:
-    """Return the currency that the mapping fixes or that an amount title such as `Amount (EUR)` names, or None."""
+    """Return the currency of the whole CSV file, if the column mapping or an amount title such as `Amount (EUR)` names
+    one.
+
+    Otherwise return None.
+    """
     titles = (mapping.column.get(field, "") for field in ("net", "credit", "gross", "debit"))
     matches = (CURRENCY_IN_TITLE.search(title) for title in titles) if "currency" not in mapping.column else ()
     return mapping.currency or next((match[1] for match in matches if match), None)
@@ -678,7 +725,7 @@ def _detect_formats(
 def _build_batch_lines(
     batch: str, rows: Sequence[CsvRow], mapping: ColumnMapping, formats: _FileFormats
 ) -> ParsedLines:
-    """Convert the rows of one batch to lines.
+    """Convert the CSV rows of one settlement batch to statement lines.
 
     Payments are gross, and the fees of a numbered batch become a single line.
     """
@@ -741,11 +788,11 @@ def _parse_row_amounts(row: CsvRow, mapping: ColumnMapping, formats: _FileFormat
 
 
 def _parse_amount_cell(row: CsvRow, title: str, formats: _FileFormats) -> int:
-    sided = AMOUNT_WITH_SIDE.fullmatch(cell := row.cell(title))
+    side_match = AMOUNT_WITH_SIDE.fullmatch(cell := row.cell(title))
     try:
         return (
-            abs(formats.amounts.parse(sided[1])) * SIGN_BY_SIDE[sided[2].lower()]
-            if sided
+            abs(formats.amounts.parse(side_match[1])) * SIGN_BY_SIDE[side_match[2].lower()]
+            if side_match
             else formats.amounts.parse(cell)
         )
     except ValueError as error:

@@ -1,5 +1,5 @@
-"""The statement ledger, which stores each statement line exactly once as a transfer, and the construction of
-repairs.
+"""Stores each imported bank statement line exactly once, as a transfer in a separate statement ledger, and builds the
+transfers that correct discrepancies.
 """
 
 import hashlib
@@ -34,7 +34,9 @@ from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.texts import fitted
 
 BATCH_TRANSFERS: Final = 1500
-"""Transfers per batch, small enough to fit into one request together with their texts."""
+"""Number of transfers per posted batch, small enough to fit into one request together with their descriptions and text
+references.
+"""
 ACCOUNT_OWNER: Final = "match"
 """The `kept_by` value that marks the statement ledger's accounts as owned by `match`."""
 _ACCEPTED_HASH_PREFIX: Final = b"posting-engine accepted\0"
@@ -42,25 +44,32 @@ _REVERSAL_HASH_PREFIX: Final = b"posting-engine taken back\0"
 _NOTE_HASH_PREFIX: Final = b"posting-engine number of a statement\0"
 _FILE_NOTE_HASH_PREFIX: Final = b"posting-engine lines of a file\0"
 SPANS_PER_NOTE_MAX: Final = 5
-"""Most ranges of line ids that are stored in one transfer's description."""
+"""Most id ranges in one transfer's description, when recording which statement lines a file contains."""
 LEDGER_SUFFIX: Final = "-STATEMENTS"
 _BANK_ACCOUNT_NOTE_PREFIX: Final = "account "
-"""Prefix of the note that stores the account's number at the bank."""
+"""Description prefix of the metadata transfer that stores the account's number at the bank."""
 _ZERO_BALANCE_NOTE_PREFIX: Final = "nothing before "
-"""Prefix of the note that stores the date of a zero opening balance.
+"""Description prefix of the metadata transfer that stores the date of a zero opening balance.
 
-A line cannot store it, because it has no amount.
+That balance cannot be stored as a statement line, because a transfer needs an amount.
 """
 _BALANCES_NOTE_PREFIX: Final = "balances "
-"""Prefix of the note that stores a file's opening and closing balance for one day."""
+"""Description prefix of the metadata transfer that stores a statement file's opening and closing balance for
+one day.
+"""
 _SIDE_FLIPPED_NOTE: Final = "money comes in on the other side"
-"""The note that is present while the money-in side is the opposite of the side chosen at the first import."""
+"""Description of the metadata transfer that records a changed `--money-in` setting.
+
+While it is in force, money comes in on the opposite side (debit or credit) from the one chosen at the first import.
+"""
 _CODE_BY_MONEY_IN_SIDE: Final = {Side.DEBIT: 0, Side.CREDIT: 1}
-"""The `code` of a statement account, by the side of our account on which money comes in."""
+"""The `code` of the account that stores the statement lines, keyed by the side (debit or credit) on which the
+reconciled account receives money.
+"""
 
 
 class _AcceptedMatch(NamedTuple):
-    """A user's stored decision that a line and an entry are the same payment."""
+    """A user's stored decision that a statement line and a ledger entry are the same payment."""
 
     id: bytes
     """The id of the transfer that records the decision."""
@@ -69,18 +78,21 @@ class _AcceptedMatch(NamedTuple):
 
 
 def is_statement_ledger(ledger: str) -> bool:
-    """Return whether the ledger code names a statement ledger rather than one of the user's own ledgers."""
+    """Return whether the ledger code names an internal ledger for imported bank statements, rather than one of the
+    user's own ledgers.
+    """
     return ledger.endswith(LEDGER_SUFFIX)
 
 
 class StatementLedger:
-    """Reads and writes everything that matching stores for one account: lines, accepted matches and notes.
+    """Reads and writes the reconciliation data of one account: imported statement lines, matches that users accepted,
+    and metadata notes.
 
     A note is a transfer of one minor unit whose description records a fact. Reversing the transfer deletes the note.
     """
 
     def __init__(self, client: Client, account: bytes, read_page: ReadPage, until_ns: int = 0) -> None:
-        """Derive the ids of the helper accounts.
+        """Derive the ids of the internal accounts in which imported statement lines and their metadata are recorded.
 
         `read_page` fetches a page of entries. `until_ns` reads the state as of that time, or the current state if it is
         0.
@@ -88,25 +100,33 @@ class StatementLedger:
         self._client, self.account, self._read_page = client, account, read_page
         self._to_ns = until_ns and until_ns + 1
         self.statements = id_of_name(f"statements of {uuid.UUID(bytes=account)}").bytes
-        """The account whose entries are the statement lines, with the bank's signs.
+        """The id of the internal account whose entries are the imported statement lines, with the bank's signs.
 
-        Without provider lines, its balance is the bank's.
+        Its balance equals the bank balance, unless it also holds lines from a payment provider.
         """
         self._matches_account = id_of_name(f"accepted for {uuid.UUID(bytes=account)}").bytes
-        """The account whose notes each record that a line and an entry are the same payment."""
+        """The id of the internal account whose transfers each record that a statement line and a ledger entry are the
+        same payment.
+        """
         self._notes_account = id_of_name(f"numbers of statements of {uuid.UUID(bytes=account)}").bytes
-        """The account whose notes record imported statement numbers, stated balances and the bank account number."""
+        """The id of the internal account whose transfers record imported statement numbers, reported balances and the
+        bank account number.
+        """
         self._files_account = id_of_name(f"files of statements of {uuid.UUID(bytes=account)}").bytes
-        """The account whose notes record which lines each imported file contains."""
+        """The id of the internal account whose transfers record which statement lines each imported file contains."""
         self._counter_account = b""
-        """The account that new lines are posted against, or empty until it has been looked up."""
+        """The id of the contra account for the transfers that store statement lines, or empty until it has been looked
+        up.
+        """
         self._posting_order: dict[bytes, None] = {}
-        """The ids of all lines in posting order, including withdrawn lines."""
+        """The ids of all imported statement lines in posting order, including withdrawn lines."""
         self.withdrawn: dict[bytes, StoredLine] = {}
-        """Withdrawn lines by id, as of the last call to `load_lines`."""
+        """The statement lines whose import was undone, keyed by id, as of the last call to `load_lines`."""
 
     def load_money_in_side(self) -> Side | None:
-        """Return the side of our account on which money comes in, or None before the first import."""
+        """Return the side (debit or credit) on which the reconciled account receives money, or None before the first
+        import.
+        """
         (account,) = self._client.accounts([self.statements])
         if account is None:
             return None
@@ -124,19 +144,25 @@ class StatementLedger:
         ]
 
     def save_money_in_side(self, money_in_side: Side, ledger: int) -> None:
-        """Store the side on which money comes in. Repeating the call changes nothing."""
+        """Store the side (debit or credit) on which the reconciled account receives money.
+
+        Repeating the call changes nothing.
+        """
         flip_notes = self._load_flip_notes()
         if self.load_money_in_side() is not money_in_side:
             self._delete_notes(flip_notes, ledger)
             self._save_notes([] if flip_notes else [_SIDE_FLIPPED_NOTE], ledger)
 
     def load_ledger_number(self) -> int | None:
-        """Return the number of the statement ledger, or None before the first import."""
+        """Return the number of the internal ledger that stores imported statement lines, or None before the first
+        import.
+        """
         (account,) = self._client.accounts([self.statements])
         return None if account is None else account.ledger
 
     def create_accounts(self, ledger: int, money_in_side: Side) -> None:
-        """Create the accounts that lines and decisions are posted to. Repeating the call changes nothing.
+        """Create the internal accounts that store statement lines and accepted matches. Repeating the call changes
+        nothing.
 
         `money_in_side` is the side of our account on which money comes in.
         """
@@ -188,7 +214,8 @@ class StatementLedger:
     def accept(
         self, line: bytes, entries: Sequence[bytes], ledger: int, previous_ids: Collection[bytes] = ()
     ) -> list[bytes]:
-        """Record that the line is the same payment as these entries, or a part of them, replacing any earlier decision.
+        """Record that a statement line is the same payment as these ledger entries, or a part of them, replacing any
+        earlier decision.
 
         Return the ids of the transfers that record the decision. Repeating the call changes nothing. `previous_ids` are
         the ids that the line had in earlier imports.
@@ -215,7 +242,7 @@ class StatementLedger:
             transfers.append(_build_reversal(note_transfer))
         for transfer in transfers:
             _require_posted([self._client.post_transfer(transfer)])
-        return [as_id(posted.id) for posted in transfers[: len(entries)]]
+        return [as_id(recorded_transfer.id) for recorded_transfer in transfers[: len(entries)]]
 
     def load_accepted_pairs(self) -> list[tuple[bytes, bytes]]:
         """Return the (line id, entry id) pairs that users accepted and have not reversed."""
@@ -256,13 +283,17 @@ class StatementLedger:
         self._save_notes([f"{_ZERO_BALANCE_NOTE_PREFIX}{day}"], ledger)
 
     def _load_number_notes(self) -> tuple[dict[bytes, StatementNumber], set[bytes]]:
-        """Return the stored statement numbers by the id of their note, and the ids of reversed notes."""
+        """Return the numbers of imported statements, keyed by the id of the transfer that records each, and the ids of
+        such transfers that were reversed.
+        """
         notes, reversed_ids = self._load_notes(self._notes_account)
         numbers = {bytes(note.transfer_id): _parse_statement_number(note.description) for note in notes}
         return {id: number for id, number in numbers.items() if number is not None}, reversed_ids
 
     def _load_notes(self, account: bytes) -> tuple[list[Entry], set[bytes]]:
-        """Return the account's notes that are in force, and the ids of reversed notes."""
+        """Return an internal account's metadata transfers that have not been reversed, and the ids of those
+        that have.
+        """
         if self._client.accounts([account]) == [None]:
             return [], set()
         entries = list(self._client.statement(account, to_time=self._to_ns, page_entries=PAGE_ENTRIES))
@@ -331,9 +362,9 @@ class StatementLedger:
         self._delete_notes((id for id, number in self._load_number_notes()[0].items() if number in numbers), ledger)
 
     def delete_bank_account_notes(self, ledger: int) -> None:
-        """Delete the stored bank account numbers and the zero-balance date.
+        """Delete the stored bank account numbers and the stored date of a zero opening balance.
 
-        Call this after the last bank line is withdrawn.
+        Call this after the last bank statement line is withdrawn.
         """
         notes = self._load_notes(self._notes_account)[0]
         bank_notes = (
@@ -349,7 +380,9 @@ class StatementLedger:
             _require_posted([self._client.post_transfer(_build_reversal(note_transfer))])
 
     def load_files(self) -> LineIdsByFile:
-        """Return the line ids of each imported file, as of the last call to `load_lines`."""
+        """Return the ids of the statement lines in each imported file, keyed by file id, as of the last call to
+        `load_lines`.
+        """
         notes, order = self._load_notes(self._files_account)[0], list(self._posting_order)
         index_by_id = {id: index for index, id in enumerate(order)}
         lines_by_file: dict[bytes, set[bytes]] = defaultdict(set)
@@ -359,7 +392,7 @@ class StatementLedger:
         return {file: frozenset(lines) for file, lines in lines_by_file.items()}
 
     def save_file(self, file: bytes, lines: Collection[bytes], ledger: int) -> None:
-        """Record which lines a file contains."""
+        """Record which statement lines an imported file contains."""
         account = Account(
             self._files_account,
             ledger,
@@ -391,7 +424,7 @@ class StatementLedger:
             _require_posted([self._client.post_transfer(transfer)])
 
     def delete_file(self, file: bytes, ledger: int) -> None:
-        """Delete the record of which lines a file contains."""
+        """Delete the record of which statement lines an imported file contains."""
         for id in (note.transfer_id for note in self._load_notes(self._files_account)[0] if note.reference == file):
             _require_posted(
                 [
@@ -413,14 +446,15 @@ class StatementLedger:
         return 0 if balance is None else balance.credits_posted - balance.debits_posted
 
     def load_turnover(self) -> int:
-        """Return the sum of the absolute amounts of all lines."""
+        """Return the sum of the absolute amounts of all imported statement lines."""
         (balance,) = self._client.balances([self.statements])
         return 0 if balance is None else balance.credits_posted + balance.debits_posted
 
     def load_version(self) -> tuple[object, ...]:
-        """Return a value that changes with each new entry, accepted match or file.
+        """Return a value for detecting changes to the reconciliation data. It changes with each new ledger entry,
+        accepted match or imported file.
 
-        Only the last two elements change with a file.
+        An imported file changes only the last two elements.
         """
         balances = self._client.balances([self.account, self._matches_account, self.statements, self._notes_account])
         return tuple(
@@ -428,7 +462,7 @@ class StatementLedger:
         )
 
     def post_lines(self, lines: Sequence[StoredLine], ledger: int) -> None:
-        """Post the lines in order.
+        """Store statement lines by posting one transfer per line, in order.
 
         The first line is acknowledged before the others are sent, because it may be the opening balance, without which
         no later file would fit.
@@ -445,7 +479,8 @@ class StatementLedger:
         self._posting_order |= dict.fromkeys(line.id for line in lines)
 
     def _find_counter_account(self, ledger: int) -> bytes:
-        """Return the account that lines are posted against, creating it if necessary.
+        """Return the id of the contra account for the transfers that store statement lines, creating the account if
+        necessary.
 
         The account is in the same group as the statement account, because a batch keeps its order only within a group,
         and the running balance after each line shows where files begin. If several processes create such an account at
@@ -466,11 +501,16 @@ class StatementLedger:
         return [(account.created_at, bytes(account.id)) for account in accounts]
 
     def withdraw_lines(self, lines: Sequence[StoredLine]) -> None:
-        """Reverse the lines, whichever account they were posted against. Repeating the call changes nothing."""
+        """Undo the import of statement lines by reversing their transfers, whichever contra account those used.
+
+        Repeating the call changes nothing.
+        """
         for start in range(0, len(lines), BATCH_TRANSFERS):
             records = self._client.transfers([line.id for line in lines[start : start + BATCH_TRANSFERS]])
-            booked = (record.transfer for record in records if record is not None)
-            _require_posted(self._client.post_batch([_build_reversal(transfer) for transfer in booked]).results())
+            line_transfers = (record.transfer for record in records if record is not None)
+            _require_posted(
+                self._client.post_batch([_build_reversal(transfer) for transfer in line_transfers]).results()
+            )
 
 
 def _shared_counter_account_id(ledger: int) -> bytes:
@@ -497,7 +537,10 @@ def _build_reversal(transfer: Transfer) -> Transfer:
 
 
 def _parse_entry_id(description: str) -> bytes:
-    """Parse the entry id in an accepted match's description. Return empty bytes for any other text."""
+    """Parse the ledger entry id from the description of a transfer that records an accepted match.
+
+    Return empty bytes for any other text.
+    """
     try:
         return uuid.UUID(description).bytes
     except ValueError:
@@ -505,7 +548,10 @@ def _parse_entry_id(description: str) -> bytes:
 
 
 def _parse_statement_number(description: str) -> StatementNumber | None:
-    """Parse a statement number note. Return None for any other text."""
+    """Parse the description of a transfer that records a statement's date and number.
+
+    Return None for any other text.
+    """
     day, _, number = description.partition(" ")
     try:
         return StatementNumber(date.fromisoformat(day), int(number))
@@ -514,7 +560,10 @@ def _parse_statement_number(description: str) -> StatementNumber | None:
 
 
 def _parse_day_balances(description: str) -> DayBalances | None:
-    """Parse a daily balances note. Return None for any other text."""
+    """Parse the description of a transfer that records one day's opening and closing balance.
+
+    Return None for any other text.
+    """
     try:
         day, opening, closing, of_bank, is_whole = description.removeprefix(_BALANCES_NOTE_PREFIX).split()
         return DayBalances(date.fromisoformat(day), int(opening), int(closing), of_bank == "1", is_whole == "1")
@@ -523,7 +572,10 @@ def _parse_day_balances(description: str) -> DayBalances | None:
 
 
 def _parse_bank_account_number(description: str) -> str:
-    """Parse a bank account number note. Return an empty string for any other text."""
+    """Parse the description of a transfer that records the bank account number.
+
+    Return an empty string for any other text.
+    """
     return (
         description.removeprefix(_BANK_ACCOUNT_NOTE_PREFIX) if description.startswith(_BANK_ACCOUNT_NOTE_PREFIX) else ""
     )
@@ -547,18 +599,22 @@ _REPAIR_HASH_PREFIX: Final = b"posting-engine repair\0"
 
 
 class AcceptPreview(NamedTuple):
-    """The predicted result of accepting that a line is the same payment as some entries."""
+    """The predicted result of accepting that a statement line is the same payment as some ledger entries."""
 
     lines: list[bytes]
-    """The id of the line, followed by the ids of any other lines that are needed to add up to the entries."""
+    """The id of the statement line to accept, followed by the ids of any other lines that are needed to add up to the
+    ledger entries.
+    """
     remaining_difference: int
     """The bank's amount minus our amount after the match is accepted, in minor units."""
     is_free: bool
-    """Whether no other line is linked to the entries."""
+    """Whether the ledger entries to accept are not already linked to another statement line."""
 
 
 def find_open_item(decision: MatchResult, lines: list[StoredLine], entries: EntryTable, id: bytes) -> OpenItem | None:
-    """Return the open item that contains the line or entry with this id, or None if there is none."""
+    """Return the unresolved discrepancy that contains the statement line or ledger entry with this id, or None if there
+    is none.
+    """
     for item in decision.items():
         if id in (lines[index].id for index in item.lines) or id in (entries.id(index) for index in item.entries):
             return item
@@ -568,18 +624,19 @@ def find_open_item(decision: MatchResult, lines: list[StoredLine], entries: Entr
 def suggest_match_over_repair(
     decision: MatchResult, lines: Sequence[StoredLine], entries: EntryTable, item: OpenItem
 ) -> tuple[bytes, list[bytes]] | None:
-    """Return a line id and entry ids to accept instead of repairing the item, or None if there is no such suggestion.
+    """Return the ids of a statement line and of ledger entries that the user should match instead of posting a
+    correction for this discrepancy, or None.
 
-    A repair of such an item could book money that is already booked.
+    A correction in such a case could book money that is already booked.
     """
     if item.lines and item.suggested:
         line, entry_indexes = item.lines[0], [*item.entries, item.suggested[0]]
     elif item.suggested:
         line = item.suggested[0]
-        linked = (
+        linked_entries = (
             index for linked_item in decision.linked_items if line in linked_item.lines for index in linked_item.entries
         )
-        entry_indexes = [*linked, item.entries[0]]
+        entry_indexes = [*linked_entries, item.entries[0]]
     elif item.lines and (batch := lines[item.lines[0]].batch) in decision.payout_line_by_batch:
         line = decision.payout_line_by_batch[batch]
         entry_indexes = list(decision.suggested.entries_for(line))[:1]
@@ -593,32 +650,42 @@ def suggest_match_over_repair(
 def preview_accept(
     decision: MatchResult, lines: Sequence[StoredLine], entries: EntryTable, line: bytes, entry_ids: Collection[bytes]
 ) -> AcceptPreview:
-    """Predict the result of accepting that a line is the same payment as some entries. All arguments are ids."""
+    """Predict the result of accepting that a statement line is the same payment as some ledger entries.
+
+    `line` and `entry_ids` are transfer ids.
+    """
     items = [item for item in decision.linked_items if item.lines]
     entry_indexes = {index for id in entry_ids for index in entries.find_by_key(id)[:1]}
     line_item = next((item for item in items if line in (lines[index].id for index in item.lines)), None)
     if line_item is None:  # The line is a payout that is already settled.
         return AcceptPreview([line], 0, is_free=True)
-    holding = [item for item in items if item is not line_item and not entry_indexes.isdisjoint(item.entries)]
-    sharing = [
+    holding_items = [item for item in items if item is not line_item and not entry_indexes.isdisjoint(item.entries)]
+    sharing_items = [
         item
         for item in items
-        if item is not line_item and item not in holding and item.combination == line_item.combination != ()
+        if item is not line_item and item not in holding_items and item.combination == line_item.combination != ()
     ]
     previews = []
-    for combined in ([line_item], [line_item, *sharing]):
-        linked = {index for item in (*combined, *holding) for index in item.entries}
-        remaining = sum(note.difference for note in (*combined, *holding)) - sum(
-            entries.amounts[note] for note in entry_indexes - linked
+    for combined_items in ([line_item], [line_item, *sharing_items]):
+        linked_entries = {index for item in (*combined_items, *holding_items) for index in item.entries}
+        remaining_difference = sum(note.difference for note in (*combined_items, *holding_items)) - sum(
+            entries.amounts[note] for note in entry_indexes - linked_entries
         )
         previews.append(
-            AcceptPreview([line, *(lines[item.lines[0]].id for item in combined[1:])], remaining, not holding)
+            AcceptPreview(
+                [line, *(lines[item.lines[0]].id for item in combined_items[1:])],
+                remaining_difference,
+                not holding_items,
+            )
         )
     return next((preview for preview in previews if not preview.remaining_difference), previews[0])
 
 
 def _find_sum_item(decision: MatchResult, item: OpenItem) -> OpenItem | None:
-    """Return the item of the line that this item helps to add up to. That may be the item itself, or None."""
+    """Return the discrepancy of a statement line that may be a combined payment involving `item`.
+
+    That may be `item` itself. Return None if there is none.
+    """
     others = (
         line for entry in item.entries for line in decision.sum_lines_by_entry.get(entry, ()) if line not in item.lines
     )
@@ -645,7 +712,8 @@ def list_reserved_amounts(
 def find_matching_reservations(
     line: StoredLine, missing_amount: int, reservations: Sequence[OpenAmount], *, free_amounts: Iterable[int]
 ) -> list[bytes] | None:
-    """Return the ids of the reservations that the line refers to, or that add up to its missing amount.
+    """Return the ids of the open reservations that a statement line refers to, or that add up to the part of its amount
+    that the ledger has not booked.
 
     Return None if there are too many reservations to rule that out. `free_amounts` are the amounts of open entries,
     which may supply the remainder of a sum.
@@ -661,32 +729,33 @@ def find_matching_reservations(
         if reservation.amount * missing_amount > 0 and line_keys & {reservation.id, reservation.reference}
     ]
     if parts and not indexes:
-        sums, posted = SumSearch(parts), (SumTerm(0, amount, ()) for amount in free_amounts)
-        summed = sums.find_on_any_day(missing_amount) or ExhaustiveSumSearch(parts).find(missing_amount)
-        if not summed and (near_match := sums.find_with_deduction(missing_amount, 0)):
-            summed = None if sums.is_crowded(missing_amount, 0) else near_match
-        if summed == ():
-            summed = ExhaustiveSumSearch([*parts, *posted]).find(missing_amount)
-        if summed is None:
+        sums, entry_terms = SumSearch(parts), (SumTerm(0, amount, ()) for amount in free_amounts)
+        summed_terms = sums.find_on_any_day(missing_amount) or ExhaustiveSumSearch(parts).find(missing_amount)
+        if not summed_terms and (near_match := sums.find_with_deduction(missing_amount, 0)):
+            summed_terms = None if sums.is_crowded(missing_amount, 0) else near_match
+        if summed_terms == ():
+            summed_terms = ExhaustiveSumSearch([*parts, *entry_terms]).find(missing_amount)
+        if summed_terms is None:
             return None
-        indexes = [index for part in summed for index in part.indexes]
+        indexes = [index for part in summed_terms for index in part.indexes]
     return [reservations[index].id for index in indexes]
 
 
 def assign_unused_id(client: Client, repair: Transfer, entries: EntryTable) -> Transfer:
-    """Return the repair with the first of its derived ids that was neither refused nor reversed.
+    """Return the correcting transfer with an id that can still be posted: the first in its deterministic sequence of
+    ids that was neither refused nor reversed.
 
     Every caller finds the same id.
     """
     id, spent_ids = as_id(repair.id), _collect_undone_ids(entries)
-    while (existing := client.transfers([id])[0]) is not None and existing.outcome > TOOK_EFFECT_MAX:
+    while (stored_transfer := client.transfers([id])[0]) is not None and stored_transfer.outcome > TOOK_EFFECT_MAX:
         spent_ids.add(id)
         id = first_unspent_id(id, spent_ids)
     return replace(repair, id=id)
 
 
 def is_tolerated(item: OpenItem, lines: Sequence[StoredLine], entries: EntryTable, tolerance: int) -> bool:
-    """Return whether the item's difference may be repaired automatically.
+    """Return whether a discrepancy between a statement and the ledger may be corrected automatically.
 
     The difference must be at most `tolerance` minor units, the money must have moved in the same direction on both
     sides, and no earlier repair of the item may have been reversed.
@@ -699,11 +768,14 @@ def is_tolerated(item: OpenItem, lines: Sequence[StoredLine], entries: EntryTabl
 
 
 def _collect_undone_ids(entries: EntryTable) -> set[bytes]:
-    return {*entries.original_ids.values(), *(entries.id(named) for _, named in entries.list_dependent_pairs())}
+    return {
+        *entries.original_ids.values(),
+        *(entries.id(original_entry) for _, original_entry in entries.list_dependent_pairs()),
+    }
 
 
 def has_line_or_entry(lines: list[StoredLine], entries: EntryTable, id: bytes) -> bool:
-    """Return whether a line or an entry has this id."""
+    """Return whether any statement line or ledger entry has this id."""
     return id in entries or any(line.id == id for line in lines)
 
 
@@ -715,10 +787,11 @@ def build_repair(
     ledger: int,
     money_in_side: Side,
 ) -> Transfer:
-    """Build the transfer that posts an item's difference.
+    """Build the transfer that corrects the ledger by the amount of a discrepancy with the bank statement.
 
-    Its reference is the line's id, or the entry's id if the item has no line. It gets a new id if an earlier repair was
-    reversed or was itself repaired. `accounts` holds our account and the account that takes the difference.
+    Its reference is the statement line's id, or the ledger entry's id if there is no line. It gets a new id if an
+    earlier repair was reversed or was itself repaired. `accounts` holds our account and the account that takes the
+    difference.
     """
     ids = [*(lines[index].id for index in item.lines), *(entries.id(index) for index in item.entries)]
     our_account, other_account = accounts

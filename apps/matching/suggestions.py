@@ -1,4 +1,5 @@
-"""Suggests entries for a line that no reference links: entries that add up to it, or that its text mentions loosely.
+"""Suggests ledger entries for a statement line that no reference links: entries that add up to the line, or that its
+text mentions loosely.
 
 `SumSearch` and `LooseReferenceIndex` find likely matches. Only `ExhaustiveSumSearch` can prove that no sum exists.
 """
@@ -18,22 +19,27 @@ import numpy.typing as npt
 from apps.matching.entries import WORD_CHARACTERS_MIN, EntryTable, ReferenceKey
 
 SUGGESTION_WINDOW_DAYS: Final = 10
-"""Most days between the two sides' bookings of a payment that no reference links."""
+"""Most days between a statement line and a ledger entry that are suggested as a match by their amount alone."""
 RUN_DAYS_MAX: Final = 31
 """Most consecutive days whose amounts may be booked as one sum, such as a month of provider fees."""
 DEDUCTION_PERCENT_MAX: Final = 3
 """Largest deduction, in percent, for an early-payment discount or intermediary bank charges."""
 CHANCE_MATCH_ODDS: Final = 100
-"""A match is ignored if it would occur by chance more often than once in this many tries."""
+"""A combination of amounts is not suggested as a match if it would fit by chance more often than once in this many
+tries.
+"""
 APPROXIMATE_TERMS_MAX: Final = 4
-"""Most amounts whose subsets are tried as approximate matches. With more, some subset is always close by chance."""
+"""Most unmatched amounts for which every subset is tested as an approximate match of a statement line.
+
+With more, some subset is always close by chance.
+"""
 SEARCHED_TERMS_MAX: Final = 28
-"""Most amounts whose subsets are all tried in one search."""
+"""Most unmatched amounts that one exhaustive subset-sum search covers."""
 SEARCH_STEPS_MAX: Final = 1 << 24
 """Work budget for the subset searches of one account, about a third of a second."""
 STEPS_PER_TERM, STEPS_PER_SEARCH = 32, 4096
 FIRST_HALF_MAX: Final = 10
-"""Most amounts in the first half of a meet-in-the-middle search.
+"""Most amounts in the first half of a meet-in-the-middle subset-sum search.
 
 Each lookup scans the sums of this half, while those of the other half are sorted once.
 """
@@ -45,9 +51,15 @@ SEARCHED_UNITS_MAX: Final = (1 << 63) // SEARCHED_TERMS_MAX
 CACHED_SUMS_MAX: Final = 5000
 """Most subset sums cached per date window: all subsets of 12 amounts, triples of 30, or pairs of 100."""
 PAIR_CANDIDATES_MAX: Final = 1000
-"""Most amounts that are tried as the first of a pair in each lookup, if there are too many pairs to cache."""
+"""Most amounts that are tried as the first of two when searching for a pair with a given sum.
+
+It applies if there are too many pairs to cache.
+"""
 LOOKUP_MASK: Final = (1 << 20) - 1
-"""Mask of the low bits that index the lookup table for pairs. Few amounts share the same bits."""
+"""Mask for the low bits of an amount, which index the filter table used to find two amounts with a given sum.
+
+Few amounts share the same bits.
+"""
 REFERENCE_PIECES_MAX: Final = 8
 _PIECE: Final = re.compile(r"[^\W\d_]+|[0-9]+")
 _DIGIT: Final = re.compile(r"[0-9]")
@@ -57,7 +69,7 @@ _SERIAL: Final = re.compile(r"(?<![0-9])(?!20[0-9]{2}(?![0-9]))[0-9]{4,}")
 
 
 class SumTerm(NamedTuple):
-    """An open amount on one side, which may be a term of a sum."""
+    """An unmatched amount from the ledger or the statement, with its date, as input to a subset-sum search."""
 
     day: int
     """The date, as a `date.toordinal` value."""
@@ -79,9 +91,9 @@ class SumSearch:
         self._steps_left = SEARCH_STEPS_MAX
 
     def find(self, amount: int, day: int, *, several: bool = True) -> tuple[SumTerm, ...]:
-        """Return terms dated near the day that add up to the amount, or an empty tuple.
+        """Return unmatched amounts dated near `day` that add up to `amount`, or an empty tuple.
 
-        If `several` is set, a single term does not count.
+        If `several` is set, a single equal amount does not count.
         """
         start, end = self._window_bounds(day)
         if start == end:
@@ -89,9 +101,11 @@ class SumSearch:
         return self._get_window(start, end).find(amount, several=several) or self._find_day_run(amount, day)
 
     def find_instalments(self, amount: int, day: int, tries: int) -> tuple[SumTerm, ...]:
-        """Return several terms near the day that add up to the amount, which is one of `tries` amounts being tried.
+        """Return several unmatched amounts dated near `day` that add up to `amount`, as instalments of one payment
+        would.
 
-        A combination with mixed signs is discarded if it could fit by chance.
+        A combination with mixed signs is discarded if it could fit by chance. `tries` is the number of targets that the
+        caller searches for, which raises that chance.
         """
         start, end = self._window_bounds(day)
         combination = self.find(amount, day)
@@ -103,40 +117,44 @@ class SumSearch:
         )
 
     def find_on_any_day(self, amount: int) -> tuple[SumTerm, ...]:
-        """Return one or more terms of any date that add up to the amount, or an empty tuple."""
+        """Return one or more unmatched amounts of any date that add up to `amount`, or an empty tuple."""
         return self._get_window(0, len(self._parts)).find(amount, several=False)
 
     def find_large_subset(self, amount: int, day: int) -> tuple[SumTerm, ...]:
-        """Return any number of same-signed terms near the day that add up to the amount: a subset, or a whole day
-        except a subset.
+        """Return any number of same-signed unmatched amounts dated near `day` that add up to `amount`, or an empty
+        tuple.
+
+        The search looks either for the amounts to include or, if their total is smaller, for the amounts to leave out.
         """
         start, end = self._window_bounds(day)
         if self._steps_left < end - start:
             return ()
         self._steps_left -= STEPS_PER_TERM * (end - start)
-        nearby = [term for term in self._parts[start:end] if 0 < term.amount * amount < amount * amount]
-        nearby.sort(key=lambda term: (abs(term.day - day), term.day))
-        days = [list(subset) for _, subset in groupby(nearby, lambda term: term.day)]
-        for subset in [*days, nearby] if len(days) > 1 else days:
+        nearby_terms = [term for term in self._parts[start:end] if 0 < term.amount * amount < amount * amount]
+        nearby_terms.sort(key=lambda term: (abs(term.day - day), term.day))
+        days = [list(subset) for _, subset in groupby(nearby_terms, lambda term: term.day)]
+        for subset in [*days, nearby_terms] if len(days) > 1 else days:
             excess = sum(term.amount for term in subset) - amount
             if excess * amount < 0:
                 continue
             if abs(excess) >= abs(amount):
                 if combination := self._search_subsets(subset, amount):
                     return combination
-            elif (others := set(self._search_subsets(subset, excess))) or not excess:
-                return tuple(term for term in subset if term not in others)
+            elif (excluded_terms := set(self._search_subsets(subset, excess))) or not excess:
+                return tuple(term for term in subset if term not in excluded_terms)
         return ()
 
     def find_with_deduction(self, amount: int, day: int) -> tuple[SumTerm, ...]:
-        """Return a term near the day that exceeds the amount by at most `DEDUCTION_PERCENT_MAX`, or an empty tuple."""
+        """Return an unmatched amount dated near `day` that exceeds `amount` by at most `DEDUCTION_PERCENT_MAX` percent,
+        or an empty tuple.
+        """
         start, end = self._window_bounds(day)
         term = self._get_window(start, end).find_next_greater(amount)
         return (term,) if term and (term.amount - amount) * 100 <= abs(term.amount) * DEDUCTION_PERCENT_MAX else ()
 
     def find_quoted_amount(self, text: str, amount: int, day: int) -> tuple[SumTerm, ...]:
-        """Return a term near the day whose amount is quoted in the text, as banks quote the amount sent before
-        charges.
+        """Return an unmatched amount dated near `day` that a statement line's text quotes, because banks quote the
+        amount that was sent before charges.
         """
         quoted_amounts = (
             int(re.sub("[.,]", "", number)) * (1 if amount > 0 else -1) for number in _AMOUNT.findall(text)
@@ -145,8 +163,8 @@ class SumSearch:
         return next((match for match in matches if len(match) == 1), ())
 
     def build_day_totals(self) -> "SumSearch":
-        """Return a search over each day's incoming total and outgoing total, because a payout may be such a total minus
-        a fee.
+        """Return a new `SumSearch` whose candidates are each day's total incoming and total outgoing amount, because a
+        payout may be such a total minus a fee.
         """
         day_totals = list[SumTerm]()
         for same_sign, _, _ in self._terms_by_sign[:2]:
@@ -155,10 +173,11 @@ class SumSearch:
         return SumSearch(day_totals)
 
     def build_close_sums(self, amount: int, day: int) -> "SumSearch":
-        """Return a search over sums of same-signed terms up to the day that are within 10% of the amount.
+        """Return a new `SumSearch` whose candidates are sums of same-signed unmatched amounts, dated up to `day`, that
+        come within 10% of `amount`.
 
         A bulk payment may be such a sum plus a charge. The total is always tried, and subsets only if there are few
-        terms.
+        amounts.
         """
         start, end = self._window_bounds(day)[0], bisect_right(self._days, day)
         if self._steps_left < end - start:
@@ -166,14 +185,18 @@ class SumSearch:
         self._steps_left -= end - start
         same_sign = [term for term in self._parts[start:end] if term.amount * amount > 0]
         sizes = range(2, len(same_sign)) if len(same_sign) <= APPROXIMATE_TERMS_MAX else ()
-        chosen = [same_sign, *(subset for size in sizes for subset in combinations(same_sign, size))]
+        candidate_subsets = [same_sign, *(subset for size in sizes for subset in combinations(same_sign, size))]
         close_subsets = (
-            subset for subset in chosen if abs(sum(term.amount for term in subset) - amount) * 10 <= abs(amount)
+            subset
+            for subset in candidate_subsets
+            if abs(sum(term.amount for term in subset) - amount) * 10 <= abs(amount)
         )
         return SumSearch(_merge_terms(subset, day) for subset in close_subsets)
 
     def is_crowded(self, amount: int, day: int) -> bool:
-        """Return whether so many terms near the day are close to the amount that an approximate match means little."""
+        """Return whether so many unmatched amounts dated near `day` are close to `amount` that an approximate match is
+        probably chance.
+        """
         margin = abs(amount) * CROWD_PERCENT // 100
         return self._get_window(*self._window_bounds(day)).count_between(amount - margin, amount + margin) > CROWD_MAX
 
@@ -189,7 +212,7 @@ class SumSearch:
 
     @cached_property
     def _terms_by_sign(self) -> list[tuple[list[SumTerm], list[int], list[int]]]:
-        """The incoming terms, the outgoing terms and all terms, each with their dates and prefix sums."""
+        """Three lists of the unmatched amounts (incoming, outgoing and all), each with its dates and prefix sums."""
         by_sign = [[term for term in self._parts if term.amount * sign >= 0] for sign in (1, -1, 0)]
         return [
             (
@@ -201,7 +224,11 @@ class SumSearch:
         ]
 
     def _find_day_run(self, amount: int, day: int) -> tuple[SumTerm, ...]:
-        """Return all terms of one day, or of consecutive days ending near this day, if they add up to the amount."""
+        """Return all unmatched amounts of one day, or of consecutive days ending near `day`, if they add up to
+        `amount`.
+
+        Otherwise return an empty tuple.
+        """
         if day not in self._runs:
             runs = self._runs[day] = {}
             for same_sign, days, sums in self._terms_by_sign:
@@ -215,7 +242,10 @@ class SumSearch:
         return tuple(same_sign[start:end])
 
     def _search_subsets(self, parts: Sequence[SumTerm], amount: int) -> tuple[SumTerm, ...]:
-        """Return the fewest terms that add up to the amount, unless such a combination would exist by chance."""
+        """Return the smallest subset of `parts` that adds up to `amount`.
+
+        Return an empty tuple if none is found or if it could fit by chance.
+        """
         if single := next((term for term in parts if term.amount == amount), None):
             return (single,)
         subset = [term for term in parts if abs(term.amount) < abs(amount) < SEARCHED_UNITS_MAX][:SEARCHED_TERMS_MAX]
@@ -236,14 +266,16 @@ def _merge_terms(parts: Sequence[SumTerm], day: int) -> SumTerm:
 
 
 def _is_chance_match(subset_size: int, term_count: int, possible_sums: int) -> bool:
-    """Return whether there are more combinations of this size than possible sums up to the target, so that one fits by
-    chance.
+    """Return whether a subset of amounts could add up to a target by chance, because there are more subsets of its size
+    than possible sums up to the target.
     """
     return subset_size > 1 and comb(term_count, subset_size) > abs(possible_sums)
 
 
 class ExhaustiveSumSearch:
-    """A subset-sum search over terms of any date and sign, which can prove that no subset adds up to an amount."""
+    """A subset-sum search over unmatched amounts of any date and sign, which can prove that no subset adds up to a
+    target.
+    """
 
     def __init__(self, parts: Iterable[SumTerm]) -> None:
         self.parts = sorted((term for term in parts if term.amount), key=lambda term: abs(term.amount))
@@ -261,12 +293,14 @@ class ExhaustiveSumSearch:
             for sign in (1, -1)
         )
         self._untried = [amount for amount in smallest_untried if amount]
-        """The smallest amount of each sign that the search leaves out."""
+        """The smallest incoming and the smallest outgoing amount among those that the subset-sum search leaves out
+        because of its size limits.
+        """
 
     def find(self, amount: int) -> tuple[SumTerm, ...] | None:
-        """Return the fewest terms that add up to the amount, or an empty tuple if certainly none do.
+        """Return the fewest unmatched amounts that add up to `amount`, or an empty tuple if certainly none do.
 
-        Return None if the answer is unknown, because there are too many terms to try or so many that some fit by
+        Return None if the answer is unknown, because there are too many amounts to try or so many that some fit by
         chance.
         """
         if amount in self._term_by_amount:
@@ -278,9 +312,9 @@ class ExhaustiveSumSearch:
         return None if any(self.may_include(amount, untried) for untried in self._untried) else ()
 
     def may_include(self, amount: int, part: int) -> bool:
-        """Return whether a sum equal to `amount` could include `part`.
+        """Return whether a subset of the unmatched amounts that adds up to `amount` could include the amount `part`.
 
-        Terms of the opposite sign must be able to offset any excess.
+        Amounts of the opposite sign must be able to offset any excess.
         """
         sign = 1 if part > 0 else -1
         return abs(part) - self._total_by_sign[-sign] <= amount * sign
@@ -306,7 +340,7 @@ class _MeetInTheMiddle:
         self._right, self._right_sizes = right[self._order], sizes[self._order]
 
     def find(self, amount: int) -> tuple[SumTerm, ...]:
-        """Return the fewest terms that add up to the amount, or an empty tuple."""
+        """Return the smallest subset of the candidate amounts that adds up to `amount`, or an empty tuple."""
         complements = np.minimum(self._right.searchsorted(amount - self._left), len(self._right) - 1)
         (hits,) = (self._left + self._right[complements] == amount).nonzero()
         if not len(hits):
@@ -317,7 +351,10 @@ class _MeetInTheMiddle:
 
 
 def _compute_subset_sums(parts: Sequence[SumTerm]) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-    """Return the sum and the size of every subset. The bits of an array index say which terms the subset contains."""
+    """Return the sum and the size of every subset of the given amounts.
+
+    The bits of an array index say which amounts the subset contains.
+    """
     sums, sizes = np.zeros(1, np.int64), np.zeros(1, np.int64)
     for term in parts:
         sums, sizes = np.concatenate((sums, sums + term.amount)), np.concatenate((sizes, sizes + 1))
@@ -333,8 +370,11 @@ class _DateWindow:
 
     @cached_property
     def _sums(self) -> dict[int, tuple[SumTerm, ...]]:
-        subsets_by_sum, tried, size = dict[int, tuple[SumTerm, ...]](), 0, 2
-        while size <= len(self._parts) and (tried := tried + comb(len(self._parts), size)) <= CACHED_SUMS_MAX:
+        subsets_by_sum, subset_count, size = dict[int, tuple[SumTerm, ...]](), 0, 2
+        while (
+            size <= len(self._parts)
+            and (subset_count := subset_count + comb(len(self._parts), size)) <= CACHED_SUMS_MAX
+        ):
             for subset in combinations(self._parts, size):
                 subsets_by_sum.setdefault(sum([term.amount for term in subset]), subset)
             size += 1
@@ -349,7 +389,7 @@ class _DateWindow:
         return sorted(self._term_by_amount)
 
     def find_next_greater(self, amount: int) -> SumTerm | None:
-        """Return the smallest term that is greater than the amount, or None."""
+        """Return the smallest unmatched amount in the date window that is greater than `amount`, or None."""
         index = bisect_right(self._sorted_amounts, amount)
         return self._term_by_amount[self._sorted_amounts[index]] if index < len(self._sorted_amounts) else None
 
@@ -358,7 +398,7 @@ class _DateWindow:
         return bisect_right(self._sorted_amounts, most) - bisect_left(self._sorted_amounts, least)
 
     def find(self, amount: int, *, several: bool) -> tuple[SumTerm, ...]:
-        """Return the fewest terms that add up to the amount, or an empty tuple."""
+        """Return the fewest unmatched amounts in the date window that add up to `amount`, or an empty tuple."""
         if not several and (term := self._term_by_amount.get(amount)):
             return (term,)
         if combination := self._sums.get(amount):
@@ -377,7 +417,7 @@ class _PairSearch:
         self._is_slot_used[[amount & LOOKUP_MASK for amount in term_by_amount]] = True
 
     def find(self, amount: int) -> tuple[SumTerm, ...]:
-        """Return two terms that add up to the amount, or an empty tuple."""
+        """Return two of the candidate amounts that add up to `amount`, or an empty tuple."""
         for index in np.flatnonzero(self._is_slot_used[(amount & LOOKUP_MASK) - self._slots & LOOKUP_MASK]).tolist():
             first_amount = self._amounts[index]
             other = self._term_by_amount.get(amount - first_amount)
@@ -392,7 +432,7 @@ class LooseReferenceIndex:
     """
 
     def __init__(self, entries: EntryTable, free_entries: Iterable[int], recent: Iterable[int]) -> None:
-        """Index the open entries.
+        """Index the unmatched ledger entries by their references, ignoring case, punctuation and leading zeros.
 
         Those in `recent` can also be found by their last number alone, such as 1007 for RE-2026-1007.
         """
@@ -413,25 +453,28 @@ class LooseReferenceIndex:
                     (self._by_full_reference if end == len(pieces) else self._by_prefix)[prefix].append(index)
 
     def find_mentioned(self, text: str, linked: Iterable[ReferenceKey] = ()) -> list[int]:
-        """Return the entries that the text mentions.
+        """Return the indexes of the unmatched ledger entries whose references appear, loosely spelled, in a statement
+        line's text.
 
         `linked` holds references that already matched exactly, whose numbers are ignored.
         """
         if not (self._by_full_reference or self._by_prefix or self._serials):
             return []
-        mentioned = dict[int, None]()
+        mentioned_entries = dict[int, None]()
         pieces = _split_letters_and_digits(text)
         for start in range(len(pieces)):
             name = ""
             for piece in pieces[start : start + REFERENCE_PIECES_MAX]:
                 name += piece
-                mentioned |= dict.fromkeys(self._by_full_reference.get(name, ()))
+                mentioned_entries |= dict.fromkeys(self._by_full_reference.get(name, ()))
         for word in text.split() if self._by_prefix else ():
-            mentioned |= dict.fromkeys(self._by_prefix.get("".join(_split_letters_and_digits(word)), ()))
+            mentioned_entries |= dict.fromkeys(self._by_prefix.get("".join(_split_letters_and_digits(word)), ()))
         used_numbers = {number for key in linked if isinstance(key, str) for number in _SERIAL.findall(key)}
         for number in _SERIAL.findall(text):
-            mentioned |= dict.fromkeys(() if number in used_numbers else self._serials.get(number.lstrip("0"), ()))
-        return list(mentioned)
+            mentioned_entries |= dict.fromkeys(
+                () if number in used_numbers else self._serials.get(number.lstrip("0"), ())
+            )
+        return list(mentioned_entries)
 
 
 def _split_letters_and_digits(text: str) -> list[str]:

@@ -21,22 +21,27 @@ Log = TypeVar("Log")
 """Identifies a sequence of numbered messages, such as a Kafka partition or a NATS stream."""
 
 SCAN_PAGE_MESSAGES: Final = 256
-"""Number of messages read from each log at a time.
+"""Number of messages read at a time from each Kafka partition or NATS stream, when scanning for events that are already
+published.
 
 The scan runs backwards until a page has no event that the engine will redeliver.
 """
 SCANNED_DIGESTS_MAX: Final = 1 << 18
 SCAN_ATTEMPTS_MAX: Final = 3
-"""Number of failed scans after which the relay assumes that it has no read permission and publishes without a scan."""
+"""Number of failed attempts to read the broker's latest messages, after which the relay assumes that it has no read
+permission and publishes without checking for duplicates.
+"""
 
 
 class BrokerSink(Sink, Generic[Log]):
-    """A sink that publishes each event once, provided that the broker still has its latest messages and allows reading
-    them.
+    """Base class for relay destinations that are message brokers.
+
+    It publishes each event once, provided that the broker still has its latest messages and allows reading them.
     """
 
     _published_digests: set[bytes] | None = None
-    """Digests of the published messages that the engine will redeliver, or None before the scan.
+    """Hashes of the messages that are already on the broker and whose events the engine will redeliver, or None before
+    the broker has been scanned.
 
     `open` resets this to None.
     """
@@ -44,36 +49,54 @@ class BrokerSink(Sink, Generic[Log]):
 
     @abstractmethod
     def _fetch_message_ranges(self) -> dict[Log, range]:
-        """Return the range of message numbers in each log. Raises `SinkUnavailable`."""
+        """Return the range of message numbers in each Kafka partition or NATS stream. Raises `SinkUnavailable`."""
 
     @abstractmethod
     def _read_messages(self, ranges: Mapping[Log, range]) -> dict[Log, list[bytes]]:
-        """Return the bodies of the requested messages that still exist, by log. Raises `SinkUnavailable`."""
+        """Return the bodies of the requested messages that still exist, keyed by Kafka partition or NATS stream.
+
+        Raises `SinkUnavailable`.
+        """
 
     def finish(self) -> None:
         """Do nothing, because `write` returns only after the broker has acknowledged every event."""
 
     def _select_unsent(self, batch: EventBatch) -> list[tuple[Event, bytes]]:
-        """Return the events that the broker does not have yet, each with its envelope. Raises `SinkUnavailable`."""
+        """Return the events that the broker does not have yet, each with its JSON message body.
+
+        Raises `SinkUnavailable`.
+        """
         if batch and self._published_digests is None:
             self._published_digests = self._scan_published(batch.before) if self.may_be_ahead_of_cursor else set()
-        messages, seen = [(event, encode_envelope(event, self.cluster)) for event in batch], self._published_digests
-        return [message for message in messages if _hash_message(message[1]) not in seen] if seen else messages
+        messages, published_digests = (
+            [(event, encode_envelope(event, self.cluster)) for event in batch],
+            self._published_digests,
+        )
+        return (
+            [message for message in messages if _hash_message(message[1]) not in published_digests]
+            if published_digests
+            else messages
+        )
 
     def _scan_published(self, places: Mapping[int, Place]) -> set[bytes]:
-        """Return the digests of the published messages at or after the cursor's position in each group."""
-        seen = set[bytes]()
+        """Read the broker's latest messages, and return the hashes of those whose events the engine will redeliver.
+
+        Those are the events at or after the journal position that `places` gives for their group.
+        """
+        published_digests = set[bytes]()
         try:
-            unread = self._fetch_message_ranges()
-            while len(seen) < SCANNED_DIGESTS_MAX and (
-                pages := {log: numbers[-SCAN_PAGE_MESSAGES:] for log, numbers in unread.items() if numbers}
+            unread_ranges = self._fetch_message_ranges()
+            while len(published_digests) < SCANNED_DIGESTS_MAX and (
+                pages := {log: numbers[-SCAN_PAGE_MESSAGES:] for log, numbers in unread_ranges.items() if numbers}
             ):
                 digests_by_log = {
                     log: [*self._digest_redelivered(bodies, places)]
                     for log, bodies in self._read_messages(pages).items()
                 }
-                seen.update(*digests_by_log.values())
-                unread = {log: unread[log][:-SCAN_PAGE_MESSAGES] for log, digests in digests_by_log.items() if digests}
+                published_digests.update(*digests_by_log.values())
+                unread_ranges = {
+                    log: unread_ranges[log][:-SCAN_PAGE_MESSAGES] for log, digests in digests_by_log.items() if digests
+                }
         except SinkUnavailable as error:
             self._failed_scans += 1
             if self._failed_scans < SCAN_ATTEMPTS_MAX:
@@ -83,10 +106,10 @@ class BrokerSink(Sink, Generic[Log]):
                 "grant the relay read access"
             )
         self._failed_scans = 0
-        return seen
+        return published_digests
 
     def _digest_redelivered(self, bodies: list[bytes], places: Mapping[int, Place]) -> Iterator[bytes]:
-        """Yield the digests of this cluster's messages that the engine will redeliver."""
+        """Yield the hash of each message body that holds an event of this cluster which the engine will redeliver."""
         for body in bodies:
             try:
                 message = json.loads(body)

@@ -19,11 +19,13 @@ from postingengine import Client, EventKind, IdBytes
 from postingengine.events import places_of
 
 FAST_REORDER_S_MAX: Final = 0.1
-"""If reordering takes at most this long, the next reordering is not postponed."""
+"""If renumbering out-of-order entries in PostgreSQL takes at most this long, the next renumbering is not postponed."""
 REORDER_PAUSE_FACTOR: Final = 9
-"""After a slow reordering, the next one is postponed by this multiple of its duration."""
+"""After a slow renumbering of out-of-order entries, the next one is postponed by this multiple of its duration."""
 INDEX_LOOKUP_ACCOUNTS_MAX: Final = 1000
-"""Up to this many accounts are reordered with index lookups instead of a table scan."""
+"""If at most this many accounts have out-of-order entries, PostgreSQL is made to renumber them with index lookups
+instead of a table scan.
+"""
 RECORD_LATE_ENTRIES_SQL: Final = """
     INSERT INTO late_entries (account, since_ns) SELECT * FROM unnest(%b::uuid[], %b::bigint[])
     ON CONFLICT (account) DO UPDATE SET since_ns = least(late_entries.since_ns, excluded.since_ns)
@@ -56,7 +58,10 @@ RESTORE_NUMBER_SIGNS_SQL: Final = """
 
 
 class EntryReorderer:
-    """Reorders late entries over one database connection, and postpones the work if it is slow."""
+    """Restores booking order for account entries that reached PostgreSQL out of order.
+
+    It uses one connection, and postpones the work if it is slow.
+    """
 
     def __init__(self, connection: "psycopg.Connection[Any]") -> None:
         """Check whether an earlier run of the relay left entries to reorder."""

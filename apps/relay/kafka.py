@@ -1,4 +1,7 @@
-"""The Kafka sink, which uses an idempotent producer to keep events in order per key. The engine stores its cursor."""
+"""Publishes the relay's events to Kafka, with an idempotent producer that keeps them in order per key.
+
+The engine stores the relay's cursor.
+"""
 
 import logging
 import re
@@ -45,7 +48,8 @@ CONSUMER_SETTINGS: Final = {
     "fetch.wait.max.ms": 50,
     "queued.min.messages": SCAN_PAGE_MESSAGES,
 }
-"""Settings of the consumer that scans the latest messages.
+"""Settings of the Kafka consumer that reads the topic's latest messages after a restart, to avoid publishing
+duplicates.
 
 It joins no consumer group, although librdkafka requires a group id.
 """
@@ -152,32 +156,33 @@ class KafkaSink(BrokerSink[int]):
 
     def _read_messages(self, ranges: Mapping[int, range]) -> dict[int, list[bytes]]:
         """Read the messages in the given offset ranges, by partition."""
-        bodies, unfinished = {partition: list[bytes]() for partition in ranges}, set(ranges)
+        bodies, unfinished_partitions = {partition: list[bytes]() for partition in ranges}, set(ranges)
         with self._use_consumer() as consumer:
             consumer.incremental_assign(
                 [TopicPartition(self._topic, partition, offsets.start) for partition, offsets in ranges.items()]
             )
             deadline_s = monotonic() + BROKER_TIMEOUT_S
-            while unfinished:
+            while unfinished_partitions:
                 if monotonic() >= deadline_s:
-                    raise KafkaException(f"partition {min(unfinished)} is not responding")
+                    raise KafkaException(f"partition {min(unfinished_partitions)} is not responding")
                 message = consumer.poll(POLL_TIMEOUT_S)
                 if message is None:
                     continue
                 partition, error = message.partition(), message.error()
                 if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                     raise KafkaException(error)
-                if partition in unfinished and (error is None or error.code() == KafkaError._PARTITION_EOF):
+                if partition in unfinished_partitions and (error is None or error.code() == KafkaError._PARTITION_EOF):
                     deadline_s = monotonic() + BROKER_TIMEOUT_S
                     bodies[partition] += [message.value() or b""] if error is None else []
                     if error is not None or (message.offset() or 0) >= ranges[partition][-1]:
-                        unfinished.remove(partition)
+                        unfinished_partitions.remove(partition)
                         consumer.incremental_unassign([TopicPartition(self._topic, partition)])
         return bodies
 
     @contextmanager
     def _use_consumer(self) -> Iterator[Consumer]:
-        """Yield the consumer, which stays open until the batch is written.
+        """Yield the Kafka consumer that checks for already published events. It stays open until the current batch is
+        written.
 
         Converts Kafka errors to `SinkUnavailable`.
         """
@@ -209,15 +214,17 @@ class KafkaSink(BrokerSink[int]):
 
         Raises `SinkUnavailable` if a message is rejected or the acknowledgements stop.
         """
-        pending, deadline_s = len(producer), monotonic() + ACK_TIMEOUT_S
-        while self._delivery_error is None and pending:
-            pending_before, pending = pending, producer.flush(POLL_TIMEOUT_S)
-            if pending < pending_before:
+        pending_count, deadline_s = len(producer), monotonic() + ACK_TIMEOUT_S
+        while self._delivery_error is None and pending_count:
+            pending_before, pending_count = pending_count, producer.flush(POLL_TIMEOUT_S)
+            if pending_count < pending_before:
                 deadline_s = monotonic() + ACK_TIMEOUT_S
             elif monotonic() >= deadline_s:
                 break
-        if self._delivery_error is not None or pending:
-            reason = self._delivery_error.str() if self._delivery_error else f"{pending} events were not acknowledged"
+        if self._delivery_error is not None or pending_count:
+            reason = (
+                self._delivery_error.str() if self._delivery_error else f"{pending_count} events were not acknowledged"
+            )
             raise SinkUnavailable(
                 f"cannot publish all events to Kafka topic {self._topic}: {self._last_broker_error or reason}"
             )

@@ -1,4 +1,4 @@
-"""The NATS sink, which publishes events to JetStream one at a time.
+"""Publishes the relay's events to NATS JetStream one at a time.
 
 Each has a message id, so JetStream drops duplicates.
 """
@@ -152,8 +152,8 @@ class NatsSink(BrokerSink[str]):
             raise SinkUnavailable(f"{message}: {format_nats_error(self._last_server_error or error)}") from error
 
     async def _fetch_stream_ranges(self) -> dict[str, range]:
-        """Return the streams that have the relay's subjects, each with its sequence range up to the last such
-        message.
+        """Return the JetStream streams that hold the relay's messages, each with its range of sequence numbers up to
+        the last such message.
         """
         connection, subjects, ranges = cast(Connection, self._connection), f"{self._subject}.*.*", dict[str, range]()
         manager = connection.jsm(timeout=STREAM_LOOKUP_TIMEOUT_S)

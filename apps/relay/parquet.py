@@ -41,12 +41,12 @@ from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Led
 BUFFERED_ROWS_MAX: Final = 500_000
 """Files are written once this many rows are buffered, which is about 100 MB."""
 UNPACKED_ROWS_MAX: Final = 8192
-"""Number of rows buffered before conversion to columns.
+"""Number of buffered event rows at which they are converted to compact Arrow columns.
 
 Converting each event separately would use a hundred times as much memory.
 """
 NAME_LOOKUP_ACCOUNTS_MAX: Final = 2000
-"""Number of accounts in one name lookup."""
+"""Most accounts whose names are fetched from the engine in one request."""
 STATE_FILE_NAME: Final = ".place.json"
 STAGING_FOLDER: Final = ".new"
 """The folder in which files are written before they get their final names."""
@@ -67,7 +67,7 @@ COLUMN_TYPES: Final = {
 }
 REQUESTED_INDEX: Final = REFUSAL_COLUMNS.index("requested")
 LEDGER_COLUMN: Final = "ledger"
-"""The ledger is not a column in the files, because it is part of the folder name."""
+"""The name of the column that is left out of the Parquet files, because the ledger is part of the folder name."""
 
 PartitionKey: TypeAlias = tuple[str, int, str]
 """Identifies a partition by table, ledger and day."""
@@ -125,13 +125,14 @@ class ParquetState(msgspec.Struct):
 
     cursor: str | None = None
     files: dict[str, str] = {}
-    """Maps the staging name of each file in the latest flush to its final path."""
+    """Maps the temporary name of each Parquet file in the most recently written set to its final path."""
     number: int = 0
-    """Sequence number of the latest flush, used in file names."""
+    """Sequence number of the most recently written set of Parquet files, used in their names."""
     ids: str = ID_FORMATS[0]
     """The format of id columns. It never changes, because readers combine all files in the folder."""
     names_group_number: bool = False
-    """Whether the files also have `group_number`, the PostgreSQL name of the `group` column.
+    """Whether the Parquet files repeat the `group` column under the name `group_number`, which the PostgreSQL tables
+    use.
 
     All files in a folder agree.
     """
@@ -257,24 +258,24 @@ class ParquetSink(Sink):
             lock.close()
 
     def _publish_staged_files(self) -> None:
-        """Move the latest flush's files from the staging folder to their final paths.
+        """Move the most recently written Parquet files from the staging folder to their final paths.
 
         Files that have left the staging folder are skipped, because the user may have moved them since.
         """
         _sync_folder(self._folder)
         changed_folders = set[Path]()
         for staging_name, name in self._state.files.items():
-            staged, path = self._folder / STAGING_FOLDER / staging_name, self._folder / name
-            if staged.exists():
+            staged_path, path = self._folder / STAGING_FOLDER / staging_name, self._folder / name
+            if staged_path.exists():
                 path.parent.mkdir(parents=True, exist_ok=True)
-                staged.replace(path)
+                staged_path.replace(path)
                 changed_folders |= {parent for parent in path.parents if parent.is_relative_to(self._folder)}
         for folder in sorted(changed_folders, reverse=True):  # Each parent folder may be new as well.
             _sync_folder(folder)
 
 
 def _partition_rows(batch: EventBatch) -> RowsByPartition:
-    """Convert a batch of events to rows, grouped by partition."""
+    """Convert a batch of events to Parquet rows, grouped by table, ledger and day."""
     rows: RowsByPartition = {}
     for event in batch:
         is_transfer = event.kind in TRANSFER_KINDS or event.kind is EventKind.EXPIRE

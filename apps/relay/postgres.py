@@ -1,5 +1,5 @@
-"""The PostgreSQL sink, which commits rows and the cursor in one transaction, so that each event is applied exactly
-once.
+"""Writes the relay's events to PostgreSQL. The rows and the event cursor are committed in one transaction, so that each
+event is applied exactly once.
 """
 
 import math
@@ -46,7 +46,10 @@ from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import BusinessDay
 
 QUOTED_INPUT: Final = re.compile(r'(?<= )"(?![=\]:/]" ).*')
-"""The rest of a libpq syntax error from its first quotation of the URL, which may include the password."""
+"""Matches a libpq URL syntax error from its first quotation of the URL onwards.
+
+That part is hidden, because it may include the password.
+"""
 MISPLACED_PASSWORD: Final = (
     "the error is not shown, because it may quote the password; in a password, write @ as %40 and / as %2F"
 )
@@ -149,7 +152,10 @@ class AccountRow:
     description: str | None = None
     last_entry_ns: int = 0
     metadata: tuple[object, ...] = (None,)
-    """The stored values of `METADATA_COLUMNS`. The name is None until the relay has looked it up in the engine."""
+    """The account's name and velocity limits, in the order of `METADATA_COLUMNS`.
+
+    The name is None until the relay has looked it up in the engine.
+    """
 
     def to_row(self, id: bytes) -> tuple[Any, ...]:
         """Return the values for `ACCOUNT_COLUMNS`, with the flags as a comma-separated string."""
@@ -173,11 +179,11 @@ class TableChanges:
     """The table changes that result from a batch of events."""
 
     accounts: dict[bytes, AccountRow]
-    """Every account that the batch refers to, by id."""
+    """The `accounts` table row of every account that the batch of events refers to, by id."""
     remaining: dict[ReservationKey, int]
     """The remaining amount of each reservation that the batch refers to."""
     payers: dict[bytes, dict[int, bytes]] = field(default_factory=dict)
-    """The debit account of each of those reservations, by reservation id and then by group."""
+    """The debit account of each reservation that the batch of events refers to, by reservation id and then by group."""
     expired: dict[ReservationKey, datetime] = field(default_factory=dict)
     transfers: list[list[Any]] = field(default_factory=list)
     entries: list[tuple[Any, ...]] = field(default_factory=list)
@@ -186,7 +192,9 @@ class TableChanges:
     """Maps each account with out-of-order entries to the booking time of its earliest such entry, in nanoseconds."""
 
     def apply_event(self, event: Event) -> None:
-        """Apply one event to the in-memory rows."""
+        """Apply one engine event to the in-memory account, transfer and entry rows that will be written to
+        PostgreSQL.
+        """
         kind = event.kind
         if is_refusal(event):
             self.refusals += [build_refusal_row(event)] if kind in TRANSFER_KINDS else []
@@ -228,11 +236,11 @@ class TableChanges:
             self._adjust_reservation(event, original, -min(event.amount, remaining) if keeps_remaining else -remaining)
         row = build_transfer_row(event)
         if kind in MONEY_MOVING_KINDS:
-            debited, credited = event.debit, event.credit
+            debited_account, credited_account = event.debit, event.credit
             if kind is EventKind.REVERSE:
-                debited, credited = credited, debited
-            self._add_entry(event, debited, credited, "DEBIT", row[TIME_COLUMNS_SLICE])
-            self._add_entry(event, credited, debited, "CREDIT", row[TIME_COLUMNS_SLICE])
+                debited_account, credited_account = credited_account, debited_account
+            self._add_entry(event, debited_account, credited_account, "DEBIT", row[TIME_COLUMNS_SLICE])
+            self._add_entry(event, credited_account, debited_account, "CREDIT", row[TIME_COLUMNS_SLICE])
         self.transfers.append([*row, None])
 
     def add_missing(self, loaded: "TableChanges") -> None:
@@ -310,7 +318,7 @@ class PostgresSink(Sink):
         self._schema, self._client, self._closed_days = schema, client, closed_days
         self._lock_name, self._days_due_s = f"posting-engine relay {schema}", math.inf
         self._was_overtaken = False
-        """Whether another relay has advanced the cursor.
+        """Whether another relay process has advanced the event cursor that is stored in PostgreSQL.
 
         This relay then stands by for as long as the cursor keeps advancing.
         """
@@ -365,7 +373,7 @@ class PostgresSink(Sink):
             raise self._translate_error(error) from error
 
     def write(self, batch: EventBatch) -> None:
-        """Buffer the batch, and write the events that are ready."""
+        """Buffer a batch of events, and write to PostgreSQL those that can already be put in booking order."""
         # Names are looked up one batch later, because the engine logs a name just after its account.
         self._write_names()
         if self._merger.add(batch):
@@ -373,14 +381,17 @@ class PostgresSink(Sink):
         self.has_buffered_events = bool(self._merger)
 
     def finish(self) -> None:
-        """Write all buffered events, reorder late entries and look up missing account names."""
+        """Write all buffered events to PostgreSQL, renumber entries that arrived out of order, and look up missing
+        account names.
+        """
         self._write_buffered(flush_all=True)
         self._write_names()
 
     def _write_buffered(self, *, flush_all: bool) -> None:
-        """Write the events that are ready, with their cursor.
+        """Write the buffered events that can already be put in booking order, and their cursor, in one PostgreSQL
+        transaction.
 
-        With `flush_all`, write every buffered event and reorder all late entries.
+        With `flush_all`, write every buffered event and renumber all entries that arrived out of order.
         """
         if self._reorderer is None:
             raise SinkUnavailable("PostgreSQL is not connected")
@@ -449,7 +460,7 @@ class PostgresSink(Sink):
         self._ledgers = ledgers.keys() | {0}
 
     def _write_events(self, connection: "psycopg.Connection[Any]", events: list[Event]) -> Mapping[bytes, int]:
-        """Write the rows for `events`.
+        """Write the transfer, entry, refusal and account rows for `events` to PostgreSQL.
 
         Return the accounts with out-of-order entries, each with the earliest such booking time.
         """
@@ -465,8 +476,8 @@ class PostgresSink(Sink):
             _copy_rows(connection, "refusals", REFUSAL_COLUMN_TYPES, rows.refusals)
         if rows.accounts:
             _upsert_accounts(connection, rows.accounts)
-        if updated := [event.debit for event in events if event.kind is EventKind.UPDATE_ACCOUNT]:
-            connection.execute(CLEAR_NAMES_SQL, [to_id_parameters(updated)])
+        if updated_accounts := [event.debit for event in events if event.kind is EventKind.UPDATE_ACCOUNT]:
+            connection.execute(CLEAR_NAMES_SQL, [to_id_parameters(updated_accounts)])
         if rows.remaining:
             connection.execute(SET_REMAINING_SQL, _to_query_arrays(rows.remaining))
         if rows.expired:

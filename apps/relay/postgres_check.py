@@ -1,8 +1,8 @@
-"""Verifies that the PostgreSQL copy matches the engine as of the copy's saved cursor.
+"""Verifies that the relay's copy of the ledger in PostgreSQL matches the engine as of the copy's saved event cursor.
 
 The engine keeps changing during the check. The check therefore applies the events after the cursor to the copy's rows
-in memory, with the relay's own logic. If an account was read from the engine between two positions, and no event
-between them refers to it, both sides must agree. An account that did change is read again.
+in memory, with the relay's own logic. If an account was read from the engine between two journal positions, and no
+event between them refers to it, both sides must agree. An account that did change is read again.
 
 Transfers and entries are verified row by row, in `compare_rows`.
 """
@@ -45,7 +45,7 @@ REPORTED_MISMATCHES_MAX: Final = 20
 MISSING: Final = "missing"
 PRESENT: Final = "there"
 COMPARED_COLUMNS: Final = tuple(name for name in TRANSFER_COLUMN_TYPES if name != "remaining")
-"""The transfer columns that are compared row by row.
+"""The columns of the PostgreSQL `transfers` table that are compared with the engine's events, row by row.
 
 The remaining amounts of reservations are compared as totals per account.
 """
@@ -129,7 +129,7 @@ class RowMismatch(NamedTuple):
 
 
 class RowComparisonResult(NamedTuple):
-    """The result of comparing the copy's rows with the engine's events."""
+    """The result of comparing the rows in PostgreSQL with the engine's events."""
 
     transfers: int
     """Number of transfers that the engine reported."""
@@ -155,7 +155,8 @@ def compare_rows(
     since_ns: int = 0,
     timeout_s: float = math.inf,
 ) -> RowComparisonResult:
-    """Compare the rows visible in the current transaction with the engine's events up to `places`.
+    """Compare the rows visible in the current PostgreSQL transaction with the engine's events, up to each group's
+    journal position in `places`.
 
     Transfers booked before `since_ns` are not compared with their events. Raises `EngineStopped` if the relay still has
     entries to reorder, or if a group sends nothing for `timeout_s`. Also raises `Fault`.
@@ -170,13 +171,13 @@ def compare_rows(
     kinds = [*TRANSFER_KINDS, EventKind.EXPIRE, EventKind.CREATE_ACCOUNT]
     with closing(client.event_batches(since_ns, kinds=kinds, wait_s=timeout_s)) as batches:
         for batch in read_batches_until(batches, end, timeout_s, "the comparison is incomplete"):
-            relayed = [event for event in batch if event.position < end.get(batch.group, 0)]
-            events = [event for event in relayed if event.kind is not EventKind.CREATE_ACCOUNT]
-            created = [event for event in relayed if event.kind is EventKind.CREATE_ACCOUNT]
+            relayed_events = [event for event in batch if event.position < end.get(batch.group, 0)]
+            events = [event for event in relayed_events if event.kind is not EventKind.CREATE_ACCOUNT]
+            creation_events = [event for event in relayed_events if event.kind is EventKind.CREATE_ACCOUNT]
             transfers = [event for event in events if event.kind is not EventKind.EXPIRE]
             for mismatch in (
                 *_find_transfer_mismatches(connection, events),
-                *_find_creation_mismatches(connection, created),
+                *_find_creation_mismatches(connection, creation_events),
             ):
                 mismatch_count += 1
                 reported += [mismatch] if len(reported) < REPORTED_MISMATCHES_MAX else []
@@ -226,21 +227,25 @@ def _find_transfer_mismatches(connection: "psycopg.Connection[Any]", events: Ite
 
 
 def _find_creation_mismatches(connection: "psycopg.Connection[Any]", created: list[Event]) -> Iterable[RowMismatch]:
-    """Yield the mismatches in the immutable fields of accounts. The balance comparison reports missing accounts."""
-    copied, expected_rows = (
+    """Compare account creation events with the accounts in PostgreSQL, and yield the mismatches in fields that never
+    change.
+
+    The balance comparison reports missing accounts.
+    """
+    copied_accounts, expected_rows = (
         load_accounts(connection, (creation.id for creation in created)) if created else {},
         TableChanges({}, {}),
     )
     for event in created:
         expected_rows.apply_event(event)
-        for name in IMMUTABLE_ACCOUNT_FIELDS if event.id in copied else ():
-            actual, expected = getattr(copied[event.id], name), getattr(expected_rows.accounts[event.id], name)
+        for name in IMMUTABLE_ACCOUNT_FIELDS if event.id in copied_accounts else ():
+            actual, expected = getattr(copied_accounts[event.id], name), getattr(expected_rows.accounts[event.id], name)
             if actual != expected:
                 yield RowMismatch(event.id, name.replace("_", " "), str(actual), str(expected))
 
 
 def _select_matching_row(event: Event, rows: Iterable[tuple[Any, ...]]) -> tuple[Any, ...] | None:
-    """Return the row that best matches an event, among the rows with its id.
+    """Return the PostgreSQL `transfers` row that best matches an event, among the rows with its transfer id.
 
     An id has several rows if callers reused it in two groups. The debit account is the fallback, because after
     resharding a different group may report a reservation's expiry.
@@ -253,13 +258,15 @@ def _select_matching_row(event: Event, rows: Iterable[tuple[Any, ...]]) -> tuple
 NOTHING_COMPARED_MESSAGE: Final = "nothing was compared"
 PAGE_ACCOUNTS: Final = 8190
 DIFFERING_ACCOUNTS_MAX: Final = 100_000
-"""If more accounts than this differ in the first pass, the copy is too far behind to compare in reasonable time."""
+"""If more accounts than this differ between PostgreSQL and the engine in the first pass, the relay is too far behind to
+compare them in reasonable time.
+"""
 INTERNAL_FLAGS: Final = AccountFlag.TRANSIT | AccountFlag.BUCKET | AccountFlag.SHARE
 """Flags that the engine sets internally. They are not compared, because events do not report them."""
 
 
 class ComparedAccount(NamedTuple):
-    """The account fields that are compared between the copy and the engine, with amounts in minor units."""
+    """The account fields that are compared between the PostgreSQL copy and the engine, with amounts in minor units."""
 
     ledger: int
     code: int
@@ -274,7 +281,9 @@ class ComparedAccount(NamedTuple):
 
 
 def is_same_account(copy: ComparedAccount | None, engine: ComparedAccount | None) -> bool:
-    """Return whether an account matches on both sides, ignoring metadata that the relay has not looked up yet."""
+    """Return whether an account is the same in the PostgreSQL copy and in the engine, ignoring a name and limits that
+    the relay has not looked up yet.
+    """
     if copy is not None and engine is not None and copy.name_and_limits is None:
         return copy[:-1] == engine[:-1]
     return copy == engine
@@ -285,7 +294,7 @@ class AccountDifference(NamedTuple):
 
     account: IdBytes
     copy: ComparedAccount | None
-    """The account in the copy, or None if it is missing there."""
+    """The account as stored in PostgreSQL, or None if it is missing there."""
     engine: ComparedAccount | None
 
 
@@ -295,7 +304,7 @@ class CopyComparisonResult(NamedTuple):
     accounts: int
     """Number of accounts in the engine."""
     as_of: int
-    """Booking time of the copy's last event, in nanoseconds since the Unix epoch."""
+    """Booking time of the last event that was relayed to PostgreSQL, in nanoseconds since the Unix epoch."""
     differences: list[AccountDifference]
     changing_accounts: list[IdBytes]
     """Accounts that could not be compared, because they changed during every attempt."""
@@ -303,7 +312,8 @@ class CopyComparisonResult(NamedTuple):
 
 
 def compare_copy(client: Client, url: str, schema: str, timeout_s: float, since_ns: int = 0) -> CopyComparisonResult:
-    """Compare the copy in `schema` with the engine: all accounts, and the transfers booked since `since_ns`.
+    """Compare the relay's PostgreSQL tables in `schema` with the engine: all accounts, and the transfers booked since
+    `since_ns`.
 
     Raises `EngineStopped` if the comparison cannot be completed, and `Fault` if the engine does not respond.
     """
@@ -330,7 +340,10 @@ def compare_copy(client: Client, url: str, schema: str, timeout_s: float, since_
 
 
 class _CopyComparison:
-    """One comparison run, which brings the copy's rows up to date in memory by applying the events after its cursor."""
+    """One comparison of the relay's PostgreSQL tables with the engine.
+
+    It brings the stored rows up to date in memory by applying the events that are not relayed yet.
+    """
 
     def __init__(self, client: Client, connection: "psycopg.Connection[Any]", cursor: str) -> None:
         self._client, self._connection, self._cursor = client, connection, cursor
@@ -345,16 +358,16 @@ class _CopyComparison:
         with closing(self._client.event_batches(self._cursor, wait_s=timeout_s)) as batches:
             positions = dict[int, int]()
             while suspects:
-                touched = self._apply_events_until(batches, positions, self._fetch_end_positions(timeout_s))
+                touched_accounts = self._apply_events_until(batches, positions, self._fetch_end_positions(timeout_s))
                 differences += [
                     AccountDifference(IdBytes(account), self._get_copied_account(account), engine)
                     for account, engine in suspects.items()
-                    if account not in touched
+                    if account not in touched_accounts
                 ]
-                refreshed = self._fetch_engine_accounts(suspects.keys() & touched)
+                refreshed_accounts = self._fetch_engine_accounts(suspects.keys() & touched_accounts)
                 suspects = {
                     account: engine
-                    for account, engine in refreshed.items()
+                    for account, engine in refreshed_accounts.items()
                     if not is_same_account(self._get_copied_account(account), engine)
                 }
                 if monotonic() > deadline_s:
@@ -371,18 +384,19 @@ class _CopyComparison:
         )
 
     def _find_ledger_mismatches(self) -> Iterator[RowMismatch]:
-        """Yield the ledgers that differ from the engine's.
+        """Yield a mismatch for each row of the PostgreSQL `ledgers` table that differs from the engine's ledger.
 
         They matter because the views use the scale to compute major units.
         """
         ledgers = self._client.ledgers()
-        for copied in self._connection.execute("SELECT ledger, code, scale FROM ledgers"):
-            if copied != (expected := tuple(ledgers.get(copied[0], ()))):
-                yield RowMismatch(IdBytes(bytes(16)), "ledger", str(copied), str(expected) if expected else MISSING)
+        for copied_row in self._connection.execute("SELECT ledger, code, scale FROM ledgers"):
+            if copied_row != (expected := tuple(ledgers.get(copied_row[0], ()))):
+                yield RowMismatch(IdBytes(bytes(16)), "ledger", str(copied_row), str(expected) if expected else MISSING)
 
     def _find_differing_accounts(self) -> dict[bytes, ComparedAccount | None]:
-        """Return the engine's state of each account that differs from its stored row, or None if only the copy has the
-        account.
+        """Return the engine's state of each account that differs from its PostgreSQL row, keyed by id.
+
+        The value is None if only PostgreSQL has the account.
         """
         accounts, suspects, copied_count = (
             self._client.find_accounts(with_kept=True),
@@ -413,19 +427,26 @@ class _CopyComparison:
         return suspects
 
     def _fetch_end_positions(self, timeout_s: float) -> dict[int, int]:
-        """Return each group's current position. Raises `EngineStopped` if the copy's cursor is missing a group."""
+        """Return each group's current journal position.
+
+        Raises `EngineStopped` if the cursor saved in PostgreSQL is missing a group.
+        """
         end = fetch_end_positions(self._client, timeout_s, NOTHING_COMPARED_MESSAGE)
-        added = end.keys() - places_of(self._cursor).keys()
-        if added:
-            message = f"the copy has no events from the new group {min(added)}"
+        new_groups = end.keys() - places_of(self._cursor).keys()
+        if new_groups:
+            message = f"the copy has no events from the new group {min(new_groups)}"
             raise EngineStopped(ExitCode.REFUSED, f"{message}: run the relay, then compare again")
         return end
 
     def _apply_events_until(
         self, batches: Iterator[EventBatch], positions: dict[int, int], end: Mapping[int, int]
     ) -> set[bytes]:
-        """Apply the events up to `end` to the in-memory rows, and return the accounts that they refer to."""
-        touched = set[bytes]()
+        """Apply the engine's events, up to each group's journal position in `end`, to the in-memory copy of the
+        PostgreSQL rows.
+
+        Return the accounts that the events refer to.
+        """
+        touched_accounts = set[bytes]()
         while any(positions.get(group, -1) < end_position for group, end_position in end.items()):
             batch = next(batches)
             positions |= {group: place.position for group, place in batch.places.items()}
@@ -433,11 +454,11 @@ class _CopyComparison:
             self._rows.add_missing(load_referenced_rows(self._connection, events))
             for event in events:
                 self._rows.apply_event(event)
-                touched |= _get_event_accounts(event)
+                touched_accounts |= _get_event_accounts(event)
             self._rows.transfers.clear()
             self._rows.entries.clear()
             self._rows.late_entries.clear()
-        return touched
+        return touched_accounts
 
     def _fetch_engine_accounts(self, ids: Iterable[bytes]) -> dict[bytes, ComparedAccount | None]:
         """Fetch the current state of accounts from the engine, with None for an unknown account."""

@@ -21,7 +21,7 @@ TRANSFER_KINDS: Final = MONEY_MOVING_KINDS | {EventKind.RESERVE, EventKind.RELEA
 
 
 def build_transfer_row(event: Event) -> tuple[Any, ...]:
-    """Return the event's values for `TRANSFER_COLUMNS`.
+    """Convert a transfer event to a table row, with its values in the order of `TRANSFER_COLUMNS`.
 
     `requested` is None if the whole remaining amount was requested.
     """
@@ -49,7 +49,7 @@ def is_refusal(event: Event) -> bool:
 
 
 def build_refusal_row(event: Event) -> tuple[Any, ...]:
-    """Return the event's values for `REFUSAL_COLUMNS`."""
+    """Convert the event of a refused transfer to a table row, with its values in the order of `REFUSAL_COLUMNS`."""
     row = build_transfer_row(event)
     return event.outcome.name, *row[:AMOUNT_INDEX], *row[AMOUNT_INDEX + 1 :]
 
@@ -80,8 +80,9 @@ LIMIT_COLUMNS: Final = tuple(f"{side}_{span}" for side in ("debit", "credit") fo
 
 
 def get_name_and_limits(account: AccountState | None) -> tuple[object, ...]:
-    """Return the account metadata that is looked up rather than read from events: the name, then the `LIMIT_COLUMNS`
-    values.
+    """Return an account's name followed by its velocity limits, in the order of `LIMIT_COLUMNS`.
+
+    The relay looks these up in the engine rather than reading them from events.
     """
     if account is None:
         return "", *Limits(), *Limits()

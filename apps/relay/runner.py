@@ -1,5 +1,5 @@
-"""The relay loop, which reads events from the sink's cursor, writes them to the sink, and retries if either side is
-unavailable.
+"""The relay's main loop, which reads the engine's events from the saved cursor on and writes them to a sink (a
+destination such as Kafka or PostgreSQL). It retries if either is unavailable.
 
 The relay reads events only as fast as the sink accepts them. A slow or unavailable sink therefore costs the engine
 nothing, and the events stay in the journal.
@@ -58,7 +58,7 @@ class Sink(Protocol):
     """The id of the source cluster. The relay sets it before the first write."""
 
     delivered_count: int = 0
-    """Number of events delivered for good.
+    """Number of events that the destination has handled and that will not be sent again.
 
     If it grows during a batch that later fails, the relay resets its backoff.
     """
@@ -67,8 +67,10 @@ class Sink(Protocol):
     """Whether the sink is buffering events until it receives another batch, even an empty one."""
 
     may_be_ahead_of_cursor: bool = False
-    """Whether the sink may already have events after the cursor that the engine stores, because this is not the first
-    start.
+    """Whether the destination may already have received events that the engine will send again, because the engine
+    saves the subscription's cursor late.
+
+    False only on the very first start.
     """
 
     def open(self) -> str | None:
@@ -113,9 +115,13 @@ class Relay:
         self._failures = 0
         self._reported_reason = ""
         self._timeout_s, self._last_progress_s = math.inf, monotonic()
-        """How long a run with `once` waits for an unavailable side, and the monotonic time of the last progress."""
+        """How long a run with `once` waits for an unavailable engine or destination, and the monotonic time of the last
+        progress.
+        """
         self._has_reported_start = False
-        """Whether the relay has reached both sides and told the operator that it is running."""
+        """Whether the relay has reached both the engine and the destination, and has told the operator that it is
+        running.
+        """
 
     def run(self, *, once: bool = False, timeout_s: float = math.inf) -> None:
         """Relay events indefinitely or, with `once`, up to the current end of the journal.
@@ -191,10 +197,10 @@ class Relay:
     def _resolve_cluster_id(self, *, begins_now: bool) -> str:
         try:
             return self._sink.cluster or self._fetch_cluster_id(begins_now)
-        except EngineStopped as stopped:
-            if stopped.code is not ExitCode.UNREACHABLE:
+        except EngineStopped as error:
+            if error.code is not ExitCode.UNREACHABLE:
                 raise
-            raise SinkUnavailable(f"cannot read events from the engine: {stopped}") from stopped
+            raise SinkUnavailable(f"cannot read events from the engine: {error}") from error
 
     def _open_sink(self) -> str | None:
         """Open the sink and return its cursor, retrying until the timeout."""
@@ -209,7 +215,10 @@ class Relay:
                 self._back_off(str(error), deadline_s)
 
     def _check_retry_deadline(self, reason: str) -> float:
-        """Return the deadline for retrying an unavailable side. Raises `EngineStopped` if it has passed."""
+        """Return the monotonic deadline for retrying an unavailable engine or destination.
+
+        Raises `EngineStopped` if it has passed.
+        """
         deadline_s = self._last_progress_s + self._timeout_s
         if monotonic() >= deadline_s:
             raise EngineStopped(ExitCode.UNREACHABLE, f"{INCOMPLETE_RUN_MESSAGE}: {reason}")
@@ -239,8 +248,10 @@ def print_relay_status(line: str) -> None:
 
 
 def _require_cursor_within_journal(cursor: str | None, end: dict[int, int]) -> None:
-    """Raise `EngineStopped` if the cursor is past the end of a group's journal, which would otherwise look like being
-    caught up.
+    """Raise `EngineStopped` if the relay's saved cursor is past the end of a group's journal, as after a restore from
+    backup.
+
+    The relay would otherwise seem to be caught up.
     """
     for group, place in ({} if cursor is None else places_of(cursor)).items():
         if place.position > end.get(group, place.position):
@@ -254,8 +265,8 @@ def _build_refusal_error(fault: Fault) -> EngineStopped:
 
 
 def require_same_history(client: Client, cursor: str, timeout_s: float, error_prefix: str) -> None:
-    """Raise `EngineStopped` if the engine's history before `cursor` differs from the relayed one, for example after a
-    restore.
+    """Raise `EngineStopped` if the engine's events before `cursor` are not the ones that were relayed, for example
+    after a restore from backup.
 
     Also raises it if a group does not respond. Only groups that are in both the engine and the cursor are checked.
     """
@@ -329,9 +340,9 @@ def stop_on_sigterm() -> Iterator[None]:
 FULL_BATCH_EVENTS: Final = 4096
 """A batch with at least this many events suggests that more events are waiting."""
 MERGED_BATCHES_MAX: Final = 8
-"""Number of full batches that are merged at a time."""
+"""Most full event batches that are buffered before their events are sorted into booking order and written."""
 BUFFERED_EVENTS_MAX: Final = 32_768
-"""Limit on the buffered events from groups that are ahead of another group."""
+"""Most events that are held back while waiting for a slower group to reach their booking time."""
 
 
 class EventMerger:
@@ -349,7 +360,9 @@ class EventMerger:
         return bool(self._buffered)
 
     def add(self, batch: EventBatch) -> bool:
-        """Buffer a batch, and return whether the caller should now call `take`."""
+        """Buffer a batch of events, and return whether the caller should now call `take` to get the events in booking
+        order.
+        """
         self._buffered += batch
         self._last_batch, self._batch_count, self._is_caught_up = (
             batch,
@@ -366,21 +379,21 @@ class EventMerger:
         if self._last_batch is None:
             return [], None
         events, self._batch_count = sorted(self._buffered, key=_get_timestamp), 0
-        newest = {event.group: event.timestamp for event in events}
+        newest_ns_by_group = {event.group: event.timestamp for event in events}
         count = len(events)
         if not (self._is_caught_up or flush_all):
-            count = bisect_right(events, min(newest.values()), key=_get_timestamp)
+            count = bisect_right(events, min(newest_ns_by_group.values()), key=_get_timestamp)
         if len(events) - count > BUFFERED_EVENTS_MAX:
             count = len(events)
-        ready, self._buffered = events[:count], events[count:]
+        ready_events, self._buffered = events[:count], events[count:]
         places = dict(self._last_batch.places)
         for event in reversed(self._buffered):
             places[event.group] = event.before[event.group]
-        ahead = {event.group for event in self._buffered}
-        for event in ready:
-            if event.group in ahead and event.position >= places[event.group].position:
+        groups_ahead = {event.group for event in self._buffered}
+        for event in ready_events:
+            if event.group in groups_ahead and event.position >= places[event.group].position:
                 places[event.group] = Place(event.position + 1, event.timestamp)
-        return ready, cursor_of(places)
+        return ready_events, cursor_of(places)
 
 
 def _get_timestamp(event: Event) -> int:

@@ -115,8 +115,10 @@ def _redact_reasons(database: sqlite3.Connection) -> None:
     database.create_function("redact_urls", 1, redact_urls)
     database.execute("PRAGMA secure_delete = ON")
     with database:
-        changed = database.execute("UPDATE dead SET why = redact_urls(why) WHERE why != redact_urls(why)").rowcount
-    if changed:
+        changed_count = database.execute(
+            "UPDATE dead SET why = redact_urls(why) WHERE why != redact_urls(why)"
+        ).rowcount
+    if changed_count:
         database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
 

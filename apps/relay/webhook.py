@@ -151,16 +151,16 @@ class WebhookSink(Sink):
     """
 
     def __init__(self, receiver: WebhookEndpoint, state: Path, attempts: int, *, ignore_saved_cursor: bool) -> None:
-        """Store the settings.
+        """Store the webhook's settings without opening the state file.
 
         With `ignore_saved_cursor`, the cursor in the state file does not decide where the relay starts.
         """
         self._receiver, self._state, self._attempts = receiver, RelayStateFile(state), attempts
         self._ignore_saved_cursor = ignore_saved_cursor
         self._rejection_counts = dict[str, int]()
-        """Rejection counts of undelivered events, by event id.
+        """How often the webhook has rejected each undelivered event, by event id.
 
-        There is at most one per group, and any of them may be redelivered first.
+        There is at most one such event per group, and any of them may be redelivered first.
         """
 
     def open(self) -> str | None:

@@ -93,12 +93,15 @@ def _add_entry(stmt: Element, entry: Entry, statement: MonthlyStatement) -> None
 def _add_summary(stmt: Element, statement: MonthlyStatement) -> None:
     summary = SubElement(stmt, "TxsSummry")
     amounts = [signed_amount(entry) for entry in statement.entries]
-    for name, selected in (
+    for name, side_amounts in (
         ("TtlCdtNtries", [amount for amount in amounts if amount > 0]),
         ("TtlDbtNtries", [amount for amount in amounts if amount < 0]),
     ):
         _add_elements(
-            summary, name, NbOfNtries=str(len(selected)), Sum=_format_amount(abs(sum(selected)), statement.ledger)
+            summary,
+            name,
+            NbOfNtries=str(len(side_amounts)),
+            Sum=_format_amount(abs(sum(side_amounts)), statement.ledger),
         )
 
 

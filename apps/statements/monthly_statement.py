@@ -74,8 +74,8 @@ def month_end(day: date) -> date:
 def build_closed_period(
     first: date, business_days: BusinessDays, earlier: Sequence[BusinessDay] = ()
 ) -> StatementPeriod:
-    """Return the period of the month that starts on `first`. Raise `EngineStopped` unless all of its business days are
-    closed.
+    """Return the statement period (business days and cutoff times) of the month that starts on `first`. Raise
+    `EngineStopped` unless all of its business days are closed.
 
     `earlier` holds the business days before the first closed one. Without them, everything posted before that day
     belongs to its month.
@@ -102,22 +102,26 @@ def build_closed_period(
 
 CALENDAR_SETTING: Final = "business days"
 LAST_CLOSE_SETTING: Final = "closed through"
-"""The names of the calendar and last-close settings, as `engine.core.days` writes them to the settings history."""
+"""The names under which the cluster's settings history records changes to the business day calendar and the closing of
+days.
+
+`engine.core.days` writes them.
+"""
 _CALENDAR_DESCRIPTION: Final = re.compile(r"until (\d\d):(\d\d) (\S+?)(?:, without (.+))?")
 
 
 def load_days_before_first_close(server: Server, business_days: BusinessDays) -> list[BusinessDay]:
-    """Return the business days before the first closed one, in ascending order.
+    """Return the business days that ended before the first day that was ever closed, in ascending order.
 
-    They follow the calendar in force at the first close, so later calendar changes do not affect them.
+    They follow the calendar in force at that first close, so later calendar changes do not affect them.
     """
     if not business_days.closed:
         return []
     first = business_days.closed[0]
     try:
         calendar = find_first_calendar(server.call(server.admin.ReadSettings, ReadSettingsRequest()).history)
-    except EngineStopped as stopped:
-        if not is_permission_denied(stopped):
+    except EngineStopped as error:
+        if not is_permission_denied(error):
             raise
         message = (
             f"days before {first.date} end by the calendar of today: reading the earlier calendar needs the role audit"
@@ -128,7 +132,9 @@ def load_days_before_first_close(server: Server, business_days: BusinessDays) ->
 
 
 def find_first_calendar(history: Sequence[SettingChange]) -> Calendar:
-    """Return the calendar that was in force at the first close, given the full settings history."""
+    """Return the business day calendar that was in force when a day was closed for the first time, given the full
+    settings history.
+    """
     description = ""
     for change in history:
         if change.name == LAST_CLOSE_SETTING:
@@ -152,7 +158,7 @@ def _ordinal(text: str) -> int:
 # A statement for a past month uses the ledger codes of that time, even if a ledger was renamed since.
 
 LEDGER_SETTING_PREFIX: Final = "ledger "
-"""The prefix of a ledger's setting name, which is followed by the ledger number.
+"""The prefix of the name under which the cluster's settings history records a ledger. The ledger number follows it.
 
 The setting's value is `CODE:SCALE`.
 """
@@ -166,8 +172,8 @@ def load_ledgers_at(server: Server, until_ns: int) -> dict[int, Ledger]:
     ledgers = {number: Ledger(*info) for number, info in server.ledgers.items()}
     try:
         history = server.call(server.admin.ReadSettings, ReadSettingsRequest()).history
-    except EngineStopped as stopped:
-        if not is_permission_denied(stopped):
+    except EngineStopped as error:
+        if not is_permission_denied(error):
             raise
         click.echo("ledgers have the codes of today: reading earlier codes needs the role audit", err=True)
         return ledgers
@@ -194,7 +200,10 @@ def format_interest_description(until: date) -> str:
 async def load_interest_accounts(
     client: AsyncClient, labels: Iterable[tuple[int, int]]
 ) -> dict[tuple[int, int], bytes]:
-    """Return the accrued interest account for each (ledger, code) pair. Pairs that earn no interest are omitted."""
+    """Return the id of the account that holds accrued interest for each (ledger, account code) pair.
+
+    Pairs that earn no interest are omitted.
+    """
     products = [InterestProduct(*label) for label in labels]
     notes = await client.accounts([derive_note_id(product, 0) for product in products]) if products else []
     return {
@@ -255,9 +264,9 @@ class ValueDates:
             )
         if day == given_day:
             return entry
-        adjusted = entry._replace(effective_at=(day - _EPOCH) * DAY_NS)
-        adjusted.description = entry.description
-        return adjusted
+        adjusted_entry = entry._replace(effective_at=(day - _EPOCH) * DAY_NS)
+        adjusted_entry.description = entry.description
+        return adjusted_entry
 
 
 PAGE_ENTRIES: Final = 8190
@@ -328,18 +337,18 @@ async def add_account_names(
     `name_cache` holds names that were read before, and is extended.
     """
     names: dict[bytes, str] = {statement.account.id: statement.account.name}
-    others = list({entry.counter_account for entry in statement.entries if any(entry.counter_account)})
-    names |= {account_id: name_cache[account_id] for account_id in others if account_id in name_cache}
-    uncached = [account_id for account_id in others if account_id not in names]
-    names |= {account.id: account.name for account in await read_all(client.accounts, uncached) if account}
+    counterparty_ids = list({entry.counter_account for entry in statement.entries if any(entry.counter_account)})
+    names |= {account_id: name_cache[account_id] for account_id in counterparty_ids if account_id in name_cache}
+    uncached_ids = [account_id for account_id in counterparty_ids if account_id not in names]
+    names |= {account.id: account.name for account in await read_all(client.accounts, uncached_ids) if account}
     if len(name_cache) < CACHED_NAMES_MAX:
         name_cache |= names
     return statement._replace(names={bytes(id): name for id, name in names.items() if name})
 
 
 async def add_reservation_texts(client: AsyncClient, entries: list[Entry]) -> list[Entry]:
-    """Copy a missing description or reference from each reservation to its commit, because a card capture does not name
-    the merchant.
+    """Return the entries with each commit's missing description or reference copied from its reservation, because a
+    card capture does not name the merchant.
     """
     commits = [
         entry for entry in entries if entry.kind is Kind.COMMIT and not (entry.description and any(entry.reference))
@@ -360,6 +369,6 @@ def _copy_reservation_texts(entry: Entry, reservation: Transfer | None) -> Entry
     if reservation is None:
         return entry
     reference = entry.reference if any(entry.reference) else reservation.reference
-    completed = entry._replace(reference=reference)
-    completed.description = entry.description or reservation.description
-    return completed
+    completed_entry = entry._replace(reference=reference)
+    completed_entry.description = entry.description or reservation.description
+    return completed_entry

@@ -81,7 +81,9 @@ LAYOUT_VERSION: Final = 1
 Increase it after any change to how a statement looks, so that existing files are rendered again.
 """
 TRAILER_BYTES: Final = 1024
-"""The number of bytes at the end of a PDF that are searched for its fingerprint."""
+"""The number of bytes at the end of an existing PDF that are searched for the hash of its inputs, which shows whether
+it is up to date.
+"""
 COMMON_CODE_POINTS: Final = frozenset(
     {10, *range(0x20, 0x250), *range(0x370, 0x530), *range(0x2000, 0x2070), *range(0x20A0, 0x20C0), 0x2122, 0xFFFD}
 )
@@ -185,7 +187,7 @@ class _StatementPdf(FPDF):
         self.set_auto_page_break(True, 2 * MARGIN_MM)
 
     def file_id(self) -> str:
-        """Return the PDF file identifier, which holds the statement's fingerprint."""
+        """Return the PDF file identifier, which holds a hash of everything that determines the statement's PDF."""
         return f"<{self.fingerprint}><{self.fingerprint}>"
 
     def header(self) -> None:
@@ -279,19 +281,19 @@ class _StatementPdf(FPDF):
         for paragraph in text.split("\n"):
             line = ""
             for word in paragraph.split(" "):
-                longer = f"{line} {word}" if line else word
-                if line and self._width_mm(longer) > room_mm:
+                extended_line = f"{line} {word}" if line else word
+                if line and self._width_mm(extended_line) > room_mm:
                     lines.append(line)
-                    longer = word
-                while self._width_mm(longer) > room_mm and len(longer) > 1:
-                    fits = next(
+                    extended_line = word
+                while self._width_mm(extended_line) > room_mm and len(extended_line) > 1:
+                    fitting_length = next(
                         end
-                        for end in range(len(longer) - 1, 0, -1)
-                        if end == 1 or self._width_mm(longer[:end]) <= room_mm
+                        for end in range(len(extended_line) - 1, 0, -1)
+                        if end == 1 or self._width_mm(extended_line[:end]) <= room_mm
                     )
-                    lines.append(longer[:fits])
-                    longer = longer[fits:]
-                line = longer
+                    lines.append(extended_line[:fitting_length])
+                    extended_line = extended_line[fitting_length:]
+                line = extended_line
             lines.append(line)
         return lines
 
@@ -363,7 +365,7 @@ def compute_fingerprint(statement: MonthlyStatement, fonts: Iterable[Path]) -> s
 
 
 def is_rendered(path: Path, fingerprint: str) -> bool:
-    """Return whether the path holds a complete PDF with this fingerprint."""
+    """Return whether the path already holds a complete PDF that was rendered from the inputs with this hash."""
     try:
         with path.open("rb") as file:
             file.seek(-min(TRAILER_BYTES, path.stat().st_size), os.SEEK_END)
@@ -378,8 +380,8 @@ def find_font_files() -> list[Path]:
     installed.
     """
     folder = _find_dejavu_folder()
-    others = (Path(file_name) for file_name in os.environ.get(FONTS_VARIABLE, "").split(os.pathsep) if file_name)
-    return [] if folder is None else [*(folder / name for name in DEJAVU_FILES.values()), *others]
+    extra_fonts = (Path(file_name) for file_name in os.environ.get(FONTS_VARIABLE, "").split(os.pathsep) if file_name)
+    return [] if folder is None else [*(folder / name for name in DEJAVU_FILES.values()), *extra_fonts]
 
 
 def load_code_points(fonts: Sequence[Path]) -> set[int]:

@@ -130,8 +130,8 @@ def write_atomically(path: Path, content: bytes) -> None:
         write_and_rename(path, content, temporary_path)
         return
     try:
-        with open(file, "wb", closefd=False) as written:
-            written.write(content)
+        with open(file, "wb", closefd=False) as stream:
+            stream.write(content)
         sync_descriptor(file, path)
         descriptor_path, any_folder = f"/proc/self/fd/{file}", file
         try:
