@@ -405,7 +405,7 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
     started with --ids text.
 
     Amounts are in minor units of `ledger_code`, with `scale` decimal places. An amount of 39 digits appears only in
-    `format_amount`, because no Parquet reader supports such numbers. Accounts show the `name` and limits that they had
+    `amount_text`, because no Parquet reader supports such numbers. Accounts show the `name` and limits that they had
     when the file was written.
     """
     _require_relay_module("parquet", "parquet")

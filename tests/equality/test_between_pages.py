@@ -290,7 +290,7 @@ def test_a_list_ends_though_more_were_booked_at_one_time_than_a_page_holds() -> 
     async def live(caller: Caller) -> None:
         for node in caller.cluster.nodes[1:]:
             node.skew_s = -0.05
-        await caller.say(" ; ".join(f"post a {payee} 1 id=t{at}" for at, payee in enumerate("bbbbhhcc")))
+        await caller.say(" ; ".join(f"post a {payee} 1 id=t{at}" for at, payee in enumerate("bbbbbbhhhcc")))
         whole = await caller.ask(ListTransfersRequest(account=id_of("a")), ListTransfersResponse)
         times = [one.timestamp for one in whole.transfers]
         assert max(map(times.count, times)) == 3

@@ -48,7 +48,7 @@ def read_window(sketch: HeavyHitterSketch, length_ns: int) -> ActivityWindow:
     return ActivityWindow(length_ns, sketch.transfers, sketch.cross_group_transfers, sketch.top(WINDOW_ACCOUNTS_MAX))
 
 
-# Split advice: pure functions that apply the `find_hot_accounts` section of cluster.yml to a window, and explain the
+# Split advice: pure functions that apply the `hot_accounts` section of cluster.yml to a window, and explain the
 # result.
 #
 # A split helps if many of an account's transfers cross groups, or if one group carries load that several could share.
