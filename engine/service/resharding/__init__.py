@@ -1,11 +1,12 @@
-"""Resharding: a new group takes over half of an existing group's accounts while the cluster keeps serving.
+"""Resharding: a new group takes over about half of an existing group's accounts while the cluster keeps serving.
 
 The problem
 -----------
 An account belongs to the group that owns its slot (a hash of the account id). Adding a group moves slots from one
-existing group, the *source group*, to the *new group*. Balances, reservations and the outcome of every past id must
-move with the slots. Every *other group* must also stop routing by the old placement, because a cross-group transaction
-that was prepared against the source group could never finish after its account had moved.
+existing group, the *source group*, to the *new group*. The new group takes the upper half of the source group's slots,
+except slots that hold a split account's bucket. Balances, reservations and the outcome of every past id must be
+available to the new group. Every *other group* must also stop routing by the old placement, because a cross-group
+transaction that was prepared against the source group could never finish after its account had moved.
 
 The steps
 ---------
@@ -17,21 +18,42 @@ The steps
    is reachable. The driver derives the timeout for steps 3 to 5 from the faster of the two rounds. It then checks that
    the copy is close to the log of the source group's leader.
 3. Announce to the source group. The source group logs `AwaitCutover`. The timestamp of that record is the attempt id.
-4. Announce to the other groups. Each group pauses new cross-group transactions, logs `AwaitCutover`, and responds after
-   its open transactions have finished. The pause is short, but the group starts no transaction with the source group
-   until it learns how the attempt ended.
+4. Announce to the other groups. Each group pauses new cross-group transactions, *drains* (waits for its open
+   transactions to finish), logs `AwaitCutover` and responds.
 5. Cut over. The driver sends `MoveSlots` with the attempt id to the source group. If that attempt is still current, the
-   source group waits for its own open transactions and logs the *cutover record*. This record is the commit point.
+   source group also pauses and drains, and then logs the *cutover record*. This record is the commit point.
 6. Take over. The cutover record reaches the new group through the copy. Each replica applies the record, keeps only the
    moved accounts, stops copying and starts to apply the new group's own log.
 7. Notify. Concurrently with step 6, the driver sends `MoveSlots` to the other groups. Each logs the new placement and
    resumes. A router that still uses the old placement gets PLACEMENT_STALE, refreshes the placement and retries.
+
+A transaction is *open* if it is prepared and awaits its coordinator's decision. Only open transactions delay the
+cutover. A caller's reservation does not, and a reservation on a moved account continues as a cross-group reservation.
+
+What callers notice
+-------------------
+* Every existing group, including the source group, pauses new cross-group transactions for up to 3 s by default. The
+  limit is longer if the probe was slow, or if earlier attempts failed after their probe.
+* Even after its pause has expired, each of the other groups starts no transaction with the source group until it learns
+  the outcome of the attempt.
+* Between the source group's cutover record (step 5) and the new group's replay of that record (step 6), no group serves
+  the moved accounts. Requests for those accounts wait or are retried.
 
 The invariant
 -------------
 The source group's log alone decides who owns the moved slots: the source group before the cutover record, and the new
 group after it. When that record is logged, no cross-group transaction is open under the old placement, and none can
 start afterwards. `tests/model/cuts.py` checks this for every ordering of lost, late and repeated messages.
+
+Accounts move, but past decisions do not. The source group remains the coordinator of the transfers that it decided
+before the cutover. It answers their retries, and decides their commits, releases and reversals.
+
+After a timeout
+---------------
+Every group must be available for an attempt to succeed. If a request or a drain times out in steps 3 to 5, the driver
+ends the attempt, first at the source group. The driver ends it at the other groups only after the source group has
+confirmed, because until then the source group may still log the cutover record. A failure in step 2 leaves no attempt
+to end. In both cases, the driver retries after a backoff that doubles from 1 s to 30 s.
 
 After a crash
 -------------
@@ -60,7 +82,8 @@ transit, between 0 and 2      does not exist    credits 40       debits 40
 ============================  ================  ===============  ===============
 
 Debits still equal credits in each group, and the two transit accounts cancel out. Suppose that Carol, in group 1, pays
-Bob 10 during step 4. Group 1 does not start that transaction and returns PLACEMENT_STALE. After step 7 the router's
-retry runs between groups 1 and 2, and Bob has 50. A retry of the old payment of 40 returns its original outcome,
-because both journals contain it (`engine.core.reshard_history`).
+Bob 10 during step 4. Group 1 does not start that transaction: the request waits for the pause to end, and then gets
+PLACEMENT_STALE. After step 7 the router's retry runs between groups 1 and 2, and Bob has 50. A retry of the old payment
+of 40 returns its original outcome from group 0, which remains the coordinator of that payment
+(`engine.core.reshard_history`).
 """
