@@ -31,9 +31,11 @@ def require_upgraded(replica: Replica) -> None:
     """Raise `CallFailed` if any replica of the group runs a release that cannot apply account names or velocity
     limits.
     """
-    if earlier := outdated_replicas(replica):
-        outdated = f"replica {earlier[0]} of group {replica.identity.group}"
-        message = f"{outdated} is of a release without names and limits: finish `posting-engine upgrade`, then retry"
+    if outdated_ids := outdated_replicas(replica):
+        replica_label = f"replica {outdated_ids[0]} of group {replica.identity.group}"
+        message = (
+            f"{replica_label} is of a release without names and limits: finish `posting-engine upgrade`, then retry"
+        )
         raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
 
 
@@ -67,14 +69,14 @@ async def log_updated_names(
     deadline_s: float,
 ) -> None:
     """Log the new names of accounts; raises `CallFailed`."""
-    named = [
+    renames = [
         update
         for update, result in zip(updates, results, strict=True)
         if update.HasField("name") and result.outcome == Outcome.OUTCOME_ACCOUNT_UPDATED
     ]
-    if named:
-        stored = await _load_metadata(replica, {update.account for update in named}, deadline_s)
-        kept_by = {account: metadata.kept_by for account, metadata in stored.items()}
+    if renames:
+        stored_metadata = await _load_metadata(replica, {update.account for update in renames}, deadline_s)
+        kept_by = {account: metadata.kept_by for account, metadata in stored_metadata.items()}
         values = [
             (
                 update.account,
@@ -82,7 +84,7 @@ async def log_updated_names(
                     update.expected_version + 1, normalize_account_name(update.name), kept_by.get(update.account, "")
                 ),
             )
-            for update in named
+            for update in renames
         ]
         await _log_metadata(replica, values, identity, deadline_s)
 
@@ -90,11 +92,11 @@ async def log_updated_names(
 async def fill_account_metadata(replica: Replica, accounts: Iterable[Account], deadline_s: float) -> None:
     """Fill in the stored metadata of the accounts in a response. Raises `CallFailed`."""
     metadata_store = replica.machine.store.account_metadata
-    existing = [candidate for candidate in accounts if candidate.id] if metadata_store.has_any else []
-    if ids := {candidate.id for candidate in existing}:
-        stored = await replica.read(CURRENT_STATE, deadline_s, lambda: metadata_store.read(ids))
-        for account in existing:
-            if metadata := stored.get(account.id):
+    existing_accounts = [candidate for candidate in accounts if candidate.id] if metadata_store.has_any else []
+    if ids := {candidate.id for candidate in existing_accounts}:
+        stored_metadata = await replica.read(CURRENT_STATE, deadline_s, lambda: metadata_store.read(ids))
+        for account in existing_accounts:
+            if metadata := stored_metadata.get(account.id):
                 account.name, account.kept_by = metadata.name, metadata.kept_by
 
 
@@ -112,13 +114,13 @@ async def _load_metadata(
 async def _log_metadata(
     replica: Replica, values: Sequence[tuple[bytes, AccountMetadata]], identity: str, deadline_s: float
 ) -> None:
-    """Log, in order, the metadata that is newer than the stored version.
+    """Log, in order, each account's metadata (such as its name) if it is newer than the stored version.
 
     For each account, the store keeps the first entry with the highest version.
     """
-    stored = await _load_metadata(replica, {account for account, _ in values}, deadline_s)
+    stored_metadata = await _load_metadata(replica, {account for account, _ in values}, deadline_s)
     newer_values = [
-        (account, metadata) for account, metadata in values if is_newer_metadata(stored.get(account), metadata)
+        (account, metadata) for account, metadata in values if is_newer_metadata(stored_metadata.get(account), metadata)
     ]
     try:
         async with asyncio.timeout_at(deadline_s):

@@ -8,7 +8,9 @@ from typing import Final
 LOG: Final = logging.getLogger(__name__)
 
 ROUND_WAIT_S_MAX: Final = 1.0
-"""How long one round of per-group work waits for a slow or unavailable group."""
+"""How long `PerGroupTasks.run_round` waits for a slow or unavailable group before it returns and leaves that task
+running.
+"""
 
 
 def start_background_task(work: Coroutine[None, None, None], description: str) -> "asyncio.Task[None]":
@@ -43,10 +45,10 @@ class PerGroupTasks:
     async def run_round(self, groups: Iterable[int], work: Callable[[int], Coroutine[None, None, bool]]) -> bool:
         """Start `work` for each group that has no running task. Return whether any finished task reported more work."""
         has_more = self._collect()
-        new = {group: asyncio.create_task(work(group)) for group in groups if group not in self._tasks}
-        self._tasks |= new
-        if new:
-            await asyncio.wait(new.values(), timeout=ROUND_WAIT_S_MAX)
+        new_tasks = {group: asyncio.create_task(work(group)) for group in groups if group not in self._tasks}
+        self._tasks |= new_tasks
+        if new_tasks:
+            await asyncio.wait(new_tasks.values(), timeout=ROUND_WAIT_S_MAX)
         return self._collect() or has_more
 
     async def stop(self) -> None:
@@ -57,8 +59,8 @@ class PerGroupTasks:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _collect(self) -> bool:
-        done = [group for group, task in self._tasks.items() if task.done()]
-        return sum(self._tasks.pop(group).result() for group in done) > 0
+        finished_groups = [group for group, task in self._tasks.items() if task.done()]
+        return sum(self._tasks.pop(group).result() for group in finished_groups) > 0
 
 
 def _log_task_failure(task: "asyncio.Task[None]") -> None:

@@ -32,7 +32,10 @@ def marker_path(folder: Path) -> Path:
 
 
 def write_data_marker(place: "ReplicaIdentity") -> None:
-    """Write the marker file for a replica's data folder. A failure to write it is ignored."""
+    """Write the marker file that records that this replica once had data in its folder.
+
+    A failure to write it is ignored.
+    """
     folder, identity = Path(place.replica.folder), folder_identity(place)
     if _read_marker(folder) != identity:
         with contextlib.suppress(OSError, EngineStopped):

@@ -106,7 +106,9 @@ class DiskScrubber:
         self._expiry_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start scrubbing, and start expiring the cache of verified blocks."""
+        """Start rereading the journal and log to find damage, and start expiring the cache of verified journal
+        blocks.
+        """
         self._task = start_background_task(self._run(), "reading old journal and log again")
         self._expiry_task = start_background_task(self._expire_verified_blocks(), "checking blocks again")
 
@@ -121,17 +123,17 @@ class DiskScrubber:
             self._replica.machine.store.journal.reset_verified_pages()
 
     async def _run(self) -> None:
-        """Scrub repeatedly, and stop after reporting the first damage."""
+        """Verify the journal and log on disk repeatedly, and stop after reporting the first damage."""
         try:
             while True:
-                for part in (self._scrub_journal(), self._scrub_log()):
-                    async with aclosing(part) as pieces:
-                        async for size in pieces:
+                for scrub in (self._scrub_journal(), self._scrub_log()):
+                    async with aclosing(scrub) as read_sizes:
+                        async for size in read_sizes:
                             self._replica.reread_bytes += size
                             await asyncio.sleep(size / self._bytes_per_s)
                 await asyncio.sleep(SCRUB_PASS_INTERVAL_S)
-        except EngineStopped as damaged:
-            self._replica.damage = f"{damaged}: {_DAMAGE_REMEDY}"
+        except EngineStopped as error:
+            self._replica.damage = f"{error}: {_DAMAGE_REMEDY}"
             LOG.error("%s", self._replica.damage)
 
     async def _scrub_journal(self) -> AsyncGenerator[int, None]:
@@ -153,7 +155,7 @@ class DiskScrubber:
                 yield cursor.read_bytes - before_bytes
 
     async def _scrub_log(self) -> AsyncGenerator[int, None]:
-        """Check the log's finished segments."""
+        """Verify the log's finished segment files, and yield the number of bytes in each read."""
         pieces = log_again(records_folder(self._log_folder))
         while size := await asyncio.to_thread(next, pieces, 0):
             yield size

@@ -42,8 +42,10 @@ def make_log(
         (folder.path / STANDBY_FILE).touch()  # explains to other tools why this folder has no log
         return ArchiveLog(place.replica.id)
     if group_config(place.config, place.group).splits is not None:
-        counted = NewGroupSnapshotStore(snapshots, place.group)
-        return NewGroupLog(_build_own_log(place, members, folder, counted, failed, disk, clock), place.group)
+        new_group_snapshots = NewGroupSnapshotStore(snapshots, place.group)
+        return NewGroupLog(
+            _build_own_log(place, members, folder, new_group_snapshots, failed, disk, clock), place.group
+        )
     return _build_own_log(place, members, folder, snapshots, failed, disk, clock)
 
 

@@ -71,7 +71,10 @@ class ClockMonitor:
         """A sentence describing the problem with this replica's clock or its group's time. Empty if there is none."""
 
     def on_elected(self) -> None:
-        """Initialize group time after an election. Call this before the new leader proposes any record."""
+        """Initialize the clock that timestamps the group's records after an election.
+
+        Call this before the new leader proposes any record.
+        """
         self._clock.start_leading(self._last_record_ns())
         self._hand_over_at_s, self._backoff_s = 0.0, TRANSFER_BACKOFF_S
 
@@ -105,10 +108,13 @@ class ClockMonitor:
                 f"others of group {group}: set it right; until then it stamps no records, and another "
                 "replica leads where one can"
             )
-        ahead, pace = clock.time_ahead_ns, (SLOW_DOWN_RATE if clock.time_ahead_ns > 0 else CATCH_UP_RATE) / NORMAL_RATE
-        at_once = "" if ahead > 0 else ", or at once if you stop all replicas of the group and start them again"
+        ahead_ns, pace = (
+            clock.time_ahead_ns,
+            (SLOW_DOWN_RATE if clock.time_ahead_ns > 0 else CATCH_UP_RATE) / NORMAL_RATE,
+        )
+        at_once = "" if ahead_ns > 0 else ", or at once if you stop all replicas of the group and start them again"
         return (
-            f"the time of group {group}'s records is {_format_offset(ahead)} its clocks: if these are "
+            f"the time of group {group}'s records is {_format_offset(ahead_ns)} its clocks: if these are "
             "wrong, set them right; if not, they meet by themselves, since time and timeouts run at "
             f"{pace:g} times their speed{at_once}"
         )

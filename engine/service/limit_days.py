@@ -43,7 +43,10 @@ async def ensure_day_ends_logged(replica: Replica, identity: str, deadline_s: fl
 
 
 async def ensure_default_zone_logged(replica: Replica, identity: str, deadline_s: float) -> None:
-    """Make the calendar's zone the default for new limits, if a calendar was set and all replicas support zones."""
+    """Make the business calendar's time zone the default for new velocity limits.
+
+    This does nothing unless a calendar was set, this host knows its zone, and all replicas support time zones.
+    """
     calendar = replica.settings().days.calendar
     if calendar.version and is_known_zone(calendar.zone) and upgrade_fault(replica, ZONE_FIELD) is None:
         await _ensure_zone_logged(replica, calendar.zone, identity, deadline_s, is_default=True)

@@ -19,7 +19,10 @@ from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 
 SAMPLE_INTERVAL_S: Final = 0.001
 SAMPLES_MAX: Final = 10_000
-"""Maximum number of log samples kept. For a longer request, only its end is covered."""
+"""Maximum number of samples of the log's progress that are kept for tracing.
+
+The spans of a longer request cover only its end.
+"""
 FOLLOWER_SYNC_WAIT_S: Final = 2.0
 """How long to wait after the response for the remaining replicas to sync a traced record."""
 TRACED_REQUESTS_MAX: Final = 64

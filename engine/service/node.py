@@ -166,17 +166,19 @@ class ReadinessReporter:
         await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
-        published: dict[str, bool] = {}
+        published_conditions: dict[str, bool] = {}
         while True:
             status = self._replica.log.status()
             self._recent_commit_indexes.append(status.commit_index)
-            needed = find_indispensable_voters(status, self._recent_commit_indexes[0])
-            current = {CAUGHT_UP: self._has_caught_up(), LEADS: status.role is Role.LEADER}
-            current |= {NEEDS_REPLICA_PREFIX + peer.replica: peer.replica in needed for peer in status.peers}
-            for name, is_true in current.items():
-                if published.get(name) != is_true:
+            indispensable_voters = find_indispensable_voters(status, self._recent_commit_indexes[0])
+            conditions = {CAUGHT_UP: self._has_caught_up(), LEADS: status.role is Role.LEADER}
+            conditions |= {
+                NEEDS_REPLICA_PREFIX + peer.replica: peer.replica in indispensable_voters for peer in status.peers
+            }
+            for name, is_true in conditions.items():
+                if published_conditions.get(name) != is_true:
                     await self._server.set_health_condition(name, is_met=is_true)
-            published = current
+            published_conditions = conditions
             await asyncio.sleep(READINESS_POLL_INTERVAL_S)
 
     def _has_caught_up(self) -> bool:
@@ -263,17 +265,17 @@ async def _recover(folder: DataFolder, replica_identity: ReplicaIdentity) -> Sta
     """Open and recover the store, log how the recovery went, and check the store against cluster.yml."""
     loop = asyncio.get_running_loop()
     source = group_config(replica_identity.config, replica_identity.group).splits
-    machine, recovered = await loop.run_in_executor(
+    machine, recovery = await loop.run_in_executor(
         None, open_state_machine, folder, replica_identity.group, _store_limits(replica_identity), source
     )
     LOG.info(
-        recovered.format_summary(), extra={"log_index": recovered.log_index, "seconds": round(recovered.elapsed_s, 3)}
+        recovery.format_summary(), extra={"log_index": recovery.log_index, "seconds": round(recovery.elapsed_s, 3)}
     )
     origin = machine.store.read_origin()
     if source != (origin.lineage[-2] if origin is not None and origin.is_live_copy else None):
-        configured = "has no `splits`" if source is None else f"has `splits: {source}`"
+        configured_text = "has no `splits`" if source is None else f"has `splits: {source}`"
         problem = (
-            f"group {replica_identity.group} {configured} in cluster.yml, which does not match how this "
+            f"group {replica_identity.group} {configured_text} in cluster.yml, which does not match how this "
             "replica's data was created"
         )
         alternative = (
@@ -289,9 +291,9 @@ async def _recover(folder: DataFolder, replica_identity: ReplicaIdentity) -> Sta
 
 
 def _compare_settings(replica_identity: ReplicaIdentity, machine: StateMachine) -> None:
-    """Refuse data that belongs to another cluster.
+    """Refuse to start if the stored settings belong to another cluster.
 
-    Warn of other differences from cluster.yml, where the logged settings win.
+    Log a warning for each other difference from cluster.yml. The stored settings take precedence over that file.
     """
     settings = machine.book.settings
     if settings is None:
@@ -403,14 +405,18 @@ async def _step_down(replica: Replica) -> None:
 
 
 def _make_id_lookup_tasks(replica: Replica, groups: RpcGroupLookup, worker: RecoveryWorker) -> Sequence[BackgroundTask]:
-    """Build the tasks that look up this group's ids in other groups: the reused-id detector and the refusal
-    reporter.
+    """Build the two background tasks that look up this group's transfer ids in other groups.
+
+    One detects ids that were used for different transfers. The other delivers refusals to the transactions'
+    coordinators.
     """
     return _make_reused_id_detector(replica, groups), RefusalReporter(replica, groups, worker.drive_now)
 
 
 def _make_tracking_tasks(replica: Replica, group_clients: PeerGroupClients) -> Sequence[BackgroundTask]:
-    """Build the tasks that track other data sources: the archive on a standby, or else peer addresses and
+    """Build the background tasks that follow data outside this group.
+
+    A standby follows the backup archive. Any other replica tracks the addresses of other groups and takes part in
     resharding.
     """
     archive = replica.identity.config.standby

@@ -43,9 +43,9 @@ LOG: Final = logging.getLogger(__name__)
 SPACE_CHECK_INTERVAL_S: Final = 1.0
 """Interval between measurements of the free space for the log and the store."""
 UNAPPLIED_BYTES_MAX: Final = 1 << 20
-"""Amount of unapplied log that a new leader scans for placement changes.
+"""Maximum size of the unapplied log that a new leader scans for changes that could move accounts to another group.
 
-If there is more, it applies the log before admitting writes.
+If there is more, the leader applies the log before admitting writes.
 """
 LEADERSHIP_TRANSFER_TIMEOUT_S: Final = 5.0
 """How long a stopping leader waits for another replica to take over."""
@@ -190,8 +190,10 @@ class Replica:
         return ""
 
     def _has_responsive_peer(self) -> bool:
-        own = self.identity.replica.id
-        return any(peer.since_contact_s < NO_PEER_TIMEOUT_S for peer in self.log.status().peers if peer.replica != own)
+        own_id = self.identity.replica.id
+        return any(
+            peer.since_contact_s < NO_PEER_TIMEOUT_S for peer in self.log.status().peers if peer.replica != own_id
+        )
 
     async def stop(self) -> None:
         """Close the log, then apply and save the records that it has delivered."""
@@ -217,9 +219,10 @@ class Replica:
         return self._role is Role.LEADER
 
     async def post(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
-        """Log and apply valid rows (`Batcher.post`), retrying in-doubt rows until `deadline_s` (event loop time).
+        """Log and apply validated transfers or account commands (`Batcher.post`), and return their results.
 
-        `texts` holds the texts that the rows may refer to.
+        A transfer whose result depends on an undecided cross-group transaction is retried until `deadline_s` (event
+        loop time). `texts` holds the descriptions and text references that the rows may refer to.
         """
         await self.wait_for_accounts(deadline_s)
         self.settings()
@@ -236,7 +239,10 @@ class Replica:
         self.batcher.duplicates.add(count, max(self.now_ns(), self.machine.book.last_timestamp_ns))
 
     async def log_texts(self, texts: Texts, deadline_s: float, *, frees: bool) -> None:
-        """Log texts that later rows will refer to, and wait until they are applied. Raises `CallFailed`."""
+        """Log descriptions and text references that later transfers will refer to, and wait until they are applied.
+
+        Raises `CallFailed`.
+        """
         if not self.is_leader:
             raise CallFailed(self.not_leader_fault())
         try:
@@ -246,7 +252,7 @@ class Replica:
             raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
 
     async def step(self, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float) -> StepSubmission:
-        """Log and apply steps (`Batcher.step`), within the deadline on the loop's clock."""
+        """Log and apply two-phase commit steps (`Batcher.step`) by `deadline_s`, which is in event loop time."""
         settings = self.settings()
         submission = StepSubmission(steps, caller, deadline_s, self._loop)
         self.cross_group_pause.require_current_placement(submission, settings)
@@ -297,8 +303,8 @@ class Replica:
                 await self._wait_for_consistency(consistency)
                 if consistency.WhichOneof("level") not in ("stale", "at_least"):
                     return await self._run_after_expiry(job, is_short=is_short)
-                aged = partial(self._with_age, self.last_current_s(consistency), job)
-                return await self.applier.run(aged, is_short=is_short)
+                job_with_age = partial(self._with_age, self.last_current_s(consistency), job)
+                return await self.applier.run(job_with_age, is_short=is_short)
         except TimeoutError:
             raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
 
@@ -347,8 +353,9 @@ class Replica:
         return int((self._loop.time() - self.started_s) * 1000)
 
     async def wait_for_accounts(self, deadline_s: float) -> None:
-        """On the leader of a new group that is still copying, wait briefly for the accounts, because requests can
-        arrive just before them.
+        """Wait briefly for the resharding cutover if this replica leads a new group that does not own its accounts yet.
+
+        Requests can arrive just before the group has replayed the cutover record.
         """
         if self.machine.book.is_source_copy and self.leads_log:
             await self.cross_group_pause.wait_for_accounts(deadline_s)
@@ -367,7 +374,7 @@ class Replica:
 
     @property
     def placement_epoch(self) -> int:
-        """The placement epoch of the applied settings, or 0 before there are any settings."""
+        """The version of the account-to-group placement in the applied settings, or 0 before there are any settings."""
         settings = self.machine.book.settings
         return 0 if settings is None else settings.placement_epoch
 
@@ -391,7 +398,9 @@ class Replica:
             await self.advance_time(read_time_ns)  # pass the time explicitly, because the clock may have been set back
 
     def _with_age(self, since_s: float | None, job: Callable[[], T]) -> T:
-        """Run a job on the apply thread, setting the staleness that `read_point` reports to it."""
+        """Run a read job on the apply thread, after recording when this replica was last up to date, so that
+        `read_point` can report the staleness.
+        """
         self._read_since_s = since_s
         return job()
 
@@ -403,12 +412,12 @@ class Replica:
         if level == "stale":
             return
         if level == "at_least":
-            wanted = [
+            required_indexes = [
                 group_index.log_index
                 for group_index in consistency.at_least.log_indexes
                 if group_index.group == self.identity.group
             ]
-            await self.applier.wait_until_delivered(max(wanted, default=0))
+            await self.applier.wait_until_delivered(max(required_indexes, default=0))
             return
         await self.barrier()
 
@@ -423,10 +432,10 @@ class Replica:
             raise CallFailed(self.batcher.refusal)
         try:
             self.log.barrier(lambda index: None if done.done() else done.set_result(index))
-        except NotProposed as refused:
-            leader = self.members.address_of(refused.leader)
-            fault = unavailable(Reason.NOT_LEADER, str(refused), leader=leader)
-            raise CallFailed(overloaded(str(refused)) if refused.full else fault) from refused
+        except NotProposed as error:
+            leader = self.members.address_of(error.leader)
+            fault = unavailable(Reason.NOT_LEADER, str(error), leader=leader)
+            raise CallFailed(overloaded(str(error)) if error.full else fault) from error
         if await done is None:
             raise CallFailed(unavailable(Reason.NOT_LEADER, "this replica stopped leading; ask its group's leader"))
 
@@ -505,8 +514,8 @@ class Replica:
         try:
             await self.barrier()
             settings = await self.applier.run(lambda: self.machine.book.settings)
-        except CallFailed as failed:
-            LOG.info("the group's settings wait: %s", failed)
+        except CallFailed as error:
+            LOG.info("the group's settings wait: %s", error)
             return
         if settings is None and self.is_leader and not self._stopping:
             self.batcher.propose_without_rows(
@@ -565,8 +574,8 @@ class Replica:
         """
         budget, saved_index = self.batcher.map_budget, self.machine.synced_log_index
         try:
-            spare = self.identity.config.limits.disk_free_bytes_min
-            space = await self._loop.run_in_executor(None, self.machine.space, spare)
+            spare_bytes = self.identity.config.limits.disk_free_bytes_min
+            space = await self._loop.run_in_executor(None, self.machine.space, spare_bytes)
         except OSError as error:
             LOG.warning("the free space cannot be measured: %s", error)
             return
@@ -574,7 +583,7 @@ class Replica:
         budget.record_measurement(
             space.map_bytes_used, saved_index=saved_index, applied_index=self.machine.applied_index
         )
-        before, self.space_warning = self.space_warning, space.nearly_full or budget.shortage
+        previous_warning, self.space_warning = self.space_warning, space.nearly_full or budget.shortage
         self._update_write_refusal()
-        if self.space_warning and not before:
+        if self.space_warning and not previous_warning:
             LOG.warning("writes are refused while this replica leads: %s", self.space_warning)

@@ -43,8 +43,14 @@ class GroupAddresses:
     @property
     def own(self) -> Sequence[str]:
         """This replica's peer, API, binary transport, direct caller and metrics addresses, for announcing to peers."""
-        own = self._replica_configs[self._replica]
-        return own.peer, own.grpc, own.link or "", own.callers or "", metrics_address(own) or ""
+        own_config = self._replica_configs[self._replica]
+        return (
+            own_config.peer,
+            own_config.grpc,
+            own_config.link or "",
+            own_config.callers or "",
+            metrics_address(own_config) or "",
+        )
 
     def has_announced(self, replica: str) -> bool:
         """Return whether a replica is connected and has announced its own addresses."""
@@ -56,16 +62,25 @@ class GroupAddresses:
 
     def record_peer_addresses(self, peer: str, addresses: Sequence[str]) -> None:
         """Adopt the addresses that a peer announced, unless they are usable only on the peer's own machine."""
-        current, addresses = self._replica_configs.get(peer), addresses[: len(self.own)]
-        if current is None or len(addresses) < len(self.own) or not _are_usable_addresses(current.grpc, addresses):
+        current_config, addresses = self._replica_configs.get(peer), addresses[: len(self.own)]
+        if (
+            current_config is None
+            or len(addresses) < len(self.own)
+            or not _are_usable_addresses(current_config.grpc, addresses)
+        ):
             return
         peer_address, api, link, callers, metrics = addresses
-        announced = msgspec.structs.replace(
-            current, peer=peer_address, grpc=api, link=link or None, callers=callers or None, metrics=metrics or None
+        announced_config = msgspec.structs.replace(
+            current_config,
+            peer=peer_address,
+            grpc=api,
+            link=link or None,
+            callers=callers or None,
+            metrics=metrics or None,
         )
-        if announced.grpc != current.grpc:
-            LOG.info("replica %s serves at %s now", peer, announced.grpc)
-        self._replica_configs[peer], self.peers[peer] = announced, _peer_address(announced)
+        if announced_config.grpc != current_config.grpc:
+            LOG.info("replica %s serves at %s now", peer, announced_config.grpc)
+        self._replica_configs[peer], self.peers[peer] = announced_config, _peer_address(announced_config)
         self._announced.add(peer)
 
     def on_peer_disconnected(self, peer: str) -> None:

@@ -68,15 +68,15 @@ def restore(
     """
     settings_by_group: dict[int, Settings] = {}
     limits = {archived_group.group: _store_limits(archived_group) for archived_group in manifest.groups}
-    ends = _restore_end_times(archive, manifest, tails, until_ns, beyond=beyond)
-    for archived in manifest.groups:
-        number = archived.group
-        with _open_first_folder(layout, cluster_id, number) as folder:
-            blocks = read_blocks(archive, archived, ends[number])
-            settings_by_group[number] = rebuild_store(folder, number, blocks, limits[number], archived.path)
-            if tail := _tail_until(tails.get(number, ()), ends[number]):
-                settings_by_group[number] = apply_tail(folder, archived, tail, limits[number])
-        report(f"group {number} is replayed{_format_omission(archived, ends[number], beyond=beyond)}")
+    end_times_ns = _restore_end_times(archive, manifest, tails, until_ns, beyond=beyond)
+    for archived_entry in manifest.groups:
+        group = archived_entry.group
+        with _open_first_folder(layout, cluster_id, group) as folder:
+            blocks = read_blocks(archive, archived_entry, end_times_ns[group])
+            settings_by_group[group] = rebuild_store(folder, group, blocks, limits[group], archived_entry.path)
+            if tail := _tail_until(tails.get(group, ()), end_times_ns[group]):
+                settings_by_group[group] = apply_tail(folder, archived_entry, tail, limits[group])
+        report(f"group {group} is replayed{_format_omission(archived_entry, end_times_ns[group], beyond=beyond)}")
     return _finalize_cluster(layout, cluster_id, settings_by_group, limits, f"restore of cluster {manifest.cluster_id}")
 
 
@@ -89,15 +89,17 @@ def prepare_standby(
     The replicas follow the archive from that point. Raises `EngineStopped`.
     """
     settings_by_group: dict[int, Settings] = {}
-    for archived in manifest.groups:
-        number, folders = archived.group, layout[archived.group]
-        with _open_first_folder(layout, manifest.cluster_id, number) as folder:
-            blocks = read_blocks(archive, archived, until_ns)
-            settings_by_group[number] = rebuild_store(folder, number, blocks, _store_limits(archived), archived.path)
-            _copy_store(folder, manifest.cluster_id, number, folders)
+    for archived_group in manifest.groups:
+        group_number, folders = archived_group.group, layout[archived_group.group]
+        with _open_first_folder(layout, manifest.cluster_id, group_number) as folder:
+            blocks = read_blocks(archive, archived_group, until_ns)
+            settings_by_group[group_number] = rebuild_store(
+                folder, group_number, blocks, _store_limits(archived_group), archived_group.path
+            )
+            _copy_store(folder, manifest.cluster_id, group_number, folders)
         for path in folders.values():
             (path / STANDBY_FILE).touch()
-        report(f"group {number} is replayed")
+        report(f"group {group_number} is replayed")
     return settings_by_group[min(settings_by_group)]
 
 
@@ -109,23 +111,26 @@ def order_intact_first(
     The other folders are later copied from the first. With `furthest`, the most advanced intact folder is chosen. No
     process may have the folders open. Raises `EngineStopped` if a group has no intact folder.
     """
-    ordered, states_by_group = dict[int, dict[str, Path]](), dict[int, StoreProgress]()
-    for archived in manifest.groups:
-        group, folders, folder_states = archived.group, layout[archived.group], dict[str, StoreProgress]()
+    ordered_layout, states_by_group = dict[int, dict[str, Path]](), dict[int, StoreProgress]()
+    for archived_group in manifest.groups:
+        group, folders, folder_states = archived_group.group, layout[archived_group.group], dict[str, StoreProgress]()
         for name, path in folders.items():
             try:
                 with open_existing(path) as folder:
-                    folder_states[name] = read_store_progress(folder, group, _store_limits(archived))
-            except EngineStopped as stopped:
-                if stopped.code not in (ExitCode.DATA_DAMAGED, ExitCode.DATA_MISSING) or len(folders) == 1:
+                    folder_states[name] = read_store_progress(folder, group, _store_limits(archived_group))
+            except EngineStopped as error:
+                if error.code not in (ExitCode.DATA_DAMAGED, ExitCode.DATA_MISSING) or len(folders) == 1:
                     raise
             if folder_states and not furthest:
                 break
         message = f"no replica of group {group} has a sound folder: `restore` the archive"
         require(bool(folder_states), ExitCode.DATA_DAMAGED, message)
-        first = max(folder_states, key=lambda name: folder_states[name].head.log_index)
-        ordered[group], states_by_group[group] = {first: folders[first]} | dict(folders), folder_states[first]
-    return ordered, states_by_group
+        best_replica = max(folder_states, key=lambda name: folder_states[name].head.log_index)
+        ordered_layout[group], states_by_group[group] = (
+            {best_replica: folders[best_replica]} | dict(folders),
+            folder_states[best_replica],
+        )
+    return ordered_layout, states_by_group
 
 
 def promote(
@@ -150,20 +155,22 @@ def promote(
     """
     settings_by_group = {group: state.settings for group, state in folder_states.items()}
     limits = {archived_group.group: _store_limits(archived_group) for archived_group in manifest.groups}
-    ends = {} if archive is None else _restore_end_times(archive, manifest, tails, until_ns, beyond=beyond)
-    for archived in manifest.groups:
-        number = archived.group
-        name, path = next(iter(layout[number].items()))
-        reassign_folder(path, FolderIdentity(cluster_id, number, name))
+    end_times_ns = {} if archive is None else _restore_end_times(archive, manifest, tails, until_ns, beyond=beyond)
+    for archived_entry in manifest.groups:
+        group_number = archived_entry.group
+        name, path = next(iter(layout[group_number].items()))
+        reassign_folder(path, FolderIdentity(cluster_id, group_number, name))
         (path / STANDBY_FILE).unlink(missing_ok=True)
-        if archive is not None and settings_by_group[number].cluster_id != cluster_id:
-            with _open_first_folder(layout, cluster_id, number) as folder:
-                blocks = _read_blocks_after(archive, archived, folder_states[number], ends[number])
-                settings_by_group[number] = rebuild_store(folder, number, blocks, limits[number])
-                if tail := _tail_until(tails.get(number, ()), ends[number]):
-                    settings_by_group[number] = apply_tail(folder, archived, tail, limits[number])
-            left_out = _format_omission(archived, ends[number], beyond=beyond)
-            report(f"group {number} has all that the archive has{left_out}")
+        if archive is not None and settings_by_group[group_number].cluster_id != cluster_id:
+            with _open_first_folder(layout, cluster_id, group_number) as folder:
+                blocks = _read_blocks_after(
+                    archive, archived_entry, folder_states[group_number], end_times_ns[group_number]
+                )
+                settings_by_group[group_number] = rebuild_store(folder, group_number, blocks, limits[group_number])
+                if tail := _tail_until(tails.get(group_number, ()), end_times_ns[group_number]):
+                    settings_by_group[group_number] = apply_tail(folder, archived_entry, tail, limits[group_number])
+            omission_note = _format_omission(archived_entry, end_times_ns[group_number], beyond=beyond)
+            report(f"group {group_number} has all that the archive has{omission_note}")
     _finalize_cluster(
         layout, cluster_id, settings_by_group, limits, f"promotion of a standby of cluster {manifest.cluster_id}"
     )
@@ -191,8 +198,9 @@ def _format_omission(group: ArchivedGroup, until_ns: int, *, beyond: bool) -> st
 def _read_blocks_after(
     archive: Path, group: ArchivedGroup, folder_state: StoreProgress, until_ns: int
 ) -> BlockIterator:
-    """Yield a group's archived blocks that follow a store's head, verifying each because a damaged block would corrupt
-    the store.
+    """Yield a group's archived journal blocks that come after the last block in its store, up to `until_ns`.
+
+    Each block is verified, because a damaged block would corrupt the store.
     """
     journal = ArchivedJournalReader(archive, group.group, folder_state.head.log_index)
     previous_head, before_ns = folder_state.head, folder_state.time_ns
@@ -202,8 +210,8 @@ def _read_blocks_after(
                 header = verify_next_block(data, previous_head, group_folder(archive, group.group))
                 previous_head, before_ns = head_after_block(header), header.timestamp_ns
                 yield header, data
-    except EngineStopped as damaged:
-        raise add_restore_hint(damaged, before_ns) from damaged
+    except EngineStopped as error:
+        raise add_restore_hint(error, before_ns) from error
 
 
 def _finalize_cluster(
@@ -254,8 +262,8 @@ def _copy_store(source: DataFolder, cluster_id: str, group: int, folders: Mappin
     for name, folder in folders.items():
         if folder != source.path:
             shutil.rmtree(folder, ignore_errors=True)
-            with open_folder(folder, FolderIdentity(cluster_id, group, name)) as opened:
-                _copy_durably(source.store / DATA_FILE, opened.store / DATA_FILE)
+            with open_folder(folder, FolderIdentity(cluster_id, group, name)) as target_folder:
+                _copy_durably(source.store / DATA_FILE, target_folder.store / DATA_FILE)
 
 
 def _copy_durably(source: Path, target: Path) -> None:

@@ -102,7 +102,8 @@ class StoreSnapshots:
         snapshot.path.unlink(missing_ok=True)
 
     def explain_missing_space(self, size: int) -> str:
-        """Describe the space to free for an incoming snapshot of `size` bytes, or return an empty string if it fits.
+        """Return a message that says how much disk space to free for an incoming snapshot of `size` bytes, or an empty
+        string if it fits.
 
         The file of an earlier incoming snapshot counts as free space.
         """
@@ -126,20 +127,20 @@ class StoreSnapshots:
         return f"free {-(-missing_bytes // MEGABYTE):,} MB on the disk of {self._folder}" if missing_bytes > 0 else ""
 
     def _install(self, path: Path, index: int, term: int) -> None:
-        started = time.monotonic()
+        started_s = time.monotonic()
         for reader in self._readers:
             reader.suspend()
         self._machine.abandon()
         info = install_snapshot(path, self._data, self._identity)
         _require_announced_index(info, index, term)
-        state, recovered = open_state(self._data, self._identity.group, self._limits)
+        state, recovery = open_state(self._data, self._identity.group, self._limits)
         self._machine.switch_to_state(state)
         for reader in self._readers:
             reader.resume()
         LOG.info(
             "installed a snapshot as the store: %s",
-            recovered.format_summary(),
-            extra={"log_index": index, "seconds": round(time.monotonic() - started, 3)},
+            recovery.format_summary(),
+            extra={"log_index": index, "seconds": round(time.monotonic() - started_s, 3)},
         )
 
 
@@ -168,18 +169,18 @@ async def apply_journal_blocks(
     machine, applier = replica.machine, replica.applier
 
     def take() -> EngineStopped | None:
-        damaged = None
+        damage_error = None
         try:
             machine.replay_blocks(blocks, until)
-        except EngineStopped as stopped:
-            if stopped.code is not ExitCode.DATA_DAMAGED:
+        except EngineStopped as error:
+            if error.code is not ExitCode.DATA_DAMAGED:
                 raise
-            damaged = stopped  # raising on the apply thread would end the process
+            damage_error = error  # raising on the apply thread would end the process
         if saves:
             machine.save()
             for callback in applier.on_save:
                 callback()
-        return damaged
+        return damage_error
 
-    if (damaged := await asyncio.shield(applier.run(take))) is not None:
-        raise damaged
+    if (damage_error := await asyncio.shield(applier.run(take))) is not None:
+        raise damage_error

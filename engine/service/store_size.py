@@ -22,7 +22,10 @@ MAPS_PER_REPLICA: Final = 2
 WORKING_BYTES_MIN: Final = 1 << 30
 """Address space that a replica needs for its threads and tables after it has mapped its files."""
 WARNING_SHARE: Final = 0.8
-"""The share of the limit above which a replica warns. The alert `PostingEngineStoreFilling` uses the same share."""
+"""The fraction of the store's size limit above which a replica logs a warning.
+
+The alert `PostingEngineStoreFilling` uses the same fraction.
+"""
 POLL_INTERVAL_S: Final = 1.0
 
 
@@ -81,14 +84,14 @@ class StoreSizeWatch:
         self._task: asyncio.Task[None] | None = None
         self._has_warned = False
         self.size = self._measure()
-        """The latest measurement."""
+        """The sizes of the store and the read models at the latest measurement."""
 
     def start(self) -> None:
-        """Start measuring in the background."""
+        """Start measuring the size of the store in the background."""
         self._task = start_background_task(self._run(), "measuring the store")
 
     async def stop(self) -> None:
-        """Stop measuring."""
+        """Stop measuring the size of the store."""
         await cancel_and_wait(self._task)
 
     async def poll(self) -> None:

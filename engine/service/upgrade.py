@@ -6,9 +6,9 @@ from engine.service.replica import Replica
 
 
 def upgrade_fault(replica: Replica, feature: str) -> Fault | None:
-    """Return the fault that refuses a feature of this release, or None if every replica of the group has the release.
+    """Return a fault that refuses a new feature while any replica of the group runs an earlier release, or else None.
 
-    A replica that has never reported its release counts as an earlier one.
+    A replica that has never reported its release counts as running an earlier one.
     """
     status = replica.log.status()
     for peer in status.peers:

@@ -124,15 +124,15 @@ async def report_hot_accounts(replica: Replica, request: ReportHeatRequest, dead
 
 
 def _build_hot_account(advice: SplitAdvice, window: ActivityWindow) -> HotAccount:
-    counted = advice.activity
+    activity = advice.activity
     return HotAccount(
-        account=counted.account,
-        debits=counted.debits,
-        credits=counted.credits,
-        crossing=counted.cross_group,
-        missed_max=counted.missed_max,
-        share_percent=window.share_percent(counted),
-        transfers_per_s=window.per_s(counted.entries),
+        account=activity.account,
+        debits=activity.debits,
+        credits=activity.credits,
+        crossing=activity.cross_group,
+        missed_max=activity.missed_max,
+        share_percent=window.share_percent(activity),
+        transfers_per_s=window.per_s(activity.entries),
         split_advised=advice.split,
         reason=advice.reason,
     )
@@ -156,7 +156,10 @@ ROLES = {
 RESPONSE_MARGIN_S: Final = 0.5
 """Time reserved from the caller's deadline, so that the response can still name unavailable groups."""
 NEXT_LEADER_TIMEOUT_S: Final = 1.0
-"""Timeout for a leadership transfer within one call, and again for learning the new leader's name."""
+"""Timeout for handing Raft leadership to another replica within one call.
+
+The same timeout then applies to learning the new leader's name.
+"""
 
 
 class AdminServicer:
@@ -214,9 +217,9 @@ class AdminServicer:
     async def TransferLeadership(  # noqa: N802
         self, request: TransferLeadershipRequest, _: Context
     ) -> TransferLeadershipResponse:
-        """Transfer leadership to the named replica, or to any.
+        """Transfer Raft leadership to the named replica, or to any suitable replica if none is named.
 
-        Return the current leader and what an unfinished transfer is waiting for.
+        Return the current leader. If the handover has not finished, also return the condition that it is waiting for.
         """
         replica = self._replica
         self._require_changeable(request.group)
@@ -230,8 +233,8 @@ class AdminServicer:
         if request.replica != replica.identity.replica.id:
             if reason := explain_leadership_refusal(replica.log.status(), request.replica, request.group):
                 raise CallFailed(Fault(FAILED_PRECONDITION, Reason.LEADER_UNCHANGED, reason))
-            among = [request.replica] if request.replica else []
-            waits_for = await replica.transfer_leadership(*among, within_s=NEXT_LEADER_TIMEOUT_S)
+            candidates = [request.replica] if request.replica else []
+            waits_for = await replica.transfer_leadership(*candidates, within_s=NEXT_LEADER_TIMEOUT_S)
         return TransferLeadershipResponse(leader=await replica.leader(NEXT_LEADER_TIMEOUT_S), waits_for=waits_for)
 
     async def ChangeReplicas(  # noqa: N802
@@ -241,18 +244,18 @@ class AdminServicer:
         self._require_changeable(request.group)
         try:
             change = self._replica.log.change_voters(request.replicas)
-        except NotProposed as refused:
-            raise CallFailed(self._replica.not_leader_fault()) from refused
-        except MembershipChangeRefused as refused:
-            message = f"group {request.group}: {refused}"
-            raise CallFailed(Fault(FAILED_PRECONDITION, Reason.REPLICAS_UNCHANGED, message)) from refused
+        except NotProposed as error:
+            raise CallFailed(self._replica.not_leader_fault()) from error
+        except MembershipChangeRefused as error:
+            message = f"group {request.group}: {error}"
+            raise CallFailed(Fault(FAILED_PRECONDITION, Reason.REPLICAS_UNCHANGED, message)) from error
         return ChangeReplicasResponse(replicas=change.voters, waits_for=change.waits_for)
 
     def _require_changeable(self, group: int) -> None:
         """Raise `CallFailed` unless this node may change the leader and voters of `group`."""
-        own = self._replica.identity.group
-        if group != own:
-            message = f"this node serves group {own}, not group {group}"
+        own_group = self._replica.identity.group
+        if group != own_group:
+            message = f"this node serves group {own_group}, not group {group}"
             raise CallFailed(Fault(INVALID_ARGUMENT, Reason.GROUP_UNKNOWN, message, field="group"))
         if self._replica.identity.config.standby is not None:
             raise CallFailed(
@@ -286,7 +289,7 @@ class AdminServicer:
         return ChangeCalendarResponse(days=days)
 
     async def ReportDay(self, request: ReportDayRequest, context: Context) -> ReportDayResponse:  # noqa: N802
-        """Report this group's part of a closed business day."""
+        """Return this group's totals for the report of a closed business day."""
         return await report_day(self._replica, self._statements, request, deadline_s(context, self._default_timeout_s))
 
     async def SumEntries(self, request: SumEntriesRequest, context: Context) -> SumEntriesResponse:  # noqa: N802
@@ -324,10 +327,12 @@ class AdminServicer:
         return config.cluster_id, sorted(groups), ask
 
     def _describe_groups(self, settings: Settings | None) -> list[GroupDescription]:
-        """Describe this group in full and the slots of all other groups, from which a router learns the placement."""
+        """Describe this group in full, and list the account hash slots of every other group, so that a router can route
+        accounts.
+        """
         slots: dict[int, list[SlotRange]] = {self._replica.identity.group: []}
-        for part in () if settings is None else settings.slots:
-            slots.setdefault(part.group, []).append(SlotRange(first=part.first, last=part.last))
+        for slot_range in () if settings is None else settings.slots:
+            slots.setdefault(slot_range.group, []).append(SlotRange(first=slot_range.first, last=slot_range.last))
         return [
             self._describe_own_group(ranges)
             if group == self._replica.identity.group
@@ -397,15 +402,15 @@ class AdminServicer:
 
     def _describe_peer(self, other: ReplicaConfig, peer: ReplicaStatus | None) -> ReplicaDescription:
         """Describe a peer from this replica's log status. A router prefers the peer's own report if it can get one."""
-        described = ReplicaDescription(
+        description = ReplicaDescription(
             replica=other.id,
             address=other.grpc,
             metrics_address=metrics_address(other) or "",
             served_at=_describe_endpoints(other) if self._replica.members.has_announced(other.id) else None,
         )
         if peer is not None:
-            described.role, described.durable_index = ROLES[peer.role], peer.match_index
-        return described
+            description.role, description.durable_index = ROLES[peer.role], peer.match_index
+        return description
 
 
 def explain_leadership_refusal(status: LogStatus, named: str, group: int) -> str:

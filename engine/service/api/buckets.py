@@ -1,4 +1,4 @@
-"""Creates, reads and checks the buckets of split accounts in one group."""
+"""Creates, reads and checks this group's buckets. A bucket holds one group's part of a split account's balance."""
 
 from collections.abc import Container
 from typing import Final, NamedTuple
@@ -50,18 +50,19 @@ _BUCKET_MISSING_FAULT: Final = Fault(
 
 
 class BucketPage(NamedTuple):
-    """A page of bucket states, in epoch order."""
+    """One page of a listing of this group's buckets (its parts of split accounts), in order of creation."""
 
     states: npt.NDArray[np.void]
-    """One `BUCKET_STATE` per bucket."""
+    """The state of each bucket on the page, with dtype `BUCKET_STATE`."""
     next_epoch: int
-    """The epoch of the first bucket on the next page, or 0 on the last page."""
+    """The epoch (journal position of creation) of the first bucket on the next page, or 0 on the last page."""
 
 
 class BucketIndex:
-    """An incremental index of the share accounts in the ledger state, for listing buckets.
+    """An incremental index for listing this group's buckets of split accounts.
 
-    Use it only on the apply thread.
+    It indexes share accounts, the internal accounts that are paired one to one with buckets. Use it only on the apply
+    thread.
     """
 
     def __init__(self) -> None:
@@ -70,23 +71,25 @@ class BucketIndex:
         self._shares: npt.NDArray[np.int64] = np.empty(0, np.int64)
 
     def scan_more(self, book: LedgerState) -> bool:
-        """Index the next range of accounts, and return whether the index is now complete."""
+        """Scan the next chunk of the account table for buckets, and return whether the whole table is now indexed."""
         if book is not self._book or book.account_count < self._scanned_count:
             self._book, self._scanned_count, self._shares = book, 0, np.empty(0, np.int64)
         end = min(self._scanned_count + ACCOUNTS_PER_SCAN, book.account_count)
-        fresh = book.account_rows()[self._scanned_count : end, 14] & _SHARE
-        self._shares = np.concatenate((self._shares, np.flatnonzero(fresh) + self._scanned_count))
+        share_flags = book.account_rows()[self._scanned_count : end, 14] & _SHARE
+        self._shares = np.concatenate((self._shares, np.flatnonzero(share_flags) + self._scanned_count))
         self._scanned_count = end
         return end == book.account_count
 
     def shares(self, book: LedgerState) -> npt.NDArray[np.int64]:
-        """Return the table rows of all share accounts in ascending order, which is also their epoch order."""
+        """Return the account table indexes of all share accounts (one internal account per bucket), in order of
+        creation.
+        """
         while not self.scan_more(book):
             pass
         return self._shares
 
     def page(self, book: LedgerState, from_epoch: int, size: int) -> BucketPage:
-        """Return a page of up to `size` buckets, starting at `from_epoch`."""
+        """Return up to `size` buckets of split accounts that were created at or after journal position `from_epoch`."""
         rows, shares = book.account_rows(), self.shares(book)
         epochs = rows[shares, 15]
         first = int(np.searchsorted(epochs, np.uint64(from_epoch)))
@@ -98,10 +101,10 @@ class BucketIndex:
 async def make_buckets(
     replica: Replica, packed: bytes, caller: Caller, deadline_s: float, *, not_before_ns: int = 0
 ) -> Submission:
-    """Log and apply BUCKET records, then wait for open transactions on any frozen buckets to finish.
+    """Create or update this group's buckets of split accounts, by logging and applying BUCKET records.
 
-    Group time first advances to `not_before_ns`, unless that is too far ahead. Raises `CallFailed` unless every record
-    gets a result.
+    The call then waits for the open cross-group transactions on any frozen buckets to finish. The group's time first
+    advances to `not_before_ns`, unless that is too far ahead. Raises `CallFailed` unless every record gets a result.
     """
     words = _parse_bucket_rows(packed)
     if not_before_ns > replica.now_ns():
@@ -113,11 +116,13 @@ async def make_buckets(
     submission = await replica.post(words, caller, deadline_s)
     if submission.missing:
         raise CallFailed(submission.missing[0].fault)
-    frozen = words[(words.view(RECORD_DTYPE).reshape(-1)["flags"] & AccountFlag.FROZEN) != 0, 2:4]
-    if len(frozen):
+    frozen_ids = words[(words.view(RECORD_DTYPE).reshape(-1)["flags"] & AccountFlag.FROZEN) != 0, 2:4]
+    if len(frozen_ids):
         machine = replica.machine
-        under_way = await replica.applier.run(lambda: machine.find_transactions_on(machine.book.find_accounts(frozen)))
-        await replica.transaction_waiter.require_finished(under_way, deadline_s)
+        open_transactions = await replica.applier.run(
+            lambda: machine.find_transactions_on(machine.book.find_accounts(frozen_ids))
+        )
+        await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
     return submission
 
 
@@ -160,49 +165,55 @@ def _find_unsettled(replica: Replica, ids: Words, requester_ids: Container[bytes
     already reserved money in this group would wait for itself.
     """
     book = replica.machine.book
-    placed = book.locate_accounts(ids)
-    here = placed[placed >= 0]
-    transactions = replica.machine.find_transactions_on(here[book.tables.in_doubt[here].any(axis=1)])
-    others = [book.tables.transactions[row, 0:2].tobytes() not in requester_ids for row in transactions[:, 0].tolist()]
-    overdue = replica.machine.find_overdue_on(here, replica.now_ns())
-    return np.concatenate((transactions[np.array(others, np.bool_)], overdue))
+    account_indexes = book.locate_accounts(ids)
+    local_indexes = account_indexes[account_indexes >= 0]
+    transactions = replica.machine.find_transactions_on(local_indexes[book.tables.in_doubt[local_indexes].any(axis=1)])
+    is_other_transaction = [
+        book.tables.transactions[row, 0:2].tobytes() not in requester_ids for row in transactions[:, 0].tolist()
+    ]
+    overdue = replica.machine.find_overdue_on(local_indexes, replica.now_ns())
+    return np.concatenate((transactions[np.array(is_other_transaction, np.bool_)], overdue))
 
 
 def read_bucket_states(book: LedgerState, ids: Words) -> npt.NDArray[np.void]:
-    """Return this group's `BUCKET_STATE`, shape (n,), for each account id, shape (n, 2)."""
-    placed = book.locate_accounts(ids)
+    """Return the balances and settings that this group holds for each account id, whether or not the account is split.
+
+    `ids` has shape (n, 2). The result has shape (n,) and dtype `BUCKET_STATE`.
+    """
+    account_indexes = book.locate_accounts(ids)
     words = np.zeros((len(ids), _STATE_WORDS), np.uint64)
     words[:, 0:2] = ids
     words[:, 5] = np.uint64(book.group) << _GROUP_SHIFT
     words[ids[:, 0] == _ALL_64_BITS, 5] |= np.uint64(AccountPresence.INTERNAL) << _PARTNER_SHIFT
-    here = np.flatnonzero(placed >= 0)
-    words[here] = _states_at(book, placed[here]).view(np.uint64).reshape(-1, _STATE_WORDS)
+    local_items = np.flatnonzero(account_indexes >= 0)
+    words[local_items] = _states_at(book, account_indexes[local_items]).view(np.uint64).reshape(-1, _STATE_WORDS)
     return words.view(BUCKET_STATE).reshape(-1)
 
 
 def _states_at(book: LedgerState, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.void]:
-    """Build a `BUCKET_STATE` for the account at each of these table rows, whether or not it is split."""
+    """Return the balances and settings, as `BUCKET_STATE`, of the split or ordinary accounts at these account table
+    indexes.
+    """
     accounts = book.account_rows()
     heads = accounts[rows]
     words = np.zeros((len(rows), _STATE_WORDS), np.uint64)
-    split = (heads[:, 14] & _BUCKET) != 0
-    presence = np.where(split, np.uint64(AccountPresence.BUCKET), np.uint64(AccountPresence.ACCOUNT))
+    is_split = (heads[:, 14] & _BUCKET) != 0
+    presence = np.where(is_split, np.uint64(AccountPresence.BUCKET), np.uint64(AccountPresence.ACCOUNT))
     words[:, 0:2], words[:, 4] = heads[:, 0:2], heads[:, 13]
     words[:, 5] = heads[:, 14] & _LOW_HALF | presence << _PARTNER_SHIFT | np.uint64(book.group) << _GROUP_SHIFT
     words[:, 7:9], words[:, 11:19] = heads[:, 10:12], heads[:, 2:10]
-    shares = accounts[(heads[split, 14] >> _PARTNER_SHIFT).astype(np.int64) - 1]
-    words[split, 2:4], words[split, 6], words[split, 9:11] = shares[:, 0:2], shares[:, 15], shares[:, 10:12]
-    words[split, 19:27] = shares[:, 2:10]
+    shares = accounts[(heads[is_split, 14] >> _PARTNER_SHIFT).astype(np.int64) - 1]
+    words[is_split, 2:4], words[is_split, 6], words[is_split, 9:11] = shares[:, 0:2], shares[:, 15], shares[:, 10:12]
+    words[is_split, 19:27] = shares[:, 2:10]
     return words.view(BUCKET_STATE).reshape(-1)
 
 
 def missing_buckets(book: LedgerState, rows: Words, *, is_shared: bool) -> list[Fault]:
-    """Return a fault for each transfer, shape (n, 16), with an account that belongs to another group and has no bucket
-    here.
+    """Return a fault for each transfer that names another group's account of which this group has no bucket.
 
-    The fault extends to the transfer's whole chain. Unless the batch is shared, it also extends to all later transfers,
-    to keep their order. Any thread may call this, because a bucket that is missed during its creation only causes a
-    retry.
+    `rows` holds the transfers, shape (n, 16). The fault extends to all transfers that are linked to the affected one.
+    Unless the batch is shared by several callers, it also extends to all later transfers, to keep their order. Any
+    thread may call this, because a bucket that is missed during its creation only causes a retry.
     """
     is_missing = np.zeros(len(rows), np.bool_)
     for first in (2, 4):
@@ -227,16 +238,16 @@ async def defer_cross_group_retries(
     if not (results["flags"] & ResultFlag.REPLAYED).any():
         return answered
     is_replayed = (results["flags"] & ResultFlag.REPLAYED != 0) & (results["outcome"] == Outcome.POSTED)
-    replayed = np.flatnonzero(is_replayed & (extract_kinds(words[:, 15]) != RecordKind.POST))
-    if not len(replayed):
+    replayed_items = np.flatnonzero(is_replayed & (extract_kinds(words[:, 15]) != RecordKind.POST))
+    if not len(replayed_items):
         return answered
-    positions = results["position"][replayed]
+    positions = results["position"][replayed_items]
     try:
         rows = await replica.read(CURRENT_STATE, deadline_s, lambda: replica.machine.store.journal.rows_at(positions))
     except CallFailed as error:  # the batch is logged
         raise CallFailed(after_unknown(error.fault)) from error
     results = results.copy()
-    cross_group_items = replayed[read_row_steps(rows) == Step.DECIDE]
+    cross_group_items = replayed_items[read_row_steps(rows) == Step.DECIDE]
     results[cross_group_items] = (
         NO_POSITION,
         0,
@@ -252,16 +263,16 @@ def _parse_bucket_rows(packed: bytes) -> Words:
         message = f"the buckets to make are 1 to {BATCH_TRANSFERS_MAX} records of {RECORD_BYTES} bytes"
         raise CallFailed(invalid(Reason.BATCH_UNREADABLE, message, field="rows"))
     rows = np.frombuffer(packed, RECORD_DTYPE)
-    fits = (rows["kind"] == RecordKind.BUCKET) & (rows["timeout_s"] > 0)
-    fits &= (rows["flags"] & ~np.uint8(BUCKET_COPIED_FLAGS)) == 0
-    fits &= (rows["flags"] & np.uint8(_BALANCE_LIMIT_FLAGS)) != np.uint8(_BALANCE_LIMIT_FLAGS)
+    is_valid = (rows["kind"] == RecordKind.BUCKET) & (rows["timeout_s"] > 0)
+    is_valid &= (rows["flags"] & ~np.uint8(BUCKET_COPIED_FLAGS)) == 0
+    is_valid &= (rows["flags"] & np.uint8(_BALANCE_LIMIT_FLAGS)) != np.uint8(_BALANCE_LIMIT_FLAGS)
     for name in _UNUSED_FIELDS:
-        fits &= rows[name] == 0
+        is_valid &= rows[name] == 0
     words: Words = np.frombuffer(packed, "<u8").reshape(-1, 16)
-    fits &= (words[:, 2] | words[:, 3]) != 0
-    fits &= (words[:, 4] | words[:, 5] | words[:, 8] | words[:, 9] | words[:, 10] | words[:, 11]) == 0
-    if not fits.all():
-        item = int(np.flatnonzero(~fits)[0])
+    is_valid &= (words[:, 2] | words[:, 3]) != 0
+    is_valid &= (words[:, 4] | words[:, 5] | words[:, 8] | words[:, 9] | words[:, 10] | words[:, 11]) == 0
+    if not is_valid.all():
+        item = int(np.flatnonzero(~is_valid)[0])
         message = f"record {item} is not a valid BUCKET record for this engine version"
         raise CallFailed(invalid(Reason.BATCH_UNREADABLE, message, field="rows", item=item))
     return words.copy()

@@ -15,9 +15,9 @@ from engine.service.replica import Replica
 IDENTITY_KEY: Final = "postingengine-caller"
 """The metadata key under which a router names the original caller."""
 AT_LEADER: Final = (("at-leader", "yes"),)
-"""Metadata sent by clients that post directly to the leader of the only group.
+"""gRPC metadata that marks a client as posting directly to the leader of a single-group cluster, without a router.
 
-They are refused after a second group takes over accounts.
+Such clients are refused after a second group takes over accounts.
 """
 METADATA_CACHE_SIZE: Final = 256
 """Size of the cache of parsed metadata. A router sends identical metadata with each request of a caller."""
@@ -29,7 +29,7 @@ class RequestMetadata(NamedTuple):
     identity: str
     """The caller on whose behalf the router sends the request."""
     epoch: int | None
-    """The placement epoch by which the router chose this group."""
+    """The version of the account-to-group placement by which the router chose this group."""
     uses_directory: bool
     """Whether the router chose this group from its directory of split accounts, and not only by hash."""
     is_at_leader: bool
@@ -59,13 +59,13 @@ def truncate_identity(text: str) -> str:
 
 
 def require_placement(sender: RequestMetadata, replica: Replica) -> None:
-    """Raise `CallFailed` if a router says that it placed this request by an older epoch than the group's own."""
+    """Raise `CallFailed` if the router routed this request by an older account placement than this group has."""
     if sender.epoch is not None:
         require_epoch(sender.epoch, replica)
 
 
 def check_routing_epoch(sender: RequestMetadata, replica: Replica) -> int | None:
-    """Return the placement epoch by which a batch was routed, or None if it names none.
+    """Return the version (epoch) of the account placement by which a batch was routed, or None if the sender gave none.
 
     Raises `CallFailed` (PLACEMENT_STALE) for an outdated epoch.
     """
@@ -84,7 +84,9 @@ def owns_all_slots(settings: Settings, group: int) -> bool:
 
 
 def require_epoch(epoch: int, replica: Replica) -> None:
-    """Raise `CallFailed` (ABORTED, PLACEMENT_STALE) if an epoch is older than the group's own."""
+    """Raise `CallFailed` (ABORTED, PLACEMENT_STALE) if `epoch`, a version of the account placement, is older than this
+    group's.
+    """
     own_epoch = replica.settings().placement_epoch
     if epoch < own_epoch:
         message = f"placement epoch {epoch} is old, {own_epoch} holds; refresh the placement, then send again"
@@ -122,7 +124,9 @@ EPOCH_POLL_INTERVAL_S: Final = 0.01
 
 
 def with_placement_check(replica: Replica, wrap: HandlerDecorator) -> HandlerDecorator:
-    """Extend the handler wrapper `wrap` so that each read is served under a single placement epoch."""
+    """Extend the RPC handler wrapper `wrap`, so that a read is repeated or refused if resharding moves accounts during
+    it.
+    """
     return lambda path, read: wrap(path, _wrap_read(replica, read) if is_read_only(path) else read)
 
 

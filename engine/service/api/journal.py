@@ -38,7 +38,7 @@ class JournalServicer:
     """Serves the three AdminService calls for copying the journal. Routers do not offer them."""
 
     def __init__(self, replica: Replica, feed: JournalFeed) -> None:
-        """Serve the journal that `feed` reads."""
+        """Set up the service, which reads this replica's saved journal through `feed`."""
         self._replica, self._feed = replica, feed
         self._default_timeout_s = replica.identity.config.limits.read_deadline_ms_default / 1000
 
@@ -98,11 +98,14 @@ class JournalServicer:
     def _require_same_cluster(self, request: _Request) -> None:
         """Raise `CallFailed` if the request is addressed to a different cluster or group."""
         identity = self._replica.identity
-        requested, own = (request.cluster_id, request.group), (identity.config.cluster_id, identity.group)
-        if requested != own:
-            own_description = "this is group {1} of cluster {0}".format(*own)
+        requested_identity, own_identity = (
+            (request.cluster_id, request.group),
+            (identity.config.cluster_id, identity.group),
+        )
+        if requested_identity != own_identity:
+            own_description = "this is group {1} of cluster {0}".format(*own_identity)
             message = (
-                f"{own_description}, not group {requested[1]} of cluster {requested[0][:40]}; "
+                f"{own_description}, not group {requested_identity[1]} of cluster {requested_identity[0][:40]}; "
                 "use the address of that group"
             )
             raise CallFailed(Fault(FAILED_PRECONDITION, Reason.CLUSTER_DIFFERS, message))

@@ -113,9 +113,9 @@ async def _handle_cutover_announcement(
 
 
 def _first_record_time_ns(replica: Replica) -> int:
-    """Return when the group's first record was logged. On the apply thread."""
-    first = replica.machine.store.journal.block_at(0)
-    return 0 if first is None else first.header.timestamp_ns
+    """Return when the group's first record was logged, or 0 if there is none. Runs on the apply thread."""
+    first_block = replica.machine.store.journal.block_at(0)
+    return 0 if first_block is None else first_block.header.timestamp_ns
 
 
 def find_inactive_ledger_faults(settings: Settings, accounts: Words) -> list[Fault]:
@@ -137,16 +137,16 @@ def _inactive_ledger_fault(item: int, code: str) -> Fault:
 
 def _parse_change(change: bytes) -> SettingsChange | None:
     try:
-        decoded = decode_change(change) if change else None
+        decoded_change = decode_change(change) if change else None
     except EngineStopped as error:
         raise CallFailed(invalid(Reason.REQUEST_INVALID, str(error), field="change")) from error
-    if isinstance(decoded, LimitZone):
+    if isinstance(decoded_change, LimitZone):
         message = "only a group's leader adds time zones: name the zone in an account's limits_time_zone"
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
-    if isinstance(decoded, BecomeCluster):
+    if isinstance(decoded_change, BecomeCluster):
         message = "a running cluster keeps its id: only what is restored gets another one"
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
-    return decoded
+    return decoded_change
 
 
 def _format_identity(changed_by: str, address: str) -> str:

@@ -1,5 +1,5 @@
-"""A node's PeerService, which serves routers and other groups: cross-group steps, buckets, id lookups and settings
-changes.
+"""A node's PeerService, which serves routers and other groups: two-phase commit steps, buckets of split accounts, id
+lookups and settings changes.
 """
 
 from typing import Final, TypeAlias
@@ -48,7 +48,7 @@ _Request: TypeAlias = (
 )
 
 STEPS_MAX: Final = 8190
-"""Maximum number of steps per call, which equals the maximum number of transfers per batch."""
+"""Maximum number of two-phase commit steps per call, which equals the maximum number of transfers per batch."""
 
 
 class PeerServicer:
@@ -60,7 +60,9 @@ class PeerServicer:
         self._default_timeout_s = replica.identity.config.limits.post_deadline_ms_default / 1000
 
     async def Step(self, request: StepRequest, context: Context) -> StepResponse:  # noqa: N802 - the contract's name
-        """Check the sender and its placement, then log the steps."""
+        """Log and apply a batch of two-phase commit steps, after checking the request's cluster, group and placement
+        epoch.
+        """
         self._require_same_cluster(request)
         if request.placement_epoch != ANY_PLACEMENT:
             require_epoch(request.placement_epoch, self._replica)
@@ -89,7 +91,7 @@ class PeerServicer:
         return MakeBucketsResponse(results=results.tobytes(), log_index=submission.log_index)
 
     async def ReadBuckets(self, request: ReadBucketsRequest, context: Context) -> ReadBucketsResponse:  # noqa: N802
-        """Read buckets with linearizable consistency."""
+        """Read this group's buckets (its parts of split accounts) with linearizable consistency."""
         self._require_same_cluster(request)
         deadline = deadline_s(context, self._default_timeout_s)
         return await read_buckets(self._replica, self._directory, request, deadline)
@@ -101,14 +103,17 @@ class PeerServicer:
         return FindIdsResponse(indexes=indexes.tolist())
 
     async def ReadReusedIds(self, request: ReadReusedIdsRequest, _: Context) -> ReadReusedIdsResponse:  # noqa: N802
-        """Return the leader's findings about reused ids to a follower."""
+        """Return the leader's list of ids under which this group and another group posted different transfers.
+
+        Followers call this to keep their copy of the list current.
+        """
         self._require_same_cluster(request)
         if not self._replica.is_leader:
             raise CallFailed(self._replica.not_leader_fault())
         return self._replica.reused_ids.report
 
     async def KeepTexts(self, request: KeepTextsRequest, context: Context) -> KeepTextsResponse:  # noqa: N802
-        """Log the texts that later rows will refer to."""
+        """Log descriptions and text references, so that transfers that arrive later can refer to them by key."""
         self._require_same_cluster(request)
         deadline = deadline_s(context, self._default_timeout_s)
         await self._replica.log_texts(read_texts(request.texts), deadline, frees=request.frees)
@@ -137,8 +142,8 @@ class PeerServicer:
 def _decode_request(request: StepRequest) -> StepRecord:
     try:
         record = decode_steps(request.rows, request.steps)
-    except StepsDecodeError as damaged:
-        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, str(damaged), field="steps")) from damaged
+    except StepsDecodeError as error:
+        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, str(error), field="steps")) from error
     if not 1 <= len(record.steps) <= STEPS_MAX:
         message = f"a call carries 1 to {STEPS_MAX} steps, not {len(record.steps)}; split it"
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE if len(record.steps) else Reason.BATCH_EMPTY, message))

@@ -88,10 +88,10 @@ from postingengine.v1.types_pb2 import Basis, GroupLogIndex
 async def post(
     replica: Replica, rows: Words, faults: list[Fault], caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS
 ) -> BatchResponse:
-    """Validate and post rows, shape (n, 16). `faults` lists items that failed decoding, and `texts` holds referenced
-    texts.
+    """Validate and post a batch of transfers or account commands, given as 128-byte rows of shape (n, 16).
 
-    Raises `CallFailed` if the batch was not admitted or no item got a result.
+    `faults` lists the items that failed decoding. `texts` holds the descriptions and text references that the rows
+    refer to. Raises `CallFailed` if the batch was not admitted or no item got a result.
     """
     all_faults = find_item_faults(rows, faults)
     if has_exempt_row(rows) and (version_fault := upgrade_fault(replica, "LIMIT_EXEMPT")):
@@ -114,10 +114,10 @@ async def post(
 async def _post_valid(
     replica: Replica, rows: Words, faults: list[Fault], caller: Caller, deadline_s: float, texts: Texts
 ) -> BatchResponse:
-    """Post the rows that passed validation, and merge their results with the validation faults."""
-    valid = np.ones(len(rows), np.bool_)
-    valid[[fault_item_index(fault) for fault in faults]] = False
-    items = np.flatnonzero(valid)
+    """Post the batch items that passed validation, and merge their results with the faults of the invalid items."""
+    is_valid = np.ones(len(rows), np.bool_)
+    is_valid[[fault_item_index(fault) for fault in faults]] = False
+    items = np.flatnonzero(is_valid)
     if not len(items):
         return BatchResponse(empty_results(len(rows)), faults, ())
     submission = await replica.post(np.ascontiguousarray(rows[items]), caller, deadline_s, texts)
@@ -125,23 +125,32 @@ async def _post_valid(
 
 
 def _raise_if_all_missing(submission: Submission) -> None:
-    """Fail the whole call if every row of an unshared batch has the same fault, instead of repeating it per item."""
-    if submission.caller.is_shared or sum(part.rows for part in submission.missing) < submission.count:
+    """Fail the whole call if every item of the batch has the same fault, instead of repeating that fault per item.
+
+    This does not apply to a batch that several callers share.
+    """
+    if (
+        submission.caller.is_shared
+        or sum(missing_range.rows for missing_range in submission.missing) < submission.count
+    ):
         return
-    if len({part.fault for part in submission.missing}) == 1:
+    if len({missing_range.fault for missing_range in submission.missing}) == 1:
         raise CallFailed(submission.missing[0].fault)
 
 
 def _merge_results(
     replica: Replica, items: npt.NDArray[np.int64], count: int, validation_faults: list[Fault], submission: Submission
 ) -> BatchResponse:
-    """Merge outcomes and faults for a batch of `count` items. `items`, shape (m,), maps each posted row to its item."""
+    """Merge the outcomes of posted items and the validation faults into one response for a batch of `count` items.
+
+    `items`, shape (m,), gives the index in the batch of each posted item.
+    """
     results, faults = empty_results(count), list(validation_faults)
     words_of_results(results)[items] = words_of_results(submission.results)
-    for part in submission.missing:
-        missing = items[part.first : part.first + part.rows]
-        results["position"][missing] = NO_POSITION
-        faults += [with_item_index(part.fault, int(item)) for item in missing]
+    for missing_range in submission.missing:
+        missing_items = items[missing_range.first : missing_range.first + missing_range.rows]
+        results["position"][missing_items] = NO_POSITION
+        faults += [with_item_index(missing_range.fault, int(item)) for item in missing_items]
     return BatchResponse(
         results, sorted(faults, key=fault_item_index), ((replica.identity.group, submission.log_index),)
     )
@@ -186,7 +195,10 @@ class FreezeWaiter:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._completed_ns = OrderedDict[bytes, int]()
-        """The completion time of each delayed freeze, by update id. It is 0 while a transfer is still open."""
+        """The time at which each delayed account freeze completed, by update id.
+
+        It is 0 while a transfer is still open.
+        """
 
     async def check_closures(self, words: Words, deadline_s: float) -> list[Fault]:
         """Wait for open transactions on the accounts that these updates close, so that their balances are final.
@@ -223,19 +235,21 @@ class FreezeWaiter:
 
         At `deadline_s` (event loop time), an unfinished update gets a fault that names the blocking group.
         """
-        ends = (rows.view(RECORD_DTYPE).reshape(-1)["flags"] & _FROZEN_OR_CLOSED) != 0
-        items = np.flatnonzero(ends & (answered.results["outcome"] == Outcome.ACCOUNT_UPDATED))
+        is_freeze_or_close = (rows.view(RECORD_DTYPE).reshape(-1)["flags"] & _FROZEN_OR_CLOSED) != 0
+        items = np.flatnonzero(is_freeze_or_close & (answered.results["outcome"] == Outcome.ACCOUNT_UPDATED))
         if not len(items):
             return answered
         results, faults = answered.results.copy(), list(answered.faults)
-        opened = await self._find_earlier_transactions(rows[items, 2:4], results["position"][items])
-        unfinished = await self._replica.transaction_waiter.wait_until_finished(np.concatenate(opened), deadline_s)
+        earlier_by_update = await self._find_earlier_transactions(rows[items, 2:4], results["position"][items])
+        unfinished_transactions = await self._replica.transaction_waiter.wait_until_finished(
+            np.concatenate(earlier_by_update), deadline_s
+        )
         now_ns = self._replica.machine.book.last_timestamp_ns
-        for item, earlier_transactions in zip(items.tolist(), opened, strict=True):
+        for item, earlier_transactions in zip(items.tolist(), earlier_by_update, strict=True):
             update_id, still_open = (
                 rows[item, 0:2].tobytes(),
                 earlier_transactions[
-                    np.isin(earlier_transactions[:, _POSITION_COLUMN], unfinished[:, _POSITION_COLUMN])
+                    np.isin(earlier_transactions[:, _POSITION_COLUMN], unfinished_transactions[:, _POSITION_COLUMN])
                 ],
             )
             if len(still_open):
@@ -256,8 +270,10 @@ class FreezeWaiter:
     async def _find_earlier_transactions(
         self, accounts: Words, positions: npt.NDArray[np.uint64]
     ) -> list[OpenReferences]:
-        """Return the open transactions that each account (ids of shape (n, 2)) had before its update's journal
-        position.
+        """For each account update, return the account's open cross-group transactions that were logged before the
+        update.
+
+        `accounts` holds the account ids, shape (n, 2), and `positions` holds the journal positions of the updates.
         """
         machine = self._replica.machine
 
@@ -325,10 +341,12 @@ class PostingServicer:
         texts, deadline = Texts(), deadline_s(context, self._post_timeout_s)
         zones = await resolve_zone_numbers(self._replica, request.accounts, caller_identity(context), deadline)
         rows, faults = accounts_to_rows(request.accounts, texts, zones)
-        closed = find_inactive_ledger_faults(self._replica.settings(), rows)
+        ledger_faults = find_inactive_ledger_faults(self._replica.settings(), rows)
         faults = (
-            sorted({**index_faults_by_item(closed), **index_faults_by_item(faults)}.values(), key=fault_item_index)
-            if closed
+            sorted(
+                {**index_faults_by_item(ledger_faults), **index_faults_by_item(faults)}.values(), key=fault_item_index
+            )
+            if ledger_faults
             else faults
         )
         results, indexes = await self._post_accounts(rows, faults, request.attempt, context, texts)
@@ -384,7 +402,7 @@ class PostingServicer:
         return await list_transfers(self._replica, self._statements, request, deadline, snapshot_ns)
 
     async def ListAccounts(self, request: ListAccountsRequest, context: Context) -> ListAccountsResponse:  # noqa: N802
-        """Search for accounts in the ledger state and the views."""
+        """Search for accounts in the ledger state and the read models."""
         deadline, snapshot_ns = deadline_s(context, self._read_timeout_s), parse_request_metadata(context).snapshot_ns
         return await list_accounts(self._replica, self._statements, request, deadline, snapshot_ns)
 
@@ -393,7 +411,7 @@ class PostingServicer:
         return list_ledgers(self._replica.settings(), request)
 
     async def MakeIds(self, request: MakeIdsRequest, context: Context) -> MakeIdsResponse:  # noqa: N802
-        """Generate ids that are placed in the same group as a given id."""
+        """Generate account ids that hash to the same group as a given id."""
         return await asyncio.to_thread(make_ids, self._replica.settings(), request)
 
     async def KeepPlace(self, request: KeepPlaceRequest, context: Context) -> KeepPlaceResponse:  # noqa: N802
@@ -417,11 +435,11 @@ class PostingServicer:
                 {**index_faults_by_item(extra_faults), **index_faults_by_item(faults)}.values(), key=fault_item_index
             )
         caller = Caller(sender.identity or peer_address(context), batch.attempt, priority, batch.is_shared, epoch)
-        answered = await post(self._replica, batch.words, faults, caller, deadline, batch.texts)
+        response = await post(self._replica, batch.words, faults, caller, deadline, batch.texts)
         if sender.uses_directory:
-            answered = await defer_cross_group_retries(self._replica, batch.words, answered, deadline)
-        count(answered.results, answered.faults)
-        return serialize_post_response(answered, is_packed=batch.is_packed)
+            response = await defer_cross_group_retries(self._replica, batch.words, response, deadline)
+        count(response.results, response.faults)
+        return serialize_post_response(response, is_packed=batch.is_packed)
 
     async def _post_accounts(
         self, rows: Words, faults: list[Fault], attempt: int, context: Context, texts: Texts = NO_TEXTS
@@ -431,19 +449,19 @@ class PostingServicer:
         names_limits = bool(len(find_limit_commands(rows)))
         caller = Caller(caller_identity(context), clamp_attempt(attempt), epoch=sender.epoch, names_limits=names_limits)
         deadline = deadline_s(context, self._post_timeout_s)
-        if not_frozen := await self._freezes.check_closures(rows, deadline):
+        if closure_faults := await self._freezes.check_closures(rows, deadline):
             faults = sorted(
-                {**index_faults_by_item(not_frozen), **index_faults_by_item(faults)}.values(), key=fault_item_index
+                {**index_faults_by_item(closure_faults), **index_faults_by_item(faults)}.values(), key=fault_item_index
             )
         if names_limits:
             require_upgraded(self._replica)
             await ensure_day_ends_logged(self._replica, caller.identity, deadline)
             await ensure_default_zone_logged(self._replica, caller.identity, deadline)
-        answered = await post(self._replica, rows, faults, caller, deadline, texts)
+        response = await post(self._replica, rows, faults, caller, deadline, texts)
         if names_limits:  # a concurrent calendar change may not have seen these limits
             try:
                 await ensure_day_ends_logged(self._replica, caller.identity, deadline)
             except CallFailed as error:  # the rows were logged
                 raise CallFailed(error.fault._replace(logged=Logged.UNKNOWN)) from error
-        answered = await self._freezes.wait_for_freezes(rows, answered, deadline)
-        return account_results(answered), log_indexes(answered.log_indexes)
+        response = await self._freezes.wait_for_freezes(rows, response, deadline)
+        return account_results(response), log_indexes(response.log_indexes)

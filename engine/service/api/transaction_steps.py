@@ -1,11 +1,13 @@
-"""Handles cross-group transaction steps in one group: validates them, logs the new ones and responds in request order.
+"""Handles the two-phase commit steps of cross-group transactions in one group.
+
+The group validates the steps, logs the new ones and responds in request order.
 
 If the sender marks a request as a retry, steps that are already on record are answered from applied state without being
-logged. This is safe because a state's digest never changes and the state only moves forward, so an old state is never
-wrong.
+logged. This is safe because the digest (hash) that identifies a stored transaction never changes and its state only
+moves forward, so an old state is never wrong.
 
-ASK is never logged, but it waits for a read barrier. Its sender refuses transfers if no group knows the transaction,
-and a new leader may not have applied every acknowledged record yet.
+ASK, the status query, is never logged, but it waits for a read barrier. Its sender refuses transfers if no group knows
+the transaction, and a new leader may not have applied every acknowledged record yet.
 """
 
 import asyncio
@@ -49,7 +51,7 @@ from engine.service.writing.submission import Caller, count_duplicate_prepares
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences, OpenTransaction
 
 _ACCEPTED: Final = build_transition_table() != 0
-"""Table of shape (states, steps) that says whether a transaction in a state accepts a step."""
+"""Whether a cross-group transaction in a given state accepts a given two-phase commit step. Shape (states, steps)."""
 
 ACCOUNT_PAIRS_PER_JOB_MAX: Final = 64
 """Maximum number of account pairs for which one apply-thread job looks up blocking transactions."""
@@ -63,17 +65,17 @@ _DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before the stored states 
 
 
 class StepBatchResult(NamedTuple):
-    """The responses to a batch of steps, and the log index that they reflect."""
+    """The responses to a batch of two-phase commit steps, and the log index that they reflect."""
 
     answers: StepResponses
     log_index: int
-    """A log index at which every reported state is applied, or 0 if the responses report no state."""
+    """A log index by which every transaction state in the responses has been applied, or 0 if they report no state."""
 
 
 async def handle_steps(
     replica: Replica, record: StepRecord | SingleStep, caller: Caller, deadline_s: float, *, check_stored_first: bool
 ) -> StepBatchResult:
-    """Apply validated steps, each at most once, and return their responses.
+    """Apply validated two-phase commit steps, each at most once, and return their responses.
 
     `check_stored_first` means that some steps may already be on record, and is never set for a `SingleStep`.
     `deadline_s` is in event loop time. Raises `CallFailed` unless every step gets a response.
@@ -85,40 +87,43 @@ async def handle_steps(
         raise CallFailed(version_fault)
     if isinstance(record, SingleStep):
         return await _log_unless_in_doubt(replica, record, caller, deadline_s)
-    if not record.compact and measured_step_mask(record.steps).any() and (earlier := outdated_replicas(replica)):
+    if not record.compact and measured_step_mask(record.steps).any() and (outdated_ids := outdated_replicas(replica)):
         message = (
-            f"replica {earlier[0]} of group {replica.identity.group} would stop at these steps: finish the upgrade"
+            f"replica {outdated_ids[0]} of group {replica.identity.group} would stop at these steps: finish the upgrade"
         )
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, message))
     needs_lookup = np.full(len(record.steps), check_stored_first) | (record.steps["step"] == Step.ASK)
     if not needs_lookup.any():
         return await _log_unless_in_doubt(replica, record, caller, deadline_s)
-    queried = select_steps(record, needs_lookup)
-    stored = await _read_stored_states(replica, queried, deadline_s)
+    queried_steps = select_steps(record, needs_lookup)
+    stored_responses = await _read_stored_states(replica, queried_steps, deadline_s)
     stored_index = replica.machine.applied_index
-    is_on_record = ~_accepts(stored, queried.steps["step"])
-    answered = np.zeros(len(needs_lookup), np.bool_)
-    answered[needs_lookup] = is_on_record
-    replica.note_duplicates(count_duplicate_prepares(queried, stored.entries, replica.identity.group))
-    if answered.all():
-        return StepBatchResult(stored, stored_index)
-    logged = await _log_unless_in_doubt(replica, select_steps(record, ~answered), caller, deadline_s)
+    is_on_record = ~_accepts(stored_responses, queried_steps.steps["step"])
+    is_answered = np.zeros(len(needs_lookup), np.bool_)
+    is_answered[needs_lookup] = is_on_record
+    replica.note_duplicates(count_duplicate_prepares(queried_steps, stored_responses.entries, replica.identity.group))
+    if is_answered.all():
+        return StepBatchResult(stored_responses, stored_index)
+    logged_result = await _log_unless_in_doubt(replica, select_steps(record, ~is_answered), caller, deadline_s)
     return StepBatchResult(
-        _interleave_responses(answered, _select_responses(stored, is_on_record), logged.answers),
-        max(stored_index, logged.log_index),
+        _interleave_responses(is_answered, _select_responses(stored_responses, is_on_record), logged_result.answers),
+        max(stored_index, logged_result.log_index),
     )
 
 
 async def _read_stored_states(replica: Replica, queried: StepRecord, deadline_s: float) -> StepResponses:
-    """Read the stored states of the steps' transactions from applied state, after a read barrier if any step is ASK."""
+    """Read the stored state of the cross-group transaction that each two-phase commit step belongs to.
+
+    If any step is a status query (ASK), the read first waits for a read barrier.
+    """
     try:
         async with asyncio.timeout_at(deadline_s):
             if (queried.steps["step"] == Step.ASK).any():
                 await replica.barrier()
             return join_step_responses(
                 [
-                    await replica.applier.run(partial(replica.machine.read_stored_responses, part))
-                    for part in _split_into_jobs(queried)
+                    await replica.applier.run(partial(replica.machine.read_stored_responses, job_steps))
+                    for job_steps in _split_into_jobs(queried)
                 ]
             )
     except TimeoutError:
@@ -126,27 +131,34 @@ async def _read_stored_states(replica: Replica, queried: StepRecord, deadline_s:
 
 
 def _split_into_jobs(queried: StepRecord) -> list[StepRecord]:
-    """Split steps into jobs with few multi-leg transactions each, so that records can be applied between the jobs."""
-    turns = np.cumsum(queried.steps["legs"] > 1) // MULTI_LEG_PER_JOB_MAX
-    edges = [0, *(np.flatnonzero(np.diff(turns)) + 1).tolist(), len(turns)]
+    """Split a lookup of two-phase commit steps into short jobs, so that log records can be applied between the jobs.
+
+    Each job has at most `MULTI_LEG_PER_JOB_MAX` transactions with more than one transfer.
+    """
+    job_numbers = np.cumsum(queried.steps["legs"] > 1) // MULTI_LEG_PER_JOB_MAX
+    edges = [0, *(np.flatnonzero(np.diff(job_numbers)) + 1).tolist(), len(job_numbers)]
     return [slice_steps(queried, first, last) for first, last in pairwise(edges)]
 
 
 async def _log_unless_in_doubt(
     replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
 ) -> StepBatchResult:
-    """Log steps, except those that are cached as still in doubt, and return the responses to all."""
+    """Log and apply two-phase commit steps, and return a response for each.
+
+    A step is not logged again if it is known to be still in doubt, which means that its result depends on an undecided
+    transaction. It gets its cached response instead.
+    """
     if not replica.steps_in_doubt.has_entries:
         return await _log_and_apply(replica, steps, caller, deadline_s)
     record = steps.record() if isinstance(steps, SingleStep) else steps
-    still_in_doubt, cached = await replica.steps_in_doubt.find_still_in_doubt(record)
+    still_in_doubt, cached_responses = await replica.steps_in_doubt.find_still_in_doubt(record)
     if not still_in_doubt.any():
         return await _log_and_apply(replica, steps, caller, deadline_s)
-    await _handle_in_doubt(replica, select_steps(record, still_in_doubt), cached, caller)
+    await _handle_in_doubt(replica, select_steps(record, still_in_doubt), cached_responses, caller)
     if still_in_doubt.all():
-        return StepBatchResult(cached, 0)
+        return StepBatchResult(cached_responses, 0)
     result = await _log_and_apply(replica, select_steps(record, ~still_in_doubt), caller, deadline_s)
-    return StepBatchResult(_interleave_responses(still_in_doubt, cached, result.answers), result.log_index)
+    return StepBatchResult(_interleave_responses(still_in_doubt, cached_responses, result.answers), result.log_index)
 
 
 async def _log_and_apply(
@@ -163,15 +175,20 @@ async def _log_and_apply(
 
 
 async def _handle_in_doubt(replica: Replica, record: StepRecord, answers: StepResponses, caller: Caller) -> None:
-    """Start expiry of the overdue reservations that block in-doubt steps, and tell a recovery worker which transaction
-    blocks each step.
+    """Help to unblock the two-phase commit steps whose result depends on undecided transactions or overdue
+    reservations.
+
+    This starts the expiry of the overdue reservations. If the sender is a recovery worker, it also writes the blocking
+    transaction into each step's response, for deadlock detection.
     """
-    doubts = np.flatnonzero(answers.entries["flags"] & IN_DOUBT)
-    accounts, pair_indexes = np.unique(accounts_in_doubt(record, answers.entries, doubts), axis=0, return_inverse=True)
+    in_doubt_indexes = np.flatnonzero(answers.entries["flags"] & IN_DOUBT)
+    accounts, pair_indexes = np.unique(
+        accounts_in_doubt(record, answers.entries, in_doubt_indexes), axis=0, return_inverse=True
+    )
     await _end_overdue(replica, accounts.reshape(-1, 2))
     if caller.epoch is None and caller.attempt > 1:  # the sender is a recovery worker
         blockers = await _find_greatest_blockers(replica, accounts)
-        for number, pair_index in zip(doubts.tolist(), pair_indexes.reshape(-1).tolist(), strict=True):
+        for number, pair_index in zip(in_doubt_indexes.tolist(), pair_indexes.reshape(-1).tolist(), strict=True):
             if (blocker := blockers[pair_index]) is not None:
                 answers.entries["digest"][number] = np.void(blocker.digest)
                 answers.entries["timestamp"][number] = blocker.hops
@@ -189,42 +206,53 @@ async def _end_overdue(replica: Replica, accounts: Words) -> None:
 
 
 async def _find_greatest_blockers(replica: Replica, accounts: Words) -> list[BlockingTransaction | None]:
-    """Return the blocking transaction with the greatest digest for each account pair, shape (n, 4).
+    """For deadlock detection, return the blocking transaction with the greatest digest (hash) for each pair of debit
+    and credit accounts.
 
-    Every pair is examined, because a deadlock could otherwise stay hidden behind other waiters. See
-    `engine.service.recovery.outbox`.
+    `accounts` has shape (n, 4). Every pair is examined, because a deadlock could otherwise stay hidden behind other
+    waiters. See `engine.service.recovery.outbox`.
     """
     machine, deadlocks, blockers = replica.machine, replica.deadlock_detector, list[BlockingTransaction | None]()
 
     def blocking(pairs: Words) -> list[dict[bytes, bytes]]:
-        opened = (machine.find_transactions_on(machine.book.find_accounts(pair.reshape(2, 2))) for pair in pairs)
-        return [_oldest_ids_by_digest(machine.book, transactions) for transactions in opened]
+        open_by_pair = (machine.find_transactions_on(machine.book.find_accounts(pair.reshape(2, 2))) for pair in pairs)
+        return [_oldest_ids_by_digest(machine.book, transactions) for transactions in open_by_pair]
 
     for first in range(0, len(accounts), ACCOUNT_PAIRS_PER_JOB_MAX):
-        for chains in await replica.applier.run(partial(blocking, accounts[first : first + ACCOUNT_PAIRS_PER_JOB_MAX])):
+        for ids_by_digest in await replica.applier.run(
+            partial(blocking, accounts[first : first + ACCOUNT_PAIRS_PER_JOB_MAX])
+        ):
             blockers.append(
                 None
-                if any(map(deadlocks.blocking_groups, chains.values()))
-                else deadlocks.find_greatest_blocker(chains)
+                if any(map(deadlocks.blocking_groups, ids_by_digest.values()))
+                else deadlocks.find_greatest_blocker(ids_by_digest)
             )
     return blockers
 
 
 def _oldest_ids_by_digest(book: LedgerState, opened: OpenReferences) -> dict[bytes, bytes]:
-    """Map digest to id for the oldest of the given open transactions."""
-    oldest = opened[np.argsort(opened[:, RESERVED_NS_COLUMN], kind="stable")[:BLOCKERS_MAX], 0]
-    return {chain[2:].tobytes(): chain[:2].tobytes() for chain in book.tables.transactions[oldest, :4]}
+    """Return the ids of the oldest of these open cross-group transactions, keyed by the hash of each one's transfers
+    and routing plan.
+    """
+    oldest_indexes = opened[np.argsort(opened[:, RESERVED_NS_COLUMN], kind="stable")[:BLOCKERS_MAX], 0]
+    return {
+        transaction[2:].tobytes(): transaction[:2].tobytes()
+        for transaction in book.tables.transactions[oldest_indexes, :4]
+    }
 
 
 def _accepts(stored: StepResponses, steps: npt.NDArray[np.uint8]) -> npt.NDArray[np.bool_]:
-    """Return a mask, shape (s,), of the steps that would change their transaction's stored state."""
-    same = (stored.entries["flags"] & OTHER_TRANSACTION) == 0
-    accepted: npt.NDArray[np.bool_] = _ACCEPTED[stored.entries["state"], steps] & same
-    return accepted
+    """For each two-phase commit step, return whether it would change its transaction's stored state."""
+    is_same_transaction = (stored.entries["flags"] & OTHER_TRANSACTION) == 0
+    is_accepted: npt.NDArray[np.bool_] = _ACCEPTED[stored.entries["state"], steps] & is_same_transaction
+    return is_accepted
 
 
 def _select_responses(answers: StepResponses, wanted: npt.NDArray[np.bool_]) -> StepResponses:
-    """Return the answers for which `wanted`, shape (s,), is set."""
+    """Return the responses to the two-phase commit steps that the mask `wanted` selects.
+
+    The mask has one entry per step.
+    """
     lengths, values = _runs(wanted)
     parts = split_step_responses(answers, lengths)
     return join_step_responses([part for part, is_wanted in zip(parts, values, strict=True) if is_wanted])
@@ -233,8 +261,10 @@ def _select_responses(answers: StepResponses, wanted: npt.NDArray[np.bool_]) -> 
 def _interleave_responses(
     use_primary: npt.NDArray[np.bool_], primary: StepResponses, others: StepResponses
 ) -> StepResponses:
-    """Interleave two sets of responses, taking the next from `primary` where `use_primary`, shape (s,), is set and from
-    `others` elsewhere.
+    """Merge two sets of responses to two-phase commit steps back into request order.
+
+    `use_primary` has one entry per step. The next response comes from `primary` where it is set, and from `others`
+    elsewhere.
     """
     lengths, values = _runs(use_primary)
     from_primary = iter(
@@ -251,7 +281,7 @@ def _interleave_responses(
 
 
 def _runs(flags: npt.NDArray[np.bool_]) -> tuple[list[int], list[bool]]:
-    """Return the lengths and values of the runs of equal flags, shape (s,), s > 0."""
+    """Run-length encode a non-empty boolean array: return the length and the value of each stretch of equal entries."""
     starts = np.concatenate(([0], np.flatnonzero(np.diff(flags)) + 1))
     return np.diff(np.append(starts, len(flags))).tolist(), flags[starts].tolist()
 
@@ -263,9 +293,9 @@ def _runs(flags: npt.NDArray[np.bool_]) -> tuple[list[int], list[bool]]:
 # during apply.
 
 STEP_ROWS_MAX: Final = (LOG_RECORD_BYTES_MAX - (4 << 10)) // (RECORD_BYTES + 4 + STEP_AMOUNT.itemsize)
-"""Maximum number of legs in a cross-group transaction.
+"""Maximum number of transfers (legs) in a cross-group transaction.
 
-Every later step must fit in one log record, even with an amount for each leg.
+Every later two-phase commit step must fit in one log record, even with an amount for each leg.
 """
 
 Flags = npt.NDArray[np.bool_]
@@ -278,7 +308,11 @@ _CARRIES_ALL_LEGS[list(STEPS_WITH_ALL_LEGS)] = True
 
 
 def validate_steps(record: StepRecord, group: int) -> bool:
-    """Raise `CallFailed` (INVALID_ARGUMENT) unless `group` may log every step; return whether all are batched."""
+    """Validate two-phase commit steps, and return whether each belongs to a single-transfer transaction in batched
+    form.
+
+    Raises `CallFailed` (INVALID_ARGUMENT) unless `group` may log every step.
+    """
     is_complete, batched = _CARRIES_ALL_LEGS[record.steps["step"]], _are_batched(record, group)
     if batched and is_complete.all() and _has_valid_rows_and_digests(record):
         return True
@@ -298,9 +332,9 @@ def validate_steps(record: StepRecord, group: int) -> bool:
 
 
 def _are_batched(record: StepRecord, group: int) -> bool:
-    """Return whether all steps are well-formed batched steps, so that only their rows and digests need checking.
+    """Return whether all two-phase commit steps are well-formed steps of single-transfer transactions.
 
-    This is the common case.
+    In this common case, only the transfers' fields and the transactions' digests remain to be checked.
     """
     if len(record.steps) != len(record.rows):
         return False
@@ -309,9 +343,10 @@ def _are_batched(record: StepRecord, group: int) -> bool:
 
 
 def _has_valid_rows_and_digests(record: StepRecord) -> bool:
-    """Return whether complete batched steps have valid rows and matching digests.
+    """Return whether two-phase commit steps of one transfer each have valid transfer fields and the correct digest
+    (hash).
 
-    The slower checks identify any error.
+    If not, the slower checks identify the error.
     """
     rows = np.ascontiguousarray(record.rows)
     if np.count_nonzero(faults_of(rows)):
@@ -321,19 +356,26 @@ def _has_valid_rows_and_digests(record: StepRecord) -> bool:
 
 
 def _require_plans(record: StepRecord, is_complete: Flags, group: int) -> None:
-    """Raise `CallFailed` unless each step's plan is valid and gives this group the role that the step requires."""
+    """Raise `CallFailed` unless each two-phase commit step names valid groups, and this group has the role (coordinator
+    or participant) that the step requires.
+    """
     steps, first = record.steps, record.steps["first_row"]
     debit, credit = record.sides[:, 0], record.sides[:, 1]  # column by column: to reduce rows of two takes far longer
-    known = np.maximum.reduceat(np.maximum(debit, credit), first) < GROUPS_MAX
-    _require(known & (steps["decider"] < GROUPS_MAX), Reason.PLAN_DIFFERS, "step {} names an invalid group number")
-    runs = (debit == group) | (credit == group)
-    runs_some, runs_all = np.logical_or.reduceat(runs, first), np.logical_and.reduceat(runs, first)
-    decides = steps["decider"] == group
-    elsewhere = ~decides & np.where(is_complete, runs_some, runs_all)
+    has_valid_groups = np.maximum.reduceat(np.maximum(debit, credit), first) < GROUPS_MAX
+    _require(
+        has_valid_groups & (steps["decider"] < GROUPS_MAX), Reason.PLAN_DIFFERS, "step {} names an invalid group number"
+    )
+    is_local_leg = (debit == group) | (credit == group)
+    has_local_leg, has_only_local_legs = (
+        np.logical_or.reduceat(is_local_leg, first),
+        np.logical_and.reduceat(is_local_leg, first),
+    )
+    is_coordinator = steps["decider"] == group
+    is_participant = ~is_coordinator & np.where(is_complete, has_local_leg, has_only_local_legs)
     for_decider = steps["step"] == Step.DECIDE
     for_all = (steps["step"] == Step.ASK) | (steps["step"] == Step.ABORT)
-    fits = np.where(for_decider, decides, elsewhere | (decides & for_all))
-    _require(fits, Reason.PLAN_DIFFERS, f"the plan of step {{}} gives group {group} no part in it")
+    has_required_role = np.where(for_decider, is_coordinator, is_participant | (is_coordinator & for_all))
+    _require(has_required_role, Reason.PLAN_DIFFERS, f"the plan of step {{}} gives group {group} no part in it")
     _require(steps["leg"] < steps["legs"], Reason.STEPS_UNREADABLE, "step {} names a leg that its chain does not have")
     reasons = (steps["reason"] != 0) == (steps["step"] == Step.ABORT)
     if not reasons.all():
@@ -342,7 +384,9 @@ def _require_plans(record: StepRecord, is_complete: Flags, group: int) -> None:
 
 
 def _require_complete_chains(record: StepRecord, is_complete: Flags) -> None:
-    """Raise `CallFailed` unless each complete transaction is one properly linked chain of an allowed length."""
+    """Raise `CallFailed` unless each step that carries its whole transaction holds one properly linked chain of
+    transfers of an allowed length.
+    """
     steps = record.steps
     is_within_limit = ~is_complete | (steps["rows"] <= STEP_ROWS_MAX)
     _require(
@@ -350,21 +394,23 @@ def _require_complete_chains(record: StepRecord, is_complete: Flags) -> None:
         PlanFault.CHAIN_TOO_LONG,
         f"the chain of step {{}} has more than {STEP_ROWS_MAX} legs: split it",
     )
-    last = np.zeros(len(record.rows), np.bool_)
-    last[steps["first_row"] + steps["rows"] - 1] = True
-    linked = (record.rows[:, 15] & LINKED_BIT) != 0
-    closed = np.logical_and.reduceat(linked != last, steps["first_row"])
+    is_last_leg = np.zeros(len(record.rows), np.bool_)
+    is_last_leg[steps["first_row"] + steps["rows"] - 1] = True
+    is_linked = (record.rows[:, 15] & LINKED_BIT) != 0
+    is_chain_closed = np.logical_and.reduceat(is_linked != is_last_leg, steps["first_row"])
     ids = _ids(steps)
-    named = (record.rows[steps["first_row"], 0] == ids[:, 0]) & (record.rows[steps["first_row"], 1] == ids[:, 1])
+    has_matching_id = (record.rows[steps["first_row"], 0] == ids[:, 0]) & (
+        record.rows[steps["first_row"], 1] == ids[:, 1]
+    )
     _require(
-        ~is_complete | (closed & named & (steps["legs"] == steps["rows"])),
+        ~is_complete | (is_chain_closed & has_matching_id & (steps["legs"] == steps["rows"])),
         Reason.STEPS_UNREADABLE,
         "the rows of step {} are not the whole chain that it names",
     )
 
 
 def _require_valid(record: StepRecord, is_complete: Flags) -> None:
-    """Raise `CallFailed` if any leg of a complete transaction is an invalid transfer."""
+    """Raise `CallFailed` if a two-phase commit step that carries its whole transaction contains an invalid transfer."""
     steps, faults = record.steps, _faults(record, is_complete)
     if faults.any():
         row = int(np.flatnonzero(faults)[0])
@@ -376,38 +422,41 @@ def _require_valid(record: StepRecord, is_complete: Flags) -> None:
 def _faults(record: StepRecord, is_complete: Flags) -> npt.NDArray[np.uint16]:
     if is_complete.all():
         return faults_of(np.ascontiguousarray(record.rows))
-    carried = np.repeat(is_complete, record.steps["rows"])
+    is_in_complete_step = np.repeat(is_complete, record.steps["rows"])
     faults = np.zeros(len(record.rows), np.uint16)
-    faults[carried] = faults_of(record.rows[carried])
+    faults[is_in_complete_step] = faults_of(record.rows[is_in_complete_step])
     return faults
 
 
 def _require_digests(record: StepRecord, is_complete: Flags) -> None:
-    batched = is_complete & (record.steps["rows"] == 1)
-    same = ~is_complete
-    same[batched] = _has_batched_digests(record, batched)
-    for step in np.flatnonzero(is_complete & ~batched).tolist():
-        same[step] = _compute_digest(record, step) == record.steps["digest"][step].tobytes()
-    _require(same, Reason.PLAN_DIFFERS, "the digest of step {} does not match its transfers and plan")
+    is_batched = is_complete & (record.steps["rows"] == 1)
+    digest_matches = ~is_complete
+    digest_matches[is_batched] = _has_batched_digests(record, is_batched)
+    for step in np.flatnonzero(is_complete & ~is_batched).tolist():
+        digest_matches[step] = _compute_digest(record, step) == record.steps["digest"][step].tobytes()
+    _require(digest_matches, Reason.PLAN_DIFFERS, "the digest of step {} does not match its transfers and plan")
 
 
 def _has_batched_digests(record: StepRecord, batched: Flags) -> Flags:
-    """Return whether each step selected by `batched` carries the correct digest."""
-    which = batched if not batched.all() else slice(None)  # mostly all: nothing is copied
-    steps = record.steps[which]
+    """For each single-transfer step that `batched` selects, return whether its digest is the hash of its transfer and
+    routing plan.
+    """
+    selection = batched if not batched.all() else slice(None)  # mostly all: nothing is copied
+    steps = record.steps[selection]
     rows = steps["first_row"] if len(steps) != len(record.rows) else slice(None)
-    bodies: Words = np.ascontiguousarray(record.rows[rows])
-    digests = batched_digests(bodies, record.sides[rows], steps["decider"]).view(np.uint64)
-    named = step_words(steps)[:, 2:4]
-    same: Flags = (digests[:, 0] == named[:, 0]) & (digests[:, 1] == named[:, 1])
-    return same
+    transfer_rows: Words = np.ascontiguousarray(record.rows[rows])
+    digests = batched_digests(transfer_rows, record.sides[rows], steps["decider"]).view(np.uint64)
+    claimed_digests = step_words(steps)[:, 2:4]
+    digest_matches: Flags = (digests[:, 0] == claimed_digests[:, 0]) & (digests[:, 1] == claimed_digests[:, 1])
+    return digest_matches
 
 
 def _compute_digest(record: StepRecord, step: int) -> bytes:
-    """Check one step's plan and compute its digest. Raises `CallFailed` for an invalid plan.
+    """Compute the digest of one step's cross-group transaction, which is the hash of its transfers and routing plan.
 
-    A stored plan must still pass after a cutover, or its outcome could not be queried. It may span more groups by then,
-    and a leg that was refused for naming different accounts than its original transfer has moved with its own accounts.
+    Raises `CallFailed` if the plan, which assigns accounts to groups, is invalid. A stored plan must still pass after a
+    cutover, or its outcome could not be queried. It may span more groups by then, and a leg that was refused for naming
+    different accounts than its original transfer has moved with its own accounts.
     """
     step_entry = record.steps[step]
     first, last = int(step_entry["first_row"]), int(step_entry["first_row"]) + int(step_entry["rows"])

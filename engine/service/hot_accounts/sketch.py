@@ -30,7 +30,7 @@ HASH_TABLE_SLOTS: Final = 4096
 """Size of the hash table that indexes the counters. It stays less than half full."""
 
 ROWS_COUNTED_MAX: Final = 128
-"""Maximum number of rows that are sampled from one log record."""
+"""Maximum number of journal rows that are sampled from one log record to find hot accounts."""
 
 COUNTER_WORDS: Final = 8
 _WEIGHT: Final = 2
@@ -49,8 +49,10 @@ _TRANSFERS: Final = 2
 _CROSS_GROUP_TRANSFERS: Final = 3
 _SAMPLES_DRAWN: Final = 4
 TOTALS_WORDS: Final = 5
-"""Number of words in the totals array: counters in use, total weight subtracted by purges, transfers counted,
-cross-group transfers counted, and samples drawn.
+"""Length of the sketch's array of 64-bit totals.
+
+The totals are: counters in use, total weight subtracted by purges, transfers counted, cross-group transfers counted,
+and samples drawn.
 """
 _MIX_1: Final = np.uint64(0x9E3779B97F4A7C15)
 _MIX_2: Final = np.uint64(0xC2B2AE3D27D4EB4F)
@@ -61,9 +63,9 @@ _POST: Final = np.uint64(Kind.POST)
 _REVERSE: Final = np.uint64(Kind.REVERSE)
 _STEP_NONE: Final = np.uint64(Step.NONE)
 _STEP_FIRST_MAX: Final = np.uint64(Step.DECIDE)
-"""The highest step that stores a transfer for the first time (RESERVE or DECIDE).
+"""The highest two-phase commit step number at which a transfer is first written to the journal (RESERVE or DECIDE).
 
-Later steps store the same transfer again.
+Later steps write the same transfer again, and must not be counted.
 """
 
 _HERE: Final = Path(__file__).parent
@@ -83,7 +85,7 @@ class AccountActivity(NamedTuple):
     cross_group: int
     """The number of debits and credits whose other account is in another group."""
     missed_max: int
-    """Upper bound of the number of entries that the sketch missed for this account."""
+    """Upper bound of the number of this account's debits and credits that the sketch failed to count."""
 
     @property
     def entries(self) -> int:
@@ -93,7 +95,9 @@ class AccountActivity(NamedTuple):
 
 @outlined
 def _purge(counters: Words, slots: npt.NDArray[np.uint64], totals: npt.NDArray[np.uint64], seed: U64) -> None:
-    """Subtract the median weight from all counters, drop those that reach zero, and rebuild the hash table."""
+    """Make room in the full sketch: subtract the median weight from all account counters, drop those that reach zero,
+    and rebuild the hash table.
+    """
     count = np.int64(totals[_COUNT])
     median = _median(counters, count)
     totals[_OFFSET] += median
@@ -178,7 +182,7 @@ def _count_rows(
     slots: npt.NDArray[np.uint64],
     totals: npt.NDArray[np.uint64],
 ) -> None:
-    """Count this group's accounts in a sample of the rows.
+    """Count the debits and credits of this group's accounts in a sample of the journal rows.
 
     A row counts only if it stores a transfer for the first time.
     """
@@ -243,7 +247,7 @@ class HeavyHitterSketch:
         _count_rows(rows, slot_is_ours, *hash_arguments, self._counters, self._slots, self._totals)
 
     def top(self, accounts_max: int) -> tuple[AccountActivity, ...]:
-        """Return the accounts with the most entries, in descending order. Ties are ordered by id."""
+        """Return the accounts with the most debits and credits, in descending order. Ties are ordered by id."""
         used, offset = self._counters[: int(self._totals[_COUNT])], int(self._totals[_OFFSET])
         entries = used[:, _DEBITS] + used[:, _CREDITS]
         order = np.lexsort((used[:, 1], used[:, 0], ~entries))[:accounts_max]

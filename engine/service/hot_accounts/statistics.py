@@ -16,14 +16,17 @@ from engine.service.hot_accounts.sketch import AccountActivity, HeavyHitterSketc
 # Measurement windows.
 
 WINDOW_ACCOUNTS_MAX: Final = 100
-"""Maximum number of accounts kept per window, which is roughly how many can each have a one percent share."""
+"""Maximum number of accounts kept per measurement window.
+
+About this many can each take part in one percent of the transfers.
+"""
 NS_PER_S: Final = 10**9
 
 
 class ActivityWindow(NamedTuple):
-    """The activity that a group's leader measured in one time window.
+    """The transfer activity that a group's leader measured in one time window.
 
-    The counts are estimates (see `engine.service.find_hot_accounts.sketch`).
+    The counts are estimates (see `engine.service.hot_accounts.sketch`).
     """
 
     length_ns: int
@@ -32,7 +35,7 @@ class ActivityWindow(NamedTuple):
     cross_group: int
     """The number of transfers that also involved an account of another group."""
     accounts: tuple[AccountActivity, ...]
-    """The busiest accounts, in descending order of entries."""
+    """The busiest accounts, in descending order of their number of debits and credits."""
 
     def share_percent(self, activity: AccountActivity) -> int:
         """Return the whole percentage of the window's transfers in which an account took part."""
@@ -44,7 +47,9 @@ class ActivityWindow(NamedTuple):
 
 
 def read_window(sketch: HeavyHitterSketch, length_ns: int) -> ActivityWindow:
-    """Return the sketch's current counts as a window of `length_ns`."""
+    """Return the current counts of the heavy-hitters sketch as the activity of a time window that lasted
+    `length_ns`.
+    """
     return ActivityWindow(length_ns, sketch.transfers, sketch.cross_group_transfers, sketch.top(WINDOW_ACCOUNTS_MAX))
 
 
@@ -69,7 +74,8 @@ class SplitAdvice(NamedTuple):
 
 
 def find_hot_accounts(window: ActivityWindow, policy: HotAccountsConfig) -> list[bytes]:
-    """Return the ids of the accounts that reach the policy's share and rate, hottest first.
+    """Return the ids of the accounts that reach the configured share of all transfers and the configured transfer rate,
+    busiest first.
 
     There are at most 2 × 100 / `share_percent_min` of them, because each transfer has two accounts.
     """
@@ -152,17 +158,19 @@ def _reason_to_split(activity: AccountActivity, window: ActivityWindow, limited:
 
 
 BUFFERED_ROWS_MAX: Final = 64
-"""Rows of small log records are buffered until there are this many, so that counting does not add latency to every
-record.
+"""Number of journal rows that are buffered before they are counted, so that counting does not add latency to every
+small log record.
 """
 
 
 class HotAccountReport(NamedTuple):
-    """The statistics and advice for the last complete window, or for the current window if none is complete yet."""
+    """Hot-account statistics and split advice for the last complete time window, or for the current one if none is
+    complete yet.
+    """
 
     window: ActivityWindow
     advice: tuple[SplitAdvice, ...]
-    """One recommendation per account of the window, in the same order."""
+    """Whether to split each of the busiest accounts, in the order of `window.accounts`."""
 
 
 class HotAccountStatistics:
@@ -194,11 +202,11 @@ class HotAccountStatistics:
 
     @property
     def is_on(self) -> bool:
-        """Whether the policy enables measurement."""
+        """Whether cluster.yml enables the measurement of hot accounts."""
         return self.policy.policy is not HotAccountsPolicy.OFF
 
     def record_rows(self, rows: Words) -> None:
-        """Count the journal rows of one log record."""
+        """Add the transfers in one log record's journal rows to the hot-account statistics."""
         if not self.is_on or not self._update_window():
             return
         if len(rows) < BUFFERED_ROWS_MAX:
@@ -211,13 +219,16 @@ class HotAccountStatistics:
     def report(self, accounts_max: int) -> HotAccountReport:
         """Return the statistics and advice for the `accounts_max` hottest accounts."""
         window = (self._update_window() and self._last_window) or self._current_window()
-        shown = window._replace(accounts=window.accounts[:accounts_max])
+        reported_window = window._replace(accounts=window.accounts[:accounts_max])
         return HotAccountReport(
-            shown, advise(shown, self._windows_hot, self._read_account_flags(shown), self.groups, self.policy)
+            reported_window,
+            advise(
+                reported_window, self._windows_hot, self._read_account_flags(reported_window), self.groups, self.policy
+            ),
         )
 
     def _update_window(self) -> bool:
-        """Update the window state, and return whether this replica leads.
+        """Advance the measurement window, and return whether this replica is the leader.
 
         On a leader, this starts the first window or closes a window that has ended. On a follower, it discards all
         counts.
@@ -237,7 +248,7 @@ class HotAccountStatistics:
         return True
 
     def _flush_buffer(self) -> None:
-        """Add the buffered rows to the sketch."""
+        """Count the buffered journal rows in the heavy-hitters sketch, and empty the buffer."""
         book = self._book()
         for rows in self._buffered:
             self._sketch.count_rows(rows, book.tables.slot_is_ours, book.hash_seed, book.placement_hash)
@@ -247,16 +258,17 @@ class HotAccountStatistics:
         self._flush_buffer()
         self._last_window = read_window(self._sketch, length_ns)
         self._sketch.clear()
-        previous = self._windows_hot
+        previous_windows_hot = self._windows_hot
         self._windows_hot = {
-            account: previous.get(account, 0) + 1 for account in find_hot_accounts(self._last_window, self.policy)
+            account: previous_windows_hot.get(account, 0) + 1
+            for account in find_hot_accounts(self._last_window, self.policy)
         }
 
     def _current_window(self) -> ActivityWindow:
-        """Return the counts of the current, incomplete window."""
-        began_ns = self._clock_ns() if self._window_start_ns is None else self._window_start_ns
+        """Return the account activity of the measurement window that is still in progress."""
+        start_ns = self._clock_ns() if self._window_start_ns is None else self._window_start_ns
         self._flush_buffer()
-        return read_window(self._sketch, self._clock_ns() - began_ns)
+        return read_window(self._sketch, self._clock_ns() - start_ns)
 
     def _read_account_flags(self, window: ActivityWindow) -> dict[bytes, int]:
         account_rows = ((activity.account, self._book().account(activity.account)) for activity in window.accounts)

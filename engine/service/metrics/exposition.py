@@ -64,7 +64,7 @@ class ReservationAges:
         self.oldest_ns = 0
         """The creation time of the oldest open reservation, or 0 if none was open."""
         self.stale_count = 0
-        """The number of open reservations created before the staleness cutoff."""
+        """The number of open reservations that the last complete scan found to be older than `STALE_RESERVATION_S`."""
         self._row, self._oldest_ns, self._stale = 0, _NEVER, 0
 
     def scan_chunk(self, book: LedgerState, stale_ns: int) -> bool:
@@ -95,21 +95,21 @@ class TransitAccountIndex:
         rows = book.account_rows()
         if book is not self._book or len(rows) < self._scanned_count:
             self._book, self._scanned_count, self._transit_rows = book, 0, np.empty(0, np.int64)
-        part = rows[self._scanned_count : self._scanned_count + ROWS_PER_SCAN]
+        chunk = rows[self._scanned_count : self._scanned_count + ROWS_PER_SCAN]
         self._transit_rows = np.concatenate(
-            (self._transit_rows, np.flatnonzero(are_transit(part)) + self._scanned_count)
+            (self._transit_rows, np.flatnonzero(are_transit(chunk)) + self._scanned_count)
         )
-        self._scanned_count += len(part)
+        self._scanned_count += len(chunk)
         return self._scanned_count == len(rows)
 
     def nonzero_balances(self, book: LedgerState) -> npt.NDArray[np.bool_]:
         """Return, for each indexed transit account, whether its posted balance is nonzero."""
         self.scan_chunk(book)
-        own = book.account_rows()[self._transit_rows]
+        transit_accounts = book.account_rows()[self._transit_rows]
         # a transit account is removed again if the step that created it had no effect
-        own = own[are_transit(own)]
-        differs: npt.NDArray[np.bool_] = (own[:, 2:4] != own[:, 4:6]).any(axis=1)
-        return differs
+        transit_accounts = transit_accounts[are_transit(transit_accounts)]
+        is_nonzero: npt.NDArray[np.bool_] = (transit_accounts[:, 2:4] != transit_accounts[:, 4:6]).any(axis=1)
+        return is_nonzero
 
 
 HOT_ACCOUNTS_MAX: Final = 5
@@ -141,7 +141,7 @@ class LedgerMetricValues(NamedTuple):
     transit: int
     transit_not_zero: int
     window: ActivityWindow | None
-    """The hot-account statistics of the last window, or None if this replica does not measure them."""
+    """The hot-account statistics of the last measurement window, or None if this replica does not measure them."""
 
 
 class NodeMetrics:
@@ -219,11 +219,11 @@ class NodeMetrics:
         )
 
     def _process_metrics(self) -> Iterator[Metric]:
-        place = self._replica.identity
+        identity = self._replica.identity
         labels = {
-            "cluster": place.config.cluster_id,
-            "group": str(place.group),
-            "replica": place.replica.id,
+            "cluster": identity.config.cluster_id,
+            "group": str(identity.group),
+            "replica": identity.replica.id,
             "version": VERSION,
         }
         info = GaugeMetricFamily(PREFIX + "replica", "Identity and version of this replica.", labels=tuple(labels))
@@ -247,8 +247,8 @@ class NodeMetrics:
         yield gauge("commit_index", "Last log index committed by a quorum.", status.commit_index)
         yield gauge("applied_index", "Last log index applied by this replica.", self._replica.machine.applied_index)
         yield gauge("log_bytes", "Total size of the log segments.", status.log_bytes)
-        if (free := self._replica.disk_bytes_free) is not None:
-            yield gauge("disk_free_bytes", "Free space on the data folder's disk.", free)
+        if (free_bytes := self._replica.disk_bytes_free) is not None:
+            yield gauge("disk_free_bytes", "Free space on the data folder's disk.", free_bytes)
         is_nearly_full = float(bool(self._replica.space_warning))
         yield gauge("disk_nearly_full", "1 while the disk or the store has no room for writes.", is_nearly_full)
         has_damage = float(bool(self._replica.damage))
@@ -278,9 +278,11 @@ class NodeMetrics:
         ahead_s, time_ahead_s = clock.clock_ahead_ns / NS_PER_S, clock.time_ahead_ns / NS_PER_S
         yield gauge("clock_ahead_seconds", "Offset of this machine's clock from its group's clocks.", ahead_s)
         yield gauge("time_ahead_seconds", "Offset of the group's record time from its replicas' clocks.", time_ahead_s)
-        wrong = float(bool(self._replica.clock_monitor.warning))
+        is_clock_wrong = float(bool(self._replica.clock_monitor.warning))
         yield gauge(
-            "clock_wrong", "1 if the clock or the group's time is too far off; see `posting-engine describe`.", wrong
+            "clock_wrong",
+            "1 if the clock or the group's time is too far off; see `posting-engine describe`.",
+            is_clock_wrong,
         )
 
     def _queue_metrics(self) -> Iterator[Metric]:
@@ -295,9 +297,11 @@ class NodeMetrics:
         yield counter(
             "refused_by_admission", "Transfers refused for overload; nothing was logged.", batcher.refused_rows
         )
-        refuses = float(batcher.refusal is not None or bool(self._replica.space_warning))
+        refuses_writes = float(batcher.refusal is not None or bool(self._replica.space_warning))
         yield gauge(
-            "writes_refused", "1 while the disk or the store is nearly full, or the replica is stopping.", refuses
+            "writes_refused",
+            "1 while the disk or the store is nearly full, or the replica is stopping.",
+            refuses_writes,
         )
 
     def _ledger_metrics(self, book: LedgerMetricValues) -> Iterator[Metric]:

@@ -1,7 +1,7 @@
-"""Counts the journal rows that a replica has applied since startup, by kind, step and outcome. Runs on the apply
-thread.
+"""Counts the journal rows that a replica has applied since startup, by kind, two-phase commit step and outcome.
 
-To avoid per-row work, each record's arrays are buffered and many records are counted together.
+Runs on the apply thread. To avoid per-row work, each record's arrays are buffered and many records are counted
+together.
 """
 
 from typing import Final, NamedTuple
@@ -19,10 +19,14 @@ from engine.service.writing.submission import Results, words_of_results
 BUFFERED_ROWS_MAX: Final = 1 << 14
 BUFFERED_RECORDS_MAX: Final = 512
 _ROW_LABELS_MASK: Final = np.uint64(0xE000_FFFF_00FF_0000)
-"""Mask for the step (3 bits), outcome and kind in word 15 of a journal row."""
+"""Bit mask that selects the two-phase commit step (3 bits), the outcome and the kind in the final 64-bit word of a
+journal row.
+"""
 _OUTCOME_WORD: Final = 2
 _OUTCOME_AND_FLAGS_MASK: Final = np.uint64(0xFFFF_FFFF)
-"""Mask for the outcome and flags in word `_OUTCOME_WORD` of a `RESULT`."""
+"""Bit mask that selects a transfer result's outcome and flags, which are in 64-bit word `_OUTCOME_WORD` of a
+`RESULT`.
+"""
 
 
 class JournalRowLabels(NamedTuple):
@@ -41,9 +45,11 @@ class ApplyCounters:
         self.apply_times = Histogram()
         """Histogram of the time taken to apply each log record."""
         self.replays = 0
-        """The number of retried items and steps that got their stored outcome."""
+        """The number of retried transfers, account commands and two-phase commit steps that got their stored
+        outcome.
+        """
         self.conflicts = 0
-        """The number of items whose id was already used with different fields."""
+        """The number of transfers and account commands whose id was already used with different fields."""
         self._rows: dict[int, int] = {}
         self._buffered_meta: list[npt.NDArray[np.uint64]] = []
         self._buffered_results: list[npt.NDArray[np.uint64]] = []

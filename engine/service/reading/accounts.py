@@ -44,11 +44,11 @@ from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccounts
 from postingengine.v1.types_pb2 import ReadPoint
 
 IDS_PER_JOB_MAX: Final = 1024
-"""Maximum ids that one job on the apply thread looks up in the journal. Log records are applied between jobs."""
+"""Maximum ids that one job on the apply thread looks up in the journal, so that a large read does not delay posting."""
 SHORT_IDS_MAX: Final = 64
 """A read of at most this many ids counts as a short job."""
 _RESERVED_WORD: Final = 6
-"""Index of the first reserved-amount word in an account row.
+"""Index of the first 64-bit word of the reserved amounts in an account's row of the account table.
 
 The order is debits low, debits high, credits low, credits high.
 """
@@ -78,7 +78,7 @@ class AccountSnapshot(NamedTuple):
     and high, then credits low and high.
     """
     creations: Words
-    """The CREATE_ACCOUNT rows of the next chunk of accounts to be returned, shape (k, 16)."""
+    """The journal rows that created the next chunk of accounts in the response, shape (accounts, 16)."""
     read_at: ReadPoint
     limits: dict[int, list[velocity_limits.VelocityLimit]]
     """The debit and credit velocity limits, by index in `rows`, of the accounts that have any."""
@@ -108,7 +108,10 @@ async def read_accounts(replica: Replica, request: GetAccountsRequest, deadline_
 async def build_accounts_response(
     replica: Replica, snapshot: AccountSnapshot, deadline_s: float
 ) -> GetAccountsResponse:
-    """Build the response from a snapshot, adding creation data, texts and account metadata. Raises `CallFailed`."""
+    """Build the GetAccounts response from copied account state, adding each account's reference and metadata.
+
+    Raises `CallFailed`.
+    """
     response = GetAccountsResponse(accounts=_build_results(snapshot, 0, replica.identity.group))
     for first in range(IDS_PER_JOB_MAX, len(snapshot.row_indexes), IDS_PER_JOB_MAX):
         load_creations = partial(
@@ -131,7 +134,7 @@ def require_ids(ids: Sequence[bytes]) -> None:
 
 
 def subtract_change(snapshot: AccountSnapshot, row_index: int, delta: AccountCounters) -> None:
-    """Subtract one change from the balances of an account in the snapshot."""
+    """Subtract the debits and credits in `delta` from one account's copied balances."""
     for name, change in delta._asdict().items():
         high, low = divmod((_read_amount(snapshot.rows[row_index], name) - change) % COUNTER_MODULUS, 1 << 64)
         snapshot.rows[name + "_high"][row_index], snapshot.rows[name + "_low"][row_index] = high, low
@@ -224,7 +227,7 @@ def _copy_accounts(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], 
 
 
 def _without_undecided(limit: velocity_limits.VelocityLimit) -> velocity_limits.VelocityLimit:
-    """Return a velocity limit without the amounts of undecided transactions.
+    """Return a velocity limit whose spent totals exclude undecided cross-group transactions.
 
     These started after the read arrived, and balances exclude them too.
     """
@@ -281,13 +284,15 @@ def _add_velocity_limit(
     if not limits:
         return
     now_ns = periods.now_ns
-    spent = {"day_max": limit.day.spent_at(now_ns), "month_max": limit.month.spent_at(now_ns)}
-    remaining = {name: max(0, limits[name] - spent[name]) for name in spent if name in limits}
+    spent_by_limit = {"day_max": limit.day.spent_at(now_ns), "month_max": limit.month.spent_at(now_ns)}
+    remaining_by_limit = {
+        name: max(0, limits[name] - spent_by_limit[name]) for name in spent_by_limit if name in limits
+    }
     usage = Allowance(
-        left_today=uint128(min(remaining.values())) if remaining else None,
-        left_this_month=uint128(remaining["month_max"]) if "month_max" in remaining else None,
-        spent_today=uint128(spent["day_max"]),
-        spent_this_month=uint128(spent["month_max"]),
+        left_today=uint128(min(remaining_by_limit.values())) if remaining_by_limit else None,
+        left_this_month=uint128(remaining_by_limit["month_max"]) if "month_max" in remaining_by_limit else None,
+        spent_today=uint128(spent_by_limit["day_max"]),
+        spent_this_month=uint128(spent_by_limit["month_max"]),
         next_day_at=periods.day_until_ns + 1,
         next_month_at=max(periods.month_until_ns, limit.month.until_ns) + 1,
         counts_from=limit.month.since_ns if now_ns <= limit.month.until_ns else now_ns,
@@ -300,7 +305,7 @@ def _add_velocity_limit(
 
 
 def _build_account_state(row: npt.NDArray[np.void], prepared: Words | None, creation: Words) -> AccountState:
-    (created,) = unpack(creation.tobytes())
+    (creation_event,) = unpack(creation.tobytes())
     flags = int(row["flags"])
     return AccountState(
         account=Account(
@@ -309,7 +314,7 @@ def _build_account_state(row: npt.NDArray[np.void], prepared: Words | None, crea
             code=int(row["code"]),
             flags=[cast("AccountFlagMessage", int(flag)) for flag in AccountFlag if flag & flags],
             overdraft_limit=uint128(_read_amount(row, "overdraft")),
-            reference=id_or_empty(created.reference),
+            reference=id_or_empty(creation_event.reference),
         ),
         version=int(row["version"]),
         created_at=int(row["created_at"]),

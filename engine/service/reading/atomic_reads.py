@@ -110,7 +110,11 @@ async def wait_for_expiry(replica: Replica, overdue: OpenReferences, deadline_s:
 
 
 async def fill_in_texts(replica: Replica, messages: Iterable[MessageWithTexts], deadline_s: float) -> None:
-    """Replace the reference keys in response messages with their full texts. Raises `CallFailed`."""
+    """Replace the keys in the messages' `reference` fields with the descriptions and text references that they stand
+    for.
+
+    Raises `CallFailed`.
+    """
     with_texts = [message for message in messages if message.reference and may_have_text(message.reference)]
     if with_texts:
         keys = {message.reference for message in with_texts}

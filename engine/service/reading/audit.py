@@ -28,15 +28,15 @@ from postingengine.v1.admin_service_pb2 import (
 )
 
 _TRANSIT_TAG: Final = np.uint64(1)
-"""The value that marks a transit account in the low 16 bits of an id's second word."""
+"""The tag that identifies a transit account's id. It is stored in the low 16 bits of the id's second 64-bit word."""
 _SYSTEM_ID_PREFIX: Final = np.uint64((1 << 64) - 1)
 _LOCAL_DEBIT_PLACEHOLDER: Final = b"1"
 _LOCAL_CREDIT_PLACEHOLDER: Final = b"2"
-"""Placeholder ids for the local accounts of batched transactions, because the totals do not depend on the actual
-accounts.
+"""Placeholder for this group's account when single-transfer cross-group transactions are summed, because the totals do
+not depend on the actual account.
 """
 _LEDGER: Final = 13
-"""Index of the word that holds the ledger in an account row."""
+"""Index of the 64-bit word that holds the ledger number in a row of the account table."""
 # Word indexes in the row of an open transaction (see `engine.core.ledger_state`).
 _POSITION: Final = 6
 _PLAN: Final = 7
@@ -53,7 +53,7 @@ TransitKey = tuple[int, int]
 
 
 class _LegKey(NamedTuple):
-    """The fields that batched transactions must share to be summed as a single leg."""
+    """The fields that single-transfer cross-group transactions must share for the audit to sum them as one transfer."""
 
     kind: int
     ledger: int
@@ -71,20 +71,21 @@ class OpenTransactionTotals(NamedTuple):
 
     transaction_count: int
     prepared: dict[int, int]
-    """By ledger, the amount that the transactions have reserved.
+    """By ledger, the amount that the open cross-group transactions have reserved.
 
     It applies to the debit side and to the credit side alike.
     """
     pending: dict[TransitKey, int]
-    """The amount by which each transit balance grows if all the transactions are posted, modulo 2^128 like the
-    balances.
+    """By transit account, how much its balance grows if all open cross-group transactions are posted.
+
+    The amounts are modulo 2^128, like the balances.
     """
 
 
 def sum_open_transactions(machine: StateMachine) -> OpenTransactionTotals:
-    """Sum all of the group's open transactions.
+    """Sum the reserved funds and pending transit amounts of all open cross-group transactions in this group.
 
-    Batched transactions are summed as arrays, because there may be many. Runs on the apply thread.
+    Single-transfer transactions are summed as arrays, because there may be many. Runs on the apply thread.
     """
     rows = machine.book.open_transactions()
     rows = rows[np.argsort(rows[:, _POSITION])]
@@ -105,7 +106,8 @@ def sum_legs(
     legs_by_transaction: Iterable[Sequence[GroupLeg]],
     legacy_legs: Iterable[Sequence[GroupLeg]] = (),
 ) -> OpenTransactionTotals:
-    """Sum the local legs of open transactions.
+    """Sum the reserved funds and pending transit amounts of open cross-group transactions, given each one's transfers
+    in this group.
 
     `legacy_legs` holds transactions that were prepared before `log_record.RULES_3`, which reserved funds differently.
     """
@@ -121,10 +123,11 @@ def sum_legs(
 
 
 def merge_batched_legs(book: LedgerState, transactions: Words, first_rows: Words) -> list[list[GroupLeg]]:
-    """Merge batched transactions into one summed leg per combination of kind, ledger, direction and peer group.
+    """Merge open single-transfer transactions into one summed transfer per combination of kind, ledger, direction and
+    peer group.
 
-    `transactions` holds the rows of open single-leg transactions, and `first_rows` holds their RESERVE rows, both with
-    shape (n, 16). Summing is valid because batched transactions are never netted against each other.
+    `transactions` holds their rows in the table of open transactions, and `first_rows` holds their RESERVE journal
+    rows, both with shape (n, 16). Summing is valid because these transactions are never netted against each other.
     """
     if not len(transactions):
         return []
@@ -178,7 +181,9 @@ def transit_balances(machine: StateMachine, pending: dict[TransitKey, int]) -> l
 
 
 def _transit_changes(legs: Iterable[GroupLeg]) -> Iterator[tuple[TransitKey, int]]:
-    """Yield the amount that each leg will add to a transit balance when it is posted."""
+    """Yield each transit account that these cross-group transfers will change when they are posted, with the signed
+    amount.
+    """
     for leg in legs:
         if leg.kind in (Kind.POST, Kind.COMMIT, Kind.REVERSE):
             if isinstance(leg.credited, int):
@@ -214,23 +219,25 @@ async def audit(replica: Replica, request: AuditRequest, deadline_s: float) -> A
 def _compute_audit(replica: Replica) -> GroupAudit:
     """Compute the group's audit. It runs as one job on the apply thread, so all totals refer to the same log index."""
     machine = replica.machine
-    open_totals, reserved = sum_open_transactions(machine), reserved_totals(machine.book)
+    open_totals, reserved_by_ledger = sum_open_transactions(machine), reserved_totals(machine.book)
     balances = {
-        trial_balance: reserved.get(trial_balance.ledger, 0) + open_totals.prepared.get(trial_balance.ledger, 0)
+        trial_balance: reserved_by_ledger.get(trial_balance.ledger, 0)
+        + open_totals.prepared.get(trial_balance.ledger, 0)
         for trial_balance in trial_balances(machine.book)
     }
     return GroupAudit(
         read_at=replica.read_point(),
         next_position=machine.book.next_position,
         trial_balances=[
-            trial_balance_message(trial_balance, explained) for trial_balance, explained in balances.items()
+            trial_balance_message(trial_balance, expected_reserved)
+            for trial_balance, expected_reserved in balances.items()
         ],
         transit_balances=transit_balances(machine, open_totals.pending),
         open_chains=open_totals.transaction_count,
         state_hash=machine.head.hash,
         balanced=all(
-            trial_balance.is_even and trial_balance.matches_reserved_total(explained)
-            for trial_balance, explained in balances.items()
+            trial_balance.is_even and trial_balance.matches_reserved_total(expected_reserved)
+            for trial_balance, expected_reserved in balances.items()
         ),
         replica=replica.identity.replica.id,
         reused_ids=replica.reused_ids.report.reused_ids,
@@ -238,7 +245,8 @@ def _compute_audit(replica: Replica) -> GroupAudit:
 
 
 def trial_balance_message(trial_balance: TrialBalance, explained: int) -> LedgerTrialBalance:
-    """Convert a trial balance to its message. Any part of a sum above 128 bits goes into `carries`.
+    """Convert a ledger's trial balance to its protobuf message. The bits of a sum above 128 go into the `carries`
+    field.
 
     `explained` is the total that open reservations and open transactions have reserved.
     """

@@ -76,11 +76,11 @@ async def reservation_ages(
     bounds: tuple[int, int],
     deadline_s: float,
 ) -> list[tuple[int, int]]:
-    """Count the reservations that this group decided and that were open at a day's cutoff, as (minimum age in days,
-    count) pairs.
+    """Count, by age, the reservations that this group decided and that were open at the end of a business day.
 
-    `bounds` is (the cutoff in ns, the journal position at which to stop reading). `scan_open_reservations` holds the
-    positions of the reservations that were still open at that journal position. Raises `CallFailed`.
+    Returns (minimum age in days, count) pairs. `bounds` is (the day's cutoff in ns, the journal position at which to
+    stop reading). `still_open` holds the journal positions of the reservations that were still open at that stopping
+    point. Raises `CallFailed`.
     """
     machine = replica.machine
     (cut_ns, end), position_chunks = bounds, [still_open]
@@ -127,10 +127,10 @@ def require_closed_day(days: CalendarState, text: str, field: str) -> ClosedDay:
     for day in days.closed:
         if day.day == ordinal:
             return day
-    last = (
+    last_closed_text = (
         f"the last closed day is {format_day_ordinal(days.closed[-1].day)}" if days.closed else "no day is closed yet"
     )
-    message = f"{format_day_ordinal(ordinal)} is not closed ({last}): see `posting-engine day list`"
+    message = f"{format_day_ordinal(ordinal)} is not closed ({last_closed_text}): see `posting-engine day list`"
     raise CallFailed(refused(Reason.DAY_NOT_CLOSED, message)._replace(field=field))
 
 
@@ -164,10 +164,12 @@ async def report_day(
     earlier_days = [NO_CLOSED_DAY, *(closed for closed in settings.days.closed if closed.day < day.day)]
     window = ReportWindow(earlier_days[-1], day, known_at)
     await wait_until_decided(replica, known_at.cut_ns, deadline_s)
-    accounts, reserved = await _copy_accounts_and_reservations(replica, day, deadline_s)
+    accounts, reservation_positions = await _copy_accounts_and_reservations(replica, day, deadline_s)
     read = partial(_build_group_report, replica=replica, settings=settings, accounts=accounts, window=window)
     report: GroupDay = await statements.read_views(None, known_at.cut_ns, Consistency(), deadline_s, read)
-    ages = await reservation_ages(replica, statements, reserved, (day.cut_ns, accounts.position), deadline_s)
+    ages = await reservation_ages(
+        replica, statements, reservation_positions, (day.cut_ns, accounts.position), deadline_s
+    )
     report.open_reservations.extend(ReservationAge(days=days, count=count) for days, count in ages if count)
     return ReportDayResponse(groups=[report])
 
@@ -180,42 +182,45 @@ async def _copy_accounts_and_reservations(
     The copy is made in small jobs, because posts wait while a job runs. Changes between the jobs can be reconstructed
     from the journal, up to the position of the last account chunk.
     """
-    reserved, parts, is_last = list[npt.NDArray[np.uint64]](), list[AccountTotalsCopy](), False
+    position_chunks, account_chunks, is_last = list[npt.NDArray[np.uint64]](), list[AccountTotalsCopy](), False
     while not is_last:
         find_open = partial(
-            scan_open_reservations, replica.machine.book, day.cut_ns, len(reserved) * RESERVATIONS_PER_SCAN
+            scan_open_reservations, replica.machine.book, day.cut_ns, len(position_chunks) * RESERVATIONS_PER_SCAN
         )
         positions, is_last = await replica.read(CURRENT_STATE, deadline_s, find_open)
-        reserved.append(positions)
-    while not parts or len(parts[-1].posted) == ACCOUNTS_PER_COPY:
-        copy = partial(copy_account_totals, replica.machine.book, len(parts) * ACCOUNTS_PER_COPY)
-        parts.append(await replica.read(CURRENT_STATE, deadline_s, copy))
-    return concatenate_account_totals(parts), np.concatenate(reserved)
+        position_chunks.append(positions)
+    while not account_chunks or len(account_chunks[-1].posted) == ACCOUNTS_PER_COPY:
+        copy = partial(copy_account_totals, replica.machine.book, len(account_chunks) * ACCOUNTS_PER_COPY)
+        account_chunks.append(await replica.read(CURRENT_STATE, deadline_s, copy))
+    return concatenate_account_totals(account_chunks), np.concatenate(position_chunks)
 
 
 def _build_group_report(
     _: Views, _until_ns: int, replica: Replica, settings: Settings, accounts: AccountTotalsCopy, window: ReportWindow
 ) -> GroupDay:
-    """Compute the day's totals. Runs on a statement thread, while the store cannot be replaced."""
+    """Compute this group's totals for a business day's report.
+
+    Runs on a reader thread, while the store cannot be replaced.
+    """
     journal = replica.machine.store.journal
     day, book = window.day, replica.machine.book
-    closing, ledgers = _find_closing_block(journal, settings, window)
+    closing_block, ledgers = _find_closing_block(journal, settings, window)
     ledger_numbers = [ledger.ledger for ledger in ledgers]
     totals = compute_day_totals(journal, book, accounts, window, ledger_numbers, book.first_own_position)
-    is_own = book.is_own_row(closing.header.first_position)
-    late, late_count = _list_late_transfers(journal, totals.late)
-    later, later_count = _list_late_transfers(journal, totals.later)
+    is_own = book.is_own_row(closing_block.header.first_position)
+    late_transfers, late_count = _list_late_transfers(journal, totals.late)
+    later_transfers, later_count = _list_late_transfers(journal, totals.later)
     return GroupDay(
         group=replica.identity.group,
         begin=window.previous_day.cut_ns,
         cut=day.cut_ns,
-        log_index=closing.header.log_index if is_own else 0,
-        state_hash=closing.header.hash if is_own else b"",
+        log_index=closing_block.header.log_index if is_own else 0,
+        state_hash=closing_block.header.hash if is_own else b"",
         lines=map(_build_day_line, totals.lines),
         counts=_build_counts(totals.counts),
-        late=late,
+        late=late_transfers,
         late_count=late_count,
-        later=later,
+        later=later_transfers,
         later_count=later_count,
         ledgers=[LedgerMessage(ledger=ledger.ledger, code=ledger.code, scale=ledger.scale) for ledger in ledgers],
         duplicates=totals.duplicates.transfers,
@@ -251,8 +256,10 @@ def _find_closing_block(journal: Journal, settings: Settings, window: ReportWind
 
 
 def _list_late_transfers(journal: Journal, positions: npt.NDArray[np.uint64]) -> tuple[list[LateTransfer], int]:
-    """Return the first `LISTED_LATE_TRANSFERS_MAX` transfers at `positions` that this group decided, and the total
-    number of them.
+    """List the transfers at these journal positions that this group decided, for a day report's section on late
+    bookings.
+
+    Returns the first `LISTED_LATE_TRANSFERS_MAX` of them, and their total number.
     """
     rows = journal.rows_at(positions)
     rows = rows[np.isin(read_row_steps(rows), DECIDED_STEPS)]

@@ -67,9 +67,12 @@ class _SumQuery(NamedTuple):
     """The first value date to report, in days since 1970."""
     last_date: int
     weights: Words
-    """One weight per date, shape (dates,). An empty array requests sums by date instead of by account."""
+    """The multiplier for the entries of each value date, shape (dates,).
+
+    An empty array requests sums by date instead of weighted sums by account.
+    """
     paid_by: Words
-    """The request's `paid_by` id as two words, shape (2,), or zeros."""
+    """The request's `paid_by` account id as two 64-bit words, shape (2,), or zeros if the request has none."""
     merged_days: int
     """The number of leading booking days that are reported as a single total."""
 
@@ -85,7 +88,10 @@ class _SumQuery(NamedTuple):
 
 
 class _LedgerExtent(NamedTuple):
-    """The number of accounts and the journal position, taken after all relevant transfers were decided."""
+    """The size of the account table and the end of the journal, which bound the data that a SumEntries request reads.
+
+    Both are taken after all relevant transfers were decided.
+    """
 
     accounts: int
     position: int
@@ -112,7 +118,10 @@ class EntrySums:
         """The business days before the first close. They never change, so they are cached on first use."""
 
     async def read_page(self, request: SumEntriesRequest, deadline_s: float) -> SumEntriesResponse:
-        """Return one page of sums. Raises `CallFailed`, for example if this group has not closed the day."""
+        """Return one page of the SumEntries response.
+
+        Raises `CallFailed`, for example if this group has not closed the day.
+        """
         if request.groups and self._replica.identity.group not in request.groups:
             return SumEntriesResponse()
         settings = await self._replica.read(Consistency(), deadline_s, self._replica.settings)
@@ -138,21 +147,23 @@ class EntrySums:
 
     async def _days_before(self, settings: Settings, deadline_s: float) -> ClosedDayArrays:
         """Return the business days before the first closed day, which were never closed explicitly."""
-        first = settings.days.closed[0]
+        first_closed_day = settings.days.closed[0]
 
         def find(_: Views, _until_ns: int) -> ClosedDayArrays:
             calendar = find_first_calendar(self._replica.machine.store.journal, settings)
-            return build_closed_day_arrays(days_before(calendar, first), _EPOCH)
+            return build_closed_day_arrays(days_before(calendar, first_closed_day), _EPOCH)
 
         if self._earlier_days is None:
-            self._earlier_days = await self._statements.read_views(None, first.cut_ns, CURRENT_STATE, deadline_s, find)
+            self._earlier_days = await self._statements.read_views(
+                None, first_closed_day.cut_ns, CURRENT_STATE, deadline_s, find
+            )
         return self._earlier_days
 
     async def _sum_by_date(self, query: _SumQuery, deadline_s: float) -> list[DatedSum]:
-        """Return the sums by booking day and value date."""
+        """Sum the posted entries of the requested accounts by booking day and value date."""
         dates = query.last_date - query.first_date + 1
         days = len(query.calendar.dates)
-        weighing = EntryWeighting(
+        weighting = EntryWeighting(
             query.first_date,
             np.ones(dates, np.uint64),
             np.arange(dates),
@@ -165,30 +176,33 @@ class EntrySums:
             message = "that is too many days in one answer: name a later apart_from, or an earlier date"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="apart_from"))
         async with self._lock_computation(deadline_s):
-            _, sums = await self._sum_when_decided(query, weighing, cells, deadline_s)
+            _, sums = await self._sum_when_decided(query, weighting, cells, deadline_s)
         return list(_dated_sums(query, sums.weighed.reshape(-1, dates, 3)))
 
     async def _sum_by_account(self, query: _SumQuery, arguments: tuple[object, ...], deadline_s: float) -> Words:
-        """Return the packed sums per account, shape (n, 8), in order of account creation."""
-        cached = self._cached_result
-        if cached is None or cached[0] != arguments or cached[2] < time.monotonic():
+        """Sum the posted entries of each requested account, weighted by value date.
+
+        Returns one packed row of id and sums per account, shape (n, 8), in order of account creation.
+        """
+        cached_result = self._cached_result
+        if cached_result is None or cached_result[0] != arguments or cached_result[2] < time.monotonic():
             date_cells = np.zeros(len(query.weights), np.int64)
             days = np.zeros(len(query.calendar.dates), np.int64)
-            weighing = EntryWeighting(
+            weighting = EntryWeighting(
                 query.first_date, query.weights, date_cells, days, np.empty(0, np.int64), query.paid_by
             )
-            ids, sums = await self._sum_when_decided(query, weighing, 0, deadline_s)
+            ids, sums = await self._sum_when_decided(query, weighting, 0, deadline_s)
             is_nonzero = (sums.weighed.any(axis=1)) | (sums.paid.any(axis=1))
             rows = np.concatenate((ids[is_nonzero], sums.weighed[is_nonzero], sums.paid[is_nonzero]), axis=1)
         else:
-            rows = cached[1]
+            rows = cached_result[1]
         self._cached_result = arguments, rows, time.monotonic() + PAGE_CACHE_S
         return rows
 
     async def _sum_when_decided(
         self, query: _SumQuery, weighing: EntryWeighting, cells: int, deadline_s: float
     ) -> tuple[Words, Sums]:
-        """Wait until all relevant transfers are decided, then compute the sums.
+        """Wait until the cross-group transfers that could affect the query are decided, then sum the posted entries.
 
         `cells` is the number of sums, or 0 for one sum per account.
         """
@@ -206,7 +220,10 @@ class EntrySums:
 
     @asynccontextmanager
     async def _lock_computation(self, deadline_s: float) -> AsyncIterator[None]:
-        """Hold the computation lock within the block. Raises `CallFailed` if the deadline passes first."""
+        """Hold the lock that allows one SumEntries computation at a time.
+
+        Raises `CallFailed` if the deadline passes first.
+        """
         try:
             async with asyncio.timeout_at(deadline_s):
                 await self._computation_lock.acquire()
@@ -226,7 +243,10 @@ class EntrySums:
     def _compute_sums(
         self, _: Views, _until_ns: int, query: _SumQuery, extent: _LedgerExtent, weighing: EntryWeighting, cells: int
     ) -> tuple[Words, Sums]:
-        """Compute the sums, and return them with the accounts' ids, shape (n, 2). Runs on a statement thread."""
+        """Sum the posted entries of the accounts with the query's ledger and code. Runs on a reader thread.
+
+        Returns the accounts' ids, shape (n, 2), and the sums.
+        """
         machine = self._replica.machine
         rows = find_accounts_with_code(machine.book, extent.accounts, query.ledger, query.code)
         cell_by_account = np.full(extent.accounts, -1, np.int64)
@@ -237,26 +257,30 @@ class EntrySums:
         if not cells:
             account_query = AccountSumQuery(label, ids, query.calendar, weighing)
             return ids, self._account_sum_cache.compute_sums(journal, book, extent.position, account_query)
-        cached, first = self._date_sum_cache.compute_sums(journal, book, extent.accounts, extent.position, query.closed)
+        cached_sums, first = self._date_sum_cache.compute_sums(
+            journal, book, extent.accounts, extent.position, query.closed
+        )
         sums = sum_entries(journal, book, (first, extent.position), cells, query.calendar, weighing)
-        add_cached_sums(cached, label, query.calendar, weighing, sums.weighed)
+        add_cached_sums(cached_sums, label, query.calendar, weighing, sums.weighed)
         # Without gaps in the calendar, every date is a business day and needs no correction.
         if query.paid_by.any() and (np.diff(query.calendar.dates) > 1).any():
             payment_cache = DateSumCache(self._folder, query.paid_by)
-            paid = payment_cache.compute_sums(journal, book, extent.accounts, first, query.closed)[0]
-            add_cached_sums({key: -sum_ for key, sum_ in paid.items()}, label, query.calendar, weighing, sums.weighed)
-            add_cached_sums(paid, label, query.calendar, weighing, sums.weighed, keeps_dates=True)
+            paid_sums = payment_cache.compute_sums(journal, book, extent.accounts, first, query.closed)[0]
+            add_cached_sums(
+                {key: -sum_ for key, sum_ in paid_sums.items()}, label, query.calendar, weighing, sums.weighed
+            )
+            add_cached_sums(paid_sums, label, query.calendar, weighing, sums.weighed, keeps_dates=True)
         return ids, sums
 
 
 def _parse_query(request: SumEntriesRequest, settings: Settings) -> _SumQuery:
     """Validate a SumEntries request and convert it to a query. Raises `CallFailed`."""
     day = require_closed_day(settings.days, request.date, "date")
-    closed = [closed_entry for closed_entry in settings.days.closed if closed_entry.day <= day.day]
-    first = parse_day(request.first_date, "first_date") if request.first_date else closed[0].day
-    if first > day.day:
-        raise _out_of_range("first_date", f"{format_day_ordinal(first)} is after {format_day_ordinal(day.day)}")
-    dates = day.day - first + 1
+    closed_days = [closed_entry for closed_entry in settings.days.closed if closed_entry.day <= day.day]
+    first_day = parse_day(request.first_date, "first_date") if request.first_date else closed_days[0].day
+    if first_day > day.day:
+        raise _out_of_range("first_date", f"{format_day_ordinal(first_day)} is after {format_day_ordinal(day.day)}")
+    dates = day.day - first_day + 1
     if request.weights and len(request.weights) != dates:
         message = f"there are {len(request.weights)} weights for the {dates} dates from first_date until date"
         raise _out_of_range("weights", message)
@@ -269,12 +293,12 @@ def _parse_query(request: SumEntriesRequest, settings: Settings) -> _SumQuery:
         request.ledger,
         request.code,
         build_closed_day_arrays(settings.days.closed, _EPOCH),
-        build_closed_day_arrays(closed, _EPOCH),
-        first - _EPOCH,
+        build_closed_day_arrays(closed_days, _EPOCH),
+        first_day - _EPOCH,
         day.day - _EPOCH,
         np.array(request.weights, np.uint64),
         np.frombuffer(request.paid_by or bytes(16), "<u8").copy(),
-        _count_merged_days(request, settings, closed),
+        _count_merged_days(request, settings, closed_days),
     )
 
 
@@ -296,9 +320,9 @@ def _out_of_range(field: str, message: str) -> CallFailed:
 
 
 def _dated_sums(query: _SumQuery, sums: Words) -> Iterator[DatedSum]:
-    """Yield the non-zero entries of `sums`, shape (days, dates, 3).
+    """Yield a message for each booking day and value date whose sum is not zero.
 
-    Raises `CallFailed` if a sum does not fit in 128 bits.
+    `sums` holds 192-bit integers, shape (days, dates, 3). Raises `CallFailed` if a sum does not fit in 128 bits.
     """
     dates = query.calendar.dates.tolist()
     for day, date in np.argwhere(sums.any(axis=2)).tolist():

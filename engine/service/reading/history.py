@@ -1,7 +1,7 @@
-"""GetTransferHistory: lists this group's journal events for a transfer and its dependent transfers.
+"""GetTransferHistory: lists this group's journal events for a transfer and for its commits, releases and reversals.
 
-The read models map each transfer to its dependent transfers. The idempotency index gives the journal positions of their
-steps.
+The read models map each transfer to these dependent transfers. The idempotency index gives the journal positions of
+their two-phase commit steps.
 """
 
 import asyncio
@@ -68,7 +68,7 @@ _STEPS: Final = {
 
 
 class _TransferFamily(NamedTuple):
-    """A transfer and all of its direct and indirect dependent transfers in this group."""
+    """A transfer and all commits, releases and reversals in this group that refer to it, directly or indirectly."""
 
     ids: list[bytes]
     expired: list[tuple[bytes, int]]
@@ -76,16 +76,20 @@ class _TransferFamily(NamedTuple):
 
 
 class _StepPositions(NamedTuple):
-    """The journal positions of the steps in a transfer's history, and the transactions that the history depends on."""
+    """The journal positions of the events in a transfer's history, and the undecided transactions that could still
+    change it.
+    """
 
     steps: list[tuple[bytes, int]]
-    """The (transfer id, position of the first row) of each step."""
+    """The (transfer id, journal position of the first row) of each event in the transfer's history."""
     waits_for: set[int]
     """The coordinator groups whose decision is outstanding for a transfer that this group has prepared."""
     released: dict[bytes, bytes]
     """Maps the id of each RELEASE transfer to the id of the reservation that it ended."""
     undecided: OpenReferences
-    """Other open transactions on the same accounts, which may have been decided before the last listed step."""
+    """Other open cross-group transactions on the same accounts, which may have been decided before the history's last
+    event.
+    """
 
 
 async def get_history(
@@ -131,9 +135,10 @@ async def get_history(
 
 
 def _collect_dependents(views: Views, _: int, transfer: bytes) -> _TransferFamily:
-    """Collect a transfer and its direct and indirect dependent transfers, earliest first.
+    """Collect a transfer and the commits, releases and reversals that refer to it directly or indirectly, earliest
+    first.
 
-    Runs on a statement thread.
+    Runs on a reader thread.
     """
     family, seen, pending = _TransferFamily([], []), {transfer}, [(0, transfer)]
     while pending and len(family.ids) < EVENTS_MAX:
@@ -153,59 +158,64 @@ def _collect_dependents(views: Views, _: int, transfer: bytes) -> _TransferFamil
 
 
 def _locate_steps(machine: StateMachine, family: _TransferFamily, as_of_ns: int) -> _StepPositions:
-    """Find the journal positions of the transfers' steps as of `as_of_ns`, when the original transfer was read.
+    """Find the journal position of every event of a transfer and its dependent transfers, including two-phase commit
+    steps.
 
-    Runs on the apply thread.
+    Events after `as_of_ns`, when the original transfer was read, are left out. Runs on the apply thread.
     """
     loader, ids, end = machine.loader, family.ids, machine.store.journal.applied_position_after_time(as_of_ns)
-    first = loader.find_positions(ids_to_words(ids))
-    stored = np.flatnonzero((first >= 0) & (first < end))
-    steps = [(ids[index], int(first[index])) for index in stored.tolist()] + [
+    first_positions = loader.find_positions(ids_to_words(ids))
+    stored_indexes = np.flatnonzero((first_positions >= 0) & (first_positions < end))
+    steps = [(ids[index], int(first_positions[index])) for index in stored_indexes.tolist()] + [
         expiry for expiry in family.expired if expiry[1] < end
     ]
-    positions = np.unique(first[stored].astype(np.uint64))
+    positions = np.unique(first_positions[stored_indexes].astype(np.uint64))
     rows = loader.stored_rows_at(positions).rows
     released = {event.id: event.followed for event in unpack(rows.tobytes()) if event.kind == Kind.RELEASE}
     step_rows = loader.transaction_states.read_step_details(rows, positions)
     outcomes = extract_outcomes(rows[:, LAST_WORD])
-    prepared = np.flatnonzero((step_rows.step == Step.RESERVE) & (outcomes == Outcome.SECURED))
+    prepared_indexes = np.flatnonzero((step_rows.step == Step.RESERVE) & (outcomes == Outcome.SECURED))
     undecided = machine.find_transactions_on(
         machine.book.find_accounts(np.ascontiguousarray(rows[:, 2:6]).reshape(-1, 2))
     )
-    last_ns = machine.book.last_timestamp_ns if len(prepared) else int(rows[:, TIMESTAMP].max(initial=0))
+    last_ns = machine.book.last_timestamp_ns if len(prepared_indexes) else int(rows[:, TIMESTAMP].max(initial=0))
     is_own = np.isin(undecided[:, 1], positions.astype(np.int64))
     undecided = undecided[~is_own & (undecided[:, RESERVED_NS_COLUMN] < last_ns)]
-    if not len(prepared):
+    if not len(prepared_indexes):
         return _StepPositions(steps, set(), released, undecided)
-    later = loader.transaction_states.find_later_step_positions(step_rows.transaction_id[prepared])
-    later = np.where(later < end, later, -1)
-    prepared_ids = np.ascontiguousarray(rows[prepared, ID : ID + 2]).tobytes()
+    later_positions = loader.transaction_states.find_later_step_positions(step_rows.transaction_id[prepared_indexes])
+    later_positions = np.where(later_positions < end, later_positions, -1)
+    prepared_ids = np.ascontiguousarray(rows[prepared_indexes, ID : ID + 2]).tobytes()
     steps += [
         (prepared_ids[number * ID_BYTES : (number + 1) * ID_BYTES], position)
-        for number, position in enumerate(later.tolist())
+        for number, position in enumerate(later_positions.tolist())
         if position >= 0
     ]
-    return _StepPositions(steps, set(step_rows.coordinator[prepared[later < 0]].tolist()), released, undecided)
+    return _StepPositions(
+        steps, set(step_rows.coordinator[prepared_indexes[later_positions < 0]].tolist()), released, undecided
+    )
 
 
 async def _fill_in_released_amounts(
     replica: Replica, events: Iterable[TransferEvent], released: Mapping[bytes, bytes], deadline_s: float
 ) -> None:
     """Set the amount of each RELEASE event. A RELEASE row stores no amount, so it is read from the reservation."""
-    effective = [event for event in events if event.transfer_id in released and took_effect(event.outcome)]
-    if not effective:
+    release_events = [event for event in events if event.transfer_id in released and took_effect(event.outcome)]
+    if not release_events:
         return
-    freed = await read_returned_amounts(replica, (released[event.transfer_id] for event in effective), deadline_s)
-    for event in effective:
-        event.amount.CopyFrom(freed[released[event.transfer_id]])
+    returned_amounts = await read_returned_amounts(
+        replica, (released[event.transfer_id] for event in release_events), deadline_s
+    )
+    for event in release_events:
+        event.amount.CopyFrom(returned_amounts[released[event.transfer_id]])
 
 
 def _read_events(
     views: Views, _: int, replica: Replica, steps: Iterable[tuple[bytes, int]], final_ns: int
 ) -> list[TransferEvent]:
-    """Read the event of each step from the journal. Balances are reported only up to `final_ns`.
+    """Read a transfer's history events from the journal, given as (transfer id, journal position) pairs.
 
-    Runs on a statement thread, while the store cannot be replaced.
+    Balances are reported only up to `final_ns`. Runs on a reader thread, while the store cannot be replaced.
     """
     events, journal = list[TransferEvent](), replica.machine.store.journal
     for transfer, position in steps:
@@ -219,9 +229,9 @@ def _read_events(
 
 
 def _read_retries(_views: Views, _log_index: int, replica: Replica, events: list[TransferEvent]) -> list[TransferEvent]:
-    """Return one event for each recorded retry of the given events.
+    """Return a history event for each recorded retry of the requests that caused `events`.
 
-    Runs on a statement thread, while the store cannot be replaced.
+    Runs on a reader thread, while the store cannot be replaced.
     """
     events_by_position = {candidate.position: candidate for candidate in events if candidate.step in _FIRST_STEPS}
     legs = (
@@ -258,7 +268,9 @@ def _read_retries(_views: Views, _log_index: int, replica: Replica, events: list
 
 
 def _find_row(block: Block, transfer: bytes, first: int) -> int | None:
-    """Return the index in `block` of a transfer's row within the step that starts at row `first`, or None."""
+    """Return the index of a transfer's first row in a journal block at or after index `first`, or None if there is
+    none.
+    """
     low, high = np.frombuffer(transfer, np.uint64)
     matches = np.flatnonzero((block.rows[first:, 0] == low) & (block.rows[first:, 1] == high))
     return first + int(matches[0]) if len(matches) else None
@@ -290,7 +302,7 @@ def _build_event(views: Views, block: Block, row: int, group: int, final_ns: int
 
 
 def _local_accounts(block: Block, row: int, event: Event, group: int) -> tuple[bytes | None, bytes | None]:
-    """Return a row's debit and credit accounts, with None for an account that another group owns."""
+    """Return the debit and credit account ids of a journal row, with None for an account that another group owns."""
     sides = read_block_sides(block)
     step_row = row - (len(block.rows) - (0 if sides is None else len(sides)))
     debit, credit = (group, group) if sides is None or step_row < 0 else sides[step_row].tolist()
@@ -298,7 +310,9 @@ def _local_accounts(block: Block, row: int, event: Event, group: int) -> tuple[b
 
 
 def _balance_after(views: Views, account: bytes, block: Block, row: int, final_ns: int) -> Int128 | None:
-    """Return an account's balance just after a row was booked, or None if that balance is not final yet."""
+    """Return an account's balance just after a journal row was booked, or None if an undecided transaction could still
+    change it.
+    """
     times = read_booking_times(block)
     booked_ns = int(block.rows[row, TIMESTAMP] if times is None else times[row])
     if booked_ns > final_ns:

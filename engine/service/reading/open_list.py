@@ -54,7 +54,9 @@ class _OpenItemsPage(NamedTuple):
     """Where the next page starts, as (list, last journal position returned), or None on the last page."""
     read_at: ReadPoint
     pending_scan: tuple[int, int] | None = None
-    """If the reservations still have to be scanned: the position to start after, and how many to find."""
+    """Set if the page's reservations have yet to be found: the journal position to start after, and how many to
+    find.
+    """
 
 
 async def list_open(
@@ -102,7 +104,10 @@ def _find_just_expired(replica: Replica) -> OpenReferences:
 
 
 def _copy_page(replica: Replica, list_kind: int, after: int, size: int) -> _OpenItemsPage:
-    """Copy the `size` oldest open items after a cursor. Runs on the apply thread."""
+    """Copy the `size` oldest open cross-group transactions and reservations after a page cursor.
+
+    Runs on the apply thread.
+    """
     transactions: list[OpenTransaction] = []
     if list_kind == TRANSACTIONS:
         transactions = _limit_by_legs(replica.machine.list_open_transactions(after, size + 1), size)
@@ -115,9 +120,9 @@ def _copy_page(replica: Replica, list_kind: int, after: int, size: int) -> _Open
     if int(replica.machine.book.tables.counters[RESERVATION_HIGH_WATER]) > ROWS_PER_JOB_MAX:
         return _OpenItemsPage(transactions, _NO_ROWS, None, replica.read_point(), (after, room))
     rows = list_reservations_after(replica.machine.book, after, room + 1)
-    chosen = rows[:room]
-    next_cursor = (RESERVATIONS, int(chosen[-1, _POSITION]) if room else -1) if len(rows) > room else None
-    return _OpenItemsPage(transactions, chosen, next_cursor, replica.read_point())
+    page_rows = rows[:room]
+    next_cursor = (RESERVATIONS, int(page_rows[-1, _POSITION]) if room else -1) if len(rows) > room else None
+    return _OpenItemsPage(transactions, page_rows, next_cursor, replica.read_point())
 
 
 async def _with_reservations(
@@ -130,15 +135,15 @@ async def _with_reservations(
     oldest, first = np.empty((2, 0), np.int64), 0
     while True:
         job = partial(_scan_oldest_reservations, replica.machine.book, first, after, count + 1)
-        part, is_last = await replica.read(CURRENT_STATE, deadline_s, job)
-        oldest = np.concatenate((oldest, part), axis=1)
+        chunk_oldest, is_last = await replica.read(CURRENT_STATE, deadline_s, job)
+        oldest = np.concatenate((oldest, chunk_oldest), axis=1)
         oldest = oldest[:, np.argsort(oldest[0], kind="stable")[: count + 1]]
         first += ROWS_PER_JOB_MAX
         if is_last:
             break
-    chosen = oldest[:, :count]
-    rows = await replica.read(CURRENT_STATE, deadline_s, partial(_copy_if_open, replica.machine.book, chosen))
-    next_cursor = (RESERVATIONS, int(chosen[0, -1]) if count else -1) if oldest.shape[1] > count else None
+    page_candidates = oldest[:, :count]
+    rows = await replica.read(CURRENT_STATE, deadline_s, partial(_copy_if_open, replica.machine.book, page_candidates))
+    next_cursor = (RESERVATIONS, int(page_candidates[0, -1]) if count else -1) if oldest.shape[1] > count else None
     return page._replace(reservations=rows, next_cursor=next_cursor, pending_scan=None)
 
 
@@ -159,9 +164,9 @@ def _scan_oldest_reservations(
 
 
 def _copy_if_open(book: LedgerState, candidates: npt.NDArray[np.int64]) -> Words:
-    """Copy the reservations in `candidates`, given as positions and row indexes, that are still open.
+    """Copy the rows of the reservations in `candidates` that are still open.
 
-    Runs on the apply thread.
+    `candidates` holds their journal positions and their indexes in the reservation table. Runs on the apply thread.
     """
     rows: Words = book.tables.reservations[candidates[1] % len(book.tables.reservations)]
     open_rows: Words = rows[(rows[:, _POSITION].astype(np.int64) == candidates[0]) & (rows[:, _OPEN] != 0)]
@@ -175,16 +180,16 @@ async def _read_reserve_events(replica: Replica, positions: Words, deadline_s: f
     """
     rows = [_NO_ROWS]
     for first in range(0, len(positions), IDS_PER_JOB_MAX):
-        part = positions[first : first + IDS_PER_JOB_MAX]
-        job = partial(replica.machine.loader.stored_rows_at, part)
+        position_slice = positions[first : first + IDS_PER_JOB_MAX]
+        job = partial(replica.machine.loader.stored_rows_at, position_slice)
         rows.append((await replica.read(CURRENT_STATE, deadline_s, job)).rows)
     return unpack(np.concatenate(rows).tobytes())
 
 
 def _limit_by_legs(transactions: list[OpenTransaction], size: int) -> list[OpenTransaction]:
-    """Truncate a page to `size` transactions and `PAGE_SIZE_MAX` legs in total.
+    """Truncate a page of open cross-group transactions to `size` transactions and `PAGE_SIZE_MAX` transfers in total.
 
-    The first transaction is kept even if it has more legs.
+    The first transaction is kept even if it has more transfers.
     """
     legs = np.cumsum([transaction.stored_state.transaction.leg_count for transaction in transactions])
     return transactions[: max(1, int(np.searchsorted(legs, PAGE_SIZE_MAX, "right")))][:size]
@@ -193,21 +198,24 @@ def _limit_by_legs(transactions: list[OpenTransaction], size: int) -> list[OpenT
 def _build_transaction_message(
     transaction: OpenTransaction, group: int, waits_for: BlockingGroupsLookup, now_ns: int
 ) -> OpenChainMessage:
-    logged = transaction.stored_state
+    stored_state = transaction.stored_state
     return OpenChainMessage(
-        id=logged.transaction.transaction_id,
+        id=stored_state.transaction.transaction_id,
         group=group,
-        decider=logged.transaction.coordinator,
-        groups=logged.transaction.groups,
-        waits_for=sorted(waits_for(logged.transaction.transaction_id)) or [logged.transaction.coordinator],
-        timestamp=logged.timestamp_ns,
+        decider=stored_state.transaction.coordinator,
+        groups=stored_state.transaction.groups,
+        waits_for=sorted(waits_for(stored_state.transaction.transaction_id)) or [stored_state.transaction.coordinator],
+        timestamp=stored_state.timestamp_ns,
         deadline=transaction.deadline_ns,
-        age_ns=max(0, now_ns - logged.timestamp_ns),
-        position=logged.position,
+        age_ns=max(0, now_ns - stored_state.timestamp_ns),
+        position=stored_state.position,
         legs=[
             _build_leg_message(event, side, amount)
             for event, side, amount in zip(
-                unpack(logged.transaction.rows), logged.transaction.plan.sides, logged.amounts, strict=True
+                unpack(stored_state.transaction.rows),
+                stored_state.transaction.plan.sides,
+                stored_state.amounts,
+                strict=True,
             )
         ],
     )

@@ -24,16 +24,16 @@ _CODE_AND_KIND_MASK: Final = np.uint64(0xFFFFFF)
 async def list_packed(
     replica: Replica, statements: StatementReader, request: ListEntriesRequest, deadline_s: float
 ) -> ListEntriesResponse:
-    """Read one packed page of a statement in booking order.
+    """Read one page of an account statement in booking order, with the entries packed as 128-byte rows.
 
     The page tokens also work with `list_entries`. Raises `CallFailed`.
     """
     account, size = require_account_id(request.account), resolve_page_size(request.page_size)
     arguments = (account, int(StatementBasis.BOOKED), request.from_time, request.to_time)
-    resume = parse_statement_cursor(request.page_token, arguments)
+    cursor = parse_statement_cursor(request.page_token, arguments)
 
     def read(views: Views, final_ns: int) -> StatementPage | None:
-        return views.list_entries(account, StatementBasis.BOOKED, request.from_time, final_ns + 1, size, resume)
+        return views.list_entries(account, StatementBasis.BOOKED, request.from_time, final_ns + 1, size, cursor)
 
     until_ns = (request.to_time or TIME_MAX) - 1
     page = await statements.read_views(account, until_ns, request.consistency, deadline_s, read)
@@ -42,19 +42,23 @@ async def list_packed(
         texts_by_key = await replica.read(
             CURRENT_STATE, deadline_s, lambda: replica.machine.store.texts.read_texts(keys)
         )
-    covered = page.covered
+    views_progress = page.covered
     response = ListEntriesResponse(
         packed=_mask_internal_fields(page.rows).tobytes(),
         texts=[_build_packed_text(key, texts_by_key[key]) for key in keys if key in texts_by_key],
         next_page_token="" if page.next_cursor is None else make_token(arguments, (page.next_cursor.pack(),)),
-        read_at=ReadPoint(group=replica.identity.group, log_index=covered.log_index, as_of=covered.timestamp_ns),
+        read_at=ReadPoint(
+            group=replica.identity.group, log_index=views_progress.log_index, as_of=views_progress.timestamp_ns
+        ),
     )
     statements.set_staleness(response.read_at, request.consistency)
     return response
 
 
 def _mask_internal_fields(rows: Words) -> Words:
-    """Return a copy of the rows, shape (n, 16), with the fields that are not part of a statement entry cleared."""
+    """Return a copy of journal rows, shape (n, 16), in which every field that a statement entry does not show
+    is zero.
+    """
     entries = rows.copy()
     entries[:, LEDGER] &= _LEDGER_MASK
     entries[:, LAST_WORD] &= _CODE_AND_KIND_MASK

@@ -72,8 +72,8 @@ async def list_transfers(
     If the time range extends to the present, or to the router's `moment_ns`, each transfer is reported as it stood at
     that time. A transfer therefore never shows the effect of a dependent transfer that is missing from the list.
     """
-    forms = resolve_search_reference(request)
-    criteria = parse_transfer_criteria(request)._replace(reference_forms=forms)
+    reference_forms = resolve_search_reference(request)
+    criteria = parse_transfer_criteria(request)._replace(reference_forms=reference_forms)
     # Exclude this field from the page token, because other groups may be unavailable when the next page is requested.
     del request.in_place_of[:]
     arguments = token_arguments(request)
@@ -84,8 +84,10 @@ async def list_transfers(
     account = None if criteria.is_by_reference else criteria.account
     read = partial(_find_transfer_page, criteria=criteria, page_range=page_range)
     matches, until_ns = await statements.read_views(account, criteria.to_ns - 1, request.consistency, deadline_s, read)
-    covered = matches.covered
-    point = ReadPoint(group=replica.identity.group, log_index=covered.log_index, as_of=covered.timestamp_ns)
+    views_progress = matches.covered
+    point = ReadPoint(
+        group=replica.identity.group, log_index=views_progress.log_index, as_of=views_progress.timestamp_ns
+    )
     statements.set_staleness(point, request.consistency)
     is_now = bool(moment_ns) or until_ns < criteria.to_ns - 1  # This is never true for a stale read.
     point.as_of = until_ns if is_now else point.as_of
@@ -170,9 +172,9 @@ def _find_request_fault(request: ListTransfersRequest) -> Fault | None:
 def _find_transfer_page(
     views: Views, final_ns: int, criteria: TransferSearchQuery, page_range: SearchPageRequest
 ) -> tuple[TransferSearchPage, int] | None:
-    """Find one page of transfers booked up to `final_ns`, and return it with that time.
+    """Find one page of transfers booked up to `final_ns`, and return the page together with `final_ns`.
 
-    Nothing more can be booked before that time, so paging cannot skip a transfer.
+    No more transfers can be booked before that time, so paging cannot skip a transfer.
     """
     try:
         matches = views.find_transfers(criteria._replace(to_ns=min(criteria.to_ns, final_ns + 1)), page_range)
@@ -238,8 +240,9 @@ _SIXTEEN_BITS: Final = np.uint64(0xFFFF)
 
 
 class _AccountMatches(NamedTuple):
-    """The journal positions at which the matching accounts were created, and the position or row to resume after, if
-    there may be more.
+    """One page of an account search: the journal positions at which the matching accounts were created.
+
+    If there may be more matches, it also holds the journal position or account table index to resume after.
     """
 
     positions: npt.NDArray[np.uint64]
@@ -252,7 +255,10 @@ class _NameCursor(NamedTuple):
     key: bytes = b""
     """The last key of the name index that was read; empty on the first page."""
     log_index: int | None = None
-    """Every page sorts by the names as of this log index. None on the first page and in an earlier release's token."""
+    """The log index at which the search began, so that every page sorts accounts by the names that they had then.
+
+    None on the first page and in an earlier release's page token.
+    """
 
 
 async def list_accounts(
@@ -262,7 +268,7 @@ async def list_accounts(
 
     If `moment_ns` is set, the page covers all accounts that existed at that time, with their balances at that time.
     """
-    forms = resolve_search_reference(request)
+    reference_forms = resolve_search_reference(request)
     fault = optional_id_fault(request.reference, "reference") or codes_fault(list(request.codes))
     if fault is not None:
         raise CallFailed(fault)
@@ -274,7 +280,7 @@ async def list_accounts(
         job = partial(_find_by_name, replica, request, _name_cursor(state), resolve_page_size(request.page_size))
     else:
         (after,) = parse_integer_cursor(state, 1) if state else (-1,)
-        job = partial(_find_accounts, replica, request, forms, after, resolve_page_size(request.page_size))
+        job = partial(_find_accounts, replica, request, reference_forms, after, resolve_page_size(request.page_size))
     await advance_log_time(replica, moment_ns, deadline_s)
     ids, next_cursor = await statements.read_views(None, TIME_MAX - 1, request.consistency, deadline_s, job)
     response = ListAccountsResponse()
@@ -304,9 +310,10 @@ def _find_accounts(
     views: Views,
     _: int,
 ) -> tuple[list[bytes], int | None]:
-    """Return the ids on one page of a search by reference or a table scan, and the cursor to resume after.
+    """Return one page of account ids from a search by reference or a scan of the account table, and the cursor to
+    resume after.
 
-    Runs on a statement thread.
+    Runs on a reader thread.
     """
     if request.reference:
         try:
@@ -319,8 +326,8 @@ def _find_accounts(
         matches = _scan_account_table(replica.machine.book, request, after, limit, end)
     rows = replica.machine.store.rows_at(matches.positions)
     rows = np.ascontiguousarray(rows[_match_creation_rows(rows, request, forms)][:, ID : ID + 2])
-    packed = rows[_are_at_home(replica.machine.book, rows)].tobytes()
-    ids = [packed[offset : offset + ID_BYTES] for offset in range(0, len(packed), ID_BYTES)]
+    packed_ids = rows[_are_at_home(replica.machine.book, rows)].tobytes()
+    ids = [packed_ids[offset : offset + ID_BYTES] for offset in range(0, len(packed_ids), ID_BYTES)]
     metadata = replica.machine.store.account_metadata.read(ids)
     return [
         account_id for account_id in ids if _matches_metadata(metadata.get(account_id), request)
@@ -330,7 +337,7 @@ def _find_accounts(
 def _find_by_name(
     replica: Replica, request: ListAccountsRequest, cursor: _NameCursor, limit: int, _: Views, __: int
 ) -> tuple[list[bytes], _NameCursor | None]:
-    """Return the ids on one page of a search by name, and the next cursor. Runs on a statement thread.
+    """Return one page of account ids from a search by name, and the next cursor. Runs on a reader thread.
 
     An account is returned if its name matched when the search began and still matches now.
     """
@@ -353,7 +360,7 @@ def _find_by_name(
 
 
 def _are_at_home(book: LedgerState, ids: Words) -> npt.NDArray[np.bool_]:
-    """Return a mask of the ids whose home is this group.
+    """Return a mask of the account ids that hash to this group, which makes it their home group.
 
     After resharding, the journal also holds the creation of accounts that another group owns. This group may still have
     buckets of those accounts.
@@ -364,7 +371,9 @@ def _are_at_home(book: LedgerState, ids: Words) -> npt.NDArray[np.bool_]:
 
 
 def _matches_metadata(metadata: AccountMetadata | None, request: ListAccountsRequest) -> bool:
-    """Return whether an account's metadata passes the request's name filter and its `with_kept` filter."""
+    """Return whether an account passes the request's name filter and its filter for system-owned accounts
+    (`with_kept`).
+    """
     name = "" if metadata is None else metadata.name
     if request.name.endswith(WILDCARD):
         name_matches = name.startswith(request.name.removesuffix(WILDCARD))
@@ -374,7 +383,10 @@ def _matches_metadata(metadata: AccountMetadata | None, request: ListAccountsReq
 
 
 def _name_cursor(state: list[object]) -> _NameCursor:
-    """Return the cursor in a page token's state; raises `CallFailed` if the state has another shape."""
+    """Return the cursor of an account search by name from a decoded page token.
+
+    Raises `CallFailed` if the token is malformed.
+    """
     match state:
         case []:
             return _NameCursor()
@@ -422,11 +434,11 @@ def _match_creation_rows(rows: Words, request: ListAccountsRequest, forms: tuple
 
     Buckets of split accounts never match, because other row kinds create them.
     """
-    passes: npt.NDArray[np.bool_] = extract_kinds(rows[:, LAST_WORD]) == Kind.CREATE_ACCOUNT
+    is_match: npt.NDArray[np.bool_] = extract_kinds(rows[:, LAST_WORD]) == Kind.CREATE_ACCOUNT
     if request.ledger:
-        passes &= rows[:, LEDGER] & _LOWER == request.ledger
+        is_match &= rows[:, LEDGER] & _LOWER == request.ledger
     if request.codes:
-        passes &= np.isin(extract_codes(rows[:, LAST_WORD]), list(request.codes))
+        is_match &= np.isin(extract_codes(rows[:, LAST_WORD]), list(request.codes))
     if request.reference:
-        passes &= field_matches_any(rows, REFERENCE, (request.reference, *forms))
-    return passes
+        is_match &= field_matches_any(rows, REFERENCE, (request.reference, *forms))
+    return is_match

@@ -36,16 +36,18 @@ async def read_settings(replica: Replica, deadline_s: float) -> ReadSettingsResp
             f"subscription {cursor.subscription}": f"at position {cursor.position} of group {group}"
             for cursor in cursors
         }
-        current = [
+        current_settings = [
             Setting(name=name, value=value) for name, value in (describe_settings(settings) | cursor_settings).items()
         ]
-        return ReadSettingsResponse(read_at=replica.read_point(), settings=current), _iterate_history(replica, settings)
+        return ReadSettingsResponse(read_at=replica.read_point(), settings=current_settings), _iterate_history(
+            replica, settings
+        )
 
     response, history = await replica.read(Consistency(), deadline_s, begin)
-    newest, stale_read = deque[SettingChange](maxlen=HISTORY_MAX), Consistency(stale=Consistency.Stale())
-    while part := await replica.read(stale_read, deadline_s, lambda: list(islice(history, ENTRIES_PER_JOB))):
-        newest.extend(part)
-    response.history.extend(newest)
+    newest_changes, stale_read = deque[SettingChange](maxlen=HISTORY_MAX), Consistency(stale=Consistency.Stale())
+    while history_chunk := await replica.read(stale_read, deadline_s, lambda: list(islice(history, ENTRIES_PER_JOB))):
+        newest_changes.extend(history_chunk)
+    response.history.extend(newest_changes)
     return response
 
 

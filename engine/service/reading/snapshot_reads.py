@@ -65,14 +65,14 @@ class AccountChange(NamedTuple):
 
     stored_ns: int
     event: Event
-    """The row's event, with its booking time and booked amount."""
+    """The journal row, decoded as an event with its booking time and booked amount."""
     side: int
-    """0 if the account is the row's debit account, and 1 if it is the credit account."""
+    """0 if the changed account is the transfer's debit account, and 1 if it is the credit account."""
     delta: AccountCounters | None
-    """The change to the account's counters, or None if the row cannot be undone.
+    """The change to the account's posted and reserved totals, or None if the journal row cannot be undone.
 
-    That applies to an account update, and to the end of a reservation from a release that did not record committed
-    amounts.
+    That applies to an account update, and to the end of a reservation stored by an engine version that did not record
+    committed amounts.
     """
     counted_since_ns: int = 0
     """For an account with velocity limits, the time at which the original payment started to count against them."""
@@ -84,7 +84,7 @@ async def advance_log_time(replica: Replica, to_ns: int, deadline_s: float) -> b
     Concurrent callers share one empty record. If `to_ns` is still in the future on this group's clock, the call waits,
     because a read must not expire reservations early or post-date payments. Raises `CallFailed`.
     """
-    advanced = False
+    has_advanced = False
 
     def is_behind() -> bool:
         return replica.machine.book.last_timestamp_ns < to_ns <= replica.clock.stamp_ns(to_ns)
@@ -98,10 +98,10 @@ async def advance_log_time(replica: Replica, to_ns: int, deadline_s: float) -> b
                 if left_ns > 0:
                     await asyncio.sleep(left_ns / NS_PER_S)
                 else:
-                    advanced |= await replica.advance_time(to_ns)
+                    has_advanced |= await replica.advance_time(to_ns)
     except TimeoutError:
         raise CallFailed(deadline_passed(_CLOCK_BEHIND)) from None
-    return advanced
+    return has_advanced
 
 
 async def accounts_at(
@@ -117,9 +117,9 @@ async def accounts_at(
         # A read barrier is unnecessary, because it could only add records after the snapshot time.
         request.consistency.CopyFrom(CURRENT_STATE)
     snapshot = await read_accounts(replica, request, deadline_s)
-    limited = {snapshot.rows[row_index]["id"].tobytes() for row_index in snapshot.limits}
+    limited_accounts = {snapshot.rows[row_index]["id"].tobytes() for row_index in snapshot.limits}
     later_changes, point = (
-        await find_changes_after(replica, request.ids, moment_ns, deadline_s, limited),
+        await find_changes_after(replica, request.ids, moment_ns, deadline_s, limited_accounts),
         snapshot.read_at,
     )
     next_ns = min((change.stored_ns for changes in later_changes.values() for change in changes), default=moment_ns)
@@ -141,7 +141,8 @@ async def accounts_at(
 async def transfers_at(
     replica: Replica, transfers: Sequence[tuple[StoredTransfer, int]], moment_ns: int, deadline_s: float
 ) -> None:
-    """Undo, in place, the effects of dependent transfers that were booked after `moment_ns`.
+    """Roll transfer messages back to `moment_ns`, in place, by undoing the commits, releases and reversals booked after
+    it.
 
     `transfers` pairs each transfer with the time at which it was read. A reservation that has expired since then stays
     expired, because an idle group's snapshot time may be older than the call. Raises `CallFailed`.
@@ -177,12 +178,14 @@ async def transfers_at(
 def subtract_later_changes(
     later_changes: Collection[AccountChange], until_ns: int, balance: PostedBalance, point: ReadPoint
 ) -> None:
-    """Subtract `later_changes` from a balance by value date up to `until_ns`, in place.
+    """Remove the effect of later bookings from a balance by value date, in place.
 
-    `point` says when the balance was read.
+    Only the `later_changes` with a value date up to `until_ns` are subtracted. `point` says when the balance was read.
     """
-    dated = (change for change in later_changes if (change.event.effective_at or change.event.timestamp) <= until_ns)
-    deltas = [change.delta for change in dated if change.delta and change.stored_ns <= point.as_of]
+    changes_in_range = (
+        change for change in later_changes if (change.event.effective_at or change.event.timestamp) <= until_ns
+    )
+    deltas = [change.delta for change in changes_in_range if change.delta and change.stored_ns <= point.as_of]
     debits = unsigned(balance.debits_posted) - sum(delta.debits_posted for delta in deltas)
     credits = unsigned(balance.credits_posted) - sum(delta.credits_posted for delta in deltas)
     balance.CopyFrom(
@@ -211,10 +214,10 @@ async def find_changes_after(
 def _scan_changes(
     machine: StateMachine, accounts: frozenset[bytes], limited: Collection[bytes], moment_ns: int, first: int, end: int
 ) -> tuple[list[tuple[bytes, AccountChange]], int]:
-    """Return the changes in journal rows `first` to `end` that were booked after `moment_ns`. Runs on the apply thread.
+    """Return the changes to `accounts` in journal positions `first` to `end` that were booked after `moment_ns`.
 
-    Also returns the position before which the scan must continue, or 0 if it is done. The scan can stop at a row stored
-    before `moment_ns`, because no row is booked later than it is stored.
+    Also returns the position before which the backward scan must continue, or 0 if it is done. The scan can stop at a
+    row stored before `moment_ns`, because no row is booked later than it is stored. Runs on the apply thread.
     """
     loader, positions = machine.loader, np.arange(first, end, dtype=np.uint64)
     rows, id_low_words = loader.stored_rows_at(positions).rows, ids_to_words([*accounts])[:, 0]
@@ -223,9 +226,9 @@ def _scan_changes(
     changes = list[tuple[bytes, AccountChange]]()
     if len(matches):
         steps = loader.transaction_states.read_step_details(rows[matches], positions[matches])
-        booked = unpack(loader.rows_with_booking_times(positions[matches]).tobytes())
+        booked_events = unpack(loader.rows_with_booking_times(positions[matches]).tobytes())
         row_fields = rows[matches, TIMESTAMP].tolist(), steps.sides.tolist(), steps.released_amount.tolist()
-        for event, stored_ns, sides, returned in zip(booked, *row_fields, strict=True):
+        for event, stored_ns, sides, returned_words in zip(booked_events, *row_fields, strict=True):
             has_effect = took_effect(event.outcome) and event.step != Step.RESERVE and not event.is_account_command
             if event.kind == Kind.UPDATE_ACCOUNT and took_effect(event.outcome):
                 changes.append((event.debit, AccountChange(stored_ns, event, 0, None)))
@@ -234,7 +237,7 @@ def _scan_changes(
             ) > moment_ns:
                 effects = zip(
                     (event.debit, event.credit),
-                    *_compute_effects(machine, event, sides, join_words(returned)),
+                    *_compute_effects(machine, event, sides, join_words(returned_words)),
                     strict=True,
                 )
                 changes += [
@@ -260,16 +263,17 @@ def _reservation_deadline_ns(machine: StateMachine, expiry: Event) -> int:
     position = loader.find_positions(ids_to_words([expiry.id])).astype(np.uint64)
     rows = loader.stored_rows_at(position).rows
     steps = loader.transaction_states.read_step_details(rows, position)
-    decided = with_decisions_applied(
+    decided_rows = with_decisions_applied(
         loader, rows, steps, loader.transaction_states.read_states(rows, steps), machine.book.group
     )
-    (reservation,) = unpack(decided.tobytes())
+    (reservation,) = unpack(decided_rows.tobytes())
     return reservation.timestamp + reservation.timeout_s * NS_PER_S
 
 
 def _counted_since_ns(machine: StateMachine, event: Event) -> int:
-    """Return the time of this group's first row for the POST or RESERVE that `event` belongs to or depends on.
+    """Return when the payment behind `event` started to count against velocity limits.
 
+    That is the time of this group's first journal row for the POST or RESERVE that `event` belongs to or depends on.
     Return 0, which is before every day and month, if that transfer is exempt from limits.
     """
     if event.flags & Flag.LIMIT_EXEMPT:
@@ -288,9 +292,10 @@ def _counted_since_ns(machine: StateMachine, event: Event) -> int:
 def _compute_effects(
     machine: StateMachine, event: Event, sides: list[int], returned: int
 ) -> tuple[list[int], tuple[AccountCounters | None, AccountCounters | None]]:
-    """Return the groups that own a row's two accounts, and the row's change to each account.
+    """Return the groups that own a journal row's debit and credit accounts, and the row's change to each account's
+    totals.
 
-    `returned` is the amount that a step returned from its reservation. Rows that are not steps record neither that
+    `returned` is the amount that a two-phase commit step returned from its reservation. Other rows record neither that
     amount nor the groups, so both are looked up from the reservation.
     """
     amount, kind, loader = event.amount, event.kind, machine.loader
@@ -315,8 +320,8 @@ def _compute_effects(
 
 
 def _undo_change(snapshot: AccountSnapshot, row_index: int, change: AccountChange, delta: AccountCounters) -> None:
-    """Undo a change in an account's balances and in its velocity limit totals."""
+    """Undo one journal row's effect on an account's copied balances and velocity limit totals."""
     subtract_change(snapshot, row_index, delta)
     if limits := snapshot.limits.get(row_index):
-        counted = -sum(delta) if change.event.kind == Kind.REVERSE else sum(delta)
-        limits[change.side] = subtract_from_limit(limits[change.side], counted, change.counted_since_ns)
+        counted_amount = -sum(delta) if change.event.kind == Kind.REVERSE else sum(delta)
+        limits[change.side] = subtract_from_limit(limits[change.side], counted_amount, change.counted_since_ns)

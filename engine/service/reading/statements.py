@@ -81,7 +81,9 @@ _READ_MODELS_LATE: Final = "the read models did not catch up before the deadline
 
 
 class _ReadScope(NamedTuple):
-    """The account and the time range that a read needs to be final."""
+    """The account and time range of a statement read, which must wait until no more transfers can be booked in that
+    range.
+    """
 
     account: bytes | None
     """The account to read, or None if the read is not about one account."""
@@ -93,7 +95,9 @@ class _ReadScope(NamedTuple):
 
 
 class _FinalPoint(NamedTuple):
-    """A final point in time, and the log index that the read models must reach before they can be read at that time."""
+    """A time up to which no more transfers can be booked, and the log index that the read models need for a read at
+    that time.
+    """
 
     log_index: int
     """The log index that the read models must cover. The store has already saved it."""
@@ -101,12 +105,12 @@ class _FinalPoint(NamedTuple):
 
 
 class _FinalityCheck(NamedTuple):
-    """The result of checking whether a point in time is final for an account."""
+    """The result of checking whether a transfer could still be booked on an account at or before a given time."""
 
     undecided: OpenReferences
-    """The open transactions that keep the time from being final."""
+    """The open cross-group transactions that could still be booked at or before the requested time."""
     reserved_ns: int
-    """The check covered the transactions that were prepared up to this time."""
+    """The time up to which prepared cross-group transactions were included in the check."""
     final: _FinalPoint
 
 
@@ -157,9 +161,9 @@ class StatementReader:
             views.wake()
 
     def lag(self) -> int:
-        """Return how many journal positions the read models lag.
+        """Return the number of journal rows that the read models have not processed yet.
 
-        While they are closed, this is the length of the journal.
+        While the read models are closed, this is the length of the journal.
         """
         views, end = self._views, self._replica.machine.book.next_position
         return end if views is None else max(0, end - views.covered.position)
@@ -197,7 +201,7 @@ class StatementReader:
     ) -> GetBalanceAtResponse:
         """Read an account's balance at a past time. Raises `CallFailed`.
 
-        If `first_response_ns` is set, a balance by value date excludes the entries that were booked after that time.
+        If `known_ns` is set, a balance by value date excludes the entries that were booked after that time.
         """
         account, basis = require_account_id(request.account), _parse_basis(request.basis)
 
@@ -227,16 +231,17 @@ class StatementReader:
         deadline_s: float,
         read: Callable[[Views, int], T | None],
     ) -> T:
-        """Call `read` on a statement thread once the time range is final for `account`, which may be None.
+        """Call `read` on a reader thread after no more transfers can be booked on `account` up to `until_ns`.
 
-        `read` receives the read models and the final time, which is `until_ns` or the present, whichever is earlier.
-        Raises `CallFailed`, for example if `read` returns None because the account does not exist.
+        `account` may be None. `read` receives the read models and the time to read at, which is `until_ns` or the
+        present, whichever is earlier. Raises `CallFailed`, for example if `read` returns None because the account does
+        not exist.
         """
         scope = _ReadScope(account, StatementBasis.BOOKED, until_ns)
         return await self._read_when_final(scope, consistency, deadline_s, read)
 
     def set_staleness(self, point: ReadPoint, consistency: Consistency) -> None:
-        """Set `stale_ms` in the read point of a stale read.
+        """Record in `point.stale_ms` how old the data of a stale read may be.
 
         The age includes the lag of the read models behind this replica.
         """
@@ -260,7 +265,9 @@ class StatementReader:
         deadline_s: float,
         read: Callable[[Views, int], T | None],
     ) -> T:
-        """Wait until the time range is final and the read models cover it, then run `read` on a statement thread."""
+        """Wait until no more transfers can be booked in the requested time range and the read models have caught up,
+        then run `read` on a reader thread.
+        """
         if self._reads >= READS_MAX:
             raise CallFailed(overloaded(_TOO_MANY))
         self._reads += 1
@@ -273,11 +280,11 @@ class StatementReader:
             result: T | None = await loop.run_in_executor(
                 self._threads, partial(self._read_when_covered, final, until_s, read)
             )
-        except JournalDamaged as damaged:
-            raise self._replica.handle_journal_damage(damaged) from damaged
+        except JournalDamaged as damage:
+            raise self._replica.handle_journal_damage(damage) from damage
         # A failure of the read models must not stop the replica, because posting still works.
-        except EngineStopped as stopped:
-            raise CallFailed(unavailable(Reason.NOT_READY, str(stopped))) from stopped
+        except EngineStopped as error:
+            raise CallFailed(unavailable(Reason.NOT_READY, str(error))) from error
         finally:
             self._reads -= 1
         if result is None or self._is_elsewhere(scope.account):
@@ -294,7 +301,7 @@ class StatementReader:
     async def _wait_until_final(
         self, scope: "_ReadScope", consistency: Consistency, deadline_s: float
     ) -> "_FinalPoint":
-        """Wait until the requested time is final for the account.
+        """Wait until no more transfers can be booked on the account at or before the requested time.
 
         If that time is in the future, the time of the call is used instead.
         """
@@ -319,9 +326,10 @@ class StatementReader:
                 scope = scope._replace(until_ns=min(scope.until_ns, decided_ns))
 
     def _check_finality(self, scope: "_ReadScope") -> "_FinalityCheck":
-        """Find the transactions that keep the requested time from being final.
+        """Find the open cross-group transactions that could still be booked on the account at or before the requested
+        time.
 
-        If there are none, save the applied records. Runs on the apply thread.
+        If there are none, save the applied records, so that the read models can process them. Runs on the apply thread.
         """
         machine = self._replica.machine
         now_ns = machine.book.last_timestamp_ns
@@ -339,7 +347,10 @@ class StatementReader:
     def _read_when_covered(
         self, final: "_FinalPoint", until_s: float, read: Callable[[Views, int], T | None]
     ) -> T | None:
-        """Wait until the read models cover `final`, then run `read`. Runs on a statement thread."""
+        """Wait until the read models have processed the log up to `final.log_index`, then run `read`.
+
+        Runs on a reader thread.
+        """
         while True:
             with self._use_views() as views:
                 if views is not None and views.wait(final.log_index, min(until_s, time.monotonic() + WAIT_SLICE_S)):

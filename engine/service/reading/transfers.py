@@ -44,7 +44,9 @@ from postingengine.v1.types_pb2 import Consistency, ReadPoint, Uint128
 # The remaining and committed amounts of stored reservations. This code runs on the apply thread.
 
 REMAINING_WORDS: Final = slice(6, 8)
-"""The words that hold the remaining amount in an open reservation's row (see `engine.core.ledger_state`)."""
+"""The two 64-bit words that hold the remaining amount in a row of the reservation table (see
+`engine.core.ledger_state`).
+"""
 
 
 class ReservationAmounts(NamedTuple):
@@ -52,7 +54,7 @@ class ReservationAmounts(NamedTuple):
 
     remaining: int
     committed: int | None
-    """The amount committed so far, or None if the release that stored the reservation did not record it."""
+    """The amount committed so far, or None if the engine version that stored the reservation did not record it."""
 
 
 def read_reservation_amounts(
@@ -64,7 +66,7 @@ def read_reservation_amounts(
     ids: IdempotencyIndex,
     journal: Journal,
 ) -> dict[int, ReservationAmounts]:
-    """Return the amounts of each row that is a successful reservation, by row index.
+    """Return the remaining and committed amounts of each successful reservation among these journal rows, by row index.
 
     `rows` has shape (m, 16) and holds the amounts that moved. `states` has each row's transaction `State`, and `ended`
     has its `ReservationEnd` value.
@@ -112,7 +114,7 @@ class _TransferSnapshot(NamedTuple):
     """For each requested id, its row in `columns`, or -1 if the id is unknown."""
     columns: TransferColumns
     reservations: dict[int, ReservationAmounts]
-    """The amounts of the successful reservations, by row."""
+    """The remaining and committed amounts of each successful reservation, keyed by its index in `columns`."""
     overdue: OpenReferences
     """Overdue reservations on the accounts of the open reservations that were read.
 
@@ -125,9 +127,9 @@ class PreloadedTransfers(NamedTuple):
     """The journal rows of n transfers that the caller has already loaded, so that they need not be read again."""
 
     positions: npt.NDArray[np.int64]
-    """The position of each transfer's first row, shape (n,), or -1 if it must be looked up."""
+    """The journal position of each transfer's first row, shape (n,), or -1 if it must be looked up."""
     stored: StoredRows
-    """The rows stored at `positions`."""
+    """The journal rows of the transfers, as stored at `positions`."""
 
     def part(self, part: slice) -> "PreloadedTransfers":
         """Return the given slice of the transfers."""
@@ -167,8 +169,8 @@ async def read_transfers(
     """
     transfers, points = list[StoredTransfer | None](), list[ReadPoint]()
     for first in range(0, len(ids), IDS_PER_JOB_MAX):
-        part = slice(first, first + IDS_PER_JOB_MAX)
-        job = partial(_copy_transfers, replica, ids[part], None if preloaded is None else preloaded.part(part))
+        id_slice = slice(first, first + IDS_PER_JOB_MAX)
+        job = partial(_copy_transfers, replica, ids[id_slice], None if preloaded is None else preloaded.part(id_slice))
         snapshot = await replica.read(consistency, deadline_s, job, is_short=len(ids) <= SHORT_IDS_MAX)
         if len(snapshot.overdue) and consistency.WhichOneof("level") != "stale":
             await wait_for_expiry(replica, snapshot.overdue, deadline_s)
@@ -181,7 +183,7 @@ async def read_transfers(
 async def _read_many(
     replica: Replica, ids: Words, consistency: Consistency, deadline_s: float
 ) -> tuple[list[StoredTransfer | None], list[ReadPoint]]:
-    """Read more transfers than fit in one job, all at one read point.
+    """Read a large set of transfers in several apply-thread jobs, and return them all as of one log index.
 
     A final job rereads the transfers that log records have touched since the first job.
     """
@@ -217,7 +219,9 @@ async def _read_many(
 async def _build_transfers(
     replica: Replica, snapshot: _TransferSnapshot, deadline_s: float
 ) -> list[StoredTransfer | None]:
-    """Build the transfer messages from a snapshot, and add their texts and released amounts."""
+    """Build protobuf messages from copied transfers, and add their descriptions, text references and released
+    amounts.
+    """
     transfers = _encode_snapshot(snapshot, replica.identity.group)
     if (extract_kinds(snapshot.columns.rows[:, LAST_WORD]) == Kind.RELEASE).any():
         await _fill_in_released_amounts(replica, transfers, deadline_s)
@@ -241,15 +245,17 @@ async def _fill_in_released_amounts(
     replica: Replica, transfers: Iterable[StoredTransfer | None], deadline_s: float
 ) -> None:
     """Set the moved amount of each RELEASE. A RELEASE row stores no amount, so it is read from the reservation."""
-    released = [
+    releases = [
         stored
         for stored in transfers
         if stored is not None and stored.transfer.kind == RELEASE and took_effect(stored.outcome)
     ]
-    if released:
-        freed = await read_returned_amounts(replica, (stored.transfer.followed for stored in released), deadline_s)
-        for stored in released:
-            stored.moved.CopyFrom(freed[stored.transfer.followed])
+    if releases:
+        returned_amounts = await read_returned_amounts(
+            replica, (stored.transfer.followed for stored in releases), deadline_s
+        )
+        for stored in releases:
+            stored.moved.CopyFrom(returned_amounts[stored.transfer.followed])
 
 
 def _copy_transfers(replica: Replica, ids: Words, preloaded: PreloadedTransfers | None) -> _TransferSnapshot:
@@ -303,28 +309,35 @@ def _copy_transfers(replica: Replica, ids: Words, preloaded: PreloadedTransfers 
 def with_decisions_applied(
     loader: BatchLoader, rows: Words, steps: StepRows, states: npt.NDArray[np.uint8], group: int
 ) -> Words:
-    """Return the rows with their coordinator's decision applied, if this group has received it.
+    """Return a copy of prepared transfers' journal rows, updated with each coordinator's decision that this group has
+    received.
 
-    The decision supplies the booking time, and the actual amount if more was prepared than moved.
+    The decision supplies the booking time, and the actual amount if more was prepared than moved. If no decision
+    applies, `rows` itself is returned.
     """
     applied_rows = np.flatnonzero(
         np.isin(states, _APPLIED_STATES) & (steps.coordinator != group) & (steps.step == Step.RESERVE)
     )
     if not len(applied_rows):
         return rows
-    later = loader.transaction_states.find_later_step_positions(steps.transaction_id[applied_rows]).astype(np.uint64)
-    positions, index = np.unique(later, return_inverse=True)
-    decision_rows, decided = loader.rows_with_booking_times(positions)[index], rows.copy()
-    decided[applied_rows, TIMESTAMP] = (
+    decision_positions = loader.transaction_states.find_later_step_positions(steps.transaction_id[applied_rows]).astype(
+        np.uint64
+    )
+    positions, index = np.unique(decision_positions, return_inverse=True)
+    decision_rows, decided_rows = loader.rows_with_booking_times(positions)[index], rows.copy()
+    decided_rows[applied_rows, TIMESTAMP] = (
         decision_rows[:, TIMESTAMP] + _leg_indexes(rows[applied_rows]) - _leg_indexes(decision_rows)
     )
-    single = steps.leg_count[applied_rows] == 1
-    decided[applied_rows[single], 6:8] = decision_rows[single, 6:8]
-    return decided
+    is_single_leg = steps.leg_count[applied_rows] == 1
+    decided_rows[applied_rows[is_single_leg], 6:8] = decision_rows[is_single_leg, 6:8]
+    return decided_rows
 
 
 def _leg_indexes(rows: Words) -> npt.NDArray[np.uint64]:
-    """Return each row's index within its chain. Each leg is booked one nanosecond after the previous leg."""
+    """Return each transfer's index within its chain of linked transfers.
+
+    Each is booked one nanosecond after the previous one.
+    """
     legs: npt.NDArray[np.uint64] = (rows[:, LAST_WORD] >> LEG_SHIFT) & LEG_MASK
     return legs
 

@@ -33,14 +33,14 @@ ADDRESS_REFRESH_INTERVAL_S: Final = 60.0
 lost.
 """
 RETRY_ATTEMPT_NUMBER: Final = 2
-"""Attempt number sent with recovery steps.
+"""Attempt number that the recovery worker sends with its two-phase commit steps.
 
 It marks them as retries, because a router has usually logged some already.
 """
 
 
 class PeerGroupClients:
-    """Holds one client per group for sending protocol steps. Connections are opened on first use."""
+    """Holds one RPC client per group for sending two-phase commit steps. Connections are opened on first use."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -54,7 +54,7 @@ class PeerGroupClients:
         self._refresh_task: asyncio.Task[None] | None = None
 
     def get_sender(self, group: int) -> SendSteps:
-        """Return the function that sends steps to a group."""
+        """Return the function that sends two-phase commit steps to a group."""
         return partial(self._send, group)
 
     def client(self, group: int) -> GroupClient:
@@ -111,10 +111,12 @@ class PeerGroupClients:
         return (await send_steps(client, identity.config.cluster_id, record, self._sent_as, deadline_s)).answers
 
     async def _send_texts(self, group: int, record: StepRecord, deadline_s: float) -> None:
-        """Send a group the texts that the steps refer to, because the router may have crashed before it did."""
-        names = list_text_keys(record.rows)
-        if names:
+        """Send a group the descriptions and text references of the transfers in `record`, because the router may have
+        crashed before it sent them.
+        """
+        text_keys = list_text_keys(record.rows)
+        if text_keys:
             replica = self._replica
-            texts = await replica.applier.run(lambda: replica.machine.store.texts.read_stored_values(names))
-            if missing := self._texts.select_missing(group, texts):
-                await self._texts.store(group, missing, deadline_s, frees=not has_reserve_step(record))
+            texts = await replica.applier.run(lambda: replica.machine.store.texts.read_stored_values(text_keys))
+            if missing_texts := self._texts.select_missing(group, texts):
+                await self._texts.store(group, missing_texts, deadline_s, frees=not has_reserve_step(record))

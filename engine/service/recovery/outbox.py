@@ -1,8 +1,9 @@
-"""Batches the recovery worker's commands for one group, with one request in flight, and detects deadlocks.
+"""Batches the two-phase commit commands that the recovery worker sends to one group, and detects deadlocks.
 
-An unresponsive group gets only a few probe commands until it responds, so that its transactions delay no others.
-Commands that reserve money never share a request with other commands, because a group with a nearly full disk refuses
-only the former. If a group rejects a request because of one step, the request is halved until that step fails alone.
+One request per group is in flight at a time. An unresponsive group gets only a few probe commands until it responds, so
+that its transactions delay no others. Commands that reserve money never share a request with other commands, because a
+group with a nearly full disk refuses only the former. If a group rejects a request because of one command, the request
+is halved until that command fails alone.
 """
 
 import asyncio
@@ -35,21 +36,31 @@ from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault, Reason
 # transaction that waits on one of its accounts, because the money that it releases may be enough.
 
 BLOCKER_REPORTS_MAX: Final = 4096
-"""Maximum number of transactions whose blocker the deadlock detector remembers."""
+"""Maximum number of waiting transactions for which the deadlock detector remembers the blocking transaction."""
 REPORT_TTL_NS_MIN: Final = 2_000_000_000
-"""Minimum lifetime of a remembered blocker. The worker retries several times within this period."""
+"""Minimum time for which the deadlock detector remembers that one transaction blocks another.
+
+The recovery worker retries several times within this period.
+"""
 REPORT_TTL_LATENCY_MULTIPLIER: Final = 3
-"""Lifetime of a remembered blocker as a multiple of the response time, which applies if a group is slow."""
+"""How long the deadlock detector remembers a blocking transaction that a slow group reported, as a multiple of that
+group's response time.
+"""
 DEADLOCK_CONFIRMATION_NS: Final = 1_000_000_000
-"""How long a transaction must wait for itself before it is aborted, because a single report may be outdated."""
+"""How long a transaction must be seen in a cycle of waiting transactions before it is aborted, because a single report
+may be outdated.
+"""
 HOPS_MAX: Final = 16
-"""Maximum number of times that a blocker is forwarded. After more hops, it may have finished long ago."""
+"""Maximum number of times that deadlock detection passes on a report of a blocking transaction.
+
+After more hops, that transaction may have finished long ago.
+"""
 DIGEST_BYTES: Final = 16
 
 
 class BlockingTransaction(NamedTuple):
-    """The greatest digest among the transactions that one transaction waits for, and how often it has been
-    forwarded.
+    """A deadlock detection probe: the greatest digest (hash) among the transactions that one transaction waits for, and
+    the number of times that the probe has been forwarded.
     """
 
     digest: bytes
@@ -57,19 +68,26 @@ class BlockingTransaction(NamedTuple):
 
 
 class _BlockerReport(NamedTuple):
-    """The latest blocker reported for a transaction, and the time at which that report expires."""
+    """The latest report of which transaction blocks a waiting transaction, and the time at which that report
+    expires.
+    """
 
     blocker: BlockingTransaction
     expires_ns: int
     cycle_since_ns: int
-    """The time since which the transaction has been waiting for itself, or 0 if it is not."""
+    """The time since which the transaction has been in a cycle of transactions that wait for each other, or 0 if it is
+    not.
+    """
 
 
 class DeadlockDetector:
-    """Detects deadlocks from the blockers reported to one group's recovery worker. Use it only on the event loop."""
+    """Detects cross-group transactions that wait for each other's reserved money.
+
+    It uses the blocking transactions that groups report to this group's recovery worker. Use it only on the event loop.
+    """
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
-        """Start with no known blockers. `clock_ns` returns the group's time."""
+        """Start with no known blocking transactions. `clock_ns` returns the group's time."""
         self._clock_ns = clock_ns
         self._reports: dict[bytes, _BlockerReport] = {}
         self.blocking_groups: Callable[[bytes], frozenset[int]] = lambda _: frozenset()
@@ -79,25 +97,34 @@ class DeadlockDetector:
         """
 
     def record_blocker(self, digest: bytes, blocker: BlockingTransaction, latency_ns: int = 0) -> None:
-        """Record the blocker of the transaction `digest`. `latency_ns` is how long the response took."""
-        now_ns, previous = self._clock_ns(), self._get_fresh_report(digest)
-        if previous is None and len(self._reports) >= BLOCKER_REPORTS_MAX:
+        """Record that `blocker` blocks the transaction whose hash is `digest`.
+
+        `latency_ns` is how long the response took.
+        """
+        now_ns, previous_report = self._clock_ns(), self._get_fresh_report(digest)
+        if previous_report is None and len(self._reports) >= BLOCKER_REPORTS_MAX:
             self._reports = {key: report for key, report in self._reports.items() if self._is_fresh(report)}
             if len(self._reports) >= BLOCKER_REPORTS_MAX:
                 return
-        cycle_since_ns = (previous.cycle_since_ns if previous else 0) or now_ns if blocker.digest == digest else 0
+        cycle_since_ns = (
+            (previous_report.cycle_since_ns if previous_report else 0) or now_ns if blocker.digest == digest else 0
+        )
         self._reports[digest] = _BlockerReport(
             blocker, now_ns + max(REPORT_TTL_NS_MIN, REPORT_TTL_LATENCY_MULTIPLIER * latency_ns), cycle_since_ns
         )
 
     def find_greatest_blocker(self, blocking: Iterable[bytes]) -> BlockingTransaction | None:
-        """Return the greatest digest among the `blocking` transactions and the transactions that they wait for."""
+        """Return the transaction with the greatest digest (hash) among `blocking` and the transactions that they wait
+        for.
+
+        If that transaction is in a deadlock, it is the one to abort.
+        """
         candidates = [BlockingTransaction(digest, 0) for digest in blocking]
         reports = (self._get_fresh_report(candidate.digest) for candidate in list(candidates))
-        indirect = (report.blocker for report in reports if report is not None)
+        indirect_blockers = (report.blocker for report in reports if report is not None)
         candidates += [
             BlockingTransaction(candidate.digest, candidate.hops + 1)
-            for candidate in indirect
+            for candidate in indirect_blockers
             if candidate.hops < HOPS_MAX
         ]
         return max(candidates, key=lambda candidate: (candidate.digest, -candidate.hops), default=None)
@@ -119,31 +146,34 @@ LOG: Final = logging.getLogger(__name__)
 
 REQUEST_COMMANDS_MAX: Final = 1024
 REQUEST_ROWS_MAX: Final = 8190
-"""Maximum number of rows per request. A single transaction can be this large."""
+"""Maximum number of transfers per recovery request. A single cross-group transaction can have this many."""
 PROBE_COMMANDS_MAX: Final = 16
 """Maximum number of commands per request to a group that did not respond to the previous request."""
 
 SendSteps = Callable[[StepRecord], Awaitable[StepResponses]]
-"""Sends steps to one group and returns its responses. Raises `CallFailed`."""
+"""A function that sends two-phase commit steps to one group and returns its responses. Raises `CallFailed`."""
 
 
 class RetryReason(NamedTuple):
-    """The reason why a group could not process a step yet. The group logged nothing, so the step must be retried."""
+    """The reason why a group could not process a two-phase commit step yet.
+
+    The group logged nothing, so the step must be retried.
+    """
 
     is_underfunded: bool
     """Whether the group's bucket of a split account is underfunded."""
     blocker: BlockingTransaction | None
-    """The blocking transaction with the greatest digest, if money reserved by other transactions would cover
-    the step.
+    """The blocking transaction with the greatest digest (hash), if the transfer needs money that other transactions
+    have reserved.
     """
 
 
 class PendingCommand(NamedTuple):
-    """A queued protocol command, with the callbacks that receive its response or failure."""
+    """A queued two-phase commit command, with the callbacks that receive its response or failure."""
 
     command: StepCommand
     time_ns: int
-    """The timestamp to send with the step. See `engine.core.cross_group.step_record.STEP`."""
+    """The timestamp to send with the two-phase commit command. See `engine.core.cross_group.step_record.STEP`."""
     on_response: Callable[["PendingCommand", TransactionState | None, "RetryReason | None"], None]
     on_failure: Callable[["PendingCommand"], None]
 
@@ -155,24 +185,24 @@ class Outbox:
         self.group, self._send = group, send
         self._waiting: deque[PendingCommand] = deque()
         self._reserving: deque[PendingCommand] = deque()
-        """Commands that reserve money.
+        """The queued commands that reserve money.
 
         They alternate with the other commands, because a slow group always has more of those waiting and would
         otherwise starve this queue.
         """
         self._commands_max = {False: REQUEST_COMMANDS_MAX, True: REQUEST_COMMANDS_MAX}
-        """Size limit of the next request, keyed by whether it reserves.
+        """Maximum number of commands in the next request, keyed by whether the request reserves money.
 
-        It halves after a rejection and doubles after a success.
+        The limit halves after a rejection and doubles after a success.
         """
         self._send_task: asyncio.Task[None] | None = None
         self.is_responsive = True
         """Whether the group responded to the last request."""
 
     def put(self, pending: PendingCommand) -> None:
-        """Queue a command for the next request.
+        """Queue a two-phase commit command for the next request to the group.
 
-        It fails immediately if the group is unresponsive and enough probes are queued.
+        The command fails immediately if the group is unresponsive and `PROBE_COMMANDS_MAX` commands are already queued.
         """
         queue = self._reserving if pending.command.step is Step.RESERVE else self._waiting
         if not self.is_responsive and len(queue) >= PROBE_COMMANDS_MAX:
@@ -189,9 +219,9 @@ class Outbox:
 
     async def _send_all(self) -> None:
         await asyncio.sleep(0)  # let commands queued in this event loop iteration join the request
-        first, second = self._waiting, self._reserving
-        while queue := first or second:
-            first, second = second if queue is first else first, queue
+        first_queue, second_queue = self._waiting, self._reserving
+        while queue := first_queue or second_queue:
+            first_queue, second_queue = second_queue if queue is first_queue else first_queue, queue
             batch, reserves = self._next_request(queue), queue is self._reserving
             try:
                 responses = await self._send_batch(batch)
@@ -215,8 +245,8 @@ class Outbox:
                 True,
                 min(2 * self._commands_max[reserves], REQUEST_COMMANDS_MAX),
             )
-            for pending, (logged, blocker) in zip(batch, responses, strict=True):
-                pending.on_response(pending, logged, blocker)
+            for pending, (state, blocker) in zip(batch, responses, strict=True):
+                pending.on_response(pending, state, blocker)
 
     def _retry_in_halves(self, batch: list[PendingCommand], queue: deque[PendingCommand]) -> None:
         self.is_responsive, self._commands_max[queue is self._reserving] = True, max(1, len(batch) // 2)
@@ -231,10 +261,10 @@ class Outbox:
         self._fail(batch, self._waiting, self._reserving)
 
     def _fail(self, batch: list[PendingCommand], *queues: deque[PendingCommand]) -> None:
-        failed = [*batch, *(pending for queue in queues for pending in queue)]
+        failed_commands = [*batch, *(pending for queue in queues for pending in queue)]
         for queue in queues:
             queue.clear()
-        for pending in failed:
+        for pending in failed_commands:
             pending.on_failure(pending)
 
     def _next_request(self, queue: deque[PendingCommand]) -> list[PendingCommand]:
@@ -268,7 +298,9 @@ class Outbox:
 
 
 def _is_step_specific(fault: Fault) -> bool:
-    """Return whether a fault may concern only some steps of a request, so that the group could accept the others."""
+    """Return whether a fault may concern only some of a request's two-phase commit steps, so that the group could
+    accept the others.
+    """
     return fault.code == INVALID_ARGUMENT or fault.reason == Reason.PLACEMENT_STALE
 
 

@@ -43,20 +43,20 @@ CHECK_INTERVAL_S: Final = 1.0
 DELIVERIES_PER_CHECK_MAX: Final = 512
 """Maximum number of refusals delivered to one coordinator per check."""
 TRANSACTIONS_PER_JOB_MAX: Final = 64
-"""Maximum number of transactions read per apply-thread job."""
+"""Maximum number of refused transactions that one job on the apply thread loads from the journal."""
 _ORIGINAL_ID_BYTES: Final = slice(64, 80)
 
 
 class RefusalReporter:
-    """Tracks refusals that their coordinators may not know.
+    """Tracks the cross-group transactions that this group refused and whose coordinators may not know of the refusal.
 
-    Every replica records them, and the leader delivers them.
+    Every replica records these refusals, and the leader delivers them.
     """
 
     def __init__(
         self, replica: Replica, groups: GroupLookup, drive: Callable[[Iterable[RecoverableTransaction]], None]
     ) -> None:
-        """Subscribe to applied rows, which must happen before the replica starts.
+        """Start recording refusals from applied journal rows. Create the reporter before the replica starts.
 
         `drive` starts recovery of transactions.
         """
@@ -87,7 +87,10 @@ class RefusalReporter:
                 LOG.exception("the check for undelivered refusals failed and will be repeated")
 
     async def check_refusals(self) -> None:
-        """Check every refusal past its grace period with its coordinator."""
+        """Check whether each coordinator knows of this group's refusals, and deliver the unknown ones.
+
+        Refusals within the grace period are left to their routers.
+        """
         indexes, entries, coordinators = await self._replica.applier.run(self._list_unconfirmed)
         groups = np.unique(coordinators).tolist()
         await self._turns.run_round(
@@ -98,17 +101,18 @@ class RefusalReporter:
         )
 
     def _list_unconfirmed(self) -> tuple[RefusalSlots, Words, RefusalSlots]:
-        """Return the indexes, entries and coordinators of the unconfirmed refusals that are past their grace period.
+        """List the refusals that no coordinator has confirmed and that are past the grace period in which routers
+        deliver them.
 
-        Until a refusal's coordinator has been read from the journal, it is assumed to be the home group of the last
-        credit account.
+        Returns their table indexes, table entries and coordinator groups. Until a refusal's coordinator has been read
+        from the journal, it is assumed to be the home group of the last credit account.
         """
         book = self._replica.machine.book
         indexes, entries = self._refused.list_refusals(book.first_own_position, self._replica.now_ns() - self._grace_ns)
         coordinators = entries[:, COORDINATOR_WORD].astype(np.int64) - 1
         if (coordinators < 0).any() and book.settings is not None:
-            homes = np.array(list_slot_owners(book.settings))[book.compute_slots(entries[:, 2:4])]
-            coordinators = np.where(coordinators < 0, homes, coordinators)
+            home_groups = np.array(list_slot_owners(book.settings))[book.compute_slots(entries[:, 2:4])]
+            coordinators = np.where(coordinators < 0, home_groups, coordinators)
         return indexes, entries, coordinators
 
     async def _check_coordinator(self, coordinator: int, indexes: RefusalSlots, entries: Words) -> bool:
@@ -124,8 +128,10 @@ class RefusalReporter:
                 entries[~is_known][:DELIVERIES_PER_CHECK_MAX],
             )
             for first in range(0, len(indexes), TRANSACTIONS_PER_JOB_MAX):
-                part = slice(first, first + TRANSACTIONS_PER_JOB_MAX)
-                transactions = await run(partial(self._load_refused, coordinator, indexes[part], entries[part]))
+                index_slice = slice(first, first + TRANSACTIONS_PER_JOB_MAX)
+                transactions = await run(
+                    partial(self._load_refused, coordinator, indexes[index_slice], entries[index_slice])
+                )
                 self._drive(
                     [transaction for transaction in transactions if not await self._may_be_posted(transaction.logged)]
                 )
@@ -137,15 +143,15 @@ class RefusalReporter:
         """Load refused transactions and record their actual coordinators. Return those that `coordinator` decides."""
         transactions = []
         for index, entry in zip(indexes.tolist(), entries, strict=True):
-            logged = self._replica.machine.loader.transaction_states.state_at(int(entry[POSITION_WORD]))
-            self._refused.set_coordinator(index, entry, logged.transaction.coordinator)
-            if logged.transaction.coordinator == coordinator and logged.state is State.REFUSED:
-                transactions.append(RecoverableTransaction(int(entry[POSITION_WORD]), 0, logged))
+            state = self._replica.machine.loader.transaction_states.state_at(int(entry[POSITION_WORD]))
+            self._refused.set_coordinator(index, entry, state.transaction.coordinator)
+            if state.transaction.coordinator == coordinator and state.state is State.REFUSED:
+                transactions.append(RecoverableTransaction(int(entry[POSITION_WORD]), 0, state))
         return transactions
 
     async def _may_be_posted(self, logged: TransactionState) -> bool:
-        """Return whether a retry could succeed, because the coordinator has the original transfer that this group is
-        missing.
+        """Return whether a retry of a refused commit, release or reversal could succeed, because the coordinator has
+        the original transfer that this group is missing.
         """
         if logged.reason != Outcome.FOLLOWED_MISSING:
             return False

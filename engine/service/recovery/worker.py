@@ -38,7 +38,7 @@ LOG: Final = logging.getLogger(__name__)
 SCAN_INTERVAL_S: Final = 0.1
 """Interval between scans of the open transactions."""
 PAGE_TRANSACTIONS_MAX: Final = 512
-"""Maximum number of transactions read per page."""
+"""Maximum number of open cross-group transactions that the recovery worker reads per page of a scan."""
 ACTIVE_TRANSACTIONS_MAX: Final = 4096
 """Maximum number of transactions that are recovered concurrently."""
 TRANSACTIONS_PER_YIELD_MAX: Final = 64
@@ -66,9 +66,10 @@ class RecoverableTransaction(NamedTuple):
     position: int
     """The transaction's journal position, which also serves as the paging cursor."""
     deadline_ns: int
-    """In state RESERVED, the time after which this group may request an abort (0 means never).
+    """The deadline that applies in the transaction's current state.
 
-    In state HELD, the reservation's deadline.
+    In state RESERVED (prepared), it is the time after which this group may request an abort, and 0 means never. In
+    state HELD (an open reservation), it is the reservation's deadline.
     """
     logged: TransactionState
     """The transaction's state as this group has logged it."""
@@ -83,7 +84,9 @@ transactions that those groups coordinate.
 
 
 class _Shortfall(NamedTuple):
-    """The first and the latest time, in ns, at which a bucket was underfunded for a transaction."""
+    """The first and the latest time, in ns, at which a split account's bucket had too little money for a
+    transaction.
+    """
 
     since_ns: int
     last_seen_ns: int
@@ -111,19 +114,21 @@ class _RecoveryAttempt:
 
         If all participants have prepared, the transaction is decided normally instead.
         """
-        logged = self.opened.logged
-        others = logged.transaction.participants if self.facts.is_overdue and logged.state is State.RESERVED else ()
-        return [StepCommand(Step.ASK, group, logged.transaction) for group in others if group not in self.states]
+        state = self.opened.logged
+        participants = state.transaction.participants if self.facts.is_overdue and state.state is State.RESERVED else ()
+        return [StepCommand(Step.ASK, group, state.transaction) for group in participants if group not in self.states]
 
     def take_new_commands(self) -> list[StepCommand]:
-        """Return the driver's next commands that this attempt has not sent yet, and mark them as sent."""
-        fresh = []
+        """Return the next two-phase commit commands that this recovery attempt has not sent yet, and mark them
+        as sent.
+        """
+        new_commands = []
         for command in () if self.unheard else next_steps(self.opened.logged.transaction, self.states, self.facts):
             key = (command.step, command.group, command.transaction.digest, command.leg)
             if key not in self.sent:
                 self.sent.add(key)
-                fresh.append(command)
-        return fresh
+                new_commands.append(command)
+        return new_commands
 
     def command_timestamp(self, command: StepCommand) -> int:
         """Return the timestamp to send with a command."""
@@ -170,10 +175,13 @@ class RecoveryWorker:
         Holds at most `ACTIVE_TRANSACTIONS_MAX` entries.
         """
         self._shortfalls: dict[bytes, _Shortfall] = {}
-        """Bucket shortfalls by transaction id. Holds at most `ACTIVE_TRANSACTIONS_MAX` entries."""
+        """When each transaction first and last hit an underfunded bucket of a split account, by transaction id.
+
+        Holds at most `ACTIVE_TRANSACTIONS_MAX` entries.
+        """
 
     def start(self) -> None:
-        """Start the periodic scan."""
+        """Start the periodic scan for open cross-group transactions."""
         self._scan_task = asyncio.create_task(self._scan_periodically(), name="courier")
 
     def stop(self) -> None:
@@ -188,7 +196,9 @@ class RecoveryWorker:
         return self.waits_for.get(chain_id, frozenset())
 
     async def scan(self) -> None:
-        """Start recovery of every open transaction whose grace period has passed."""
+        """Start recovery of every open cross-group transaction that its router has not finished within the grace
+        period.
+        """
         open_ids = set[bytes]()
         self._contacted_groups, self._previously_contacted_groups = set(), self._contacted_groups
         for read_page in self._pages:
@@ -203,10 +213,10 @@ class RecoveryWorker:
         while self._is_leader():
             page = await read_page(after, PAGE_TRANSACTIONS_MAX, self._unresponsive_groups)
             await self._recover_page(page)
-            open_ids.update(opened.logged.transaction.transaction_id for opened in page)
+            open_ids.update(transaction.logged.transaction.transaction_id for transaction in page)
             if not page or not self._is_past_grace(page[-1]):
                 return
-            after = max(opened.position for opened in page)
+            after = max(transaction.position for transaction in page)
 
     @property
     def _unresponsive_groups(self) -> set[int]:
@@ -214,8 +224,10 @@ class RecoveryWorker:
 
         Older failures do not count, because a group that is skipped forever would never be seen to recover.
         """
-        tried = self._contacted_groups | self._previously_contacted_groups
-        return {group for group, outbox in self._outboxes.items() if not outbox.is_responsive and group in tried}
+        recent_groups = self._contacted_groups | self._previously_contacted_groups
+        return {
+            group for group, outbox in self._outboxes.items() if not outbox.is_responsive and group in recent_groups
+        }
 
     def drive_now(self, transactions: Iterable[RecoverableTransaction]) -> None:
         """Start recovery of transactions that a request is waiting for, ignoring the grace period, as capacity
@@ -261,7 +273,8 @@ class RecoveryWorker:
                 await asyncio.sleep(0)
 
     def _is_backing_off(self, chain_id: bytes) -> bool:
-        """Return whether a transaction recently hit an underfunded bucket.
+        """Return whether a transaction's recovery must wait because a split account's bucket recently had too little
+        money for it.
 
         Retries are delayed because each one costs the other group a log record.
         """
@@ -335,8 +348,8 @@ class RecoveryWorker:
             self._end_if_idle(attempt)
 
     def _record_shortfall(self, chain_id: bytes, attempt: _RecoveryAttempt) -> bool:
-        """Record that a bucket is underfunded for a transaction, and return whether the transaction must now be
-        aborted.
+        """Record that a split account's bucket has too little money for a transaction, and return whether the
+        transaction must now be aborted.
         """
         now_ns, shortfall = self._clock_ns(), self._shortfalls.get(chain_id)
         since_ns = shortfall.since_ns if shortfall else now_ns
@@ -378,21 +391,28 @@ class RecoveryWorker:
 # its duration, within bounds.
 
 SLOWEST_DURATION_MULTIPLIER: Final = 2
-"""The grace period as a multiple of the duration of the slowest recent transaction."""
+"""How long the recovery worker leaves an open transaction to its router, as a multiple of the duration of the slowest
+recent transaction.
+"""
 GRACE_MULTIPLIER_MAX: Final = 2
-"""Longest grace period, as a multiple of the configured one.
+"""Longest time for which the recovery worker leaves an open transaction to its router, as a multiple of the configured
+grace period.
 
 It bounds the recovery delay after a router crashes under load.
 """
 STALL_NS: Final = 1_000_000_000
-"""How long the oldest transaction may stay open past the minimum grace period before it is presumed abandoned."""
+"""How long the oldest open transaction may outlast the recovery worker's minimum grace period before its router is
+presumed to have abandoned it.
+"""
 SCAN_GAP_NS_MAX: Final = 500_000_000
-"""Longest gap between two scans that still gives a usable duration.
+"""Longest gap between two recovery scans at which the worker can still estimate how long a transaction took.
 
 A longer gap means that nothing was open or that another replica was the leader.
 """
 SLOWEST_DURATION_TTL_NS: Final = 5_000_000_000
-"""How long one slow transaction keeps the grace period extended."""
+"""How long one slow transaction extends the grace period in which the recovery worker leaves transactions to their
+routers.
+"""
 POSITION_COLUMN: Final = 0
 TIMESTAMP_COLUMN: Final = 1
 """Column of the timestamp in the array from
@@ -401,7 +421,11 @@ TIMESTAMP_COLUMN: Final = 1
 
 
 class GracePeriod:
-    """Adapts a group's recovery grace period to how long routers currently need. Use it from one thread only."""
+    """Adapts how long the recovery worker leaves an open transaction to its router, based on how long routers currently
+    need.
+
+    Use it from one thread only.
+    """
 
     def __init__(self, grace_ns: int) -> None:
         """Start at `grace_ns`, which is also the minimum grace period."""
@@ -413,8 +437,9 @@ class GracePeriod:
         """The age that a transaction must reach before the recovery worker takes it over."""
 
     def update(self, rows: Words, now_ns: int) -> None:
-        """Update the grace period from the position and timestamp of each open transaction, shape (n, 2), in
-        any order.
+        """Adapt the recovery grace period to the transactions that are open now.
+
+        `rows` holds the journal position and timestamp of each, shape (n, 2), in any order.
         """
         if now_ns - self._last_scan_ns > SCAN_GAP_NS_MAX:
             self._watched = None
@@ -444,7 +469,9 @@ class GracePeriod:
             self._slowest_ns, self._slowest_seen_ns = age_ns, now_ns
 
     def _oldest_within_grace(self, rows: Words, now_ns: int) -> tuple[int, int] | None:
-        """Return the position and timestamp of the oldest transaction that is still within its grace period."""
+        """Return the journal position and timestamp of the oldest open transaction that is still too young for
+        recovery.
+        """
         within_grace = rows[rows[:, TIMESTAMP_COLUMN].astype(np.int64) > now_ns - self.grace_ns]
         if not len(within_grace):
             return None
@@ -479,7 +506,9 @@ class OpenTransactionPager:
     async def read_transactions(
         self, after: int, count: int, unresponsive: Set[int]
     ) -> Sequence[RecoverableTransaction]:
-        """Read up to `count` transactions past their grace period, starting after the position `after`."""
+        """Read up to `count` open transactions that are old enough for recovery, starting after journal position
+        `after`.
+        """
         if after == FIRST_PAGE_CURSOR:
             is_any = self._replica.machine.book.open_transaction_count
             self._waiting = (
@@ -492,7 +521,9 @@ class OpenTransactionPager:
     async def read_overdue_reservations(
         self, after: int, count: int, unresponsive: Set[int]
     ) -> Sequence[RecoverableTransaction]:
-        """Read the transactions of up to `count` overdue reservations, starting after the position `after`."""
+        """Read the cross-group transactions of up to `count` overdue reservations, starting after journal position
+        `after`.
+        """
         if after == FIRST_PAGE_CURSOR:
             now_ns, machine, self._overdue = self._replica.now_ns(), self._replica.machine, _NO_TRANSACTIONS
             if now_ns >= self._next_reservation_scan_ns and machine.book.open_reservation_count:
@@ -503,7 +534,7 @@ class OpenTransactionPager:
         return await self._load_page(self._overdue, after, count, unresponsive)
 
     def _list_past_grace(self) -> OpenReferences:
-        """List the open transactions that are past their grace period.
+        """List the open transactions that are old enough for the recovery worker to take them over from their routers.
 
         While routers are healthy, nearly all are younger.
         """
@@ -519,8 +550,8 @@ class OpenTransactionPager:
             remaining = remaining[~np.isin(remaining[:, COORDINATOR_COLUMN], list(unresponsive))]
         transactions: list[Found] = []
         while len(transactions) < count and len(remaining):
-            part, remaining = np.split(remaining, [min(TRANSACTIONS_PER_JOB_MAX, count - len(transactions))])
-            transactions += await self._replica.applier.run(partial(self._replica.machine.describe_open, part))
+            chunk, remaining = np.split(remaining, [min(TRANSACTIONS_PER_JOB_MAX, count - len(transactions))])
+            transactions += await self._replica.applier.run(partial(self._replica.machine.describe_open, chunk))
         return [
             RecoverableTransaction(transaction.position, transaction.deadline_ns, transaction.stored_state)
             for transaction in transactions

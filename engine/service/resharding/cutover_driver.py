@@ -1,7 +1,8 @@
-"""Drives the cutover from the new group's leader, and then notifies the other groups (steps 2 to 7 of resharding).
+"""Drives the resharding cutover from the new group's leader, and then notifies the other groups.
 
-The source group's log decides. Nothing has moved until the cutover record is in that log, and from then on the new
-group owns the accounts, regardless of crashes. Any later leader of the new group can safely repeat every other step.
+These are steps 2 to 7 in `engine.service.resharding`. The log of the source group, which gives up the accounts, decides
+the outcome. Nothing has moved until the cutover record is in that log, and from then on the new group owns the
+accounts, regardless of crashes. Any later leader of the new group can safely repeat every other step.
 """
 
 import asyncio
@@ -30,9 +31,9 @@ RETRY_BACKOFF_RANGE_S: Final = (1.0, 30.0)
 """Initial and maximum backoff after a failed cutover attempt."""
 
 COPY_LAG_RECORDS_MAX: Final = 1 << 8
-"""Number of source log records by which the copy may lag at cutover.
+"""Number of log records by which the new group's copy of the source group's journal may lag when a cutover starts.
 
-It covers records that arrive while earlier ones are being saved and sent.
+The margin covers records that arrive while earlier ones are being saved and sent.
 """
 BACKGROUND_TIMEOUT_S: Final = 20.0
 """Timeout for cutover requests that do not block client traffic."""
@@ -42,8 +43,9 @@ PROBE_LATENCY_MULTIPLIER: Final = 10
 The timeout is at least `BASE_CUTOVER_TIMEOUT_S`.
 """
 TIMEOUT_FLOOR_S_MAX: Final = 8.0
-"""Upper bound of the minimum cutover timeout, which doubles after each attempt in which all groups answered the
-probe.
+"""Cap on the minimum timeout for cutover requests.
+
+That minimum doubles after each cutover attempt in which all groups responded to the latency probe.
 """
 
 SendChange = Callable[[int, SettingsChange, float], Awaitable[Fault | None]]
@@ -77,7 +79,7 @@ class CutoverDriver:
         self._notify_task: asyncio.Task[bool] | None = None
 
     def start(self) -> None:
-        """Start the background task that waits for the copy and then drives the cutover."""
+        """Start the background task that waits for the journal copy to catch up, and then drives the cutover."""
         self._task = asyncio.create_task(self._run(), name="cut")
 
     async def stop(self) -> None:
@@ -141,12 +143,13 @@ class CutoverDriver:
         return False
 
     async def _send_to_groups(self, groups: Iterable[int], change: SettingsChange, timeout_s: float) -> Fault | None:
-        """Send a change to several groups concurrently. Return the first fault, or None if all succeeded."""
+        """Send a settings change to several groups concurrently. Return the first fault, or None if all succeeded."""
         faults = await asyncio.gather(*(self._send_change(group, change, timeout_s) for group in groups))
         return next(filter(None, faults), None)
 
     async def _wait_for_catch_up(self, timeout_s: float) -> bool:
-        """Wait for the copy to get close to the log of the source group's leader, and return whether it did in time.
+        """Wait until the new group's journal copy is close to the source leader's log. Return False on a timeout or
+        failure.
 
         The replica that serves the copy may lag far behind its leader. After a cutover, clients of the moved accounts
         would have to wait until all of that lag was copied.
@@ -162,7 +165,8 @@ class CutoverDriver:
         return True
 
     def _plan_cutover(self) -> SlotCutover | None:
-        """Choose the upper half of the source group's slots, except slots that hold split accounts.
+        """Choose the account hash slots to move: the upper half of the source group's, except those that hold a split
+        account's bucket.
 
         Returns None if there is nothing to move. Runs on the apply thread.
         """

@@ -113,7 +113,7 @@ async def log_cutover(
 
 
 def _require_same_cutover(replica: Replica, change: MoveSlots) -> None:
-    """Raise `CallFailed` if the logged cutover moved different slots than the requested one.
+    """Raise `CallFailed` if the cutover in this group's log moved other account hash slots than the requested cutover.
 
     An earlier leader of the new group may have requested other slots. After a success, the caller would pass its own
     version of the cutover on to the other groups.
@@ -160,7 +160,7 @@ LOG: Final = logging.getLogger(__name__)
 POLL_INTERVAL_S: Final = 0.05
 
 QuerySourceGroup = Callable[[int, SettingsChange], Awaitable[Fault | None]]
-"""Sends a change to a group's leader under this group's placement epoch.
+"""A function that asks the source group's leader to end a cutover attempt, using this group's placement epoch.
 
 Returns None if the leader confirms that no accounts have moved, and the fault otherwise.
 """

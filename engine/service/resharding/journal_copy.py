@@ -31,26 +31,35 @@ The fraction doubles whenever the source journal grows by more than half of the 
 copy catches up under any load.
 """
 THROTTLE_SLEEP_S_MAX: Final = 0.2
-"""Longest throttling sleep after a chunk. On a busy machine a chunk is slow because other work already runs first."""
+"""Longest sleep with which the journal copy throttles itself after a chunk of blocks.
+
+The cap matters on a busy machine, where a chunk is slow because other work already runs first.
+"""
 UNTHROTTLED_PAGE_BYTES_MAX: Final = 1 << 20
-"""Size of a read response at or below which the copy counts as close to the source and runs unthrottled."""
+"""Largest page of the source group's journal at which the copy counts as nearly caught up and runs at full speed."""
 READ_INTERVAL_S: Final = 0.03
-"""Delay between reads. It lets records accumulate, so that the copy does not sync each record separately."""
+"""Delay between reads of the source group's journal.
+
+It lets records accumulate, so that the copy does not sync each record separately.
+"""
 CAUGHT_UP_LAG_RECORDS_MAX: Final = 64
-"""Largest lag, in log records, at which the copy is ready for a cutover."""
+"""Largest lag, in log records, at which a new group's copy of the source journal is ready for a cutover."""
 CHUNK_BYTES_TARGET: Final = 256 << 10
-"""Target size of a chunk that a throttled copy saves at once. It is small because other syncs wait for the save."""
+"""Target size of the journal data that a throttled copy saves at once.
+
+It is small because other disk syncs wait for the save.
+"""
 CHUNK_BLOCKS_MAX: Final = 64
-"""Maximum number of blocks in a throttled chunk, which matters when blocks have few rows."""
+"""Maximum number of journal blocks that a throttled copy saves at once, which matters when blocks have few rows."""
 BLOCK_COST_ROWS: Final = 100
-"""Fixed CPU cost of copying one block, expressed as an equivalent number of rows."""
+"""Fixed CPU cost of copying one journal block, expressed as an equivalent number of journal rows."""
 
 
 class SourceJournalPage(NamedTuple):
     """A page of journal data received from the source group."""
 
     data: bytes
-    """Complete blocks, possibly followed by a partial block. Empty if the source has nothing new."""
+    """Complete journal blocks, possibly followed by a partial block. Empty if the source group has nothing new."""
     saved_log_index: int
     path: tuple[int, ...] = ()
     """The groups whose journals make up the source group's journal, in order, ending with the source group.
@@ -76,8 +85,9 @@ class JournalCopier:
         self._task: asyncio.Task[None] | None = None
         self._partial_block, self._duty_cycle = b"", INITIAL_DUTY_CYCLE
         self._previous_work: tuple[int, int] | None = None
-        """The copied and the available work (see `_estimate_work`) at the previous read, or None if the copy
-        was close.
+        """The sizes of the copy and of the source journal at the previous read, as estimated by `_estimate_work`.
+
+        None if the copy had nearly caught up.
         """
         self.is_caught_up = False
         """Whether the copy has nearly everything that the source replica had saved at the last read."""
@@ -112,12 +122,12 @@ class JournalCopier:
         while not self.is_done:
             try:
                 await self._copy_next_page()
-            except EngineStopped as stopped:
-                if stopped.code is not ExitCode.DATA_DAMAGED:
-                    self._replica.fail(stopped)
+            except EngineStopped as engine_error:
+                if engine_error.code is not ExitCode.DATA_DAMAGED:
+                    self._replica.fail(engine_error)
                     return
                 # Another replica may have an intact block, and a repeated read of the same cursor goes there.
-                LOG.warning("the journal copy received damaged data and will retry: %s", stopped)
+                LOG.warning("the journal copy received damaged data and will retry: %s", engine_error)
                 self._partial_block = b""
                 await asyncio.sleep(READ_RETRY_DELAY_S)
             except Exception as error:
@@ -149,11 +159,11 @@ class JournalCopier:
             self._started_s = time.monotonic()
         new_blocks = self._extract_blocks(page.data)
         is_far = len(page.data) > UNTHROTTLED_PAGE_BYTES_MAX or len(new_blocks) > CHUNK_BLOCKS_MAX
-        copied, saved = (
+        copied_work, source_work = (
             _estimate_work(head.log_index, head.next_position),
             _estimate_work(page.saved_log_index, page.saved_position),
         )
-        duty_cycle = self._update_duty_cycle(copied, saved, is_far=is_far and not self.is_urgent)
+        duty_cycle = self._update_duty_cycle(copied_work, source_work, is_far=is_far and not self.is_urgent)
         for blocks in self._split_into_chunks(new_blocks, is_throttled=duty_cycle < 1):
             started_s = time.monotonic()
             # Stop at the cutover record, because later records belong to the source group alone.
@@ -168,17 +178,20 @@ class JournalCopier:
             await asyncio.sleep(READ_INTERVAL_S)
 
     def _update_duty_cycle(self, copied: int, saved: int, *, is_far: bool) -> float:
-        """Return the fraction of time to spend copying, given the `copied` and `saved` amounts of work."""
-        previous, self._previous_work = self._previous_work, (copied, saved) if is_far else None
-        if previous is not None and 2 * (saved - previous[1]) > copied - previous[0] > 0:
+        """Return the fraction of time to spend copying, and raise it if the source journal grows too fast for the copy.
+
+        `copied` and `saved` are the sizes of the copy and of the source journal, as estimated by `_estimate_work`.
+        """
+        previous_work, self._previous_work = self._previous_work, (copied, saved) if is_far else None
+        if previous_work is not None and 2 * (saved - previous_work[1]) > copied - previous_work[0] > 0:
             self._duty_cycle = min(1.0, 2 * self._duty_cycle)
         return self._duty_cycle if is_far else 1.0
 
     @staticmethod
     def _split_into_chunks(blocks: list[bytes], *, is_throttled: bool) -> list[list[bytes]]:
-        """Split blocks into chunks that are saved together.
+        """Split journal blocks into chunks that are saved together.
 
-        A throttled copy uses small chunks, because other syncs wait for each save.
+        A throttled copy uses small chunks, because other disk syncs wait for each save.
         """
         if not is_throttled:
             return [blocks] if blocks else []

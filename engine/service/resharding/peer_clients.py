@@ -121,7 +121,9 @@ def _build_index_fetcher(replica: Replica, group_clients: PeerGroupClients, sour
 
 
 def _build_change_sender(replica: Replica, group_clients: PeerGroupClients) -> SendChange:
-    """Build a function that sends cutover changes to groups and remembers the attempt id that each group returned."""
+    """Build a function that sends resharding messages to a group's leader and remembers the cutover attempt id that
+    each group returned.
+    """
     identity, cutover_ns, attempts = replica.identity, 0, dict[int, int]()
 
     def message(group: int, change: SettingsChange, timeout_s: float = 0.0) -> bytes:

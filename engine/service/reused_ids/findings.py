@@ -1,4 +1,7 @@
-"""A replica's record of reused ids. The leader finds them, and followers copy the leader's record."""
+"""A replica's list of ids under which two groups posted different transfers.
+
+The leader finds these ids, and followers copy the leader's list.
+"""
 
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
@@ -10,14 +13,14 @@ from postingengine.v1.admin_service_pb2 import ReusedId
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, TransferKind
 
 LISTED_PAIRS_MAX: Final = 256
-"""Maximum number of reused-id pairs that are listed. Further pairs are only counted."""
+"""Maximum number of listed pairs of transfers that share an id. Further pairs are only counted."""
 
 RELEASE: Final = TransferKind.TRANSFER_KIND_RELEASE
 _RELEASED_OR_EXPIRED: Final = (ReservationState.RESERVATION_STATE_RELEASED, ReservationState.RESERVATION_STATE_EXPIRED)
 
 
 class ComparisonCursor(NamedTuple):
-    """How far a group's journal has been compared with another group.
+    """How far this group's journal has been searched for transfer ids that another group also used.
 
     The cursor is valid on all of the group's replicas.
     """
@@ -27,14 +30,18 @@ class ComparisonCursor(NamedTuple):
 
 
 class ReusedIdFindings:
-    """The reused-id pairs found so far, and the progress of the comparison with each other group."""
+    """The pairs of different transfers that were found to share an id, and the progress of the search in each other
+    group.
+    """
 
     def __init__(self) -> None:
         self.report = ReadReusedIdsResponse()
-        """The findings as the protobuf message that is sent to followers and saved in the data folder."""
+        """The reused ids and the search progress, as the protobuf message that is sent to followers and saved in the
+        data folder.
+        """
 
     def get_cursor(self, other: int) -> ComparisonCursor:
-        """Return how far the journal has been compared with the group `other`."""
+        """Return how far this group's journal has been searched for ids that the group `other` also used."""
         return next(
             (
                 ComparisonCursor(progress.position, progress.log_index)
@@ -45,31 +52,40 @@ class ReusedIdFindings:
         )
 
     def advance(self, other: int, cursor: ComparisonCursor) -> None:
-        """Record how far the journal has been compared with the group `other`."""
-        unchanged = [progress for progress in self.report.compared if progress.group != other]
-        updated = ComparedIds(group=other, position=cursor.position, log_index=cursor.log_index)
+        """Record how far this group's journal has been searched for ids that the group `other` also used."""
+        other_progress = [progress for progress in self.report.compared if progress.group != other]
+        new_progress = ComparedIds(group=other, position=cursor.position, log_index=cursor.log_index)
         del self.report.compared[:]
-        self.report.compared.extend(sorted((*unchanged, updated), key=lambda progress: progress.group))
+        self.report.compared.extend(sorted((*other_progress, new_progress), key=lambda progress: progress.group))
 
     def add_pairs(self, pairs: Iterable[ReusedId]) -> list[ReusedId]:
-        """Count the pairs that are new, and list as many as fit. Return the newly listed pairs."""
+        """Record pairs of transfers that share an id.
+
+        Count the new pairs, list as many as fit, and return the newly listed ones.
+        """
         known_keys = {_pair_key(pair) for pair in self.report.reused_ids}
         new_pairs = [pair for pair in pairs if _pair_key(pair) not in known_keys]
-        listed = new_pairs[: max(0, LISTED_PAIRS_MAX - len(known_keys))]
+        listed_pairs = new_pairs[: max(0, LISTED_PAIRS_MAX - len(known_keys))]
         self.report.found += len(new_pairs)
-        self.report.reused_ids.extend(listed)
-        return listed
+        self.report.reused_ids.extend(listed_pairs)
+        return listed_pairs
 
     def refresh_pairs(self, other: int, pairs: Collection[ReusedId]) -> None:
-        """Refresh the listed pairs with the group `other` from `pairs`, and drop those that are no longer in it."""
-        refreshed = {_pair_key(pair): pair for pair in pairs}
-        remaining = [refreshed.get(_pair_key(pair), pair) for pair in self.report.reused_ids]
-        remaining = [pair for pair in remaining if pair.other.group != other or _pair_key(pair) in refreshed]
+        """Update the listed pairs of transfers that share an id with the group `other`, and drop those that are missing
+        from `pairs`.
+        """
+        pairs_by_key = {_pair_key(pair): pair for pair in pairs}
+        remaining_pairs = [pairs_by_key.get(_pair_key(pair), pair) for pair in self.report.reused_ids]
+        remaining_pairs = [
+            pair for pair in remaining_pairs if pair.other.group != other or _pair_key(pair) in pairs_by_key
+        ]
         del self.report.reused_ids[:]
-        self.report.reused_ids.extend(remaining)
+        self.report.reused_ids.extend(remaining_pairs)
 
     def lag(self, next_position: int, others: Collection[int]) -> int:
-        """Return the largest number of journal positions not yet compared with any one of the groups in `others`."""
+        """Return how many journal rows have yet to be checked for reused ids, for the group in `others` that is
+        furthest behind.
+        """
         return max((max(0, next_position - self.get_cursor(other).position) for other in others), default=0)
 
 

@@ -63,16 +63,16 @@ _FIRST_KIND: Final = np.uint64(min(CALLER_TRANSFER_KINDS))
 _KINDS: Final = np.uint64(len(CALLER_TRANSFER_KINDS))
 _EFFECTS: Final = np.uint64(FIRST_CONFLICT - 1)
 _IS_OWN_DECISION: Final = np.isin(np.arange(8), (Step.NONE, Step.DECIDE))
-"""Table of shape (8,) that says, per step kind, whether its journal rows are this group's own decisions."""
+"""For each kind of two-phase commit step, whether its journal rows record this group's own decision. Shape (8,)."""
 
 
 class PostedIdBatch(NamedTuple):
     """A batch of posted ids read from the journal, to be looked up in another group."""
 
     ids: Words
-    """The ids, shape (n, 2)."""
+    """The ids of the posted transfers, each as two 64-bit words. Shape (n, 2)."""
     cursor: ComparisonCursor
-    """The cursor after the last block that was read."""
+    """The journal cursor after the last block that was read, where the next batch starts."""
     is_last: bool
     """Whether the batch reached the end of the saved journal."""
 
@@ -118,7 +118,7 @@ def _needs_lookup(block: Block, other: int) -> npt.NDArray[np.bool_]:
 
 
 def _spread_over_chains(block: Block, leg_mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-    """Extend a per-leg mask so that it covers every leg of a chain if it covers any."""
+    """Extend a mask of transfers so that it selects a whole chain of linked transfers if it selects any of them."""
     record = decode_block_steps(block)
     if record is None or not len(record.steps):
         return leg_mask
@@ -129,13 +129,19 @@ def _spread_over_chains(block: Block, leg_mask: npt.NDArray[np.bool_]) -> npt.ND
 LOG: Final = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 1.0
-"""Interval between journal polls while the comparison is caught up."""
+"""Interval between journal polls while the search for reused ids is caught up."""
 CATCH_UP_PAUSE_S: Final = 0.05
-"""Pause between two full batches, per other group, while the comparison is catching up."""
+"""Pause between two full batches of ids, per other group, while the search for reused ids is catching up."""
 THROTTLE_MULTIPLIER: Final = 4
-"""Sleep after each local or remote step, as a multiple of the step's duration. This bounds the cost of the search."""
+"""How long the search for reused ids sleeps after each journal read or remote lookup, as a multiple of that operation's
+duration.
+
+This bounds the cost of the search.
+"""
 REFRESH_INTERVAL_S: Final = 10.0
-"""Interval for rechecking known pairs, retrying an unresponsive group, fetching the leader's findings and saving
+"""Interval of the periodic work in the search for reused ids.
+
+That work is rechecking known reused ids, retrying an unresponsive group, fetching the leader's findings and saving
 progress.
 """
 TRANSFERS_PER_READ_MAX: Final = 256
@@ -143,7 +149,10 @@ TRANSFERS_PER_READ_MAX: Final = 256
 
 
 class GroupLookup(Protocol):
-    """The worker's access to its own group and to the other groups. Every method may raise `CallFailed`."""
+    """The interface through which the search for reused ids reads this group's journal and queries other groups.
+
+    Every method may raise `CallFailed`.
+    """
 
     async def read_batch(self, other: int, after: ComparisonCursor) -> PostedIdBatch | None:
         """Read the next batch of ids from this group's journal. Returns None while the store is being replaced."""
@@ -155,16 +164,16 @@ class GroupLookup(Protocol):
         """Fetch the transfers with these ids from any group, including this one. Unknown ids are omitted."""
 
     async def fetch_leader_findings(self) -> ReadReusedIdsResponse:
-        """Fetch the findings of this group's leader."""
+        """Fetch the reused ids that this group's leader has found, and the progress of its search."""
 
     async def save(self, findings: bytes) -> None:
-        """Save the serialized findings in the data folder."""
+        """Save the serialized list of reused ids and the search progress in the data folder."""
 
 
 class ReusedIdDetector:
-    """Compares this group's ids with the other groups while this replica is the leader.
+    """Searches for ids under which this group and another group posted different transfers.
 
-    Use it only on the event loop.
+    Only the leader searches. Use it only on the event loop.
     """
 
     def __init__(
@@ -183,7 +192,9 @@ class ReusedIdDetector:
         self._retry_at_s: dict[int, float] = {}
         self._next_refresh_s = 0.0
         self._groups_to_recheck = set[int]()
-        """The groups whose known pairs must be rechecked in the next round."""
+        """The groups whose known reused ids must be rechecked in the next round, in case a transfer has been
+        reversed.
+        """
         self._turns = PerGroupTasks()
         self._saved = findings.report.SerializeToString()
         self._task: asyncio.Task[None] | None = None
@@ -201,13 +212,20 @@ class ReusedIdDetector:
             await self._save()
 
     async def compare(self) -> bool:
-        """Compare one batch with each responsive group. Return whether more ids are waiting."""
+        """Look up the next batch of this group's posted transfer ids in each responsive group.
+
+        Return whether more ids are waiting.
+        """
         now_s = asyncio.get_running_loop().time()
         responsive = [other for other in self._others() if self._retry_at_s.get(other, 0.0) <= now_s]
         return await self._turns.run_round(responsive, self._compare_with)
 
     async def _recheck_pairs(self, other: int) -> None:
-        """Recheck the known pairs with a group, and drop those that have been resolved. Raises `CallFailed`."""
+        """Recheck the known ids that this group and `other` both used, and drop those whose transfers are no longer
+        both in effect.
+
+        Raises `CallFailed`.
+        """
         self._groups_to_recheck.discard(other)
         if known_ids := [
             pair.own.transfer.id for pair in self._findings.report.reused_ids if pair.other.group == other
@@ -215,7 +233,7 @@ class ReusedIdDetector:
             self._findings.refresh_pairs(other, await self._find_pairs(other, known_ids))
 
     async def copy_leader_findings(self) -> None:
-        """Replace this follower's findings with the leader's."""
+        """Replace this follower's list of reused ids and its search progress with the leader's."""
         try:
             self._findings.report = await self._groups.fetch_leader_findings()
         except CallFailed as error:  # there is no leader, or it runs an earlier release
@@ -287,17 +305,21 @@ class ReusedIdDetector:
                     LOG.warning(format_reused_id_warning(pair))
 
     async def _find_pairs(self, other: int, ids: Sequence[bytes]) -> list[ReusedId]:
-        """Return a pair for each of these ids under which both groups have a transfer in effect."""
-        remote = {
+        """Return both groups' transfers for each of these ids under which this group and `other` each have a transfer
+        in effect.
+        """
+        remote_transfers = {
             transfer_id: stored
             for transfer_id, stored in (await self._groups.fetch_transfers(other, ids)).items()
             if is_in_effect(stored)
         }
-        local = await self._groups.fetch_transfers(self._group, list(remote)) if remote else {}
+        local_transfers = (
+            await self._groups.fetch_transfers(self._group, list(remote_transfers)) if remote_transfers else {}
+        )
         return [
-            ReusedId(own=local[transfer_id], other=stored)
-            for transfer_id, stored in remote.items()
-            if transfer_id in local and is_in_effect(local[transfer_id])
+            ReusedId(own=local_transfers[transfer_id], other=stored)
+            for transfer_id, stored in remote_transfers.items()
+            if transfer_id in local_transfers and is_in_effect(local_transfers[transfer_id])
         ]
 
 
@@ -323,7 +345,10 @@ def format_reused_id_warning(pair: ReusedId) -> str:
 # The production implementation of `GroupLookup`: the local journal and data folder, and RPC to other groups' leaders.
 
 FINDINGS_FILE: Final = "reused-ids"
-"""The findings file in the data folder. If it is removed, the whole journal is compared again."""
+"""Name of the file in the data folder that stores the reused ids and the search progress.
+
+If it is removed, the whole journal is searched again.
+"""
 PEER_SERVICE: Final = "/engine.peer.v1.PeerService/"
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
 
@@ -341,14 +366,17 @@ class RpcGroupLookup:
         self._cluster_id, self._group = replica.identity.config.cluster_id, replica.identity.group
 
     def load(self) -> ReadReusedIdsResponse:
-        """Load the saved findings. Returns empty findings if the file is missing or corrupt."""
+        """Load the reused ids and the search progress from the data folder.
+
+        Both are empty if the file is missing or corrupt.
+        """
         try:
             return ReadReusedIdsResponse.FromString(self._file.read_bytes())
         except (FileNotFoundError, DecodeError):
             return ReadReusedIdsResponse()
 
     async def save(self, findings: bytes) -> None:
-        """Write the serialized findings durably to the data folder."""
+        """Write the serialized list of reused ids and the search progress durably to the data folder."""
         await asyncio.to_thread(write_durably, self._file, findings)
 
     async def read_batch(self, other: int, after: ComparisonCursor) -> PostedIdBatch | None:
@@ -383,7 +411,7 @@ class RpcGroupLookup:
         return {item.stored.transfer.id: item.stored for item in response.transfers if item.HasField("stored")}
 
     async def fetch_leader_findings(self) -> ReadReusedIdsResponse:
-        """Fetch the findings of this group's leader."""
+        """Fetch the reused ids that this group's leader has found, and the progress of its search."""
         request = ReadReusedIdsRequest(cluster_id=self._cluster_id, group=self._group)
         return await self._call_leader(self._group, PEER_SERVICE + "ReadReusedIds", request, ReadReusedIdsResponse)
 
@@ -395,7 +423,7 @@ class RpcGroupLookup:
 
 
 async def find_ids(replica: Replica, ids: bytes, deadline_s: float) -> npt.NDArray[np.int64]:
-    """Return the indexes of the ids that this group may have.
+    """Return the indexes of the given transfer ids that this group may have stored. False positives are possible.
 
     Raises `CallFailed` unless this replica is the confirmed leader.
     """

@@ -97,10 +97,12 @@ class SubscriptionCursors:
             raise CallFailed(
                 deadline_passed("the subscription's cursor was not logged before the deadline; retry")
             ) from None
-        stored = self._stored_cursor(name)
-        if stored is None:
+        stored_cursor = self._stored_cursor(name)
+        if stored_cursor is None:
             return KeepPlaceResponse()
-        cursor = GroupPosition(group=replica.identity.group, position=stored.position, time=stored.before_ns)
+        cursor = GroupPosition(
+            group=replica.identity.group, position=stored_cursor.position, time=stored_cursor.before_ns
+        )
         return KeepPlaceResponse(places=[cursor])
 
     # Internal helpers.
@@ -135,11 +137,10 @@ class SubscriptionCursors:
         self._leases[name] = _Lease(request.instance, now_s + lease_s)
 
     async def _require_reached(self, target: GroupPosition, deadline_s: float) -> None:
-        """Wait until this leader has applied everything before a cursor. Raises `CallFailed` if the cursor is past the
-        end.
+        """Wait until this leader has applied every journal row before a subscriber's cursor.
 
-        A subscriber can be slightly ahead of the leader, because followers also publish events as soon as they apply
-        them.
+        Raises `CallFailed` if the cursor is past the end of the journal. A subscriber can be slightly ahead of the
+        leader, because followers also publish events as soon as they apply them.
         """
         machine = self._replica.machine
         if target.position <= machine.head.next_position:
@@ -158,10 +159,10 @@ class SubscriptionCursors:
             wait_s = update.logged_s + LOG_INTERVAL_S_MIN - loop.time()
             if wait_s > 0 and not immediately and self._stored_cursor(name) != update.newest_cursor:
                 await asyncio.sleep(wait_s)
-            wanted = update.newest_cursor
-            if self._stored_cursor(name) == wanted:
+            cursor_to_log = update.newest_cursor
+            if self._stored_cursor(name) == cursor_to_log:
                 return
-            await self._log_change(SaveCursor(wanted), identity)
+            await self._log_change(SaveCursor(cursor_to_log), identity)
             update.logged_s = loop.time()
         if self._stored_cursor(name) is None:
             raise CallFailed(_too_many_subscriptions_fault())

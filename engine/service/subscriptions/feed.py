@@ -43,18 +43,18 @@ class ChangeNotifier:
 
     async def wait_for_change(self, count: int, timeout_s: float) -> None:
         """Wait until the change count differs from `count`, for at most `timeout_s` seconds."""
-        woken: asyncio.Future[None] = self._loop.create_future()
-        self._waiting.add(woken)
+        wakeup: asyncio.Future[None] = self._loop.create_future()
+        self._waiting.add(wakeup)
         try:
             if self.count == count:  # checked after registering, so that no change is missed
-                await asyncio.wait((woken,), timeout=timeout_s)
+                await asyncio.wait((wakeup,), timeout=timeout_s)
         finally:
-            self._waiting.discard(woken)
+            self._waiting.discard(wakeup)
 
     def _wake(self) -> None:
-        for woken in self._waiting:
-            if not woken.done():
-                woken.set_result(None)
+        for wakeup in self._waiting:
+            if not wakeup.done():
+                wakeup.set_result(None)
 
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ T = TypeVar("T")
 READER_THREADS: Final = 2
 """Size of the thread pool that all subscribers share. It is small so that posting keeps its share of the CPUs."""
 RESERVATION_LOOKUP_TIMEOUT_S: Final = 5.0
-"""Timeout for looking up the reservations that a page of events has ended."""
+"""Timeout for looking up the reservations that were committed, released or expired by a page of events."""
 _STORE_UNAVAILABLE_MESSAGE: Final = (
     "this replica is installing a snapshot or stopping; retry on another replica, or here later"
 )
@@ -116,15 +116,15 @@ class JournalFeed:
 
     async def read(self, reader: EventReader, cursor: JournalEventCursor) -> JournalEvents:
         """Return the applied events from a cursor onwards. Raises `CallFailed` while the store is being replaced."""
-        events, ended = await self._on_thread(self._read, reader, cursor)
-        if not len(ended):
+        events, ending_indexes = await self._on_thread(self._read, reader, cursor)
+        if not len(ending_indexes):
             return events
         replica, deadline_s = self._replica, self._loop.time() + RESERVATION_LOOKUP_TIMEOUT_S
         reservations = await replica.read(
-            CURRENT_STATE, deadline_s, lambda: read_ended_reservations(replica.machine.loader, events, ended)
+            CURRENT_STATE, deadline_s, lambda: read_ended_reservations(replica.machine.loader, events, ending_indexes)
         )
-        completed = complete_ending_events(events, ended, reservations, reader.codes)
-        return await self._on_thread(self._with_texts, completed)
+        completed_events = complete_ending_events(events, ending_indexes, reservations, reader.codes)
+        return await self._on_thread(self._with_texts, completed_events)
 
     async def run_on_journal(self, job: Callable[[Journal], T]) -> T:
         """Run a short job on the journal in the thread pool. Raises `CallFailed` while the store is being replaced."""
@@ -144,20 +144,21 @@ class JournalFeed:
     async def _on_thread(self, read: Callable[..., T], *args: object) -> T:
         try:
             return await self._loop.run_in_executor(self._threads, read, *args)
-        except JournalDamaged as damaged:
-            raise self._replica.handle_journal_damage(damaged) from damaged
+        except JournalDamaged as damage:
+            raise self._replica.handle_journal_damage(damage) from damage
 
     # These methods run in the thread pool.
 
     def _read(self, reader: EventReader, cursor: JournalEventCursor) -> tuple[JournalEvents, npt.NDArray[np.int64]]:
-        """Return a page of events, and the indexes of those that still need their reservation's details.
+        """Read a page of events from the journal, and return it with the indexes of the events that end a reservation.
 
-        If there are any, texts are added later.
+        Those events still need their reservation's details. If there are any, the page's descriptions and text
+        references are added later.
         """
         with self._open_journal() as journal:
             events = reader.read(journal, cursor)
-            ended = find_ending_events(events)
-            return (events if len(ended) else self._add_details(events, journal)), ended
+            ending_indexes = find_ending_events(events)
+            return (events if len(ending_indexes) else self._add_details(events, journal)), ending_indexes
 
     def _with_texts(self, events: JournalEvents) -> JournalEvents:
         with self._open_journal() as journal:

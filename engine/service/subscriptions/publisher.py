@@ -52,15 +52,16 @@ OWN_CPU_SHARE_MIN: Final = 0.1
 Below that, other processes cause the load.
 """
 IDLE_SHARE_MIN: Final = 0.15
-"""Average idle share below which the CPUs count as saturated."""
+"""Average fraction of idle CPU time below which the CPUs count as saturated and event streams are throttled."""
 SATURATION_WINDOW_SAMPLES: Final = 8
 """Number of CPU samples averaged to detect saturation.
 
 The window outlasts background work that fills the CPUs for two seconds even at half load.
 """
 RECOVERY_IDLE_SHARE_MIN: Final = 0.25
-"""Average idle share over the last two samples at which throttling ends, so that a lower load is noticed within a
-second.
+"""Fraction of idle CPU time at which the throttling of event streams ends.
+
+It is averaged over only the last two samples, so that a lower load is noticed within a second.
 """
 LOADED_RATE_SHARE: Final = 0.8
 """Fraction of the recent peak posting rate below which the machine has spare capacity, regardless of other CPU use."""
@@ -122,8 +123,9 @@ class CpuThrottle:
         self._idle_ticks, self._total_ticks, self._own_s = idle, total_ticks, own_s
 
     def _measure_headroom(self, passed_s: float) -> float:
-        """Return how far the posting rate is below `LOADED_RATE_SHARE` of its recent peak, as a fraction of
-        that peak.
+        """Estimate the spare posting capacity from the current rate of journal rows.
+
+        Returns how far that rate is below `LOADED_RATE_SHARE` of its recent peak, as a fraction of that peak.
         """
         rows, self._rows = self._rows, self._count_rows()
         per_s = (self._rows - rows) / passed_s if rows and passed_s else 0.0
@@ -146,7 +148,7 @@ class CpuThrottle:
 
 
 FILTER_ITEMS_MAX: Final = 1024
-"""Maximum number of ledgers, accounts or codes in one filter."""
+"""Maximum number of ledgers, accounts or codes in one subscription's event filter."""
 START_TIMEOUT_S: Final = 5.0
 """Timeout for finding the current end of the journal when a subscription starts."""
 START_TIME_AHEAD_NS_MAX: Final = 10_000_000_000
@@ -195,22 +197,26 @@ class EventPublisher:
             cursor = await self._skip_copied_events(await self._find_start(subscription))
             # check first, because a subscriber that received anything reconnects immediately
             self._require_fresh()
-            first = SubscribeResponse(group=self._replica.identity.group, next=[self._to_group_position(cursor)])
-            await context.write(first.SerializeToString())
+            first_response = SubscribeResponse(
+                group=self._replica.identity.group, next=[self._to_group_position(cursor)]
+            )
+            await context.write(first_response.SerializeToString())
             await self._stream_events(
                 EventReader(self._replica.identity.group, subscription.event_filter), cursor, context
             )
 
     async def _stream_events(self, reader: EventReader, cursor: JournalEventCursor, context: Context) -> None:
         loop, as_of_ns = asyncio.get_running_loop(), 0
-        sent_s, begin = loop.time(), cursor.position
+        sent_s, start_position = loop.time(), cursor.position
         is_at_end = False
-        """Whether the subscriber has been told that it reached the end, which lets a reader of past events stop."""
+        """Whether the subscriber has been notified that it reached the end of the journal, which lets a reader of past
+        events stop.
+        """
         while True:
-            applied, read_s = self._feed.applied.count, loop.time()
+            applied_count, read_s = self._feed.applied.count, loop.time()
             events = await self._feed.read(reader, cursor)
             cursor, as_of_ns = events.cursor, events.as_of_ns or as_of_ns
-            reached_end = events.is_end and not is_at_end and cursor.position > begin
+            reached_end = events.is_end and not is_at_end and cursor.position > start_position
             is_at_end |= events.is_end
             if events.packed or reached_end or loop.time() - sent_s >= PROGRESS_MARK_INTERVAL_S:
                 self._require_fresh()
@@ -219,7 +225,7 @@ class EventPublisher:
                 await asyncio.sleep(self._throttle.pause_s(len(events.packed)))
             if events.is_end:
                 await self._feed.applied.wait_for_change(
-                    applied, max(0.0, sent_s + PROGRESS_MARK_INTERVAL_S - loop.time())
+                    applied_count, max(0.0, sent_s + PROGRESS_MARK_INTERVAL_S - loop.time())
                 )
                 await asyncio.sleep(max(0.0, read_s + READ_INTERVAL_S_MIN - loop.time()))
 
@@ -264,13 +270,16 @@ class EventPublisher:
 
     async def _skip_copied_events(self, cursor: JournalEventCursor) -> JournalEventCursor:
         """Move a cursor forward to this group's first own event, past any journal that it copied during resharding."""
-        first = self._replica.machine.book.first_own_position
-        return cursor if cursor.position >= first else await self._feed.cursor_at_position(first)
+        first_own_position = self._replica.machine.book.first_own_position
+        return (
+            cursor if cursor.position >= first_own_position else await self._feed.cursor_at_position(first_own_position)
+        )
 
     async def _verify_cursor(self, requested: GroupPosition) -> JournalEventCursor:
-        """Return the cursor for a requested position.
+        """Return the cursor for the journal position at which a subscriber wants to resume.
 
-        Raises `CallFailed` if its timestamp shows a different history.
+        Raises `CallFailed` if the subscriber's timestamp for that position differs from the journal's, as it can after
+        a restore.
         """
         cursor = await self._feed.cursor_at_position(requested.position)
         if requested.time and requested.time != cursor.before_ns:
@@ -283,8 +292,9 @@ class EventPublisher:
         return cursor
 
     async def _wait_for_position(self, position: int) -> bool:
-        """Return whether this replica has applied everything before a position, giving a follower a moment to
-        catch up.
+        """Return whether this replica has applied every journal row before `position`.
+
+        A follower gets a moment to catch up.
         """
         checks_left = 1 if self._replica.is_leader else POSITION_CHECKS_MAX
         while position > self._replica.machine.head.next_position:
@@ -365,9 +375,9 @@ def _parse_request(request: SubscribeRequest, group: int) -> _ParsedSubscription
 
 def _find_request_fault(request: SubscribeRequest, group: int) -> Fault | None:
     starts = request.begin
-    others = sorted({*request.groups, *(start.group for start in starts)} - {group})
-    if others:
-        message = f"this node has no events of group {others[0]}, only of group {group}; ask a router"
+    other_groups = sorted({*request.groups, *(start.group for start in starts)} - {group})
+    if other_groups:
+        message = f"this node has no events of group {other_groups[0]}, only of group {group}; ask a router"
         return invalid(Reason.GROUP_UNKNOWN, message, field="groups")
     if len(starts) > 1:
         return invalid(Reason.VALUE_OUT_OF_RANGE, f"begin names group {group} twice; name it once", field="begin")

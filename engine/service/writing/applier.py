@@ -34,14 +34,17 @@ DELAY_S_MAX: Final = 0.1
 SUBSCRIBER_DELAY_S_MAX: Final = 0.005
 """Longest time for which a follower delays applying a record while a subscriber is waiting."""
 DELAYED_BYTES_MAX: Final = 64 << 10
-"""Amount of delayed data above which `BULK_DELAY_S_MAX` applies, or no delay if a subscriber is waiting."""
-BULK_DELAY_S_MAX: Final = 0.012
-"""Delay for bulk records on a follower.
+"""Total size of a follower's delayed log records above which they count as bulk.
 
-It lets a leader on the same machine apply them first, because its caller is waiting.
+Bulk records are applied after `BULK_DELAY_S_MAX`, or immediately if a subscriber is waiting.
+"""
+BULK_DELAY_S_MAX: Final = 0.012
+"""How long a follower delays applying large log records.
+
+The delay lets a leader on the same machine apply them first, because its caller is waiting.
 """
 BULK_BYTES_MAX: Final = 2 << 20
-"""Amount of delayed data above which a follower applies it immediately."""
+"""Total size of delayed log records above which a follower applies them immediately."""
 
 
 class HasRecord(Protocol):
@@ -66,12 +69,15 @@ class DelayedRecords(Generic[Record]):
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, record: Record, *, has_subscribers: bool = False) -> None:
-        """Queue a record, which may release the queue immediately. `has_subscribers` shortens the delay."""
+        """Hold a committed log record for a short delay, or release all held records now if they have grown too large.
+
+        `has_subscribers` shortens the delay.
+        """
         self._records.append(record)
-        previous, self._bytes = self._bytes, self._bytes + len(record.record)
+        previous_bytes, self._bytes = self._bytes, self._bytes + len(record.record)
         if self._bytes > (DELAYED_BYTES_MAX if has_subscribers else BULK_BYTES_MAX):
             self.release()
-        elif previous <= DELAYED_BYTES_MAX < self._bytes:
+        elif previous_bytes <= DELAYED_BYTES_MAX < self._bytes:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = self._loop.call_later(BULK_DELAY_S_MAX, self.release)
@@ -81,7 +87,7 @@ class DelayedRecords(Generic[Record]):
             )
 
     def release(self) -> None:
-        """Release all delayed records now."""
+        """Pass all delayed log records on to be applied now."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -147,16 +153,19 @@ class AppliedStateMachine(Protocol):
 
     @property
     def state_hash(self) -> bytes:
-        """The running hash at `applied_index`."""
+        """The running hash of the state at `applied_index`, with which replicas detect divergence."""
 
     def apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
-        """Apply one record in memory. Return one `RESULT` per row, or the responses to the record's steps."""
+        """Apply one log record in memory.
+
+        Return one `RESULT` per transfer or account command, or one response per two-phase commit step.
+        """
 
     def prepare(self, record: bytes | memoryview) -> None:
         """Preload the data that a proposed record needs, without changing any state."""
 
     def begin_apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
-        """Run the first half of `apply`, which computes the results. `pack` must be called next."""
+        """Run the first half of `apply`, which computes a log record's results. `finish_apply` must be called next."""
 
     def finish_apply(self) -> None:
         """Run the second half of `apply`, which packs the record's rows for the journal."""
@@ -167,7 +176,7 @@ class AppliedStateMachine(Protocol):
     def begin_save(self, on_done: Callable[[], None]) -> bool:
         """Start a save or idle-time maintenance in another thread. Return False if there is nothing to do.
 
-        `written` is called when the work completes, and `end_save` must be called after that.
+        `on_done` is called when the work completes, and `end_save` must be called after that.
         """
 
     def end_save(self) -> None:
@@ -187,13 +196,17 @@ INLINE_RECORD_BYTES_MAX: Final = 64 << 10
 INLINE_DURATION_S_MAX: Final = 0.002
 """Duration above which work on the event loop counts as slow, if it also read from disk."""
 INLINE_BACKOFF_RECORDS: Final = 16
-"""Number of small records or reads sent to the apply thread after slow work on the event loop."""
+"""Number of small log records or reads that go to the apply thread, instead of running on the event loop, after one of
+them was slowed by a disk read.
+"""
 PACK_DELAY_S_MAX: Final = 0.001
-"""Longest delay before a record whose results were returned is packed."""
+"""Longest delay between returning a log record's results and encoding its rows for the journal."""
 
 
 class _UnpackedRecord(NamedTuple):
-    """A record whose results are computed, and which must be packed before the state machine is used again."""
+    """A log record whose results are computed, but whose rows must still be encoded for the journal before the state
+    machine is used again.
+    """
 
     committed: CommittedRecord
     results: Results
@@ -215,11 +228,11 @@ class InlineApplier:
         count: Callable[[CommittedRecord, Results, float], None],
         applied: Callable[[CommittedRecord], None],
     ) -> None:
-        """Set up inline application.
+        """Set up the applying of small log records on the event loop.
 
-        `turn_lock` guards the state machine, and is held until a record is packed. `is_idle` reports whether the apply
-        thread has no work. `count` receives each record and its duration in seconds while the lock is held. `applied`
-        is called after the lock is released.
+        `turn_lock` guards the state machine, and is held until a record's rows are packed for the journal. `is_idle`
+        reports whether the apply thread has no work. `count` receives each record and its duration in seconds while the
+        lock is held. `applied` is called after the lock is released.
         """
         self._machine, self._loop, self._turn_lock, self._is_idle = machine, loop, turn_lock, is_idle
         self._on_results, self._on_failure, self._count, self._on_applied = answered, failed, count, applied
@@ -228,9 +241,9 @@ class InlineApplier:
         self._backoff_records = self._disk_reads = 0
 
     def prepare(self, record: bytes) -> None:
-        """Preload the data for the only record in flight while it replicates.
+        """Preload the stored data that a proposed log record needs while that record replicates.
 
-        If it commits, `apply` receives the same object.
+        Call this only if no other record is in flight. If the record commits, `apply` receives the same object.
         """
         if self._pack_timer is not None:  # the previous record's results have been sent
             self.pack()
@@ -283,7 +296,11 @@ class InlineApplier:
         return self._turn_lock.acquire(blocking=False)  # the apply thread may be saving
 
     def _compute_results(self, committed: CommittedRecord) -> None:
-        """Compute a record's results and schedule their delivery before packing, which cannot change them."""
+        """Compute a log record's results, and schedule their delivery to callers before its rows are encoded for the
+        journal.
+
+        That encoding cannot change the results.
+        """
         started_s = time.perf_counter()
         try:
             results = self._machine.begin_apply(*committed)
@@ -303,7 +320,9 @@ class InlineApplier:
                 self._pack_timer = self._loop.call_later(PACK_DELAY_S_MAX, self.pack)
 
     def pack(self) -> None:
-        """Pack the record that was applied inline, if there is one, and unlock the state machine."""
+        """Finish the log record that was applied on the event loop, if there is one: encode its journal rows and unlock
+        the state machine.
+        """
         if self._pack_timer is not None:
             self._pack_timer.cancel()
             self._pack_timer = None
@@ -325,16 +344,16 @@ class InlineApplier:
 
     def _note_slowness(self, duration_s: float) -> None:
         if duration_s > INLINE_DURATION_S_MAX:
-            previous, self._disk_reads = self._disk_reads, disk_reads()
+            previous_reads, self._disk_reads = self._disk_reads, disk_reads()
             # Without a disk read the delay was CPU contention, which would slow the apply thread equally.
-            if self._disk_reads > previous:
+            if self._disk_reads > previous_reads:
                 self._backoff_records = INLINE_BACKOFF_RECORDS
 
 
 def disk_reads() -> int:
     """Return how many times the calling thread has waited for a disk read."""
-    used = resource.getrusage(resource.RUSAGE_THREAD)
-    return used.ru_majflt + used.ru_inblock
+    usage = resource.getrusage(resource.RUSAGE_THREAD)
+    return usage.ru_majflt + usage.ru_inblock
 
 
 LOG: Final = logging.getLogger(__name__)
@@ -355,12 +374,12 @@ SAVE_DELAY_S_MAX: Final = 0.25
 URGENT_SAVE_DELAY_S: Final = 0.02
 """Longest delay before a save while a reader is waiting for saved data."""
 SINGLE_POST_BYTES_MAX: Final = 400
-"""Largest record that counts as a single post.
+"""Largest log record that counts as holding a single transfer.
 
-A follower pauses between such records so that new posts are not delayed.
+A follower pauses between applying such records, so that new posts are not delayed.
 """
 SINGLE_POST_BACKLOG_MAX: Final = 256
-"""Backlog of single-post records above which a follower stops pausing between them."""
+"""Number of unapplied single-transfer log records above which a follower stops pausing between them."""
 IDLE_MAINTENANCE_INTERVAL_S: Final = 0.25
 """Interval at which an idle apply thread runs the state machine's background maintenance."""
 _let_others_run: Final[Callable[[], None]] = getattr(os, "sched_yield", lambda: None)
@@ -404,16 +423,20 @@ class Applier:
         self._group_records_max = group_records_max
         self._queue: SimpleQueue[CommittedRecord | Job | _QueueSignal | None] = SimpleQueue()
         self._queued, self._done = 0, 0
-        """The number of items queued, counted on the event loop, and the number finished, counted by the apply
-        thread.
+        """The number of log records and jobs queued for the apply thread, and the number that it has finished.
+
+        The event loop updates the first count, and the apply thread updates the second.
         """
         self._urgent_through = 0
-        """The value of `_queued` at the last item that was not a single post.
+        """The sequence number of the latest queued job or large log record.
 
-        The thread does not pause before that item.
+        A follower's apply thread does not pause until it has passed that item.
         """
         self._turn_lock = threading.Lock()
-        """Held by the thread that is using the state machine. The event loop holds it until its record is packed."""
+        """The lock that gives one thread at a time access to the state machine.
+
+        The event loop holds it until the journal rows of the record that it applied are encoded.
+        """
         self._inline = InlineApplier(
             machine,
             loop,
@@ -434,7 +457,10 @@ class Applier:
         """Number of saves that have started and whose completion has not been processed."""
         self._delivery = DeliveryTracker(machine.applied_index, loop)
         self._applied_before = 0
-        """The log index before the latest record that arrived while nothing was left to apply."""
+        """The log index just before the latest record that arrived at a fully caught-up state machine.
+
+        Nothing up to this index is left to apply, even if it belongs to a no-op log entry.
+        """
         self._thread = threads.create_thread("apply", self._run)
         self._saves_soon_until_s = 0.0
         self.has_subscribers = False
@@ -470,7 +496,7 @@ class Applier:
             self._log.pause_applying()
 
     def prepare(self, record: bytes) -> None:
-        """Preload the data for the only record in flight. See `InlineApplier.prepare`."""
+        """Preload the stored data that a proposed log record needs while it replicates. See `InlineApplier.prepare`."""
         self._inline.prepare(record)
 
     def set_leading(self, is_leader: bool) -> None:
@@ -479,7 +505,9 @@ class Applier:
         self._is_leader = is_leader
 
     def save_soon(self, for_s: float) -> None:
-        """Save promptly for the next `for_s` seconds, because a reader is waiting for saved data."""
+        """Save applied records to the store promptly for the next `for_s` seconds, because a reader is waiting for
+        saved data.
+        """
         self._saves_soon_until_s = time.monotonic() + for_s
 
     def _saves_soon(self) -> bool:
@@ -509,19 +537,19 @@ class Applier:
 
     def applied_through(self, handed_index: int) -> int:
         """Return the log index up to which nothing is left to apply, given that the log has delivered up to
-        `delivered_index`.
+        `handed_index`.
 
         This can exceed the state machine's index, because the log's no-op entries never reach the applier.
         """
         self._inline.pack()
-        applied = self._machine.applied_index
-        return max(applied, handed_index if applied >= self._delivery.log_index else self._applied_before)
+        applied_index = self._machine.applied_index
+        return max(applied_index, handed_index if applied_index >= self._delivery.log_index else self._applied_before)
 
     def _read_inline(self, job: Callable[[], T]) -> tuple[T] | None:
         try:
             return self._inline.read(job)
-        except EngineStopped as stopped:
-            self._on_failure(stopped)
+        except EngineStopped as error:
+            self._on_failure(error)
             raise
 
     def _enqueue(self, item: "CommittedRecord | Job | None") -> None:
@@ -556,24 +584,24 @@ class Applier:
             return self._process(item)
 
     def _process(self, item: "CommittedRecord | Job | _QueueSignal | None") -> bool:
-        done, pieces = 0, threads.TimeSlicer()
-        answers: list[RecordResults] = []
+        done_count, time_slicer = 0, threads.TimeSlicer()
+        record_results: list[RecordResults] = []
         hashes: list[tuple[int, bytes]] = []
         while isinstance(item, CommittedRecord):
-            answers.append(RecordResults(item.log_index, item.term, self._apply(item)))
+            record_results.append(RecordResults(item.log_index, item.term, self._apply(item)))
             hashes.append((self._machine.applied_index, self._machine.state_hash))
-            done += 1
+            done_count += 1
             if not self._is_leader:  # on a follower, logging the next record matters more than applying
-                self._yield_cpu(pieces, self._done + done)
-            if len(answers) >= RECORDS_PER_DELIVERY_MAX or self._unsaved >= self._group_records_max:
+                self._yield_cpu(time_slicer, self._done + done_count)
+            if len(record_results) >= RECORDS_PER_DELIVERY_MAX or self._unsaved >= self._group_records_max:
                 break
             item = self._next_nowait()
-        if answers:
+        if record_results:
             handled_bytes, self._handled_bytes = self._handled_bytes, 0
-            self._loop.call_soon_threadsafe(self._deliver, answers, hashes, handled_bytes)
+            self._loop.call_soon_threadsafe(self._deliver, record_results, hashes, handled_bytes)
         if callable(item):  # after delivering results, because reads may keep arriving until then
             item()
-            done += 1
+            done_count += 1
         if item is _WRITTEN:
             self._saves -= 1
             self._machine.end_save()
@@ -581,17 +609,17 @@ class Applier:
         if item is None:
             self._machine.save()
             self._notify_saved()
-        elif self._save_is_due() or (item is _NOTHING and not (done or self._unsaved or self._saves)):
+        elif self._save_is_due() or (item is _NOTHING and not (done_count or self._unsaved or self._saves)):
             self._unsaved = 0
             self._saves += self._machine.begin_save(lambda: self._queue.put(_WRITTEN))
-        self._done += done
+        self._done += done_count
         return item is not None
 
     def _yield_cpu(self, pieces: threads.TimeSlicer, done: int) -> None:
-        """Yield the CPU on a follower after `done` items.
+        """Let other threads run while a follower applies log records. `done` counts the queued items finished so far.
 
-        Sleep only between single posts, because sleeping after other records costs a busy machine a tenth of its
-        throughput.
+        Sleep only between single-transfer records, because sleeping after other records costs a busy machine a tenth of
+        its throughput.
         """
         if done <= self._urgent_through or self._queued - done > SINGLE_POST_BACKLOG_MAX:
             _let_others_run()
@@ -603,9 +631,12 @@ class Applier:
             callback()
 
     def _save_is_due(self) -> bool:
-        """Return whether a save must start. A timed save waits for the previous save to complete."""
-        overdue = self._waits_for_save and time.monotonic() >= self._save_at_s
-        return overdue or self._unsaved >= self._group_records_max
+        """Return whether the applied records must be saved to the store now.
+
+        A save that is due only because of its timer waits for the previous save to complete.
+        """
+        is_overdue = self._waits_for_save and time.monotonic() >= self._save_at_s
+        return is_overdue or self._unsaved >= self._group_records_max
 
     @property
     def _waits_for_save(self) -> bool:
@@ -645,8 +676,8 @@ class Applier:
             self._unsaved_since_s, self._unsaved_bytes = time.monotonic(), 0
             self._save_at_s = self._unsaved_since_s + (URGENT_SAVE_DELAY_S if self._saves_soon() else SAVE_DELAY_S_MAX)
         self._unsaved += 1
-        previous, self._unsaved_bytes = self._unsaved_bytes, self._unsaved_bytes + len(committed.record)
-        if previous < SAVE_BYTES_MIN <= self._unsaved_bytes:
+        previous_bytes, self._unsaved_bytes = self._unsaved_bytes, self._unsaved_bytes + len(committed.record)
+        if previous_bytes < SAVE_BYTES_MIN <= self._unsaved_bytes:
             self._save_at_s = min(self._save_at_s, self._unsaved_since_s + SAVE_EVERY_S)
         for callback in self.on_apply:
             callback(duration_s, results)
@@ -676,8 +707,8 @@ def _run_job(job: Callable[[], T], future: "Future[T]") -> None:
         return
     try:
         future.set_result(job())
-    except EngineStopped as stopped:
-        future.set_exception(stopped)
+    except EngineStopped as fatal_error:
+        future.set_exception(fatal_error)
         raise
     except Exception as error:
         future.set_exception(error)

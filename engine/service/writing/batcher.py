@@ -1,4 +1,4 @@
-"""The batcher packs the rows and steps of many callers into log records of about 128 KiB, with few in flight.
+"""Packs the transfers and two-phase commit steps of many callers into log records of about 128 KiB, with few in flight.
 
 Requests that arrive in one event loop iteration share a record. An idle batcher proposes a record immediately. While
 records are in flight, a record less than half full waits for one to complete, so load makes records fuller rather than
@@ -45,7 +45,9 @@ APPLY_CHECK_RETRY_S: Final = 0.1
 
 
 class Batcher:
-    """Admits submissions, proposes log records, and returns the results to their callers."""
+    """Admits write requests, combines them into log records, proposes the records, and returns the results to the
+    callers.
+    """
 
     def __init__(
         self,
@@ -76,20 +78,25 @@ class Batcher:
             keeps_order=self._keeps_order,
         )
         self.needs_ordered_record: Callable[[bool], bool] = lambda _: False
-        """Callback that decides whether the next record keeps each call's rows in order, given whether steps are in
-        flight.
+        """Callback that decides whether the next log record must process each call's transfers strictly in order.
+
+        Its argument says whether any two-phase commit steps are proposed but not yet applied.
         """
         self._texts = TextQueue(clock_ns)
         self.map_budget = MapBudget(limits.store_map_bytes_max)
         self._ready_proposals: deque[Proposal] = deque()
-        """Records to propose next: one that the log had no room for, or those queued after a text record."""
+        """Log records that are built and wait to be proposed.
+
+        A record waits here if the log had no room for it, or if the descriptions and text references that it needs must
+        be logged first.
+        """
         self._pump_due = False
         self.refusal: Fault | None = None
         """The fault with which new writes are refused, or None if writes are admitted."""
         self.placement_epoch: Callable[[], int] = lambda: 0
-        """Returns the placement epoch of the group's applied settings."""
+        """Callback that returns the version of the account-to-group placement in the group's applied settings."""
         self._is_replacing_placement = False
-        """Whether a record that changes the placement is in flight."""
+        """Whether a log record that moves accounts between groups is in flight."""
 
     @property
     def in_flight(self) -> int:
@@ -116,10 +123,11 @@ class Batcher:
         self._proposals.preload = prepare
 
     async def post(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
-        """Log and apply valid rows, shape (n, 16), after the texts that they refer to.
+        """Log and apply validated transfers or account commands, given as 128-byte rows of shape (n, 16).
 
-        Returns after each row has an outcome or a fault. Raises `CallFailed` if the rows were not admitted, or if some
-        are logged but unanswered at `deadline_s` (event loop time).
+        The descriptions and text references in `texts` are logged first. Returns after each row has an outcome or a
+        fault. Raises `CallFailed` if the rows were not admitted, or if some are logged but unanswered at `deadline_s`
+        (event loop time).
         """
         if self.refusal is not None:
             raise CallFailed(self.refusal)
@@ -142,7 +150,8 @@ class Batcher:
             self.map_budget.finish(size_bytes)
 
     async def step(self, submission: StepSubmission) -> StepSubmission:
-        """Log and apply steps, and return after each has a response. Raises `CallFailed` if any step has none.
+        """Log and apply two-phase commit steps, and return after each has a response. Raises `CallFailed` if any step
+        has none.
 
         With a nearly full disk, steps that reserve money are refused and all other steps are accepted.
         """
@@ -200,8 +209,8 @@ class Batcher:
             self.fail_queued(_PLACEMENT_CHANGING_FAULT)
             try:
                 await self.log_change(extra, identity)
-            except CallFailed as failed:
-                if failed.fault.logged is Logged.NO:
+            except CallFailed as error:
+                if error.fault.logged is Logged.NO:
                     raise
                 await self._wait_until_all_applied()
         finally:
@@ -215,9 +224,9 @@ class Batcher:
         while True:
             try:
                 await self.advance_time(0)
-            except CallFailed as failed:
+            except CallFailed as error:
                 # the next leader applies the whole log before admitting writes
-                if failed.fault.reason == Reason.NOT_LEADER:
+                if error.fault.reason == Reason.NOT_LEADER:
                     raise
                 await asyncio.sleep(APPLY_CHECK_RETRY_S)
             else:
@@ -231,10 +240,10 @@ class Batcher:
             raise CallFailed(stale_placement(_MOVING_MESSAGE))
 
     async def log_texts(self, texts: Texts, *, frees: bool) -> None:
-        """Log texts and wait until they are applied. Raises `CallFailed`.
+        """Log the descriptions and text references of transfers, and wait until they are applied. Raises `CallFailed`.
 
-        `frees` marks texts for steps that release money. A nearly full disk accepts only those, because refused callers
-        could otherwise fill it.
+        `frees` marks texts for two-phase commit steps that release money. A nearly full disk accepts only those,
+        because refused callers could otherwise fill it.
         """
         if self.refusal is not None and not (frees and self.refusal.reason == Reason.DISK_NEARLY_FULL):
             raise CallFailed(self.refusal)
@@ -243,34 +252,37 @@ class Batcher:
             self.map_budget.require_room(size_bytes)
         self._texts.put(texts)
         if self._texts.any_pending(texts):
-            applied = self._texts.add_waiter()
+            applied_future = self._texts.add_waiter()
             self._pump_soon()
             self.map_budget.begin(size_bytes)
             try:
-                await applied
+                await applied_future
             finally:
                 self.map_budget.finish(size_bytes)
 
     async def _propose_and_wait(self, record: bytes) -> None:
-        """Propose a record without rows, and return once it is applied; raises `CallFailed`."""
-        applied: asyncio.Future[None] = self._loop.create_future()
+        """Propose a log record that holds no transfers, and return after it is applied. Raises `CallFailed`."""
+        applied_future: asyncio.Future[None] = self._loop.create_future()
 
         def answered(*_: object) -> None:
-            if not applied.done():
-                applied.set_result(None)
+            if not applied_future.done():
+                applied_future.set_result(None)
 
         def failed(fault: Fault) -> None:
-            if not applied.done():
-                applied.set_exception(CallFailed(fault))
+            if not applied_future.done():
+                applied_future.set_exception(CallFailed(fault))
 
         try:
             self._proposals.propose(Proposal(record, answered, failed))
         except NotProposed as error:
             raise CallFailed(self._to_fault(error)) from error
-        await applied
+        await applied_future
 
     def propose_without_rows(self, kind: RecordKind, extra: bytes = b"") -> bool:
-        """Propose a tick or settings record, which has no rows. Return whether the log accepted it."""
+        """Propose a log record that only advances the time or holds the initial settings.
+
+        Return whether the log accepted it.
+        """
         record = encode_log_record(kind, b"", timestamp_ns=self._clock_ns(), callers=[], extra=extra)
         try:
             self._proposals.propose(Proposal(record, _ignore_result, _ignore_result))
@@ -289,8 +301,8 @@ class Batcher:
 
     def fail_queued(self, fault: Fault) -> None:
         """Fail every request that is not yet proposed with `fault`, on shutdown or loss of leadership."""
-        held, self._ready_proposals = self._ready_proposals, deque()
-        for proposal in held:
+        held_proposals, self._ready_proposals = self._ready_proposals, deque()
+        for proposal in held_proposals:
             proposal.on_failure(fault)
         self._texts.fail_queued(fault)
         self.steps.fail_queued(fault)
@@ -340,9 +352,9 @@ class Batcher:
         )
 
     def _next_record(self) -> Proposal | None:
-        """Return the next record to propose: a held-back one, or else a new one.
+        """Return the next log record to propose: one that is already built and waiting, or else a new one.
 
-        Texts go first, then steps, then transfers.
+        Descriptions and text references go first, then two-phase commit steps, then transfers.
         """
         if not self._ready_proposals:
             proposal = self.steps.next_record() or self._transfers.next_record()

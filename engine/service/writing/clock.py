@@ -31,14 +31,14 @@ READING_AGE_NS_MAX: Final = 10 * NS_PER_S
 ROUND_TRIP_NS_MAX: Final = NS_PER_S
 """Longest round trip for which a peer's clock reading is precise enough to use."""
 NORMAL_RATE: Final = 10
-"""Normal rate of group time, in tenths of a second per second."""
+"""Normal speed of the group clock, which timestamps log records, in tenths of a second per real second."""
 CATCH_UP_RATE: Final = 11
-"""Rate of group time while it lags the wall clocks.
+"""Speed of the group clock while it lags the wall clocks, in tenths of a second per real second.
 
-It is only slightly fast, because the clocks may be wrong and an early expiry cannot be undone.
+It is only slightly fast, because the wall clocks may be wrong and an early expiry cannot be undone.
 """
 SLOW_DOWN_RATE: Final = 5
-"""Rate of group time while it is ahead of the wall clocks, in tenths of a second per second."""
+"""Speed of the group clock while it is ahead of the wall clocks, in tenths of a second per real second."""
 
 since_boot_ns: Final[Callable[[], int]] = partial(
     time.clock_gettime_ns, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -62,7 +62,7 @@ class _PeerClockSample(NamedTuple):
 
 
 class GroupClock:
-    """A replica's view of group time.
+    """The clock that timestamps a group's log records, as one replica sees it. It tolerates a wrong wall clock.
 
     Implements `replication.interface.ComparedClock`. Use it only on the event loop.
     """
@@ -93,11 +93,11 @@ class GroupClock:
         self._set_time(wall_ns(), NORMAL_RATE)
 
     def stamp_ns(self, remote_ns: int = 0, /) -> int:
-        """Return the timestamp for the next record, in ns UTC: the later of group time and `remote_ns`.
+        """Return the timestamp for the next log record, in ns UTC: the later of the group clock's time and `remote_ns`.
 
-        `remote_ns` is the latest timestamp that the record's steps carry from other groups. It is ignored if it is more
-        than `REMOTE_TIME_AHEAD_NS_MAX` ahead, and the steps are still logged. The state machine ensures that record
-        timestamps never decrease.
+        `remote_ns` is the latest timestamp that the record's two-phase commit steps carry from other groups. It is
+        ignored if it is more than `REMOTE_TIME_AHEAD_NS_MAX` ahead, and the steps are still logged. The state machine
+        ensures that record timestamps never decrease.
         """
         if self._rate == NORMAL_RATE:  # fast path, because each post reads the clock twice
             now_ns = self.steady_ns() + self._offset_ns

@@ -23,10 +23,10 @@ from engine.service.writing.step_queue import StepSubmission
 from engine.storage.state_machine import StateMachine
 
 PAUSE_S_MAX: Final = 3.0
-"""Duration of the pause before the cutover is presumed to have failed.
+"""Default limit on how long new cross-group transactions are paused for a resharding cutover.
 
-Transactions then resume, except those with the source group, which is queried for the outcome
-(`CrossGroupPause.overdue_attempt`).
+After this time the cutover is presumed to have failed. Transactions then resume, except those with the source group,
+which is queried for the outcome (`CrossGroupPause.overdue_attempt`).
 """
 DRAIN_S_MAX: Final = 0.7
 """Timeout for open transactions to finish before a cutover.
@@ -39,7 +39,7 @@ BASE_CUTOVER_TIMEOUT_S: Final = 2.0
 If the driver uses a longer timeout, `PAUSE_S_MAX` and `DRAIN_S_MAX` grow by the same factor.
 """
 TIMEOUT_MULTIPLIER_MAX: Final = 50.0
-"""Largest factor by which the pause and drain timeouts can grow."""
+"""Largest factor by which a cutover can extend the pause of cross-group transactions and the wait for open ones."""
 DRAIN_POLL_INTERVAL_S: Final = 0.005
 ACCOUNTS_WAIT_S_MAX: Final = 0.5
 """How long a new group's leader holds a request for accounts that it has not finished copying."""
@@ -62,9 +62,11 @@ class CrossGroupPause:
         self._paused_until_s = self._settings_frozen_until_s = self._overdue_at_s = 0.0
         self._timeout_multiplier = 1.0
         self._oldest_open_position: int | None = None
-        """Journal position of the oldest open transaction when draining last timed out."""
+        """Journal position of the oldest open cross-group transaction when the wait for open transactions last timed
+        out.
+        """
         self._paused_for_group: int | None = None
-        """The new group for which the latest pause was started."""
+        """The new group whose cutover caused the latest pause of cross-group transactions."""
         self.cutover_task: asyncio.Task[None] | None = None
         """The task that is logging a cutover, if any."""
         self.cutover_group: int | None = None
@@ -74,7 +76,10 @@ class CrossGroupPause:
         self.log_lock = asyncio.Lock()
         """Serializes the logging of cutover records, because each record depends on the previous one."""
         self._in_flight_counters = [[0]]
-        """Counters of admitted, unanswered submissions that start a transaction. Each pause appends a new counter."""
+        """Counts of the unanswered requests that start a cross-group transaction.
+
+        Each pause appends a new counter, so that it waits only for the requests that were admitted before it.
+        """
         self._resumed, self._accounts_arrived = asyncio.Event(), asyncio.Event()
 
     def update_groups(self, config: ClusterConfig) -> None:
@@ -116,18 +121,18 @@ class CrossGroupPause:
         return self._paused_until_s > 0 or self._machine.book.pending_cutover is not None
 
     def count_in_flight(self, *, begins: bool) -> list[int]:
-        """Count an admitted submission if it starts a transaction, and return the counter.
+        """Count an admitted request as in flight if it starts a cross-group transaction, and return the counter.
 
-        The caller must decrement the counter after the submission is answered.
+        The caller must decrement the counter after the request is answered.
         """
         self._in_flight_counters[-1][0] += begins
         return self._in_flight_counters[-1]
 
     async def wait_until_allowed(self, submission: StepSubmission) -> None:
-        """Wait until a submission may start its transactions.
+        """Wait until no cutover pause keeps a request from starting its cross-group transactions.
 
-        Returns immediately for steps that start nothing or come from a recovery worker. Raises `CallFailed` if the
-        pause outlasts the wait, or if waiting would delay steps that other groups depend on.
+        Returns immediately for two-phase commit steps that start no transaction or come from a recovery worker. Raises
+        `CallFailed` if the pause outlasts the wait, or if waiting would delay steps that other groups depend on.
         """
         if submission.caller.epoch is None or not submission.starts_transaction:
             return
@@ -142,7 +147,11 @@ class CrossGroupPause:
             raise CallFailed(stale_placement(_ABOUT_TO_MOVE_MESSAGE))
 
     def _may_use_old_placement(self, submission: StepSubmission, epoch: int) -> bool:
-        """Return whether a plan may rely on an outdated placement, which the source group would reject permanently."""
+        """Return whether a transaction involves the source group of an announced cutover and may use an outdated
+        account placement.
+
+        The source group would reject such a transaction permanently.
+        """
         book = self._machine.book
         if book.pending_cutover is None or book.settings is None or epoch > book.settings.placement_epoch:
             return False
@@ -175,15 +184,15 @@ class CrossGroupPause:
 
     def mark_overdue(self, new_group: int) -> None:
         """Mark this new group's announced cutover as overdue, because the attempt has probably ended."""
-        awaited = self._machine.book.pending_cutover
-        if awaited is not None and awaited.group == new_group:
+        pending_cutover = self._machine.book.pending_cutover
+        if pending_cutover is not None and pending_cutover.group == new_group:
             self._overdue_at_s = 0.0
 
     def require_current_placement(self, submission: StepSubmission, settings: Settings) -> None:
-        """Raise `CallFailed` for steps whose placement differs from this group's placement.
+        """Raise `CallFailed` if two-phase commit steps assume a different account placement than this group has.
 
-        That is the case if a plan names a new group whose cutover is not logged here yet, or if a step starts a
-        transaction that was planned before a cutover. Such a transaction could never finish here.
+        That is the case if a transaction involves a new group whose cutover is not logged here yet, or if a step starts
+        a transaction that was planned before a cutover. Such a transaction could never finish here.
         """
         if settings is not self._settings:
             self._settings, self._groups_without_slots = (
@@ -196,15 +205,16 @@ class CrossGroupPause:
             raise CallFailed(stale_placement(_MOVED_MESSAGE))
 
     def _uses_old_placement(self, record: StepRecord) -> bool:
-        """Return whether a plan places an account in the group that it has left.
+        """Return whether a cross-group transaction expects an account in a group that the account left during
+        resharding.
 
-        A split account may still have a bucket there, so it does not count.
+        A split account does not count, because it may still have a bucket in that group.
         """
         book = self._machine.book
-        if (relaid := book.reshard_view) is None:
+        if (reshard_view := book.reshard_view) is None:
             return False
-        differ = relaid.remap_unlogged_sides(record.rows, record.sides) != record.sides
-        accounts = record.rows[:, 2:6].reshape(-1, 2)[differ.reshape(-1)]
+        is_remapped = reshard_view.remap_unlogged_sides(record.rows, record.sides) != record.sides
+        accounts = record.rows[:, 2:6].reshape(-1, 2)[is_remapped.reshape(-1)]
         return len(accounts) > 0 and bool((book.locate_accounts(accounts) < -1).any())
 
     async def wait_for_accounts(self, deadline_s: float) -> None:
@@ -237,17 +247,17 @@ class CrossGroupPause:
         """Raise `CallFailed` if a cutover to a different new group is in progress, because two groups added at the same
         time would not learn of each other.
         """
-        awaited, is_paused = (
+        pending_cutover, is_paused = (
             self._machine.book.pending_cutover,
             asyncio.get_running_loop().time() < self._paused_until_s,
         )
-        others = {
+        other_new_groups = {
             self.cutover_group if self.is_logging_cutover else None,
             self._paused_for_group if is_paused else None,
-            awaited and awaited.group,
+            pending_cutover and pending_cutover.group,
         } - {None, group}
-        if others:
-            raise CallFailed(overloaded(f"accounts are moving to group {others.pop()}; retry shortly"))
+        if other_new_groups:
+            raise CallFailed(overloaded(f"accounts are moving to group {other_new_groups.pop()}; retry shortly"))
 
     async def pause_and_drain(self, group: int) -> None:
         """Pause new cross-group transactions for the cutover to `group`, and wait until the open ones have finished.
@@ -271,7 +281,8 @@ class CrossGroupPause:
         self._in_flight_counters = self._in_flight_counters[-1:]
 
     async def _adapt_drain_timeout(self) -> None:
-        """Double the drain timeout if the oldest open transaction has changed since the last failed drain.
+        """Double the time that a cutover waits for open transactions, if the oldest one has changed since the last
+        timeout.
 
         If the same transaction still blocks, a group is unavailable rather than slow, and a longer pause would not
         help.
@@ -293,12 +304,15 @@ class CrossGroupPause:
         self._resumed.clear()
 
     def resume(self) -> None:
-        """End the pause. Transactions with the source group stay blocked while a cutover is announced."""
+        """Resume new cross-group transactions.
+
+        Those with the source group stay blocked while a cutover is announced.
+        """
         self._paused_until_s = 0.0
         self._resumed.set()
 
     def end(self, group: int, *, is_cutover: bool = False) -> None:
-        """End the pause if it was started for the new group `group`.
+        """Resume new cross-group transactions if they were paused for the cutover to `group`.
 
         `is_cutover` means that the accounts have moved.
         """

@@ -1,12 +1,13 @@
-"""Handles in-doubt transfers and steps: those that exceed a limit only because of money that another group may release.
+"""Handles in-doubt transfers: those that exceed a limit only because of money that another group may release.
 
 The result is known after the account's cross-group transactions finish, usually within milliseconds. Until then no
 outcome is recorded and the ids stay unused, so a caller never gets a refusal that could turn out to be false. At the
-deadline, the fault names the group that is being waited for. Later rows of the same call that depend on an in-doubt row
-wait too, and are logged again after it (`engine.core.kernel.in_doubt`).
+deadline, the fault names the group that is being waited for. Later transfers of the same call that depend on an
+in-doubt transfer wait too, and are logged again after it (`engine.core.kernel.in_doubt`).
 
-Steps are retried by their sender, because other groups may be involved. To avoid logging every retry, the leader
-remembers which transactions a step waits for and repeats its response while they are open.
+A two-phase commit step can be in doubt too. Its sender retries it, because other groups may be involved. To avoid
+logging every retry, the leader remembers which transactions a step waits for and repeats its response while they are
+open.
 """
 
 import asyncio
@@ -34,21 +35,29 @@ from engine.storage.state_machine import StateMachine
 PARTIAL_PROGRESS_RETRY_S: Final = 0.01
 """How long to wait for all blocking transactions before retrying because some of them have finished."""
 RETRY_DELAY_S_MIN: Final = 0.5
-"""Minimum wait before in-doubt transfers are retried even though no blocker has finished.
+"""Minimum wait before a transfer that is blocked by undecided transactions is retried even though none of them has
+finished.
 
 The total wait doubles with each retry.
 """
 DUE_SOON_NS: Final = 1_000_000_000
-"""Margin within which a reservation's deadline may have passed by the time of the next record."""
+"""How close a reservation's deadline must be for the leader to assume that it may pass before the next log record is
+applied.
+"""
 CACHED_STEPS_MAX: Final = 1 << 14
-"""Maximum number of cached in-doubt steps. On overflow the cache is cleared."""
+"""Maximum number of cached responses to two-phase commit steps that are blocked by undecided transactions.
+
+On overflow the cache is cleared.
+"""
 CACHE_TTL_S_MIN: Final = 0.05
-"""Minimum time for which an in-doubt response is cached.
+"""Minimum time for which the leader caches its response to a two-phase commit step that undecided transactions block.
 
 The step is then validated again, because money may have arrived from elsewhere. The total wait doubles each time.
 """
 CACHE_TTL_S_MAX: Final = 3.0
-"""Maximum time for which an in-doubt response is cached."""
+"""Maximum time for which the leader caches its response to a two-phase commit step that undecided transactions
+block.
+"""
 _CREDIT_SIDE_OUTCOMES: Final = (
     Outcome.CREDIT_LIMIT_EXCEEDED,
     Outcome.CREDIT_ACCOUNT_OVERFLOW,
@@ -59,7 +68,11 @@ _BALANCE_LIMIT_OUTCOMES: Final = (Outcome.CREDIT_LIMIT_EXCEEDED, Outcome.INSUFFI
 
 
 class InDoubtResolver:
-    """Waits for and resubmits in-doubt transfers on a group's leader. Use it only on the event loop."""
+    """Resubmits transfers whose result depends on undecided cross-group transactions, after waiting for those
+    transactions.
+
+    It runs on a group's leader. Use it only on the event loop.
+    """
 
     def __init__(
         self,
@@ -74,10 +87,11 @@ class InDoubtResolver:
         self._now_ns = now_ns
 
     def needs_ordered_record(self, status: Callable[[], LogStatus], steps_in_flight: bool) -> bool:
-        """Return whether the next record must keep each call's rows in order.
+        """Return whether the next log record must process each call's transfers strictly in order.
 
-        It must if one of its rows could be in doubt and every replica is known to support ordered records.
-        `steps_in_flight` means that some steps are proposed but not yet applied.
+        It must if a transfer could have to wait for an undecided cross-group transaction, and every replica is known to
+        support ordered records. `steps_in_flight` means that some two-phase commit steps are proposed but not yet
+        applied.
         """
         book = self._machine.book
         if book.settings is None or all(slot_range.group == book.group for slot_range in book.settings.slots):
@@ -95,10 +109,11 @@ class InDoubtResolver:
         )
 
     async def resolve(self, submission: Submission, words: Words, deadline_s: float) -> None:
-        """Retry the in-doubt rows of `submission` until each has an outcome, or give them a fault at the deadline.
+        """Retry a call's transfers that are blocked by undecided transactions until each has an outcome, or give them a
+        fault at the deadline.
 
-        `words` holds all of the submission's rows, shape (n, 16). A shared batch gets its faults early so that other
-        callers are not delayed, and the affected callers retry.
+        `words` holds all of the call's transfer rows, shape (n, 16). A batch that several callers share gets its faults
+        early so that the other callers are not delayed, and the affected callers retry.
         """
         rows, since_s = _find_in_doubt_rows(submission), asyncio.get_running_loop().time()
         if submission.caller.is_shared:
@@ -122,9 +137,9 @@ class InDoubtResolver:
     async def _wait_for_change(
         self, accounts: Words, submission: Submission, rows: npt.NDArray[np.int64], since_s: float, deadline_s: float
     ) -> bool:
-        """Wait until a transaction on these accounts finishes or a retry is due.
+        """Wait until a cross-group transaction on these accounts finishes or a retry is due, and return True.
 
-        At the deadline, give the rows a fault and return False.
+        At the deadline, give the blocked transfers a fault and return False.
         """
         blockers = await self._applier.run(lambda: self._find_blockers(accounts))
         still_open, now_s = blockers, asyncio.get_running_loop().time
@@ -153,10 +168,12 @@ def _find_in_doubt_rows(submission: Submission) -> npt.NDArray[np.int64]:
 
 
 def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> Words:
-    """Return the id of the account whose limit is in doubt for each transfer or chain, shape (u, 2).
+    """For each blocked transfer or linked chain, return the id of the account whose limit check depends on an undecided
+    transaction.
 
-    `words` holds complete in-doubt transfers and chains. Their results carry the leg in `position` and the reason in
-    `timestamp`. A result without a reason only waits for an earlier row, and is skipped.
+    The result has shape (blocked, 2). `words` holds the rows of the blocked transfers, with complete chains. Their
+    results carry the index of the blocked leg in `position` and the reason in `timestamp`. A result without a reason
+    only waits for an earlier transfer, and is skipped.
     """
     starts = chain_starts(words)
     starts = starts[results["timestamp"][starts] != 0]
@@ -166,10 +183,16 @@ def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> Words:
 
 
 def _limited_account_per_leg(legs: Words, reasons: npt.NDArray[np.uint64]) -> Words:
-    """Return the id, shape (n, 2), of the account that each leg's refusal reason concerns. `legs` has shape (n, 16)."""
+    """For each transfer, return the id of the account (debit or credit) whose limit it would exceed, given its refusal
+    reason.
+
+    `legs` holds the transfer rows, shape (n, 16). The result has shape (n, 2).
+    """
     is_reversal = extract_kinds(legs[:, 15]) == np.uint64(Kind.REVERSE)
-    credited = np.isin(reasons, _CREDIT_SIDE_OUTCOMES) ^ (is_reversal & np.isin(reasons, _BALANCE_LIMIT_OUTCOMES))
-    account_ids: Words = np.where(credited[:, None], legs[:, 4:6], legs[:, 2:4])
+    concerns_credit_account = np.isin(reasons, _CREDIT_SIDE_OUTCOMES) ^ (
+        is_reversal & np.isin(reasons, _BALANCE_LIMIT_OUTCOMES)
+    )
+    account_ids: Words = np.where(concerns_credit_account[:, None], legs[:, 4:6], legs[:, 2:4])
     return account_ids
 
 
@@ -180,22 +203,28 @@ def _build_undecided_fault(blockers: OpenReferences) -> Fault:
 
 
 class _StepBlockers(NamedTuple):
-    """The open transactions that block some steps of one log record."""
+    """The open cross-group transactions that block some of the two-phase commit steps in one log record."""
 
     opened: OpenReferences
     since_s: float
     until_s: float
-    """The event loop time at which the steps must be validated again."""
+    """The event loop time at which the blocked two-phase commit steps must be validated again."""
 
 
 class InDoubtStepCache:
-    """Caches a leader's responses to in-doubt steps, so that retries are not logged. Use it only on the event loop."""
+    """Caches a leader's responses to two-phase commit steps that undecided transactions block, so that retries are not
+    logged.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, machine: StateMachine, applier: Applier, now_ns: Callable[[], int]) -> None:
         """Start with an empty cache. `now_ns` returns the timestamp that a new record would get."""
         self._machine, self._applier, self._now_ns = machine, applier, now_ns
         self._entries = dict[bytes, tuple[_StepBlockers, np.void]]()
-        """The blockers and the cached response, keyed by transaction digest and step kind."""
+        """The blocking transactions and the cached response for each blocked two-phase commit step, keyed by
+        transaction hash and step kind.
+        """
         self._until_s = 0.0
 
     @property
@@ -204,13 +233,20 @@ class InDoubtStepCache:
         return self._until_s > 0 and asyncio.get_running_loop().time() < self._until_s
 
     async def find_still_in_doubt(self, record: StepRecord) -> tuple[npt.NDArray[np.bool_], StepResponses]:
-        """Return a mask, shape (s,), of the steps that are still in doubt, and the cached responses to those steps."""
+        """Find the two-phase commit steps that the cache shows to be still blocked by undecided transactions.
+
+        Returns a mask with one entry per step of `record`, and the cached responses to the blocked steps.
+        """
         entries, now_s = [self._entries.get(key) for key in _cache_keys(record)], asyncio.get_running_loop().time()
-        doubts = {id(entry[0]): entry[0] for entry in entries if entry is not None}
-        fresh = {key: entry for key, entry in doubts.items() if now_s < entry.until_s}
-        opened = await self._applier.run(lambda: list(map(self._still_open, fresh.values()))) if fresh else []
-        waiting = {key for key, is_open in zip(fresh, opened, strict=True) if is_open}
-        still_in_doubt = [entry is not None and id(entry[0]) in waiting for entry in entries]
+        blockers_by_key = {id(entry[0]): entry[0] for entry in entries if entry is not None}
+        unexpired_blockers = {key: entry for key, entry in blockers_by_key.items() if now_s < entry.until_s}
+        open_flags = (
+            await self._applier.run(lambda: list(map(self._still_open, unexpired_blockers.values())))
+            if unexpired_blockers
+            else []
+        )
+        blocked_keys = {key for key, is_open in zip(unexpired_blockers, open_flags, strict=True) if is_open}
+        still_in_doubt = [entry is not None and id(entry[0]) in blocked_keys for entry in entries]
         responses = blank_step_responses(sum(still_in_doubt))
         responses.entries[:] = [
             entry[1] for entry, is_chosen in zip(entries, still_in_doubt, strict=True) if entry and is_chosen
@@ -221,33 +257,39 @@ class InDoubtStepCache:
         return bool(self._machine.check_still_open(doubt.opened).all())
 
     async def remember(self, record: StepRecord, answers: npt.NDArray[np.void]) -> None:
-        """Cache the responses that are in doubt, together with the transactions that block them."""
-        doubts, now_s = np.flatnonzero(answers["flags"] & IN_DOUBT), asyncio.get_running_loop().time()
-        accounts: Words = np.unique(accounts_in_doubt(record, answers, doubts).reshape(-1, 2), axis=0)
+        """Cache the responses to two-phase commit steps that undecided transactions block, together with those
+        transactions.
+        """
+        in_doubt_indexes, now_s = np.flatnonzero(answers["flags"] & IN_DOUBT), asyncio.get_running_loop().time()
+        accounts: Words = np.unique(accounts_in_doubt(record, answers, in_doubt_indexes).reshape(-1, 2), axis=0)
 
         def under_way() -> OpenReferences:
             rows = self._machine.book.find_accounts(accounts)
             return self._machine.find_unresolved_on(rows[rows >= 0], self._now_ns())
 
-        opened = await self._applier.run(under_way)
-        if len(self._entries) + len(doubts) > CACHED_STEPS_MAX:
+        open_transactions = await self._applier.run(under_way)
+        if len(self._entries) + len(in_doubt_indexes) > CACHED_STEPS_MAX:
             self._entries.clear()
         keys, responses = _cache_keys(record), answers.copy()
-        first_seen = [
-            entry[0].since_s for number in doubts.tolist() if (entry := self._entries.pop(keys[number], None))
+        first_seen_times_s = [
+            entry[0].since_s for number in in_doubt_indexes.tolist() if (entry := self._entries.pop(keys[number], None))
         ]
-        if len(opened):
-            since_s = min(first_seen, default=now_s)
-            doubt = _StepBlockers(opened, since_s, now_s + min(max(CACHE_TTL_S_MIN, now_s - since_s), CACHE_TTL_S_MAX))
-            self._until_s = max(self._until_s, doubt.until_s)
-            self._entries.update({keys[number]: (doubt, responses[number]) for number in doubts.tolist()})
+        if len(open_transactions):
+            since_s = min(first_seen_times_s, default=now_s)
+            blockers = _StepBlockers(
+                open_transactions, since_s, now_s + min(max(CACHE_TTL_S_MIN, now_s - since_s), CACHE_TTL_S_MAX)
+            )
+            self._until_s = max(self._until_s, blockers.until_s)
+            self._entries.update({keys[number]: (blockers, responses[number]) for number in in_doubt_indexes.tolist()})
 
 
 def accounts_in_doubt(record: StepRecord, answers: npt.NDArray[np.void], doubts: npt.NDArray[np.int64]) -> Words:
-    """Return two account ids for each of d in-doubt responses, shape (d, 4).
+    """For each blocked two-phase commit step, return the two account ids on which to look for the blocking
+    transactions.
 
-    They are both accounts of a reservation, or twice the account whose limit is in doubt, because transactions on the
-    leg's other account do not matter.
+    `doubts` holds the indexes of the blocked steps, and the result has shape (len(doubts), 4). The ids are both
+    accounts of a reservation, or twice the account whose limit is in doubt, because transactions on the transfer's
+    other account do not matter.
     """
     legs, reasons = record.rows[record.steps["first_row"][doubts] + answers["leg"][doubts]], answers["reason"][doubts]
     concerns_reservation = reasons == Outcome.AMOUNT_EXCEEDS_RESERVATION

@@ -1,10 +1,11 @@
-"""Queues the cross-group steps of many callers and packs them into STEPS records, ahead of new transfers.
+"""Queues the two-phase commit steps of many callers and packs them into STEPS log records, ahead of new transfers.
 
-Steps release reserved money, so they never wait for new work. The queue is still bounded by bytes and age. A submission
-may be split between any two steps, because each step takes effect independently.
+Steps release reserved money, so they never wait for new work. The queue is still bounded by bytes and age. One call's
+steps may be split between log records at any point, because each step takes effect independently.
 
-Sizes are counted in payload version 1. Batched steps are written in version 2, which is a quarter shorter. Their
-records may be twice as large, because the fixed cost per record is a large part of their total cost.
+Sizes are counted in payload version 1. Batched steps, whose transactions have one transfer each, are written in version
+2, which is a quarter shorter. Their records may be twice as large, because the fixed cost per record is a large part of
+their total cost.
 """
 
 import asyncio
@@ -60,9 +61,15 @@ from engine.storage.journal.step_rows import read_remote_times
 # the same bytes. Any other input falls back to those modules, which also report errors.
 
 _WIRE_LAYOUT: Final = struct.Struct("<HHIII16s16sQIHHHHHBBQHH4x")
-"""Wire layout of a payload with one step and no amounts: header, `STEP`, sides and padding."""
+"""Binary layout of a request payload with a single two-phase commit step and no amounts.
+
+It holds the header, the `STEP` entry, the debit and credit group numbers, and padding.
+"""
 _LOG_LAYOUT: Final = struct.Struct("<HHIIIIBBHHHHHQ16s")
-"""Log layout of a payload with one step: header, a run of one step, and its digest."""
+"""Binary layout in the log of a payload with a single two-phase commit step.
+
+It holds the header, the step as a run-length encoded entry of length one, and the transaction's digest.
+"""
 _HEADER: Final = (STEPS_VERSION, 0, 1, 1, 0)
 _SINGLE_RESERVE, _DECIDE = int(Step.RESERVE), int(Step.DECIDE)
 _ROW_FLAGS_OFFSET: Final = 123
@@ -70,23 +77,28 @@ _PLAN_CACHE_SIZE: Final = 1 << 10
 
 
 class SingleStep(NamedTuple):
-    """A validated RESERVE or DECIDE step for a one-leg transaction, addressed to this group."""
+    """A validated prepare (RESERVE) or decide (DECIDE) step of a cross-group transaction with one transfer, addressed
+    to this group.
+    """
 
     row: bytes
     """The transfer's packed row of 128 bytes."""
     payload: bytes
-    """The step's payload in the log layout."""
+    """The two-phase commit step, encoded as it is written to the log."""
     step: int
     remote_time_ns: int
     """A timestamp from another group that the log record must not precede, or 0 if there is none."""
 
     def record(self) -> StepRecord:
-        """Decode the step into arrays, so that it can share a record with other steps."""
+        """Decode this two-phase commit step into arrays, so that it can share a log record with other steps."""
         return decode_steps(as_words(bytearray(self.row)), self.payload)
 
 
 def parse_single_step(row: bytes, payload: bytes, group: int) -> SingleStep | None:
-    """Parse a request as a single valid step for `group`. Return None if it needs the general path."""
+    """Parse a request as one valid two-phase commit step of a single transfer, addressed to `group`.
+
+    Return None for any other request, which then needs the general decoder.
+    """
     if len(row) != RECORD_BYTES or len(payload) != _WIRE_LAYOUT.size:
         return None
     (
@@ -125,18 +137,24 @@ def _plan(debit: int, credit: int, coordinator: int) -> tuple[npt.NDArray[np.uin
 
 
 STEPS_TARGET_MULTIPLIER: Final = 5
-"""Steps per record as a multiple of the target number of transfers per record.
+"""Target number of two-phase commit steps per log record, as a multiple of the target number of transfers per record.
 
 A STEPS record has twice the fixed cost on each replica, so the steps of one large batch should fit into one record.
 """
 ROW_BYTES: Final = RECORD_BYTES + 4
-"""Size of one row together with the group numbers of its two sides."""
+"""Size in bytes of one transfer row together with the group numbers of its debit and credit accounts."""
 STEP_BYTES: Final = STEP.itemsize + ROW_BYTES
-"""Size of a step with one row, in payload version 1."""
+"""Size in bytes of a two-phase commit step with one transfer, in the uncompressed payload format (version 1)."""
 BATCHED_STEP_BYTES: Final = RECORD_BYTES + 16
-"""Logged size of a batched step, including its digest."""
+"""Size in the log of a single-transfer two-phase commit step in the compact format: the transfer row and a 16-byte
+digest.
+"""
 BATCHED_TARGET_MULTIPLIER: Final = 2
-"""Size of a record of batched steps as a multiple of the normal target. It fits the steps of two large batches."""
+"""Target size of a log record of single-transfer two-phase commit steps, as a multiple of the normal target for step
+records.
+
+It fits the steps of two large batches.
+"""
 BATCHED_BYTES_MAX: Final = (LOG_RECORD_BYTES_MAX - (96 << 10)) // BATCHED_STEP_BYTES * STEP_BYTES
 _DEADLINE_PASSED: Final = "the deadline passed before these steps were logged; send them again"
 
@@ -163,7 +181,7 @@ FAILPOINTS_AFTER_LOGGING: Final = {
 
 
 class StepSubmission:
-    """The steps of one call and their responses.
+    """The two-phase commit steps of one call, and their responses.
 
     `done` resolves after every step has a response, or fails with `CallFailed`.
     """
@@ -189,30 +207,33 @@ class StepSubmission:
     def __init__(
         self, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float, loop: asyncio.AbstractEventLoop
     ) -> None:
-        """Wrap one or more steps. `deadline_s` is in event loop time."""
+        """Wrap the two-phase commit steps of one call for queuing. `deadline_s` is in event loop time."""
         self.caller, self.deadline_s = caller, deadline_s
         self.done: asyncio.Future[StepSubmission] = loop.create_future()
         self.arrived_s = 0.0
         self.first_seen_ns = 0
         self.next_step = 0
         self.records = 0
-        """The number of log records that may contain some of these steps."""
+        """The number of log records that may contain some of this call's two-phase commit steps."""
         self.log_index = 0
-        """The log index at which the last step was applied."""
+        """The log index at which the last of this call's two-phase commit steps was applied."""
         self.answers: dict[int, StepResponses] = {}
-        """The responses received so far, keyed by the index of the first step of each run."""
+        """The responses received so far, one entry per log record, keyed by the index of this call's first step in that
+        record.
+        """
         self.single_step = steps if isinstance(steps, SingleStep) else None
-        """The fast-path step, if the call had just one.
+        """The call's only two-phase commit step if it was parsed without arrays, or else None.
 
-        Arrays are built only if it shares a record with other steps.
+        Arrays are built only if it shares a log record with other steps.
         """
         self._record: StepRecord | None = None
         self._all_ends: npt.NDArray[np.int64] | None = None
         self.count, self.queued_bytes, self.is_batched = 1, STEP_BYTES, True
-        """The number of steps, the queue size of those not yet in a record, and whether each takes only
-        `BATCHED_STEP_BYTES`.
+        """The call's number of two-phase commit steps, the size of those still queued, and whether they fit the compact
+        log format.
 
-        The compact size applies if all steps are batched, move their requested amounts and form few runs.
+        In that format each step takes only `BATCHED_STEP_BYTES`. It applies if every step has one transfer and moves
+        its requested amount, and the steps compress well by run-length encoding.
         """
         if not isinstance(steps, SingleStep):
             self._record, self.count = steps, len(steps.steps)
@@ -221,21 +242,25 @@ class StepSubmission:
 
     @property
     def record(self) -> StepRecord:
-        """All steps of the submission, as arrays."""
+        """All two-phase commit steps of this call, as arrays."""
         if self._record is None and self.single_step is not None:
             self._record = self.single_step.record()
         return cast(StepRecord, self._record)
 
     @property
     def starts_transaction(self) -> bool:
-        """Whether any step reserves money, and so starts a transaction in this group."""
+        """Whether any of this call's two-phase commit steps reserves money, and so starts a transaction in this
+        group.
+        """
         if self.single_step is not None:
             return self.single_step.step == _RESERVE
         return has_reserve_step(self.record)
 
     @property
     def only_starts_transfers(self) -> bool:
-        """Whether every step prepares a single cross-group transfer, so that delaying them delays nothing else."""
+        """Whether every two-phase commit step of this call prepares a single transfer, so that delaying the call delays
+        nothing else.
+        """
         if self.single_step is not None:
             return self.starts_transaction
         return self.is_batched and bool((self.record.steps["step"] == _RESERVE).all())
@@ -248,42 +273,50 @@ class StepSubmission:
 
     @property
     def has_queued_steps(self) -> bool:
-        """Whether steps are left to be logged."""
+        """Whether some of this call's two-phase commit steps have not been put into a log record yet."""
         return self.next_step < self.count
 
     @property
     def next_bytes(self) -> int:
-        """The size in bytes of the next queued step."""
+        """The size in bytes of this call's next queued two-phase commit step."""
         return int(self._ends[self.next_step]) - self._bytes_before(self.next_step)
 
     def take(self, bytes_max: int) -> tuple[int, int]:
-        """Take the next steps that fit in `bytes_max`, but at least one. Return their half-open index range."""
+        """Dequeue this call's next two-phase commit steps that fit in `bytes_max`, but at least one.
+
+        Return their half-open index range.
+        """
         first = self.next_step
         self.records += 1
         if not first and self.queued_bytes <= bytes_max:
             self.next_step, self.queued_bytes = self.count, 0
             return 0, self.count
-        fit = int(np.searchsorted(self._ends, self._bytes_before(first) + bytes_max, "right"))
-        self.next_step = min(max(fit, first + 1), self.count)
+        fitting_count = int(np.searchsorted(self._ends, self._bytes_before(first) + bytes_max, "right"))
+        self.next_step = min(max(fitting_count, first + 1), self.count)
         self.queued_bytes -= self._bytes_before(self.next_step) - self._bytes_before(first)
         return first, self.next_step
 
     def joined_responses(self) -> StepResponses:
-        """Return the answers in the order of the steps."""
+        """Return the responses to all of this call's two-phase commit steps, in request order."""
         if len(self.answers) == 1:
             return next(iter(self.answers.values()))
         return join_step_responses([self.answers[first] for first in sorted(self.answers)])
 
     def store_responses(self, first: int, answers: StepResponses, log_index: int) -> None:
-        """Store the responses to the steps starting at index `first`, and resolve `done` after the last response."""
+        """Store the responses to this call's two-phase commit steps from index `first` on, and resolve `done` after the
+        last response.
+        """
         self.answers[first] = answers
         self.log_index = max(self.log_index, log_index)
-        answered = sum(len(part.entries) for part in self.answers.values())
-        if answered == self.count and not self.done.done():
+        response_count = sum(len(responses.entries) for responses in self.answers.values())
+        if response_count == self.count and not self.done.done():
             self.done.set_result(self)
 
     def fail(self, fault: Fault) -> None:
-        """Fail the submission and log no more of it. On a retry, steps that were logged return their stored state."""
+        """Fail this call, and log no more of its two-phase commit steps.
+
+        On a retry, steps that were already logged return their stored state.
+        """
         if self.records and fault.logged is Logged.NO:
             fault = outcome_unknown(OUTCOME_UNKNOWN_MESSAGE)
         self.next_step = self.count
@@ -299,21 +332,21 @@ class StepSubmission:
 
 
 class _StepRun(NamedTuple):
-    """A run of a submission's steps within one log record."""
+    """The consecutive two-phase commit steps that one call contributes to one log record."""
 
     submission: StepSubmission
     first: int
     last: int
-    """The index after the last step of the run."""
+    """The index, within the call, just after the last two-phase commit step in this range."""
 
     @property
     def record(self) -> StepRecord:
-        """The steps of this run, as arrays."""
+        """The two-phase commit steps in this range, as arrays."""
         return slice_steps(self.submission.record, self.first, self.last)
 
 
 class StepQueue:
-    """Queues step submissions and fills log records from them. Use it only on the event loop."""
+    """Queues callers' two-phase commit steps and fills log records from them. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -335,26 +368,29 @@ class StepQueue:
 
     @property
     def are_in_flight(self) -> bool:
-        """Whether steps are in a record that has no answer yet."""
+        """Whether a log record of two-phase commit steps is proposed and has no result yet."""
         return self._in_flight > 0
 
     @property
     def has_pending(self) -> bool:
-        """Whether any submission is waiting to be logged."""
+        """Whether any two-phase commit steps are waiting to be logged."""
         return bool(self._queue)
 
     @property
     def age_s(self) -> float:
-        """How long the oldest waiting submission has waited, seconds."""
+        """How long, in seconds, the oldest queued call has waited for its two-phase commit steps to be logged."""
         return self._loop.time() - self._queue[0].arrived_s if self._queue else 0.0
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes of steps that wait to be logged."""
+        """Total size in bytes of the two-phase commit steps that wait to be logged."""
         return self._waiting_bytes
 
     def admit(self, submission: StepSubmission) -> None:
-        """Queue a submission. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is too large or too old."""
+        """Queue a call's two-phase commit steps.
+
+        Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full or its oldest call has waited too long.
+        """
         now_s = self._loop.time()
         if self._waiting_bytes + submission.queued_bytes > self._bytes_max:
             raise CallFailed(overloaded(f"{self._waiting_bytes} bytes of steps wait to be logged, the most allowed"))
@@ -366,25 +402,25 @@ class StepQueue:
         self._waiting_bytes += submission.queued_bytes
 
     def next_record(self) -> Proposal | None:
-        """Build the next record, or return None if no record is due."""
+        """Build the next log record from the queued two-phase commit steps, or return None if no record is due."""
         while self._queue and self._is_ready():
-            parts = self._fill()
-            if parts:  # empty if every queued submission had expired
+            step_runs = self._fill()
+            if step_runs:  # empty if every queued submission had expired
                 self._in_flight += 1
-                _trigger_failpoints(FAILPOINTS_BEFORE_LOGGING, parts)
-                single_step = parts[0].submission.single_step if len(parts) == 1 else None
+                _trigger_failpoints(FAILPOINTS_BEFORE_LOGGING, step_runs)
+                single_step = step_runs[0].submission.single_step if len(step_runs) == 1 else None
                 record = (
-                    self._encode(parts)
+                    self._encode(step_runs)
                     if single_step is None
-                    else self._encode_single(single_step, parts[0].submission)
+                    else self._encode_single(single_step, step_runs[0].submission)
                 )
-                return Proposal(record, partial(self._on_applied, parts), partial(self._on_lost, parts))
+                return Proposal(record, partial(self._on_applied, step_runs), partial(self._on_lost, step_runs))
         return None
 
     def fail_queued(self, fault: Fault) -> None:
         """Fail every queued submission with `fault`."""
-        waiting, self._queue, self._waiting_bytes = self._queue, deque(), 0
-        for submission in waiting:
+        queued_submissions, self._queue, self._waiting_bytes = self._queue, deque(), 0
+        for submission in queued_submissions:
             submission.fail(fault)
 
     def _is_ready(self) -> bool:
@@ -392,28 +428,28 @@ class StepQueue:
         return should_propose_now(self._in_flight, self._waiting_bytes, target)
 
     def _fill(self) -> list[_StepRun]:
-        parts: list[_StepRun] = []
-        batched, room, now_s = True, self._batched_target, self._loop.time()
-        while self._queue and room > 0 and len(parts) < LOG_RECORD_CALLERS_MAX:
+        step_runs: list[_StepRun] = []
+        is_batched, room_bytes, now_s = True, self._batched_target, self._loop.time()
+        while self._queue and room_bytes > 0 and len(step_runs) < LOG_RECORD_CALLERS_MAX:
             submission = self._queue[0]
-            if batched and not submission.is_batched:
-                batched, room = False, room - self._batched_target + self._bytes_target
+            if is_batched and not submission.is_batched:
+                is_batched, room_bytes = False, room_bytes - self._batched_target + self._bytes_target
             if submission.done.done() or now_s >= submission.deadline_s:
                 submission.fail(deadline_passed(_DEADLINE_PASSED))
-            elif parts and submission.next_bytes > room:
+            elif step_runs and submission.next_bytes > room_bytes:
                 break
             else:
-                before = submission.queued_bytes
-                parts.append(_StepRun(submission, *submission.take(room)))
-                self._waiting_bytes -= before - submission.queued_bytes
-                room -= before - submission.queued_bytes + _caller_bytes(submission)
+                queued_bytes_before = submission.queued_bytes
+                step_runs.append(_StepRun(submission, *submission.take(room_bytes)))
+                self._waiting_bytes -= queued_bytes_before - submission.queued_bytes
+                room_bytes -= queued_bytes_before - submission.queued_bytes + _caller_bytes(submission)
             if not submission.has_queued_steps:
                 self._waiting_bytes -= submission.queued_bytes  # not zero, if it failed half-way
                 self._queue.popleft()
-        return parts
+        return step_runs
 
     def _encode_single(self, single_step: SingleStep, submission: StepSubmission) -> bytes:
-        """Encode a STEPS record for a single fast-path step."""
+        """Encode a STEPS log record that holds just one two-phase commit step, without building arrays."""
         timestamp_ns, caller = self._clock_ns(single_step.remote_time_ns), submission.caller
         callers = [RecordCaller(0, 1, caller.identity, submission.first_seen_ns, caller.attempt)]
         duplicate_summary = self._duplicates.take()
@@ -428,8 +464,8 @@ class StepQueue:
         )
 
     def _encode(self, parts: list[_StepRun]) -> bytes:
-        records = [part.record for part in parts]
-        joined = records[0] if len(parts) == 1 else join_steps(records)
+        records = [step_run.record for step_run in parts]
+        joined_record = records[0] if len(parts) == 1 else join_steps(records)
         callers, row = [], 0
         for (submission, *_), record in zip(parts, records, strict=True):
             caller = submission.caller
@@ -437,12 +473,14 @@ class StepQueue:
                 RecordCaller(row, len(record.rows), caller.identity, submission.first_seen_ns, caller.attempt)
             )
             row += len(record.rows)
-        rows = np.ascontiguousarray(joined.rows).data.cast("B")
-        extra = encode_steps(joined._replace(compact=True))
-        timestamp_ns = self._stamp(read_remote_times(joined))
+        rows = np.ascontiguousarray(joined_record.rows).data.cast("B")
+        extra = encode_steps(joined_record._replace(compact=True))
+        timestamp_ns = self._stamp(read_remote_times(joined_record))
         duplicate_summary = self._duplicates.take()
-        version = RULES_5 if len(joined.amounts) and measured_step_mask(joined.steps).any() else FORMAT_VERSION
-        if validates_exempt_transfer(joined):
+        version = (
+            RULES_5 if len(joined_record.amounts) and measured_step_mask(joined_record.steps).any() else FORMAT_VERSION
+        )
+        if validates_exempt_transfer(joined_record):
             version = RULES_7
         return encode_log_record(
             RecordKind.STEPS,
@@ -455,14 +493,16 @@ class StepQueue:
         )
 
     def _stamp(self, times: npt.NDArray[np.uint64]) -> int:
-        """Return a record timestamp no earlier than the steps' remote timestamps, ignoring any that are too far
-        ahead.
+        """Return a log record timestamp that is no earlier than the timestamps that its two-phase commit steps carry
+        from other groups.
+
+        Timestamps that are too far ahead are ignored.
         """
         remote_ns = int(times.max(initial=0))
         stamp_ns = self._clock_ns(remote_ns)
         if stamp_ns < remote_ns:
-            near = times[times <= np.uint64(stamp_ns + REMOTE_TIME_AHEAD_NS_MAX)]
-            stamp_ns = max(stamp_ns, self._clock_ns(int(near.max(initial=0))))
+            plausible_times = times[times <= np.uint64(stamp_ns + REMOTE_TIME_AHEAD_NS_MAX)]
+            stamp_ns = max(stamp_ns, self._clock_ns(int(plausible_times.max(initial=0))))
         return stamp_ns
 
     # Callbacks for applied and lost records.
@@ -471,22 +511,22 @@ class StepQueue:
         self._in_flight -= 1
         if isinstance(results, StepResponses):
             _trigger_failpoints(FAILPOINTS_AFTER_LOGGING, parts)
-            runs = [results]
+            responses_by_run = [results]
             if len(parts) > 1:
-                runs = split_step_responses(results, [part.last - part.first for part in parts])
-            for part, answers in zip(parts, runs, strict=True):
-                part.submission.store_responses(part.first, answers, log_index)
+                responses_by_run = split_step_responses(results, [step_run.last - step_run.first for step_run in parts])
+            for step_run, answers in zip(parts, responses_by_run, strict=True):
+                step_run.submission.store_responses(step_run.first, answers, log_index)
 
     def _on_lost(self, parts: list[_StepRun], fault: Fault) -> None:
         self._in_flight -= 1
-        for part in parts:
-            part.submission.records -= fault.logged is Logged.NO
-            part.submission.fail(fault)
+        for step_run in parts:
+            step_run.submission.records -= fault.logged is Logged.NO
+            step_run.submission.fail(fault)
 
 
 def validates_exempt_transfer(steps: StepRecord | SingleStep) -> bool:
-    """Return whether any step validates a LIMIT_EXEMPT transfer, which older engine versions would validate
-    differently.
+    """Return whether any two-phase commit step validates a LIMIT_EXEMPT transfer, which older engine versions would
+    validate differently.
 
     Later steps do not count, because they change velocity limits only after a RESERVE in the same log.
     """
@@ -494,17 +534,18 @@ def validates_exempt_transfer(steps: StepRecord | SingleStep) -> bool:
         return bool(steps.row[_FLAGS_BYTE] & _LIMIT_EXEMPT)
     if not has_exempt_row(steps.rows):
         return False
-    judges = np.isin(steps.steps["step"], (Step.RESERVE, Step.DECIDE, Step.ABORT))
-    return bool((np.repeat(judges, steps.steps["rows"]) & find_exempt_rows(steps.rows)).any())
+    is_validating_step = np.isin(steps.steps["step"], (Step.RESERVE, Step.DECIDE, Step.ABORT))
+    return bool((np.repeat(is_validating_step, steps.steps["rows"]) & find_exempt_rows(steps.rows)).any())
 
 
 _FLAGS_BYTE: Final = 123
-"""The offset of the flags in a packed row."""
+"""The byte offset of the flags in a 128-byte transfer row."""
 _LIMIT_EXEMPT: Final = int(Flag.LIMIT_EXEMPT)
 
 
 def _makes_few_runs(record: StepRecord) -> bool:
-    """Return whether batched steps compress into so few runs that the runs' size is negligible.
+    """Return whether single-transfer two-phase commit steps are so alike that run-length encoding makes their metadata
+    negligible in size.
 
     Timestamps may increment within a run.
     """
@@ -512,8 +553,8 @@ def _makes_few_runs(record: StepRecord) -> bool:
         return True
     words = step_words(record.steps)
     # Column by column: NumPy takes far longer over rows of two.
-    shared = words[:, _ROWS_WORD] >> np.uint64(32), words[:, _META_WORD], *record.sides.T
-    if any((column != column[0]).any() for column in shared):
+    shared_columns = words[:, _ROWS_WORD] >> np.uint64(32), words[:, _META_WORD], *record.sides.T
+    if any((column != column[0]).any() for column in shared_columns):
         return False
     time_deltas = np.diff(words[:, _TIME_WORD])
     breaks = np.count_nonzero(time_deltas > np.uint64(1)) + np.count_nonzero(time_deltas[1:] != time_deltas[:-1])
@@ -523,22 +564,27 @@ def _makes_few_runs(record: StepRecord) -> bool:
 STEPS_PER_BREAK_MIN: Final = 128
 _TIME_WORD: Final = 4
 _ROWS_WORD, _META_WORD = 5, 6
-"""Indexes of two words in a `STEP`.
+"""Indexes of two 64-bit words in the `STEP` entry that describes a two-phase commit step.
 
-The first holds the first row, row count and coordinator; the second holds the reason, legs and step kind.
+The first holds the index of the step's first transfer row, its row count and the coordinator. The second holds the
+abort reason, the leg numbers and the step kind.
 """
 
 
 def _caller_bytes(submission: StepSubmission) -> int:
-    """Return the record space that a caller's entry and run take, scaled so that a batched step counts as
-    `STEP_BYTES`.
+    """Return the log record space that a call needs in addition to its two-phase commit steps: its caller entry and one
+    run-length header.
+
+    The size is scaled to the queue's units, in which a compact step counts as `STEP_BYTES`.
     """
-    taken = CALLER.size + len(submission.caller.identity.encode()) + 8 * RUN_WORDS
-    return taken * STEP_BYTES // BATCHED_STEP_BYTES + 1
+    size_bytes = CALLER.size + len(submission.caller.identity.encode()) + 8 * RUN_WORDS
+    return size_bytes * STEP_BYTES // BATCHED_STEP_BYTES + 1
 
 
 def slice_steps(record: StepRecord, first: int, last: int) -> StepRecord:
-    """Return steps first..last-1 with their rows, as a payload of its own."""
+    """Return the two-phase commit steps from index `first` up to but excluding `last`, with their transfers, as a
+    separate `StepRecord`.
+    """
     if not first and last == len(record.steps):
         return record
     first_row = int(record.steps["first_row"][first])
@@ -552,7 +598,7 @@ def slice_steps(record: StepRecord, first: int, last: int) -> StepRecord:
 
 
 def _step_end_offsets(record: StepRecord) -> npt.NDArray[np.int64]:
-    """Return the cumulative queue size in bytes at the end of each step, shape (s,)."""
+    """For each two-phase commit step, return the total size in bytes of the steps up to and including it."""
     if len(record.steps) == 1:
         return np.array((STEP.itemsize + ROW_BYTES * len(record.rows) + STEP_AMOUNT.itemsize * len(record.amounts),))
     sizes = STEP.itemsize + ROW_BYTES * record.steps["rows"].astype(np.int64)
@@ -560,12 +606,12 @@ def _step_end_offsets(record: StepRecord) -> npt.NDArray[np.int64]:
 
 
 def _amounts_by_step(record: StepRecord) -> npt.NDArray[np.int64]:
-    """Return the number of entries in `record.amounts` that belong to each step, shape (s,)."""
-    of_step = np.searchsorted(record.steps["first_row"], record.amounts["row"], "right") - 1
-    return np.bincount(of_step, minlength=len(record.steps))
+    """For each two-phase commit step, return the number of entries in `record.amounts` that belong to it."""
+    step_indexes = np.searchsorted(record.steps["first_row"], record.amounts["row"], "right") - 1
+    return np.bincount(step_indexes, minlength=len(record.steps))
 
 
 def _trigger_failpoints(points: dict[Step, Failpoint], parts: list[_StepRun]) -> None:
     if failpoints.is_armed():
-        for step in np.unique(np.concatenate([part.record.steps["step"] for part in parts])).tolist():
+        for step in np.unique(np.concatenate([step_run.record.steps["step"] for step_run in parts])).tolist():
             failpoints.reach(points.get(step))

@@ -1,4 +1,6 @@
-"""Tracks one call's rows through the log, the records in flight, and the count of duplicate transfers."""
+"""Tracks one call's transfers on their way through the log, the log records in flight, and the count of duplicate
+transfers.
+"""
 
 import asyncio
 from collections import deque
@@ -38,22 +40,32 @@ class Priority(Enum):
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """The identity and options of the caller that submitted some rows."""
+    """The identity and options of the caller that submitted a batch of transfers, account commands or two-phase commit
+    steps.
+    """
 
     identity: str
     attempt: int
     priority: Priority | None = None
     """The priority of the caller's batches. If None, the batch size decides."""
     is_shared: bool = False
-    """Whether the batch combines rows of independent callers, so that one blocked row must not delay the others."""
+    """Whether the batch combines transfers of independent callers, so that one blocked transfer must not delay the
+    others.
+    """
     epoch: int | None = None
-    """The placement epoch by which the request was routed, or None if it is valid under any placement."""
+    """The version of the account-to-group placement by which the request was routed, or None if it is valid under any
+    placement.
+    """
     names_limits: bool = False
-    """Whether any row sets velocity limits, in which case older engine versions must stop at the record."""
+    """Whether any account command in the batch sets velocity limits, in which case older engine versions must stop at
+    its log record.
+    """
 
 
 class MissingRows(NamedTuple):
-    """A range of `rows` consecutive rows, starting at index `first`, that got a fault instead of an outcome."""
+    """A range of consecutive items in a batch that got a fault instead of an outcome: `rows` items from index
+    `first`.
+    """
 
     first: int
     rows: int
@@ -61,9 +73,10 @@ class MissingRows(NamedTuple):
 
 
 class Submission:
-    """The valid rows of one call, shape (n, 16), C-contiguous, n > 0, and their results. Use it only on the event loop.
+    """One call's validated transfers or account commands on their way through the log, and their results.
 
-    `done` resolves after each row has an outcome in `packed_results` or is covered by `missing`.
+    The rows have shape (n, 16) with n > 0, and are C-contiguous. `done` resolves after each row has an outcome in
+    `packed_results` or is covered by `missing`. Use it only on the event loop.
     """
 
     __slots__ = (
@@ -109,12 +122,15 @@ class Submission:
 
     @property
     def waiting_rows(self) -> int:
-        """Rows not yet put into a log record."""
+        """The number of this call's transfers or account commands that are not in a log record yet."""
         return self.count - self.next_row
 
     @property
     def results(self) -> npt.NDArray[np.void]:
-        """One `RESULT_DTYPE` per row, shape (n,). Rows without a result are all zeros."""
+        """The result of each of this call's transfers or account commands, as `RESULT_DTYPE`.
+
+        An item without a result is all zeros.
+        """
         return np.frombuffer(self.packed_results, RESULT_DTYPE)
 
     @property
@@ -128,22 +144,28 @@ class Submission:
 
     @property
     def needs_ordering(self) -> bool:
-        """Whether a row may have to wait for an earlier in-doubt row. Account creation and shared batches never do."""
+        """Whether a transfer of this call may have to wait behind an earlier one that an undecided transaction blocks.
+
+        Account creation and batches that several callers share never wait.
+        """
         if self.count == 1 or self.caller.is_shared:
             return False
         return int(self._rows[0, 15] & _KIND_MASK) >> 16 not in (Kind.CREATE_ACCOUNT, Kind.BUCKET)
 
     def take(self, rows_max: int) -> tuple[int, int]:
-        """Take up to `rows_max` rows for a log record without splitting a chain, and return (first, count).
+        """Dequeue up to `rows_max` of this call's transfers for a log record, without splitting a chain of linked
+        transfers.
 
-        The count is 0 if the next chain does not fit.
+        Returns (first index, count). The count is 0 if the next chain does not fit.
         """
         first, last = self.next_row, self.next_row + rows_max
         self.next_row = self.count if last >= self.count else self._last_split_point(last)
         return first, self.next_row - first
 
     def first_chain_rows(self) -> int:
-        """Return how many rows the next chain (or single transfer) has."""
+        """Return the number of transfers in this call's next unlogged chain of linked transfers, or 1 for a single
+        transfer.
+        """
         split_points = self._get_split_points()
         return int(split_points[np.searchsorted(split_points, self.next_row, "right")]) - self.next_row
 
@@ -152,7 +174,7 @@ class Submission:
         return self._rows[first : first + count].data.cast("B")
 
     def fail_unlogged_rows(self, fault: Fault) -> int:
-        """Give the rows that are not yet logged a fault, and return their number."""
+        """Give a fault to this call's transfers that are not in a log record yet, and return their number."""
         rows = self.waiting_rows
         if rows:
             self.missing.append(MissingRows(self.next_row, rows, fault))
@@ -161,7 +183,7 @@ class Submission:
         return rows
 
     def complete_if_done(self) -> None:
-        """Resolve `done` if no row is queued or in flight."""
+        """Resolve the `done` future if none of this call's transfers is queued or in flight."""
         if not self.in_flight and self.next_row == self.count and not self.done.done():
             self.done.set_result(self)
 
@@ -174,17 +196,17 @@ class Submission:
         self.complete_if_done()
 
     def merge_retry(self, rows: npt.NDArray[np.int64], retry: "Submission") -> None:
-        """Copy in the results of `retry`, which resubmitted the rows with these ascending indexes."""
+        """Copy in the results of `retry`, which resubmitted this call's transfers at the ascending indexes `rows`."""
         self.results[rows] = retry.results
         self.missing += [
-            MissingRows(int(row), 1, part.fault)
-            for part in retry.missing
-            for row in rows[part.first : part.first + part.rows]
+            MissingRows(int(row), 1, missing_range.fault)
+            for missing_range in retry.missing
+            for row in rows[missing_range.first : missing_range.first + missing_range.rows]
         ]
         self.log_index = max(self.log_index, retry.log_index)
 
     def fail_rows(self, rows: npt.NDArray[np.int64], fault: Fault) -> None:
-        """Replace the results of the rows with these indexes by a fault."""
+        """Replace the results of this call's transfers at the indexes `rows` with a fault."""
         self.results[rows] = np.zeros(1, RESULT_DTYPE)
         self.missing += [MissingRows(int(row), 1, fault) for row in rows]
 
@@ -194,9 +216,10 @@ class Submission:
         return max(self.next_row, int(split_points[offset])) if offset >= 0 else self.next_row
 
     def _get_split_points(self) -> npt.NDArray[np.int64]:
-        """Return the ascending row counts at which a record may end without splitting a chain.
+        """Return the ascending indexes at which this call can be split between log records without splitting a chain of
+        linked transfers.
 
-        Computed lazily, because most submissions fit in one record.
+        Computed lazily, because most calls fit in one record.
         """
         if self._split_points is None:
             meta, self._split_points = self._rows[:, 15], np.arange(1, self.count + 1)
@@ -218,7 +241,7 @@ if RESULT_DTYPE.fields is None or RESULT_DTYPE.fields["flags"][1] != _RESULT_FLA
 
 
 def words_of_results(results: npt.NDArray[np.void]) -> Words:
-    """View results, dtype `RESULT_DTYPE`, shape (n,), as words of shape (n, 3)."""
+    """View n transfer results of dtype `RESULT_DTYPE` as 64-bit integers of shape (n, 3), without copying."""
     return results.view(np.uint64).reshape(-1, RESULT_DTYPE.itemsize // 8)
 
 
@@ -231,7 +254,9 @@ SMALL_RECORDS_IN_FLIGHT_MAX: Final = 1
 OUTCOME_UNKNOWN_MESSAGE: Final = "the outcome is unknown because the log did not confirm the record; retry the same ids"
 
 Results: TypeAlias = "npt.NDArray[np.void] | StepResponses"
-"""The results of applying a record: one `RESULT_DTYPE` per row for EVENTS, or one response per step for STEPS."""
+"""The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, or one response per
+two-phase commit step.
+"""
 
 
 def should_propose_now(in_flight: int, waiting: int, target: int) -> bool:
@@ -268,7 +293,7 @@ class Proposal:
         self.record = record
         """The encoded record. It is cleared after the log has accepted it."""
         self.entry = NOT_LOGGED
-        """Log index and term, once the log has taken it."""
+        """The record's log index and term after the log has accepted it, and `NOT_LOGGED` before."""
         self.on_applied = answered
         self.on_failure = failed
         self.proposed_s = 0.0
@@ -288,7 +313,10 @@ class ProposalTracker:
         self.records = 0
         """The number of records that are proposed but not yet applied."""
         self.preload: Callable[[bytes], None] = _skip_preload
-        """Callback that receives a record that is the only one in flight, after the log has sent and written it."""
+        """Callback that preloads the stored data that a proposed log record needs while it replicates.
+
+        It is called only if no other record is in flight, after the log has sent and written the record.
+        """
 
     def propose(self, proposal: Proposal) -> None:
         """Hand a record to the log; raises `NotProposed`."""
@@ -359,7 +387,9 @@ class DuplicateTally:
         self._count += count
 
     def take(self) -> bytes:
-        """Return the packed count for the next record (`engine.core.log_record.DUPLICATES`), and reset it."""
+        """Return the encoded count of duplicate transfers for the next log record
+        (`engine.core.log_record.DUPLICATES`), and reset the count.
+        """
         if not self._count:  # the common case
             return NO_DUPLICATES
         summary, self._count = DUPLICATES.pack(self._since_ns, self._count, 1), 0
@@ -373,16 +403,17 @@ def count_duplicate_transfers(rows: Words, results: npt.NDArray[np.void]) -> int
 
 
 def count_duplicate_prepares(record: StepRecord, answers: npt.NDArray[np.void], group: int) -> int:
-    """Count the duplicate cross-group transfers among a record's steps, given their responses.
+    """Count the cross-group transfers in a record of two-phase commit steps whose responses show that they were already
+    on record.
 
     Every participant except the coordinator receives a RESERVE step, and the lowest-numbered one counts the transfer. A
-    retried dependent transfer may have a different plan, and is then not counted.
+    retried dependent transfer may be routed to different groups, and is then not counted.
     """
-    steps, same = record.steps, answers["flags"] & (ON_RECORD | OTHER_TRANSACTION) == ON_RECORD
-    repeated = steps[same & (steps["step"] == Step.RESERVE) & (answers["state"] != State.NONE)]
+    steps, is_on_record = record.steps, answers["flags"] & (ON_RECORD | OTHER_TRANSACTION) == ON_RECORD
+    repeated_steps = steps[is_on_record & (steps["step"] == Step.RESERVE) & (answers["state"] != State.NONE)]
     return sum(
         int(step_entry["legs"])
-        for step_entry in repeated
+        for step_entry in repeated_steps
         if step_entry["legs"] == 1 or _first_participant(record, step_entry) == group
     )
 

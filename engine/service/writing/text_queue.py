@@ -1,7 +1,7 @@
-"""Queues the texts that rows refer to, and logs them in shared records before those rows.
+"""Queues the descriptions and text references of transfers, and logs them in shared records before those transfers.
 
-A log that loses a record also loses all later records, so no row is ever committed without its texts. Recently logged
-texts are skipped. An older text may be logged again, which is harmless. Use this module only on the event loop.
+A log that loses a record also loses all later records, so no transfer is ever committed without its texts. Recently
+logged texts are skipped. An older text may be logged again, which is harmless. Use this module only on the event loop.
 """
 
 import asyncio
@@ -25,7 +25,9 @@ TextWaiters = list["asyncio.Future[None]"]
 
 
 class TextQueue:
-    """The texts that are waiting to be logged, and the callers that are waiting for them."""
+    """The transfer descriptions and text references that wait to be logged, and the callers that are waiting
+    for them.
+    """
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         """Start with an empty queue. `clock_ns` timestamps the records."""
@@ -33,50 +35,54 @@ class TextQueue:
         self._waiting = Texts()
         self._waiting_bytes = 0
         self._recently_logged = OrderedDict[bytes, None]()
-        """References of the texts that this leader has logged recently, oldest first."""
+        """The keys of the descriptions and text references that this leader has logged recently, oldest first."""
         self._in_flight = set[bytes]()
-        """References of the texts that are proposed but not yet applied."""
+        """The keys of the descriptions and text references that are proposed to the log but not yet applied."""
         self._waiters: TextWaiters = []
-        """Futures that resolve after all queued and in-flight texts are applied."""
+        """Futures that resolve after all pending descriptions and text references are applied."""
 
     @property
     def has_pending(self) -> bool:
-        """Whether any text is queued or any caller is waiting for texts."""
+        """Whether any description or text reference is queued, or any caller is waiting for one to be applied."""
         return bool(self._waiting or self._waiters)
 
     @property
     def needs_flush(self) -> bool:
-        """Whether to log texts without waiting for rows, because a caller is waiting or the queue is half full."""
+        """Whether to log the queued descriptions and text references without waiting for a transfer, because a caller
+        is waiting or the queue is half full.
+        """
         return bool(self._waiters) or self._waiting_bytes > WAITING_BYTES_MAX // 2
 
     def put(self, texts: Texts) -> None:
-        """Queue texts ahead of all rows admitted later.
+        """Queue descriptions and text references, so that they are logged before all transfers that are admitted later.
 
         Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full.
         """
-        new = {
+        new_texts = {
             reference: value
             for reference, value in texts.items()
             if reference not in self._recently_logged and reference not in self._waiting
         }
-        size = sum(map(len, new.values())) + _TEXT_HEADER_BYTES * len(new)
+        size = sum(map(len, new_texts.values())) + _TEXT_HEADER_BYTES * len(new_texts)
         if self._waiting_bytes + size > WAITING_BYTES_MAX:
             raise CallFailed(overloaded(f"{self._waiting_bytes} bytes of texts wait to be logged, the most allowed"))
-        self._waiting |= new
+        self._waiting |= new_texts
         self._waiting_bytes += size
 
     def any_pending(self, texts: Iterable[bytes]) -> bool:
-        """Return whether any of these text references is still queued or in flight."""
+        """Return whether the description or text reference under any of these keys is still queued or in flight."""
         return any(reference in self._waiting or reference in self._in_flight for reference in texts)
 
     def add_waiter(self) -> "asyncio.Future[None]":
-        """Return a future that resolves after all queued texts are applied, or fails with `CallFailed`."""
+        """Return a future that resolves after all queued descriptions and text references are applied, or fails with
+        `CallFailed`.
+        """
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.append(waiter)
         return waiter
 
     def take_records(self) -> Iterator[Proposal]:
-        """Empty the queue and yield its texts as log records."""
+        """Empty the queue, and yield log records that hold its descriptions and text references."""
         texts, waiters = list(self._waiting.items()), self._waiters
         self._waiting, self._waiting_bytes, self._waiters = Texts(), 0, []
         first, size = 0, 0
@@ -88,9 +94,9 @@ class TextQueue:
         yield self._build_proposal(texts[first:], waiters)
 
     def fail_queued(self, fault: Fault) -> None:
-        """Fail all waiters with `fault` and clear the queue.
+        """Drop the queued descriptions and text references, and fail the callers that wait for them with `fault`.
 
-        Also forget logged texts, because records in flight may be lost.
+        Also forget which texts were logged recently, because records in flight may be lost.
         """
         waiters, self._waiters = self._waiters, []
         self._waiting, self._waiting_bytes = Texts(), 0

@@ -24,7 +24,7 @@ from engine.storage.state_machine import StateMachine
 # before the next attempt therefore grows with the transaction's age.
 
 FIRST_RECOVERY_AGE_NS: Final = 100_000_000
-"""Age at which an awaited transaction is first handed to the recovery worker.
+"""Age at which an open transaction that a request is waiting for is first handed to the recovery worker.
 
 It is handed over again whenever its age has doubled.
 """
@@ -37,28 +37,30 @@ class RecoveryBackoff:
 
     def __init__(self) -> None:
         self._schedule: dict[int, tuple[int, int]] = {}
-        """The start of the wait and the time of the next attempt, keyed by journal position.
+        """For each awaited transaction, when the wait began and when its next recovery attempt is due, keyed by journal
+        position.
 
-        Keys of reservations are negative.
+        Overdue reservations use negative keys.
         """
 
     def select_due(self, waited_for: OpenReferences, now_ns: int) -> OpenReferences:
-        """Return the rows of `blocking_groups`, shape (n, 4), that need recovery now: slow transactions and overdue
-        reservations.
+        """Select the awaited transactions that need recovery now: slow transactions and overdue reservations.
+
+        `waited_for` and the result have one row per transaction, shape (n, 4).
         """
-        previous, self._schedule, due = self._schedule, {}, list[int]()
+        previous_schedule, self._schedule, due_indexes = self._schedule, {}, list[int]()
         for number, (row, position, _, reserved_ns) in enumerate(waited_for.tolist()):
             key = position if row >= 0 else -1 - position
             if key in self._schedule:
                 continue  # another waiter listed the same transaction
-            since_ns, next_ns = previous.get(key) or (
+            since_ns, next_ns = previous_schedule.get(key) or (
                 (reserved_ns, reserved_ns + FIRST_RECOVERY_AGE_NS) if row >= 0 else (now_ns, now_ns)
             )
             if next_ns <= now_ns:
-                due.append(number)
+                due_indexes.append(number)
                 next_ns = now_ns + max(now_ns - since_ns, RECOVERY_INTERVAL_NS_MIN)
             self._schedule[key] = since_ns, next_ns
-        return waited_for[due]
+        return waited_for[due_indexes]
 
 
 POLL_INTERVAL_S: Final = 0.002
@@ -66,7 +68,7 @@ POLL_INTERVAL_S: Final = 0.002
 RECOVERY_CHECK_INTERVAL_S: Final = 0.05
 """Interval between checks of which awaited transactions are due for recovery."""
 RECOVERIES_PER_CHECK_MAX: Final = 32
-"""Maximum number of awaited transactions recovered per check.
+"""Maximum number of awaited transactions that one check hands to the recovery worker.
 
 Larger numbers come from big batches, which their routers finish sooner.
 """
@@ -79,7 +81,9 @@ _STILL_OPEN_MESSAGE: Final = (
 
 
 class _WaitingRequest:
-    """One waiting request: the transactions that are still open, and the future that wakes it."""
+    """A request that waits for cross-group transactions: those that are still open, and the future that wakes the
+    request.
+    """
 
     __slots__ = ("done", "transactions")
 
@@ -112,18 +116,18 @@ class TransactionWaiter:
         """
         if not len(chains):
             return chains
-        waiting = _WaitingRequest(chains)
-        self._waiting.append(waiting)
+        request = _WaitingRequest(chains)
+        self._waiting.append(request)
         if self._poll_task is None or self._poll_task.done():
             self._poll_task = asyncio.create_task(self._poll(), name="chains that are waited for")
         try:
             async with asyncio.timeout_at(deadline_s):
-                await waiting.done
+                await request.done
         except TimeoutError:
             pass
         finally:
-            self._waiting.remove(waiting)
-        return waiting.transactions
+            self._waiting.remove(request)
+        return request.transactions
 
     async def require_finished(self, chains: OpenReferences, deadline_s: float) -> None:
         """Wait until the given transactions have finished.
@@ -140,11 +144,11 @@ class TransactionWaiter:
     async def _poll(self) -> None:
         """Poll while any request is waiting. An error during a poll fails all of its waiters."""
         while self._waiting:
-            waiting = [waiter for waiter in self._waiting if not waiter.done.done()]
+            requests = [waiter for waiter in self._waiting if not waiter.done.done()]
             try:
-                await self._poll_once(waiting)
+                await self._poll_once(requests)
             except Exception as error:
-                for waiter in waiting:
+                for waiter in requests:
                     if not waiter.done.done():
                         waiter.done.set_exception(error)
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -152,19 +156,24 @@ class TransactionWaiter:
     async def _poll_once(self, waiting: list[_WaitingRequest]) -> None:
         if not waiting:
             return
-        awaited, now_s = np.concatenate([waiter.transactions for waiter in waiting]), asyncio.get_running_loop().time()
-        due = awaited[:0]
+        awaited_transactions, now_s = (
+            np.concatenate([waiter.transactions for waiter in waiting]),
+            asyncio.get_running_loop().time(),
+        )
+        due_transactions = awaited_transactions[:0]
         if now_s >= self._drive_at_s:
             self._drive_at_s = now_s + RECOVERY_CHECK_INTERVAL_S
-            due = self._backoff.select_due(awaited, self._now_ns())
-        opened, chains = await self._applier.run(partial(self._check_open, awaited, due))
+            due_transactions = self._backoff.select_due(awaited_transactions, self._now_ns())
+        open_mask, transactions_to_recover = await self._applier.run(
+            partial(self._check_open, awaited_transactions, due_transactions)
+        )
         ends = np.cumsum([len(waiter.transactions) for waiter in waiting])[:-1]
-        for waiter, is_open in zip(waiting, np.split(opened, ends), strict=True):
+        for waiter, is_open in zip(waiting, np.split(open_mask, ends), strict=True):
             waiter.transactions = waiter.transactions[is_open]
             if not len(waiter.transactions) and not waiter.done.done():
                 waiter.done.set_result(None)
-        if chains:
-            self.drive(chains)
+        if transactions_to_recover:
+            self.drive(transactions_to_recover)
 
     def _check_open(
         self, chains: OpenReferences, due: OpenReferences

@@ -1,7 +1,8 @@
-"""Queues the rows of many callers and packs them into EVENTS records, never splitting a chain.
+"""Queues the transfers and account commands of many callers, and packs them into EVENTS log records.
 
-A call is not split either if one of its rows may be in doubt. Its later rows must wait for that row, and a record
-cannot see what the previous record left in doubt.
+A chain of linked transfers is never split between records. A call is not split either if an undecided cross-group
+transaction may block one of its transfers. Its later transfers must wait for that one, and a record cannot see which
+transfers the previous record left blocked.
 """
 
 import asyncio
@@ -46,13 +47,15 @@ from engine.service.writing.submission import (
 # not been logged.
 
 LIVE_RECORDS_PER_BULK_RECORD: Final = 3
-"""Maximum number of consecutive records that take live posts first while bulk is waiting, so that bulk is not
-starved.
+"""Maximum number of consecutive log records that take small, latency-sensitive batches first while bulk batches are
+waiting, so that bulk batches are not starved.
 """
 
 
 class AdmissionQueue:
-    """Submissions that wait to be logged, in order within each priority."""
+    """The calls whose transfers wait to be logged, in two first-in, first-out queues: live (latency-sensitive) and
+    bulk.
+    """
 
     def __init__(self, *, bytes_max: int, age_s_max: float, live_rows_max: int) -> None:
         self.live: deque[Submission] = deque()
@@ -63,14 +66,18 @@ class AdmissionQueue:
         self._live_first_streak = 0
         self.waiting_rows = 0
         self.refused_rows = 0
-        """The total number of rows in submissions that were refused at admission."""
+        """The total number of transfers and account commands that were refused because the queue was overloaded."""
 
     def __bool__(self) -> bool:
         """Return whether either queue holds a submission."""
         return bool(self.live or self.bulk)
 
     def admit(self, submission: Submission, now_s: float) -> None:
-        """Put a submission at the end of its queue; raises `CallFailed` (RESOURCE_EXHAUSTED) where that is full."""
+        """Add a call to the end of the live or the bulk queue.
+
+        Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queues are full, or if the oldest call in that queue has waited
+        too long.
+        """
         queue = self.live if self.priority_of(submission) is Priority.LIVE else self.bulk
         self.refused_rows += submission.count  # until it is admitted
         if (self.waiting_rows + submission.count) * RECORD_BYTES > self._bytes_max:
@@ -91,7 +98,7 @@ class AdmissionQueue:
         return Priority.LIVE if submission.count <= self._live_rows_max else Priority.BULK
 
     def age_s(self, now_s: float) -> float:
-        """Return how long the oldest submission has waited, seconds."""
+        """Return how long the oldest queued call has waited, in seconds."""
         return max((now_s - queue[0].arrived_s for queue in (self.live, self.bulk) if queue), default=0.0)
 
     def queues_in_turn(self) -> "tuple[deque[Submission], deque[Submission]]":
@@ -105,11 +112,11 @@ class AdmissionQueue:
 
     def drain(self) -> list[Submission]:
         """Remove and return all queued submissions."""
-        drained = [*self.live, *self.bulk]
+        submissions = [*self.live, *self.bulk]
         self.live.clear()
         self.bulk.clear()
         self.waiting_rows = 0
-        return drained
+        return submissions
 
 
 # Most callers send their next batch as soon as the previous one is answered.
@@ -118,34 +125,46 @@ class AdmissionQueue:
 # return quickly, queued rows therefore wait briefly to share a record with them.
 
 WAIT_FRACTION: Final = 0.5
-"""Longest wait for returning callers, as a fraction of the previous record's duration."""
+"""Longest time for which queued transfers wait for just-answered callers to post again, as a fraction of the time that
+the previous log record took.
+"""
 WAIT_S_MIN: Final = 0.001
-"""Shortest useful wait for returning callers, because event loop timers are no more precise."""
+"""Shortest useful wait for just-answered callers to post again, because event loop timers are no more precise."""
 WAIT_S_MAX: Final = 0.02
-"""Upper bound on the wait for returning callers."""
+"""Longest time for which queued transfers wait for just-answered callers to post again and share their log record."""
 RETURN_RATE_MIN: Final = 0.5
-"""Fraction of answered rows that must usually be followed by new rows in time for the wait to be worthwhile."""
+"""Minimum ratio of promptly arriving transfers to just-answered transfers at which it pays to delay a log record for
+callers that post again.
+"""
 AVERAGING_WINDOW_RECORDS: Final = 8
-"""Approximate number of records over which the return rate is averaged."""
+"""Approximate number of log records over which the leader averages how many callers post again right after their
+response.
+"""
 
 
 class ReturningCallerPredictor:
-    """Predicts whether just-answered callers will soon post again, using row counts as a proxy.
+    """Predicts whether just-answered callers will soon post again, so that the next log record can wait for their
+    transfers.
 
-    Use it only on the event loop.
+    It compares counts of transfers instead of tracking callers. Use it only on the event loop.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, wake: Callable[[], None]) -> None:
-        """Start with no history. `wake` is called when a wait for returning callers times out."""
+        """Start with no history. `wake` is called when the wait for just-answered callers to post again times out."""
         self._loop, self._wake = loop, wake
         self._return_rate = 0.0
-        """Moving average of the fraction of answered rows that are followed by new rows in time."""
+        """Moving average of the ratio of transfers that arrive shortly after a log record was answered to the transfers
+        in that record.
+        """
         self._answered_rows = self._arrived_rows = 0
         self._until_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def record_answered(self, rows: int, duration_s: float) -> None:
-        """Start a new observation window after the only record in flight was answered."""
+        """Start counting how many transfers arrive shortly after the only log record in flight was answered.
+
+        That record held `rows` transfers and took `duration_s`.
+        """
         if self._answered_rows:
             self._return_rate += (
                 min(self._arrived_rows / self._answered_rows, 1.0) - self._return_rate
@@ -155,12 +174,14 @@ class ReturningCallerPredictor:
         self._until_s = self._loop.time() + wait_s
 
     def record_arrival(self, rows: int) -> None:
-        """Count newly queued rows if they arrived within the observation window."""
+        """Count newly queued transfers if they arrived shortly after the last log record was answered."""
         if self._answered_rows and self._loop.time() <= self._until_s:
             self._arrived_rows += rows
 
     def should_wait(self) -> bool:
-        """Return whether queued rows should wait for returning callers, and set a wake-up timer if so."""
+        """Return whether queued transfers should wait for just-answered callers to post again, and set a wake-up timer
+        if so.
+        """
         if self._return_rate < RETURN_RATE_MIN or self._arrived_rows >= self._return_rate * self._answered_rows:
             return False
         left_s = self._until_s - self._loop.time()
@@ -176,14 +197,14 @@ class ReturningCallerPredictor:
 
 
 BULK_TARGET_MULTIPLIER: Final = 4
-"""Size of a record under a bulk-only backlog, as a multiple of the normal target.
+"""Size of a log record while only bulk batches are backlogged, as a multiple of the normal target size.
 
-Larger records cost less per row, and no live post is waiting.
+Larger records cost less per transfer, and no latency-sensitive batch is waiting.
 """
 BACKLOG_RECORDS: Final = 2
-"""Number of full records' worth of queued rows that counts as a backlog.
+"""Number of full log records that the queued transfers must be able to fill to count as a backlog.
 
-One full batch exceeds it even after its first record.
+One batch of the maximum size exceeds this even after its first record has been taken.
 """
 LOG_RECORD_ROWS_MAX: Final = LOG_RECORD_BYTES_MAX // RECORD_BYTES
 CALLER_BYTES_MAX: Final = CALLER.size + IDENTITY_BYTES_MAX
@@ -194,14 +215,16 @@ _NOT_ANSWERED: Final = "no answer before the deadline; retry the same ids"
 
 
 class SubmissionSlice(msgspec.Struct, frozen=True):
-    """A run of a submission's rows within one log record."""
+    """The consecutive transfers or account commands that one call contributes to one log record."""
 
     submission: Submission
     first_row: int
     record_row: int
     rows: int
     is_in_order: bool
-    """Whether these rows must not overtake an earlier in-doubt row of the same call."""
+    """Whether these transfers must not overtake an earlier transfer of the same call that an undecided transaction
+    blocks.
+    """
 
 
 class TransferQueue:
@@ -219,8 +242,8 @@ class TransferQueue:
     ) -> None:
         """Set up empty queues.
 
-        `clock_ns` is the leader's clock (UTC). `wake` is called when a timer may have made a record due.
-        `needs_ordered_record` reports whether the next record must keep each call's rows in order.
+        `clock_ns` is the leader's clock (UTC). `wake` is called when queued transfers have waited long enough to be
+        logged. `keeps_order` reports whether the next log record must process each call's transfers strictly in order.
         """
         self._keeps_order = keeps_order
         self._clock_ns, self._loop, self._duplicates = clock_ns, loop, duplicates
@@ -238,21 +261,24 @@ class TransferQueue:
         self._alone_since_s = 0.0
         """The time at which a record was last filled while no other record was in flight."""
         self._is_in_order: bool | None = None
-        """Whether the record being filled keeps calls in order. None until one of its calls needs to know."""
+        """Whether the log record being filled must process each call's transfers strictly in order.
+
+        None until a call that could need such ordering is added to the record.
+        """
 
     @property
     def age_s(self) -> float:
-        """How long the oldest waiting submission has waited, seconds."""
+        """How long, in seconds, the oldest queued call has waited for its transfers to be logged."""
         return self._queue.age_s(self._loop.time())
 
     @property
     def waiting_rows(self) -> int:
-        """Rows that wait to be logged."""
+        """The number of transfers and account commands that wait to be logged."""
         return self._queue.waiting_rows
 
     @property
     def refused_rows(self) -> int:
-        """Rows that were not admitted since the process started."""
+        """The number of transfers and account commands that were refused for overload since the process started."""
         return self._queue.refused_rows
 
     @property
@@ -261,7 +287,10 @@ class TransferQueue:
         return bool(self._queue)
 
     def admit(self, rows: Words, caller: Caller, deadline_s: float) -> Submission:
-        """Queue rows as a submission. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is too large or too old."""
+        """Queue one call's transfers or account commands, and return the `Submission` that tracks them.
+
+        Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full or its oldest call has waited too long.
+        """
         done: asyncio.Future[Submission] = self._loop.create_future()
         now_s = self._loop.time()
         submission = Submission(
@@ -272,7 +301,7 @@ class TransferQueue:
         return submission
 
     def expire(self, submission: Submission) -> None:
-        """Fail a submission at its deadline. If none of its rows is logged yet, none will be."""
+        """Fail a queued call at its deadline. If none of its transfers is logged yet, none will be."""
         if submission.done.done():
             return
         if submission.waiting_rows == submission.count:
@@ -281,47 +310,51 @@ class TransferQueue:
             submission.done.set_exception(CallFailed(outcome_unknown(_NOT_ANSWERED)))
 
     def next_record(self) -> Proposal | None:
-        """Build the next record, or return None if no record is due."""
+        """Build the next log record from the queued transfers, or return None if no record is due."""
         queue = self._queue
         while (queue.live or queue.bulk) and self._is_ready():
-            parts: list[SubmissionSlice] = []
+            slices: list[SubmissionSlice] = []
             rows, target, self._is_in_order = 0, self._next_rows_target(), None
             for submissions in queue.queues_in_turn():
-                rows = self._fill(submissions, parts, rows, target) if submissions else rows
-            if parts:  # empty if every queued submission had expired
+                rows = self._fill(submissions, slices, rows, target) if submissions else rows
+            if slices:  # empty if every queued submission had expired
                 if not self._in_flight:
                     self._alone_since_s = self._loop.time()
                 self._in_flight += 1
                 self._rows_in_flight += rows
                 return Proposal(
-                    self._encode(parts), partial(self._on_applied, parts, rows), partial(self._on_lost, parts, rows)
+                    self._encode(slices), partial(self._on_applied, slices, rows), partial(self._on_lost, slices, rows)
                 )
         return None
 
     def fail_queued(self, fault: Fault) -> None:
-        """Fail the unlogged rows of every queued submission with `fault`."""
+        """Give `fault` to every queued transfer that is not in a log record yet."""
         for submission in self._queue.drain():
             submission.fail_unlogged_rows(fault)
 
     def _is_ready(self) -> bool:
-        """Return whether a record should be proposed now.
+        """Return whether a log record should be built from the queued transfers now.
 
-        Bulk is also limited by rows in flight, so that its larger records do not delay the next live post any further.
+        Bulk batches are also limited by the number of transfers in flight, so that their larger records do not delay
+        the next latency-sensitive batch any further.
         """
         if not self._queue.live and self._rows_in_flight >= self._rows_in_flight_max:
             return False
-        waiting = self._queue.waiting_rows
-        if not self._in_flight and waiting < self._rows_target and self._returning.should_wait():
+        waiting_rows = self._queue.waiting_rows
+        if not self._in_flight and waiting_rows < self._rows_target and self._returning.should_wait():
             return False
-        return should_propose_now(self._in_flight, waiting, self._rows_target)
+        return should_propose_now(self._in_flight, waiting_rows, self._rows_target)
 
     def _next_rows_target(self) -> int:
-        """Return how many rows make the next record full."""
+        """Return the number of transfers at which the next log record counts as full."""
         is_backlog = self._queue.waiting_rows >= BACKLOG_RECORDS * self._rows_target and not self._queue.live
         return self._backlog_rows_target if is_backlog else self._rows_target
 
     def _fill(self, submissions: "deque[Submission]", parts: list[SubmissionSlice], rows: int, target: int) -> int:
-        """Move rows from one queue into `parts` until the record is full, and return the record's row count."""
+        """Move transfers from one queue into `parts`, the contents of the next log record, until that record is full.
+
+        Returns the number of transfers in the record, or `target` if no more can be added.
+        """
         now_s = self._loop.time()
         while submissions and rows < target and len(parts) < LOG_RECORD_CALLERS_MAX:
             submission = submissions[0]
@@ -337,15 +370,15 @@ class TransferQueue:
             room, is_in_order = min(target, rows_max) - rows, self._must_keep_order(submission)
             if is_in_order and (room := submission.waiting_rows) > min(target, rows_max - rows) and rows:
                 return target  # start a new record, or the rows in this one would wait for the whole call
-            first, taken = submission.take(room)
-            if not taken:  # the next chain does not fit in the remaining room
+            first, taken_count = submission.take(room)
+            if not taken_count:  # the next chain does not fit in the remaining room
                 if rows and rows + submission.first_chain_rows() > rows_max:
                     return target
-                first, taken = submission.take(submission.first_chain_rows())
-            parts.append(SubmissionSlice(submission, first, rows, taken, is_in_order))
+                first, taken_count = submission.take(submission.first_chain_rows())
+            parts.append(SubmissionSlice(submission, first, rows, taken_count, is_in_order))
             submission.in_flight += 1
-            self._queue.waiting_rows -= taken
-            rows += taken
+            self._queue.waiting_rows -= taken_count
+            rows += taken_count
             if submission.next_row == submission.count:
                 submissions.popleft()
         return rows
@@ -358,24 +391,26 @@ class TransferQueue:
         return self._is_in_order
 
     def _encode(self, parts: list[SubmissionSlice]) -> bytes:
-        pieces = [part.submission.rows_bytes(part.first_row, part.rows) for part in parts]
+        pieces = [call_slice.submission.rows_bytes(call_slice.first_row, call_slice.rows) for call_slice in parts]
         callers = [
             RecordCaller(
-                part.record_row,
-                part.rows,
-                part.submission.caller.identity,
-                part.submission.first_seen_ns,
-                part.submission.caller.attempt,
-                part.is_in_order,
+                call_slice.record_row,
+                call_slice.rows,
+                call_slice.submission.caller.identity,
+                call_slice.submission.first_seen_ns,
+                call_slice.submission.caller.attempt,
+                call_slice.is_in_order,
             )
-            for part in parts
+            for call_slice in parts
         ]
         rows = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         duplicate_summary = self._duplicates.take()
         version = (
-            VELOCITY_LIMITS_VERSION if any(part.submission.caller.names_limits for part in parts) else FORMAT_VERSION
+            VELOCITY_LIMITS_VERSION
+            if any(call_slice.submission.caller.names_limits for call_slice in parts)
+            else FORMAT_VERSION
         )
-        if self._is_in_order and any(part.is_in_order for part in parts):
+        if self._is_in_order and any(call_slice.is_in_order for call_slice in parts):
             version = RULES_6
         if has_exempt_row(as_words(rows)):
             version = RULES_7
@@ -395,15 +430,15 @@ class TransferQueue:
         if not self._in_flight:
             self._returning.record_answered(rows, self._loop.time() - self._alone_since_s)
         if isinstance(results, np.ndarray):
-            for part in parts:
-                packed = results[part.record_row : part.record_row + part.rows].tobytes()
-                part.submission.store_results(part.first_row, packed, log_index)
+            for call_slice in parts:
+                packed_results = results[call_slice.record_row : call_slice.record_row + call_slice.rows].tobytes()
+                call_slice.submission.store_results(call_slice.first_row, packed_results, log_index)
 
     def _on_lost(self, parts: list[SubmissionSlice], rows: int, fault: Fault) -> None:
         self._release_capacity(rows)
-        for part in parts:
-            submission = part.submission
-            submission.missing.append(MissingRows(part.first_row, part.rows, fault))
+        for call_slice in parts:
+            submission = call_slice.submission
+            submission.missing.append(MissingRows(call_slice.first_row, call_slice.rows, fault))
             submission.in_flight -= 1
             submission.complete_if_done()
 
@@ -413,6 +448,6 @@ class TransferQueue:
 
 
 def _rows_max(callers: int) -> int:
-    """Return how many rows fit in a log record that has `callers` caller entries."""
+    """Return how many 128-byte transfer rows fit in a log record that has `callers` caller entries."""
     overhead_bytes = HEADER_BYTES + callers * CALLER_BYTES_MAX + PADDING_BYTES_MAX
     return (LOG_RECORD_BYTES_MAX - overhead_bytes) // RECORD_BYTES
