@@ -32,7 +32,7 @@ class LineKind(IntEnum):
     PAYMENT = 1
     """A sale in a provider's settlement report.
 
-    `REFUND`, `FEE_MARKER`, `PAYOUT` and `OTHER` also come from such reports.
+    `REFUND`, `FEE`, `PAYOUT` and `OTHER` also come from such reports.
     """
     REFUND = 2
     FEE = 3

@@ -92,7 +92,7 @@ def test_another_description_is_named_where_an_id_is_used_again(engine: Engine) 
     id = str(new_id())
     for description in ("first", "second"):
         done = run(engine, "post", ALICE, SHOP, "1.00", "--id", id, "--description", description)
-    assert "the id is taken by a body with another reference or description" in str(done.exception)
+    assert "already used for a request with a different reference or description" in str(done.exception)
 
 
 def test_a_name_that_was_typed_comes_back_in_messages(engine: Engine) -> None:

@@ -37,19 +37,25 @@ def client(posting_engine: Engine) -> Iterator[Client]:
         yield one
 
 
-@pytest.fixture(scope="module")
-def shop(client: Client) -> uuid.UUID:
-    """An account with seven payments, one of them refused, and two open holds."""
-    payer, poor, payee = (new_id() for _ in range(3))
-    client.create_accounts([Account(payer, 1), Account(poor, 1, flags=1), Account(payee, 1, 77, reference=CUSTOMER)])  # type: ignore[arg-type]
-    for amount in range(1, 7):
-        assert client.post(payer, payee, amount, ledger=1, code=amount % 2, reference=INVOICE).posted
-    assert client.post(poor, payee, 9, ledger=1, reference=INVOICE).refused
-    for amount in (30, 40, 50):
-        hold = Transfer(payer, payee, amount, 1, Kind.RESERVE, expires_after_s=3600)
-        assert client.post_transfer(hold).posted
-        if amount == 40:
-            assert client.post_transfer(hold.release()).posted
+@pytest.fixture(scope="session")
+def shop(posting_engine: Engine) -> uuid.UUID:
+    """An account with seven payments, one of them refused, and two open reservations.
+
+    It lives as long as the engine, because a worker that returns to this module must not post the references again.
+    """
+    with posting_engine.client() as client:
+        payer, poor, payee = (new_id() for _ in range(3))
+        client.create_accounts(
+            [Account(payer, 1), Account(poor, 1, flags=1), Account(payee, 1, 77, reference=CUSTOMER)]
+        )  # type: ignore[arg-type]
+        for amount in range(1, 7):
+            assert client.post(payer, payee, amount, ledger=1, code=amount % 2, reference=INVOICE).posted
+        assert client.post(poor, payee, 9, ledger=1, reference=INVOICE).refused
+        for amount in (30, 40, 50):
+            hold = Transfer(payer, payee, amount, 1, Kind.RESERVE, expires_after_s=3600)
+            assert client.post_transfer(hold).posted
+            if amount == 40:
+                assert client.post_transfer(hold.release()).posted
     return payee
 
 

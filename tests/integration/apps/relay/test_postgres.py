@@ -374,7 +374,7 @@ def compared(engine: Engine, url: str, schema: str, deadline_s: str = "20") -> t
 def test_the_copy_is_compared_with_the_engine_as_of_its_place(posting_engine: Engine, database: PostgresServer) -> None:
     client, (alice, shop, late) = posting_engine.client(), (new_id(), new_id(), new_id())
     said, code = compared(posting_engine, database.url, "twin")
-    assert code == ExitCode.REFUSED and "no copy" in said
+    assert code == ExitCode.REFUSED and "does not have the tables" in said
     client.create_accounts([Account(alice, 1, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS), Account(shop, 1)])
     held = client.reserve(shop, alice, 50, ledger=1)
     relay_once(posting_engine, database.url, "--schema", "twin")
