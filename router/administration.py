@@ -61,16 +61,16 @@ class AdminHandlers:
     async def _describe(
         self, request: messages.DescribeClusterRequest, caller: CallerContext
     ) -> messages.DescribeClusterResponse:
-        described = await self._status_reader.describe(request, caller)
-        described.router_version = VERSION
-        return described
+        description = await self._status_reader.describe(request, caller)
+        description.router_version = VERSION
+        return description
 
     async def _change_roles(self, settings: ClusterSettingsHandlers, request: bytes, context: ServerContext) -> bytes:
         """Change the roles in all groups, and refresh this router's copy so that the change applies immediately."""
         parsed_request = parse_request(messages.ChangeRolesRequest, request)
-        changed = await settings.change_roles(parsed_request, self._caller(context), get_caller_identity(context))
+        response = await settings.change_roles(parsed_request, self._caller(context), get_caller_identity(context))
         await self._directory.refresh()
-        return changed.SerializeToString()
+        return response.SerializeToString()
 
     async def transfer_leadership(self, request: bytes, context: ServerContext) -> bytes:
         """Forward a TransferLeadership request to the group's leader."""

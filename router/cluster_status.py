@@ -74,7 +74,9 @@ class ClusterStatusReader:
 
     @property
     def _groups(self) -> list[int]:
-        """The groups that own accounts in ascending order, or all configured groups until a placement is known."""
+        """The groups that own accounts, in ascending order, or all configured groups until a replica has reported which
+        do.
+        """
         return sorted(self._replicas.newest_placement.groups or self._clients)
 
     def _configured_client(self, group: int) -> GroupClient:
@@ -127,10 +129,10 @@ class ClusterStatusReader:
         The page token names the next group and any added groups after it, because the router that serves the next page
         may not know them yet.
         """
-        chosen, (*added_in_token, position) = list(dict.fromkeys(request.groups)), request.page_token.split(":")
+        chosen_groups, (*added_in_token, position) = list(dict.fromkeys(request.groups)), request.page_token.split(":")
         if not all(number.isdecimal() for number in added_in_token):
             raise CallFailed(_INVALID_PAGE_TOKEN)
-        group, token = await self._parse_page_token(position, chosen, caller)
+        group, token = await self._parse_page_token(position, chosen_groups, caller)
 
         def build_request(_: int) -> bytes:
             group_request = messages.ListOpenRequest(groups=[group], page_size=request.page_size, page_token=token)
@@ -147,13 +149,15 @@ class ClusterStatusReader:
             raise CallFailed(result)
         if request.return_partial_success:
             await self._add_decisions(response.chains, caller)
-        groups = chosen or sorted({group, *self._groups, *map(int, added_in_token)})
+        groups = chosen_groups or sorted({group, *self._groups, *map(int, added_in_token)})
         if position := self._next_token(group, groups, response.next_page_token):
-            later_groups = () if chosen else (number for number in groups if number > int(position.partition("/")[0]))
-            added = (
+            later_groups = (
+                () if chosen_groups else (number for number in groups if number > int(position.partition("/")[0]))
+            )
+            added_groups = (
                 number for number in later_groups if number not in self._clients or self._source_of(number) is not None
             )
-            response.next_page_token = ":".join((*map(str, added), position))
+            response.next_page_token = ":".join((*map(str, added_groups), position))
         return response
 
     async def audit(self, request: messages.AuditRequest, caller: CallerContext) -> messages.AuditResponse:
@@ -194,23 +198,23 @@ class ClusterStatusReader:
         results = await self._call_each_group(
             "ReportDay", request.groups, build_request, caller, WAIT_WHILE_LED, include_added=True
         )
-        failed = {group: result for group, result in results.items() if isinstance(result, Fault)}
-        if failed:  # Prefer the fault of the unavailable group to that of a group waiting for it.
-            raise CallFailed(min(failed.items(), key=lambda failure: failure[1].group != failure[0])[1])
-        parts = [result for _, result in sorted(results.items()) if isinstance(result, bytes)]
-        days = [day for data in parts for day in ReportDayResponse.FromString(data).groups]
+        fault_by_group = {group: result for group, result in results.items() if isinstance(result, Fault)}
+        if fault_by_group:  # Prefer the fault of the unavailable group to that of a group waiting for it.
+            raise CallFailed(min(fault_by_group.items(), key=lambda failure: failure[1].group != failure[0])[1])
+        serialized_reports = [result for _, result in sorted(results.items()) if isinstance(result, bytes)]
+        days = [day for data in serialized_reports for day in ReportDayResponse.FromString(data).groups]
         fold_added_groups(days, self._source_of)
         return ReportDayResponse(groups=[day for day in days if not request.groups or day.group in request.groups])
 
     async def sum_entries(self, request: SumEntriesRequest, caller: CallerContext) -> SumEntriesResponse:
-        """Return one page of entry sums, going through the groups one after another.
+        """Return one page of account entry totals (SumEntries), going through the groups one after another.
 
         Raises `CallFailed` if a group does not respond. It also does so if accounts have moved since the first page,
         because they could be counted twice.
         """
         epoch, _, position = request.page_token.rpartition(":")
-        chosen = sorted(set(request.groups))
-        group, token = await self._parse_page_token(position, chosen, caller)
+        chosen_groups = sorted(set(request.groups))
+        group, token = await self._parse_page_token(position, chosen_groups, caller)
 
         def build_request(_: int) -> bytes:
             group_request = SumEntriesRequest()
@@ -226,7 +230,7 @@ class ClusterStatusReader:
             message = "accounts have moved since the first page: begin again without page_token"
             raise CallFailed(faults.invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))
         response = SumEntriesResponse.FromString(data)
-        next_token = self._next_token(group, chosen, response.next_page_token)
+        next_token = self._next_token(group, chosen_groups, response.next_page_token)
         response.next_page_token = f"{current_epoch}:{next_token}" if next_token else ""
         return response
 
@@ -236,8 +240,8 @@ class ClusterStatusReader:
         """Return the response of a group's leader, or the fault if the call fails."""
         try:
             return await self.fan_out.call_leader(group, method, request, caller, wait_policy)
-        except CallFailed as failed:
-            return failed.fault
+        except CallFailed as error:
+            return error.fault
 
     async def _call_each_group(
         self,
@@ -249,9 +253,11 @@ class ClusterStatusReader:
         *,
         include_added: bool = False,
     ) -> dict[int, bytes | Fault]:
-        """Call the groups under one placement, so that their results add up, and return each group's response or fault.
+        """Call each group's leader and return its response or fault, retrying if accounts move between groups
+        meanwhile.
 
-        If `include_added` is true, groups that were split off from the requested groups are called too.
+        The results therefore add up. If `include_added` is true, groups that were split off from the requested groups
+        are called too.
         """
 
         async def call_groups() -> dict[int, bytes | Fault]:
@@ -281,7 +287,10 @@ class ClusterStatusReader:
         )
 
     async def _refresh_placement(self, caller: CallerContext, group: int | None) -> None:
-        """Fetch the current placement from a group that has just responded, allowing it half of the remaining time."""
+        """Fetch the current assignment of accounts to groups from a group that has just responded.
+
+        The group gets half of the remaining time.
+        """
         client = self.fan_out.client_of(self._groups[0] if group is None else group)
         with contextlib.suppress(grpc.aio.AioRpcError):
             await self._replicas.fetch_description(
@@ -313,9 +322,9 @@ class ClusterStatusReader:
         return f"{later_groups[0]}/" if later_groups else ""
 
     async def _add_decisions(self, transactions: Iterable[messages.OpenChain], caller: CallerContext) -> None:
-        """Fill in each open transaction's decision from its coordinator.
+        """Fill in the decision of each open cross-group transaction by querying its coordinator.
 
-        Those of unresponsive coordinators stay unchanged.
+        A transaction stays unchanged if its coordinator is unresponsive.
         """
         by_coordinator: dict[int, list[messages.OpenChain]] = {}
         for transaction in transactions:

@@ -1,6 +1,4 @@
-"""The router's view of the cluster: a client for each group, and the placement and roles that the groups have
-logged.
-"""
+"""The router's view of the cluster: a client per group, the assignment of accounts to groups, and the access roles."""
 
 import asyncio
 import contextlib
@@ -30,18 +28,18 @@ from router.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, now_s, read_r
 
 
 class Placement:
-    """The assignment of slots to groups in one placement epoch."""
+    """One version (epoch) of the assignment of accounts to groups, by way of the hash slots of their ids."""
 
     def __init__(self, settings: Settings) -> None:
-        """Build the slot table from the settings. Raises ValueError unless every slot has exactly one group."""
+        """Build the table of each hash slot's group. Raises ValueError unless every slot has exactly one group."""
         self.epoch = settings.placement_epoch
         self.hash_seed = settings.hash_seed
         self.placement_hash = settings.placement_hash
         self.group_of_slot: npt.NDArray[np.uint16] = np.array(list_slot_owners(settings), np.uint16)
-        """The group that owns each slot, shape (4096,)."""
+        """The group that owns each of the hash slots to which account ids map, shape (4096,)."""
         self.groups = sorted(set(self.group_of_slot.tolist()))
         self.single_group: int | None = self.groups[0] if len(self.groups) == 1 else None
-        """The group that owns every slot, or None if there are several groups.
+        """The group that owns every account, or None if there are several groups.
 
         With a single group no routing is needed.
         """
@@ -90,11 +88,11 @@ class ClusterDirectory:
         self.add_groups(config)
         self.replicas = ReplicaStatusCache()
         self.roles: Roles | None = None
-        """The newest roles that any node has reported, or None before the first report."""
+        """The newest access-control roles that any node has reported, or None before the first report."""
         self._warned_unknown_roles = False
         """Whether the warning about roles from a newer release has been logged."""
         self.loaded = asyncio.Event()
-        """Set after a node has sent the logged placement."""
+        """Set after a node has sent the assignment of accounts to groups that the cluster has logged."""
         self._refreshing: asyncio.Task[None] | None = None
         self._slow_requests = dict[str, asyncio.Task[Description | None]]()
         """The one long-running status request per replica, which continues after its caller stops waiting."""
@@ -116,7 +114,9 @@ class ClusterDirectory:
         return sorted((self.clients.keys() - self.added_groups) | set(self.placement.groups))
 
     async def ensure_current(self, deadline_s: float) -> None:
-        """Wait for the logged placement, and refresh it if an added group may have received its accounts since."""
+        """Wait until the assignment of accounts to groups is loaded, and refresh it if an added group may own accounts
+        by now.
+        """
         await self.wait_until_loaded(deadline_s)
         if self.added_groups - set(self.groups):
             await self.refresh()
@@ -161,7 +161,7 @@ class ClusterDirectory:
         return self.clients[group]
 
     async def wait_until_loaded(self, deadline_s: float) -> None:
-        """Wait until a node has sent the logged placement, or until a deadline on the monotonic clock.
+        """Wait until a node has sent the assignment of accounts to groups, or until a deadline on the monotonic clock.
 
         A timeout is not an error, because no request can be misrouted while no node responds.
         """
@@ -225,7 +225,7 @@ class ClusterDirectory:
         return not self.loaded.is_set() or description.placement_epoch > self.placement.epoch
 
     def _has_new_roles(self, description: Description) -> bool:
-        """Return whether a description has newer roles.
+        """Return whether a replica's description of the cluster has newer access-control roles than this router.
 
         Unreadable roles from a later release leave the old roles in force.
         """
@@ -243,22 +243,22 @@ class ClusterDirectory:
         """
         sent_s = now_s()
         tasks = [asyncio.create_task(self._query_replica(client, address)) for address in client.addresses]
-        waiting, newer = set(tasks), None
+        pending_tasks, newer_description = set(tasks), None
         try:
-            while waiting and newer is None:
-                _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+            while pending_tasks and newer_description is None:
+                _, pending_tasks = await asyncio.wait(pending_tasks, return_when=asyncio.FIRST_COMPLETED)
                 descriptions = [
                     description for task in tasks if task.done() and (description := task.result()) is not None
                 ]
-                newer = next(filter(self._is_newer, descriptions), None)
+                newer_description = next(filter(self._is_newer, descriptions), None)
         finally:
-            for task in waiting:
+            for task in pending_tasks:
                 task.cancel()
         if any(task.done() and not task.cancelled() and task.result() is not None for task in tasks):
             client.responsiveness.record_response(is_call=False)
         elif self.loaded.is_set():  # Before the first response, the cluster may still be starting.
             client.responsiveness.record_timeout(sent_s, is_call=False)
-        return newer
+        return newer_description
 
     async def _query_replica(self, client: GroupClient, address: str) -> Description | None:
         """Query one replica and wait briefly. A response that arrives later is adopted in the background."""

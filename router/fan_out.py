@@ -49,7 +49,7 @@ PLACEMENT_RETRY_PAUSE_S: Final = 0.05
 CLOCK_SKEW_NS_MAX: Final = 1_000_000_000
 """How far a requested time may be ahead of this machine's clock and still count as being in the past."""
 SLOW_GROUP_FACTOR: Final = 10
-"""A timeout is attributed to an earlier group if that group took more than this multiple of the last group's time."""
+"""A timeout is blamed on a group that was called earlier if it took over this many times as long as the last group."""
 _SPENT_S: Final = ContextVar[defaultdict[int, float] | None]("spent", default=None)
 """The time that the current request has spent waiting for each group, in seconds."""
 
@@ -82,7 +82,9 @@ class CallerContext(NamedTuple):
         return self.deadline_s - min(RESPONSE_MARGIN_S, max(0.0, self.deadline_s - now_s()) / 4)
 
     def with_placement_epoch(self, epoch: int) -> "CallerContext":
-        """Return a copy whose metadata makes groups reject the request if placement `epoch` is outdated."""
+        """Return a copy whose metadata makes groups reject the request if accounts have moved since placement
+        `epoch`.
+        """
         return self._replace(metadata=(*self.metadata, *epoch_metadata(epoch)))
 
 
@@ -144,7 +146,7 @@ class GroupFanOut:
         """Send a serialized request to a group's leader and return its response. Raises `CallFailed`."""
         client = self.client_of(group)
         until_s = caller.deadline_s if wait_policy is WAIT_UNTIL_DEADLINE else caller.group_deadline_s
-        calling = client.call(method, request, until_s, caller.metadata)
+        leader_call = client.call(method, request, until_s, caller.metadata)
         spent_s, started_s = _SPENT_S.get(), now_s()
         spent_s = defaultdict(float) if spent_s is None else spent_s
         try:
@@ -154,22 +156,22 @@ class GroupFanOut:
                     if wait_policy is WAIT_WHILE_LED and is_read_only(method)
                     else 0.0
                 )
-                calling = self._wait_while_led(
-                    client, calling, wait_policy.leader_check_s_max, until_s, min(waits_s, RESTART_S_MAX)
+                leader_call = self._wait_while_led(
+                    client, leader_call, wait_policy.leader_check_s_max, until_s, min(waits_s, RESTART_S_MAX)
                 )
-            response = await calling
-        except CallFailed as failed:
-            fault = failed.fault
+            response = await leader_call
+        except CallFailed as error:
+            fault = error.fault
             spent_s[group if fault.group is None else fault.group] += now_s() - started_s
-            slowest = max(spent_s, key=spent_s.__getitem__)
-            is_over = fault.group == group and now_s() + ATTEMPT_S_MIN >= until_s
-            if is_over and spent_s[slowest] > SLOW_GROUP_FACTOR * spent_s[group]:
+            slowest_group = max(spent_s, key=spent_s.__getitem__)
+            is_out_of_time = fault.group == group and now_s() + ATTEMPT_S_MIN >= until_s
+            if is_out_of_time and spent_s[slowest_group] > SLOW_GROUP_FACTOR * spent_s[group]:
                 message = (
-                    f"group {slowest} took nearly all of the time; allow a longer deadline, or retry after it "
+                    f"group {slowest_group} took nearly all of the time; allow a longer deadline, or retry after it "
                     "has recovered"
                 )
                 raise CallFailed(
-                    faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=slowest)
+                    faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=slowest_group)
                 ) from None
             raise CallFailed(await self._explain_failure(client, fault, caller, wait_policy, started_s)) from None
         spent_s[group] += now_s() - started_s
@@ -188,20 +190,22 @@ class GroupFanOut:
         The next group is tried if the earlier ones are slow or fail. If all fail, this raises the first group's
         `CallFailed`.
         """
-        tasks, waiting = list[asyncio.Task[bytes]](), set[asyncio.Task[bytes]]()
+        tasks, pending_tasks = list[asyncio.Task[bytes]](), set[asyncio.Task[bytes]]()
         try:
-            while waiting or len(tasks) < len(groups):
+            while pending_tasks or len(tasks) < len(groups):
                 if len(tasks) < len(groups):
                     tasks.append(
                         asyncio.create_task(self.call_leader(groups[len(tasks)], method, request, caller, wait_policy))
                     )
-                    waiting.add(tasks[-1])
+                    pending_tasks.add(tasks[-1])
                 wait_s = SLOW_GROUP_WAIT_S if len(tasks) < len(groups) else None
-                done, waiting = await asyncio.wait(waiting, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
-                for finished in done:
-                    failed = finished.exception()
-                    if not isinstance(failed, CallFailed) or failed.fault.code == faults.INVALID_ARGUMENT:
-                        return finished.result()
+                done, pending_tasks = await asyncio.wait(
+                    pending_tasks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
+                )
+                for task_done in done:
+                    error = task_done.exception()
+                    if not isinstance(error, CallFailed) or error.fault.code == faults.INVALID_ARGUMENT:
+                        return task_done.result()
             return tasks[0].result()
         finally:
             for task in tasks:
@@ -265,13 +269,13 @@ class GroupFanOut:
                 )
                 if descriptions is None:
                     break
-                alive = sum(description is not None for description in descriptions.values())
+                responding_count = sum(description is not None for description in descriptions.values())
                 if any(is_leader(description, client.group, address) for address, description in descriptions.items()):
                     leader_seen_s = now_s()
-                elif alive < len(descriptions) and check_timeout_s < check_timeout_s_max:
+                elif responding_count < len(descriptions) and check_timeout_s < check_timeout_s_max:
                     check_timeout_s *= 2
                 elif now_s() - leader_seen_s >= max(
-                    leaderless_s, ELECTION_S_MAX if 2 * alive > len(descriptions) else 0.0
+                    leaderless_s, ELECTION_S_MAX if 2 * responding_count > len(descriptions) else 0.0
                 ):
                     raise CallFailed(_leaderless_fault(client, descriptions))
                 await asyncio.wait({response}, timeout=LEADER_CHECK_INTERVAL_S)
@@ -291,11 +295,11 @@ async def gather_responses(
     """
     tasks = {group: asyncio.ensure_future(_response_or_fault(group, request)) for group, request in requests.items()}
     try:
-        waiting, wait_s = set(tasks.values()), None if is_enough is None else SLOW_GROUP_WAIT_S
-        if waiting:
-            _, waiting = await asyncio.wait(waiting, timeout=wait_s, return_when=asyncio.FIRST_EXCEPTION)
-        while waiting and is_enough is not None and not is_enough(_results_so_far(tasks)):
-            _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        pending_tasks, wait_s = set(tasks.values()), None if is_enough is None else SLOW_GROUP_WAIT_S
+        if pending_tasks:
+            _, pending_tasks = await asyncio.wait(pending_tasks, timeout=wait_s, return_when=asyncio.FIRST_EXCEPTION)
+        while pending_tasks and is_enough is not None and not is_enough(_results_so_far(tasks)):
+            _, pending_tasks = await asyncio.wait(pending_tasks, return_when=asyncio.FIRST_COMPLETED)
         return _results_so_far(tasks)
     finally:
         for task in tasks.values():
@@ -324,15 +328,15 @@ async def retry_on_placement_change(
     """
     _SPENT_S.set(defaultdict(float))
     while True:
-        before = epoch()
+        epoch_before = epoch()
         try:
             return await work()
-        except CallFailed as failed:
-            fault = failed.fault
+        except CallFailed as error:
+            fault = error.fault
             if fault.reason not in MOVED_REASONS or now_s() + PLACEMENT_RETRY_PAUSE_S >= until_s:
                 raise
         await refresh(fault.group)
-        if epoch() == before:
+        if epoch() == epoch_before:
             await asyncio.sleep(PLACEMENT_RETRY_PAUSE_S)
 
 
@@ -348,10 +352,10 @@ def has_passed(time_ns: int) -> bool:
 async def _response_or_fault(group: int, request: Awaitable[A]) -> A | Fault:
     try:
         return await request
-    except CallFailed as failed:
-        if failed.fault.reason == Reason.PLACEMENT_STALE:
-            raise CallFailed(failed.fault._replace(group=group)) from None
-        return failed.fault
+    except CallFailed as error:
+        if error.fault.reason == Reason.PLACEMENT_STALE:
+            raise CallFailed(error.fault._replace(group=group)) from None
+        return error.fault
 
 
 def _results_so_far(tasks: "Mapping[int, asyncio.Future[A | Fault]]") -> dict[int, A | Fault]:

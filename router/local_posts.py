@@ -1,4 +1,4 @@
-"""Sends rows that run entirely in one group as a packed batch, and retries until every item's outcome is known."""
+"""Sends transfers that run entirely in one group as a packed batch, and retries until every outcome is known."""
 
 import asyncio
 import time
@@ -25,7 +25,9 @@ RETRY_PAUSE_S: Final = 0.02
 RETRY_RESERVE_S: Final = 0.05
 """No retry starts this close to the deadline, because a response with faults is better than no response."""
 LONG_WAIT_S_MIN: Final = 1.0
-"""A post is retried if the group waited at least this long for another group and at least this much time remains."""
+"""The minimum time, both elapsed and remaining, for retrying a post after its group gave up waiting for another
+group.
+"""
 _PACKED_TAG: Final = b"\x12"
 _ATTEMPT_TAG: Final = b"\x18"
 _SHARED_FIELD: Final = b"\x20\x01"
@@ -42,11 +44,11 @@ class FinalResponse(NamedTuple):
 
 
 class RoutingEpochs(NamedTuple):
-    """The versions of the placement and of the split map that routed a batch."""
+    """The versions of the assignment of accounts to groups, and of the map of split accounts, that routed a batch."""
 
     placement: int
     splits: int
-    """The split map's epoch if the map routed any of the rows, and otherwise 0."""
+    """The version of the map of split accounts if it routed any of the batch's transfers, and otherwise 0."""
 
 
 async def post_local(
@@ -60,10 +62,10 @@ async def post_local(
     is_shared: bool = False,
     texts: Texts = NO_TEXTS,
 ) -> LocalPostResponse:
-    """Post rows, shape (n, 16), to one group, together with the texts that they refer to. Raises `CallFailed`."""
+    """Post transfers, shape (n, 16), to one group, with their descriptions and text references. Raises `CallFailed`."""
     rows = transfers.tobytes()
-    tail = encode_varint(max(attempt, 1)) + (_SHARED_FIELD if is_shared else b"")
-    request = b"".join((_PACKED_TAG, encode_varint(len(rows)), rows, _ATTEMPT_TAG, tail))
+    attempt_and_shared_bytes = encode_varint(max(attempt, 1)) + (_SHARED_FIELD if is_shared else b"")
+    request = b"".join((_PACKED_TAG, encode_varint(len(rows)), rows, _ATTEMPT_TAG, attempt_and_shared_bytes))
     if texts:
         request += PostTransfersRequest(
             texts=packed_texts(select_referenced_texts(transfers, texts))
@@ -93,17 +95,17 @@ async def post_with_retries(
     """
     last_response: FinalResponse | None = None
     not_logged: set[int] | None = None
-    """The items that every attempt so far reported as not logged. None before the first response."""
+    """The indexes of the transfers that every attempt so far reported as not logged. None before the first response."""
     while True:
         sent_s = time.monotonic()
         try:
             data, follows_lost_attempt = await client.request(POST_TRANSFERS, request, deadline_s, metadata)
-        except CallFailed as failed:
-            if failed.fault.logged is Logged.NO and _gave_up_early(failed.fault, sent_s, deadline_s):
+        except CallFailed as error:
+            if error.fault.logged is Logged.NO and _gave_up_early(error.fault, sent_s, deadline_s):
                 continue
             if last_response is None:
                 raise
-            if failed.fault.logged is not Logged.NO:  # This attempt may have logged the items.
+            if error.fault.logged is not Logged.NO:  # This attempt may have logged the items.
                 _mark_in_doubt(_item_faults(last_response.message), ())
                 return FinalResponse(
                     last_response.message.SerializeToString(), last_response.message, follows_lost_attempt=True
@@ -120,14 +122,14 @@ async def post_with_retries(
         last_response = FinalResponse(
             data, message, follows_lost_attempt or (last_response is not None and last_response.follows_lost_attempt)
         )
-        retryable = [
+        retryable_faults = [
             item_fault.fault
             for item_fault in item_faults
             if item_fault.fault.reason in RETRYABLE_REASONS or _gave_up_early(item_fault.fault, sent_s, deadline_s)
         ]
-        if not retryable:
+        if not retryable_faults:
             return last_response
-        client.update_leader_from_fault(retryable[0])
+        client.update_leader_from_fault(retryable_faults[0])
         if time.monotonic() + RETRY_PAUSE_S + RETRY_RESERVE_S >= deadline_s:
             return last_response
         await asyncio.sleep(RETRY_PAUSE_S)
@@ -159,12 +161,15 @@ def _item_faults(response: PostTransfersResponse) -> list[_ItemFault]:
     statuses += [
         (item, entry.fault) for item, entry in enumerate(response.results) if entry.WhichOneof("answer") == "fault"
     ]
-    parsed = ((item, faults.fault_from_status(status), status) for item, status in statuses)
-    return [_ItemFault(item, fault, status) for item, fault, status in parsed if fault is not None]
+    parsed_faults = ((item, faults.fault_from_status(status), status) for item, status in statuses)
+    return [_ItemFault(item, fault, status) for item, fault, status in parsed_faults if fault is not None]
 
 
 def _mark_in_doubt(item_faults: list[_ItemFault], not_logged: Container[int]) -> bool:
-    """Change "not logged" to "outcome unknown" for all items outside `not_logged`, and return whether any changed."""
+    """Change the fault "not logged" to "outcome unknown" for every transfer whose index is not in `not_logged`.
+
+    Returns whether any fault changed.
+    """
     return bool(
         [
             item_fault

@@ -77,32 +77,37 @@ class ReplicaStatus(NamedTuple):
 
 
 def merge_descriptions(statuses: Sequence[ReplicaStatus]) -> DescribeClusterResponse:
-    """Merge the replicas' descriptions, using the newest epoch's settings and each replica's report of itself.
+    """Merge the replicas' descriptions of the cluster into one.
 
+    The settings come from the replica with the newest placement epoch, and each replica's status from its own report.
     At least one replica must have responded, now or earlier.
     """
-    current = [status.description for status in statuses if status.description is not None]
-    descriptions = current or [status.last_report.description for status in statuses if status.last_report is not None]
-    newest = max(descriptions, key=lambda description: description.placement_epoch)
-    merged = DescribeClusterResponse(
-        cluster_id=newest.cluster_id,
-        placement_epoch=newest.placement_epoch,
-        hash_seed=newest.hash_seed,
-        placement_hash=newest.placement_hash,
-        ledgers=newest.ledgers,
-        differences=sorted({difference for description in current for difference in description.differences}),
-        has_certificates=any(description.has_certificates for description in current),
+    current_descriptions = [status.description for status in statuses if status.description is not None]
+    descriptions = current_descriptions or [
+        status.last_report.description for status in statuses if status.last_report is not None
+    ]
+    newest_description = max(descriptions, key=lambda description: description.placement_epoch)
+    merged_description = DescribeClusterResponse(
+        cluster_id=newest_description.cluster_id,
+        placement_epoch=newest_description.placement_epoch,
+        hash_seed=newest_description.hash_seed,
+        placement_hash=newest_description.placement_hash,
+        ledgers=newest_description.ledgers,
+        differences=sorted(
+            {difference for description in current_descriptions for difference in description.differences}
+        ),
+        has_certificates=any(description.has_certificates for description in current_descriptions),
     )
-    merged.differences.extend((*_missing_ledger_warnings(statuses), *_outdated_role_warnings(statuses)))
+    merged_description.differences.extend((*_missing_ledger_warnings(statuses), *_outdated_role_warnings(statuses)))
     # A replica that is still starting may know only its own group.
     groups = {status.group: GroupDescription(group=status.group) for status in statuses} | {
-        group_description.group: group_description for group_description in newest.groups
+        group_description.group: group_description for group_description in newest_description.groups
     }
     for number, group in sorted(groups.items()):
         group_statuses = [status for status in statuses if status.group == number]
-        merged.groups.append(_merge_group(group, group_statuses))
+        merged_description.groups.append(_merge_group(group, group_statuses))
         if not group_statuses and group.slots:
-            merged.unreachable.append(unreachable_group(number, group_not_configured_fault(number), {}))
+            merged_description.unreachable.append(unreachable_group(number, group_not_configured_fault(number), {}))
         if group_statuses and not any(
             is_leader(status.description, number, status.address) or _is_standby(status) for status in group_statuses
         ):
@@ -112,10 +117,10 @@ def merge_descriptions(statuses: Sequence[ReplicaStatus]) -> DescribeClusterResp
             fault = no_leader_fault(
                 number, {status.address: status.description is not None for status in group_statuses}, self_reports
             )
-            merged.unreachable.append(
+            merged_description.unreachable.append(
                 unreachable_group(number, fault, {status.address: status.last_report for status in group_statuses})
             )
-    return merged
+    return merged_description
 
 
 def _is_standby(status: ReplicaStatus) -> bool:
@@ -141,11 +146,13 @@ def _missing_ledger_warnings(statuses: Sequence[ReplicaStatus]) -> Iterator[str]
         for status in statuses
         if status.description and status.description.ledgers and _leads_established_group(status)
     )
-    in_use = {status.group: status.description.ledgers for status in leaders if status.description}
-    known = {ledger.ledger: ledger for ledgers in in_use.values() for ledger in ledgers}
-    for number, ledger in sorted(known.items()):
+    ledgers_by_group = {status.group: status.description.ledgers for status in leaders if status.description}
+    ledger_by_number = {ledger.ledger: ledger for ledgers in ledgers_by_group.values() for ledger in ledgers}
+    for number, ledger in sorted(ledger_by_number.items()):
         groups_without = [
-            group for group, ledgers in sorted(in_use.items()) if all(other.ledger != number for other in ledgers)
+            group
+            for group, ledgers in sorted(ledgers_by_group.items())
+            if all(other.ledger != number for other in ledgers)
         ]
         if groups_without:
             problem = (
@@ -156,29 +163,31 @@ def _missing_ledger_warnings(statuses: Sequence[ReplicaStatus]) -> Iterator[str]
 
 def _outdated_role_warnings(statuses: Sequence[ReplicaStatus]) -> Iterator[str]:
     """Yield a warning that lists the groups whose leaders report older roles than the other groups."""
-    reported = {
+    reported_roles = {
         status.group: read_roles(status.description)
         for status in statuses
         if status.description and _leads_established_group(status)
     }
-    roles_by_group = {group: roles for group, roles in reported.items() if roles is not None}
-    newest = max(roles_by_group.values(), key=lambda group_roles: group_roles.version, default=Roles())
-    older = [group for group, roles in sorted(roles_by_group.items()) if roles.version < newest.version]
-    if older:
-        problem = f"group {', '.join(map(str, older))} has older roles than the other groups"
-        yield f"{problem}: repeat `posting-engine roles policy {newest.policy}`"
+    roles_by_group = {group: roles for group, roles in reported_roles.items() if roles is not None}
+    newest_roles = max(roles_by_group.values(), key=lambda group_roles: group_roles.version, default=Roles())
+    outdated_groups = [group for group, roles in sorted(roles_by_group.items()) if roles.version < newest_roles.version]
+    if outdated_groups:
+        problem = f"group {', '.join(map(str, outdated_groups))} has older roles than the other groups"
+        yield f"{problem}: repeat `posting-engine roles policy {newest_roles.policy}`"
 
 
 def _merge_group(group: GroupDescription, statuses: Sequence[ReplicaStatus]) -> GroupDescription:
-    merged = GroupDescription(group=group.group, slots=group.slots)
+    merged_group = GroupDescription(group=group.group, slots=group.slots)
     # Prefer live replicas' files, because a removed replica still lists itself.
-    preferred = [status for status in statuses if status.description is not None] or statuses
-    configured = {member.address: member for status in preferred for member in _configured_replicas(status)}
+    preferred_statuses = [status for status in statuses if status.description is not None] or statuses
+    configured_by_address = {
+        member.address: member for status in preferred_statuses for member in _configured_replicas(status)
+    }
     for status in statuses:
         if status.description is None:
-            merged.replicas.append(_describe_unresponsive(status, configured.get(status.address)))
+            merged_group.replicas.append(_describe_unresponsive(status, configured_by_address.get(status.address)))
         elif (replica := find_replica(status.description, status.group, status.address)) is not None:
-            merged.replicas.append(replica)
+            merged_group.replicas.append(replica)
     reports = [
         (report, status)
         for status in statuses
@@ -187,14 +196,14 @@ def _merge_group(group: GroupDescription, statuses: Sequence[ReplicaStatus]) -> 
     # Prefer the leader's report, and otherwise the replica that has applied the most.
     reports.sort(key=lambda pair: (is_leader(pair[1].description, *pair[1][:2]), _applied_index(pair[1])), reverse=True)
     if reports:
-        merged.accounts, merged.open_reservations = reports[0][0].accounts, reports[0][0].open_reservations
-        merged.subscriptions.extend(reports[0][0].subscriptions)
-        merged.leader = next((report.leader for report, _ in reports if report.leader), "")
+        merged_group.accounts, merged_group.open_reservations = reports[0][0].accounts, reports[0][0].open_reservations
+        merged_group.subscriptions.extend(reports[0][0].subscriptions)
+        merged_group.leader = next((report.leader for report, _ in reports if report.leader), "")
     # An isolated replica underestimates its lag.
-    committed = max((member.commit_index for member in merged.replicas), default=0)
-    for replica in (member for member in merged.replicas if member.version and not member.HasField("standby")):
-        replica.lag_records = max(replica.lag_records, committed - replica.applied_index)
-    return merged
+    commit_index = max((member.commit_index for member in merged_group.replicas), default=0)
+    for replica in (member for member in merged_group.replicas if member.version and not member.HasField("standby")):
+        replica.lag_records = max(replica.lag_records, commit_index - replica.applied_index)
+    return merged_group
 
 
 def _applied_index(status: ReplicaStatus) -> int:
@@ -219,13 +228,13 @@ def _describe_unresponsive(status: ReplicaStatus, in_file: ReplicaDescription | 
     replica = ReplicaDescription(address=status.address, fault=faults.fault_to_status(fault))
     if in_file is not None:
         replica.replica, replica.metrics_address = in_file.replica, in_file.metrics_address
-    last = (
+    last_description = (
         None
         if status.last_report is None
         else find_replica(status.last_report.description, status.group, status.address)
     )
-    if last is not None and status.last_report is not None:
-        replica.last.CopyFrom(last)
+    if last_description is not None and status.last_report is not None:
+        replica.last.CopyFrom(last_description)
         replica.last_heard_ms = status.last_report.age_ms
     return replica
 
@@ -264,26 +273,26 @@ def unreachable_group(group: int, fault: Fault, last_reports: Mapping[str, Repli
 
 def merge_audits(results: Mapping[int, bytes | Fault], unreachable: Iterable[UnreachableGroup]) -> AuditResponse:
     """Merge the groups' audit responses. A group that failed is included with its fault."""
-    merged = AuditResponse(unreachable=unreachable)
+    merged_response = AuditResponse(unreachable=unreachable)
     for group, result in results.items():
         if isinstance(result, bytes):
-            merged.groups.extend(AuditResponse.FromString(result).groups)
+            merged_response.groups.extend(AuditResponse.FromString(result).groups)
         else:
-            merged.groups.add(fault=faults.fault_to_status(result)).read_at.group = group
-    return merged
+            merged_response.groups.add(fault=faults.fault_to_status(result)).read_at.group = group
+    return merged_response
 
 
 def merge_hot_accounts(
     results: Mapping[int, bytes | Fault], unreachable: Iterable[UnreachableGroup]
 ) -> ReportHeatResponse:
     """Merge the groups' hot-account reports. A group that failed is included with its fault."""
-    merged = ReportHeatResponse(unreachable=unreachable)
+    merged_response = ReportHeatResponse(unreachable=unreachable)
     for group, result in results.items():
         if isinstance(result, bytes):
-            merged.groups.extend(ReportHeatResponse.FromString(result).groups)
+            merged_response.groups.extend(ReportHeatResponse.FromString(result).groups)
         else:
-            merged.groups.add(group=group, fault=faults.fault_to_status(result))
-    return merged
+            merged_response.groups.add(group=group, fault=faults.fault_to_status(result))
+    return merged_response
 
 
 def awaited_coordinators(histories: Sequence[GetTransferHistoryResponse]) -> list[int]:
@@ -293,14 +302,18 @@ def awaited_coordinators(histories: Sequence[GetTransferHistoryResponse]) -> lis
     """
     coordinators = {group for history in histories for group in history.waits_for}
     events = [event for history in histories for event in history.events]
-    decided = {event.transfer_id for event in events if event.step in _DECISION_STEPS and event.group in coordinators}
-    awaited = set[int]()
+    decided_ids = {
+        event.transfer_id for event in events if event.step in _DECISION_STEPS and event.group in coordinators
+    }
+    awaited_groups = set[int]()
     for history in histories:
-        reserved = {event.transfer_id for event in history.events if event.step == TransferStep.TRANSFER_STEP_RESERVED}
-        booked = {event.transfer_id for event in history.events if event.step in _APPLY_STEPS}
-        if reserved - booked - decided:
-            awaited.update(history.waits_for)
-    return sorted(awaited)
+        prepared_ids = {
+            event.transfer_id for event in history.events if event.step == TransferStep.TRANSFER_STEP_RESERVED
+        }
+        applied_ids = {event.transfer_id for event in history.events if event.step in _APPLY_STEPS}
+        if prepared_ids - applied_ids - decided_ids:
+            awaited_groups.update(history.waits_for)
+    return sorted(awaited_groups)
 
 
 def outdated_coordinators(results: Mapping[int, GetTransfersResponse | GetTransferHistoryResponse | Fault]) -> set[int]:
@@ -308,19 +321,19 @@ def outdated_coordinators(results: Mapping[int, GetTransfersResponse | GetTransf
 
     These groups must be read again. Otherwise a response could show a reservation as open next to its commit.
     """
-    known, done = set[tuple[int, bytes]](), set[tuple[int, bytes]]()
+    known_pairs, applied_pairs = set[tuple[int, bytes]](), set[tuple[int, bytes]]()
     for group, result in results.items():
         if isinstance(result, GetTransfersResponse):
             stored = [item.stored for item in result.transfers if item.HasField("stored")]
-            known |= {(group, transfer.transfer.id) for transfer in stored}
-            done |= {
+            known_pairs |= {(group, transfer.transfer.id) for transfer in stored}
+            applied_pairs |= {
                 (transfer.coordinator, transfer.transfer.id)
                 for transfer in stored
                 if _is_applied_by_participant(transfer)
             }
         elif isinstance(result, GetTransferHistoryResponse) and result.transfer.HasField("coordinator"):
-            known |= {(group, event.transfer_id) for event in result.events}
-            done |= {
+            known_pairs |= {(group, event.transfer_id) for event in result.events}
+            applied_pairs |= {
                 (result.transfer.coordinator, event.transfer_id)
                 for event in result.events
                 if event.step in _APPLY_STEPS
@@ -328,7 +341,7 @@ def outdated_coordinators(results: Mapping[int, GetTransfersResponse | GetTransf
     unresponsive = {
         group for group, result in results.items() if isinstance(result, Fault) and result.code != faults.NOT_FOUND
     }
-    return {group for group, _ in done - known if group in results and group not in unresponsive}
+    return {group for group, _ in applied_pairs - known_pairs if group in results and group not in unresponsive}
 
 
 def _is_applied_by_participant(stored: StoredTransfer) -> bool:
@@ -344,7 +357,10 @@ def ids_to_look_up(transaction: OpenChain) -> list[bytes]:
 
 
 def add_decision(transaction: OpenChain, responses: Mapping[bytes, TransferAnswer]) -> None:
-    """Set an open transaction's state and final amounts from the coordinator's responses for `ids_to_look_up`."""
+    """Set an open cross-group transaction's state and final amounts from its coordinator's records.
+
+    `responses` holds the coordinator's response for each id from `ids_to_look_up`.
+    """
     transaction.state = _state_from_coordinator(transaction, responses[transaction.id])
     if transaction.state == ChainState.CHAIN_STATE_POSTED:
         for leg in transaction.legs:
@@ -372,10 +388,10 @@ def _state_from_coordinator(transaction: OpenChain, response: TransferAnswer) ->
 
 
 def fold_added_groups(days: Sequence[GroupDay], source_of: Callable[[int], int | None]) -> None:
-    """Fold the report lines of groups that were added after a day was closed back into their source groups.
+    """In a business day's report, add the totals of groups created after the day was closed to their source groups.
 
-    Each group computes its lines from current balances, so the lines of moved accounts appear in the new group. `days`
-    must be in ascending group order and is modified in place.
+    Each group computes its report lines from current balances, so the lines of moved accounts appear in the new group.
+    `days` must be in ascending group order and is modified in place.
     """
     by_group = {group_day.group: group_day for group_day in days}
     for day in reversed(days):
@@ -422,24 +438,26 @@ def merge_transfer_records(
         if record.reservation_state is State.EXPIRED and not stored[index].expired_everywhere:
             accounts = stored[index].transfer.debit_account, stored[index].transfer.credit_account
             records[index] = record._replace(homes=tuple(placement.groups_of_ids(accounts).tolist()))
-    resolved = resolve_outcome(records, unresponsive)
+    resolution = resolve_outcome(records, unresponsive)
     response = TransferAnswer(
-        stored=stored[resolved.best], duplicates=[stored[index] for index in resolved.other_posted]
+        stored=stored[resolution.best], duplicates=[stored[index] for index in resolution.other_posted]
     )
-    best = response.stored
-    if resolved.certainty is not OutcomeCertainty.AS_SAID:
-        best.ClearField("outcome")
-        best.ClearField("moved")
-        is_refused = resolved.certainty is OutcomeCertainty.REFUSED
-        best.chain_state = ChainState.CHAIN_STATE_REFUSED if is_refused else ChainState.CHAIN_STATE_OPEN
-    if resolved.still_reserved_index is not None:
-        holder = stored[resolved.still_reserved_index]
-        best.remaining.CopyFrom(
-            holder.given_back if resolved.still_reserved_index == resolved.best else holder.remaining
+    best_record = response.stored
+    if resolution.certainty is not OutcomeCertainty.AS_SAID:
+        best_record.ClearField("outcome")
+        best_record.ClearField("moved")
+        is_refused = resolution.certainty is OutcomeCertainty.REFUSED
+        best_record.chain_state = ChainState.CHAIN_STATE_REFUSED if is_refused else ChainState.CHAIN_STATE_OPEN
+    if resolution.still_reserved_index is not None:
+        reserving_record = stored[resolution.still_reserved_index]
+        best_record.remaining.CopyFrom(
+            reserving_record.given_back
+            if resolution.still_reserved_index == resolution.best
+            else reserving_record.remaining
         )
-        best.reservation_state = ReservationState.RESERVATION_STATE_OPEN
-        best.ClearField("given_back")
-    return response, resolved.waits_for
+        best_record.reservation_state = ReservationState.RESERVATION_STATE_OPEN
+        best_record.ClearField("given_back")
+    return response, resolution.waits_for
 
 
 def to_group_record(stored: StoredTransfer) -> GroupRecord:

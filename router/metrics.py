@@ -40,7 +40,10 @@ class TransferCounters:
         self._buffered_rows = 0
 
     def count_results(self, results: Results, faults: Sequence[Fault]) -> None:
-        """Count a batch's faults and buffer its results, dtype `RESULT_DTYPE`. A row with a fault has outcome 0."""
+        """Count a batch's faults and buffer its results, dtype `RESULT_DTYPE`.
+
+        A transfer with a fault has outcome 0.
+        """
         for fault in faults:
             self._without_outcome[fault.reason] += 1
         self._buffer.append(results)
@@ -74,20 +77,20 @@ class TransferCounters:
         )
         for outcome, count in sorted(self._outcomes.items()):
             by_outcome.add_metric((Outcome(outcome).name.lower(),), count)
-        missing = CounterMetricFamily(
+        without_outcome = CounterMetricFamily(
             PREFIX + "router_transfers_unanswered", "Transfers that got no outcome, by reason.", labels=("reason",)
         )
         for reason, count in sorted(self._without_outcome.items()):
-            missing.add_metric((reason.lower(),), count)
-        yield from (by_outcome, missing)
+            without_outcome.add_metric((reason.lower(),), count)
+        yield from (by_outcome, without_outcome)
         yield counter("router_duplicates", "Retried transfers that received their stored outcome.", self._duplicates)
 
     def _flush_buffer(self) -> None:
-        buffered, self._buffer, self._buffered_rows = self._buffer, [], 0
-        if not buffered:
+        buffered_results, self._buffer, self._buffered_rows = self._buffer, [], 0
+        if not buffered_results:
             return
         outcome_words = np.concatenate(
-            [results.view(np.uint64).reshape(-1, _RESULT_WORDS)[:, _OUTCOME_WORD] for results in buffered]
+            [results.view(np.uint64).reshape(-1, _RESULT_WORDS)[:, _OUTCOME_WORD] for results in buffered_results]
         )
         for word, count in count_distinct_values(outcome_words & _OUTCOME_AND_FLAGS):
             outcome, flags = word & 0xFFFF, word >> 16

@@ -91,9 +91,9 @@ class PostHandlers:
     def _post(
         self, request: bytes, deadline_s: float, context: ServerContext, send_partial: SendPartialResponse | None = None
     ) -> Awaitable[bytes]:
-        single = self._directory.placement.single_group
-        if single is not None and may_post_anything(context):
-            return self._forward_to_group(self._directory.client(single), request, deadline_s, context)
+        single_group = self._directory.placement.single_group
+        if single_group is not None and may_post_anything(context):
+            return self._forward_to_group(self._directory.client(single_group), request, deadline_s, context)
         return self._post_over_groups(request, deadline_s, context, send_partial)
 
     async def _forward_to_group(
@@ -103,10 +103,10 @@ class PostHandlers:
         metadata = (*caller_metadata(context), *epoch_metadata(self._directory.placement.epoch))
         try:
             response = await post_with_retries(client, request, deadline_s, metadata)
-        except CallFailed as failed:
-            if failed.fault.reason == Reason.PLACEMENT_STALE:  # The group is handing accounts to a new group.
+        except CallFailed as error:
+            if error.fault.reason == Reason.PLACEMENT_STALE:  # The group is handing accounts to a new group.
                 return await self._post_over_groups(request, deadline_s, context)
-            self.transfer_counters.count_failed_batch(failed.fault, len(read_batch(request).words))
+            self.transfer_counters.count_failed_batch(error.fault, len(read_batch(request).words))
             raise
         self.transfer_counters.count_forwarded(response.message)
         return response.data
@@ -120,23 +120,25 @@ class PostHandlers:
         """
         batch = read_batch(request)
         refuse_commands(batch.words)
-        invalid = find_item_faults(batch.words, batch.faults)
-        if denied := denied_transfers(context, batch.words):
-            invalid = sorted(
-                {item_fault.item: item_fault for item_fault in denied + invalid}.values(),
+        item_faults = find_item_faults(batch.words, batch.faults)
+        if denied_faults := denied_transfers(context, batch.words):
+            item_faults = sorted(
+                {item_fault.item: item_fault for item_fault in denied_faults + item_faults}.values(),
                 key=lambda fault: fault.item or 0,
             )
         await self._directory.wait_until_loaded(deadline_s)
         on_partial = (
-            None if send_partial is None or invalid or not batch.is_packed else _partial_response_sender(send_partial)
+            None
+            if send_partial is None or item_faults or not batch.is_packed
+            else _partial_response_sender(send_partial)
         )
-        response = await self._post_valid(batch, invalid, deadline_s, caller_metadata(context), on_partial)
-        failed = [
+        response = await self._post_valid(batch, item_faults, deadline_s, caller_metadata(context), on_partial)
+        reportable_faults = [
             fault for fault in response.faults if fault._replace(item=None) not in (STILL_IN_PROGRESS, ACCOUNTS_MOVING)
         ]
-        self.transfer_counters.count_results(response.results, failed)
-        if failed:
-            self._failures.log_transfers(batch.words, failed, context)
+        self.transfer_counters.count_results(response.results, reportable_faults)
+        if reportable_faults:
+            self._failures.log_transfers(batch.words, reportable_faults, context)
         reach(Failpoint.ROUTER_BEFORE_REPLY)
         if is_armed():
             asyncio.get_running_loop().call_later(AFTER_REPLY_S, reach, Failpoint.ROUTER_AFTER_REPLY)
@@ -153,31 +155,37 @@ class PostHandlers:
         """Post the items that passed validation. Raises `CallFailed` if the whole batch failed for one reason."""
         transfers, items = batch.words, None
         if invalid:
-            valid = np.ones(len(transfers), np.bool_)
-            valid[[fault.item or 0 for fault in invalid]] = False
-            items = np.flatnonzero(valid)
+            is_valid = np.ones(len(transfers), np.bool_)
+            is_valid[[fault.item or 0 for fault in invalid]] = False
+            items = np.flatnonzero(is_valid)
             transfers = transfers[items]
-        posted = await self._post_rows(transfers, batch, deadline_s, caller, send_partial)
-        if items is None and not posted.faults:  # The usual case.
-            return BatchResponse(posted.results, invalid, sorted(posted.log_indexes.items()))
-        return self._build_response(batch, invalid, np.arange(len(transfers)) if items is None else items, posted)
+        batch_results = await self._post_rows(transfers, batch, deadline_s, caller, send_partial)
+        if items is None and not batch_results.faults:  # The usual case.
+            return BatchResponse(batch_results.results, invalid, sorted(batch_results.log_indexes.items()))
+        return self._build_response(
+            batch, invalid, np.arange(len(transfers)) if items is None else items, batch_results
+        )
 
     def _build_response(
         self, batch: Batch, invalid: list[Fault], items: RowIndexes, posted: BatchResults
     ) -> BatchResponse:
-        """Put outcomes and faults into the request's item order. `items`, shape (m,), holds each posted row's item
-        index.
+        """Put outcomes and faults into the order of the request's items.
 
-        Raises `CallFailed` if all items of an unshared batch have the same fault.
+        `items` holds the index in the request of each transfer that was posted. Raises `CallFailed` if a single
+        caller's batch has the same fault for every item.
         """
         count = len(batch.words)
-        failed = [with_item_index(fault, int(items[row])) for row, fault in posted.faults.items()]
-        if len(failed) == count and not batch.is_shared and len({fault._replace(item=None) for fault in failed}) == 1:
-            self.transfer_counters.count_failed_batch(failed[0], count)
-            raise CallFailed(failed[0]._replace(item=None))
+        posting_faults = [with_item_index(fault, int(items[row])) for row, fault in posted.faults.items()]
+        if (
+            len(posting_faults) == count
+            and not batch.is_shared
+            and len({fault._replace(item=None) for fault in posting_faults}) == 1
+        ):
+            self.transfer_counters.count_failed_batch(posting_faults[0], count)
+            raise CallFailed(posting_faults[0]._replace(item=None))
         results = empty_results(count)
         results[items] = posted.results
-        faults = sorted(invalid + failed, key=lambda fault: fault.item or 0)
+        faults = sorted(invalid + posting_faults, key=lambda fault: fault.item or 0)
         return BatchResponse(results, faults, sorted(posted.log_indexes.items()))
 
     async def _post_rows(
@@ -188,12 +196,15 @@ class PostHandlers:
         caller: Metadata,
         send_partial: PartialResultsCallback | None,
     ) -> BatchResults:
-        """Post rows under the current placement, and post any stale rows again after refreshing the placement and split
-        map.
+        """Post transfers to their groups, and post again any that were routed by outdated information.
+
+        Before each repeat, the router refreshes the assignment of accounts to groups and the map of split accounts.
         """
         epochs, started_s = self._epochs(), time.monotonic()
-        run = self._create_dispatcher(transfers, batch, deadline_s, caller)
-        results = await (run.run_shared(self._background_work, send_partial) if batch.is_shared else run.run())
+        dispatcher = self._create_dispatcher(transfers, batch, deadline_s, caller)
+        results = await (
+            dispatcher.run_shared(self._background_work, send_partial) if batch.is_shared else dispatcher.run()
+        )
         until_s, stale_fault = deadline_s - STALE_PAUSE_S, _ROUTER_PLACEMENT_STALE
         if batch.is_shared and len(results.stale) < len(transfers):  # Do not delay callers whose rows are finished.
             now_s = time.monotonic()
@@ -201,7 +212,7 @@ class PostHandlers:
                 min(until_s, now_s + max(SHARED_BATCH_GRACE_S, GRACE_FACTOR * (now_s - started_s))),
                 ACCOUNTS_MOVING,
             )
-        sides = run.sides.copy() if results.stale else run.sides
+        sides = dispatcher.sides.copy() if results.stale else dispatcher.sides
         while results.stale:
             rows = np.array(results.stale)
             with suppress(TimeoutError):
@@ -213,11 +224,14 @@ class PostHandlers:
                     break
                 await asyncio.sleep(STALE_PAUSE_S)
             epochs = self._epochs()
-            retry = self._create_dispatcher(transfers[rows], batch, deadline_s, caller)
-            retry.note_earlier_placement(sides[rows])
-            sides[rows] = retry.sides
+            retry_dispatcher = self._create_dispatcher(transfers[rows], batch, deadline_s, caller)
+            retry_dispatcher.note_earlier_placement(sides[rows])
+            sides[rows] = retry_dispatcher.sides
             results.merge_retry(
-                rows, await (retry.run_shared(self._background_work) if batch.is_shared else retry.run())
+                rows,
+                await (
+                    retry_dispatcher.run_shared(self._background_work) if batch.is_shared else retry_dispatcher.run()
+                ),
             )
         return results
 
@@ -259,7 +273,7 @@ class PostHandlers:
 
 
 def _partial_response_sender(send_partial: SendPartialResponse) -> PartialResultsCallback:
-    """Return a callback that sends a partial response for the finished rows."""
+    """Return a callback that sends a partial response with the outcomes of the transfers that have finished."""
     return lambda answers, rows: send_partial(serialize_post_response(answers.partial_response(rows), is_packed=True))
 
 
@@ -270,4 +284,7 @@ _ROUTER_PLACEMENT_STALE: Final = unavailable(
 ACCOUNTS_MOVING: Final = unavailable(
     Reason.PLACEMENT_STALE, "an account of this transfer is moving to another group; retry with the same ids"
 )
-"""The fault for the stale rows of a shared batch, which is returned early so that other callers do not wait."""
+"""The error for transfers whose accounts are moving to another group, in a batch that several callers share.
+
+It is returned early so that the other callers do not wait.
+"""

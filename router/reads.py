@@ -42,7 +42,7 @@ READ_BARRIER_REQUEST: Final = posting_service_pb2.GetTransfersRequest(ids=[bytes
 """A dummy linearizable read that returns a group's current time after it has applied every committed record."""
 AccountCommandResponse = posting_service_pb2.CreateAccountsResponse | posting_service_pb2.UpdateAccountsResponse
 SendAccountCommand = Callable[[int, Sequence[int]], Awaitable[Sequence[account_pb2.AccountResult | Fault]]]
-"""A function that sends some items of an account command to a group and returns their results.
+"""A function that sends some items of a CreateAccounts or UpdateAccounts call to a group and returns their results.
 
 It raises `CallFailed`.
 """
@@ -73,7 +73,9 @@ class ReadHandlers:
         return {name: self.with_placement(handler) for name, handler in by_name.items()}
 
     def with_placement(self, handler: Handler) -> Handler:
-        """Wrap a handler so that it waits for the cluster's placement and is retried if accounts have moved."""
+        """Wrap a handler so that it waits until the router knows each account's group, and is retried if
+        accounts move.
+        """
 
         async def serve(request: bytes, context: ServerContext) -> bytes:
             return await self._directory.run_with_placement(
@@ -88,8 +90,8 @@ class ReadHandlers:
         response, caller = posting_service_pb2.CreateAccountsResponse(), self._caller_with_epoch(context)
 
         async def create(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountResult]:
-            part = type(query)(accounts=[query.accounts[item] for item in items], attempt=query.attempt)
-            return await self._send_account_command("CreateAccounts", group, part, response, caller)
+            group_request = type(query)(accounts=[query.accounts[item] for item in items], attempt=query.attempt)
+            return await self._send_account_command("CreateAccounts", group, group_request, response, caller)
 
         response.results.extend(await self._run_account_command([account.id for account in query.accounts], create))
         return response.SerializeToString()
@@ -103,8 +105,8 @@ class ReadHandlers:
 
         async def update(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountResult | Fault]:
             async def send(updates: Sequence[account_pb2.AccountUpdate]) -> Sequence[account_pb2.AccountResult]:
-                part = type(query)(updates=updates, attempt=query.attempt)
-                return await self._send_account_command("UpdateAccounts", group, part, response, caller)
+                group_request = type(query)(updates=updates, attempt=query.attempt)
+                return await self._send_account_command("UpdateAccounts", group, group_request, response, caller)
 
             return await self._updates.update([query.updates[item] for item in items], send, caller.deadline_s)
 
@@ -121,8 +123,12 @@ class ReadHandlers:
             items_by_group = {min(items_by_group): [*range(len(query.ids))]}
 
         async def read(group: int) -> Sequence[account_pb2.AccountAnswer]:
-            part = type(query)(ids=[query.ids[item] for item in items_by_group[group]], consistency=query.consistency)
-            group_response = await call_group("GetAccounts", group, part, posting_service_pb2.GetAccountsResponse)
+            group_request = type(query)(
+                ids=[query.ids[item] for item in items_by_group[group]], consistency=query.consistency
+            )
+            group_response = await call_group(
+                "GetAccounts", group, group_request, posting_service_pb2.GetAccountsResponse
+            )
             return [_raise_if_moved(account_response) for account_response in group_response.accounts]
 
         results = await gather_responses({group: read(group) for group in items_by_group})
@@ -161,30 +167,30 @@ class ReadHandlers:
         context: ServerContext,
         wait_policy: WaitPolicy = WAIT_UNTIL_DEADLINE,
     ) -> Fault | None:
-        """Replace the responses at `items` with a snapshot in which each split account's buckets are combined.
+        """Read the accounts at the indexes `items` again as one snapshot, with each split account's buckets combined.
 
-        If that fails, the fault is returned. It also replaces the responses of split accounts, because a home group
-        knows only its own bucket.
+        The results replace the entries in `responses`. If the read fails, the fault is returned. The fault also
+        replaces the responses of split accounts, because a home group knows only its own bucket.
         """
         if not items:
             return None
-        part = posting_service_pb2.GetAccountsRequest(
+        snapshot_request = posting_service_pb2.GetAccountsRequest(
             ids=[query.ids[item] for item in items], consistency=query.consistency, with_buckets=query.with_buckets
         )
         call_group, deadline_s = self.bind_caller(context, wait_policy), self._caller(context).deadline_s
         try:
-            combined = await self.split_reader.read_accounts(
-                part, [responses[item] for item in items], call_group, deadline_s
+            combined_responses = await self.split_reader.read_accounts(
+                snapshot_request, [responses[item] for item in items], call_group, deadline_s
             )
-        except CallFailed as failed:
-            if failed.fault.reason in MOVED_REASONS:
+        except CallFailed as error:
+            if error.fault.reason in MOVED_REASONS:
                 raise
             for item in (item for item in items if is_bucket(responses[item])):
                 responses[item] = account_pb2.AccountAnswer(
-                    fault=faults.fault_to_status(faults.with_item_index(failed.fault, item))
+                    fault=faults.fault_to_status(faults.with_item_index(error.fault, item))
                 )
-            return failed.fault
-        for item, response in zip(items, combined, strict=True):
+            return error.fault
+        for item, response in zip(items, combined_responses, strict=True):
             responses[item] = _raise_if_moved(response)
         return None
 
@@ -233,10 +239,10 @@ class ReadHandlers:
                     for group in outdated_coordinators(results)
                 }
             )
-        merged = _merge_transfer_responses(results, placement, partial=partial, is_final=True)
-        if merged is None:
+        merged_response = _merge_transfer_responses(results, placement, partial=partial, is_final=True)
+        if merged_response is None:
             raise CallFailed(next(result for result in results.values() if isinstance(result, Fault)))
-        return merged
+        return merged_response
 
     async def list_entries(self, request: bytes, context: ServerContext) -> bytes:
         """Serve ListEntries from the account's home group, or from all buckets if the account is split."""
@@ -264,7 +270,7 @@ class ReadHandlers:
         return await self.fan_out.call_any_group(groups, POSTING_METHOD_PREFIX + rpc, request, self._caller(context))
 
     def is_in_split_map(self, account: bytes) -> bool:
-        """Return whether this router's split map lists the account."""
+        """Return whether this router's cached map of split accounts lists the account."""
         return account in self._buckets.map
 
     async def is_split(self, account: bytes, call_group: CallGroup) -> bool:
@@ -274,25 +280,29 @@ class ReadHandlers:
         """
         if self._directory.placement.single_group is not None or self.is_in_split_map(account):
             return self.is_in_split_map(account)
-        stale = Consistency(stale=Consistency.Stale())
-        request = posting_service_pb2.GetAccountsRequest(ids=[account], consistency=stale)
+        stale_consistency = Consistency(stale=Consistency.Stale())
+        request = posting_service_pb2.GetAccountsRequest(ids=[account], consistency=stale_consistency)
         group = self._directory.placement.home_group(account)
         try:
             response = await call_group("GetAccounts", group, request, posting_service_pb2.GetAccountsResponse)
-        except CallFailed as failed:
-            if failed.fault.code == faults.INVALID_ARGUMENT:
+        except CallFailed as error:
+            if error.fault.code == faults.INVALID_ARGUMENT:
                 return False
             raise
         return is_bucket(response.accounts[0])
 
     def bind_caller(self, context: ServerContext, wait_policy: WaitPolicy = WAIT_UNTIL_DEADLINE) -> CallGroup:
-        """Return a function that calls groups for this request under the current placement epoch, so that results are
+        """Return a function that calls groups on behalf of this request.
+
+        A group rejects such a call if accounts have moved since the request was routed, so that the results are
         consistent.
         """
         return self.fan_out.bind_caller(self._caller_with_epoch(context), wait_policy)
 
     def _caller_with_epoch(self, context: ServerContext) -> CallerContext:
-        """Return the caller's context, pinned to the placement epoch that is used to route its accounts."""
+        """Return the caller's deadline and metadata, including the version of the placement that routes its
+        accounts.
+        """
         return self._caller(context).with_placement_epoch(self._directory.placement.epoch)
 
     def _caller(self, context: ServerContext) -> CallerContext:
@@ -313,29 +323,30 @@ class ReadHandlers:
         group, caller = placement.home_group(account), self._caller_with_epoch(context)
         try:
             response = await self.fan_out.call_leader(group, POSTING_METHOD_PREFIX + rpc, request, caller)
-        except CallFailed as failed:  # The page token may be one for a split account.
-            if failed.fault.reason != Reason.PAGE_TOKEN_INVALID or not await self.is_split(account, call_group):
+        except CallFailed as error:  # The page token may be one for a split account.
+            if error.fault.reason != Reason.PAGE_TOKEN_INVALID or not await self.is_split(account, call_group):
                 raise
             return None
         return None if await self.is_split(account, call_group) else response
 
     def _items_by_group(self, ids: Sequence[bytes]) -> dict[int, list[int]]:
-        """Map each group to the indexes of its ids. Raises `CallFailed` if there are too many ids.
+        """Map each home group to the indexes of its account ids. Raises `CallFailed` if there are too many ids.
 
         An empty request goes to the first group, which rejects it.
         """
         _check_item_count(ids)
         groups = self._directory.placement.groups_of_ids(ids)
-        chosen = {group: (groups == group).nonzero()[0].tolist() for group in sorted(set(groups.tolist()))}
-        return chosen or {self._directory.placement.groups[0]: []}
+        items_by_group = {group: (groups == group).nonzero()[0].tolist() for group in sorted(set(groups.tolist()))}
+        return items_by_group or {self._directory.placement.groups[0]: []}
 
     async def _run_account_command(
         self, ids: Sequence[bytes], change: SendAccountCommand
     ) -> list[account_pb2.AccountResult]:
-        """Send an account command to all its groups concurrently, and return the results in item order.
+        """Send CreateAccounts or UpdateAccounts items to their home groups concurrently, and return the results in
+        order.
 
         Raises `CallFailed` if the only group fails or if all groups report moved accounts. Otherwise faults are
-        returned per item, because a group may have applied its part and a repeated request might misreport that.
+        returned per item, because a group may have applied its items and a repeated request might misreport that.
         """
 
         async def change_in_group(
@@ -409,11 +420,11 @@ def _merge_transfer_responses(
     Returns None if no group responded. Unless `is_final` is set, it also returns None while a pending group could
     change the result.
     """
-    failed = {group: result for group, result in results.items() if isinstance(result, Fault)}
+    fault_by_group = {group: result for group, result in results.items() if isinstance(result, Fault)}
     responses = [result for result in results.values() if not isinstance(result, Fault)]
     if not responses:
         return None
-    merged = posting_service_pb2.GetTransfersResponse(
+    merged_response = posting_service_pb2.GetTransfersResponse(
         read_at=[point for result in responses for point in result.read_at]
     )
     for item, item_responses in enumerate(zip(*(result.transfers for result in responses), strict=True)):
@@ -421,12 +432,12 @@ def _merge_transfer_responses(
         if not is_final and not any(is_stale or to_group_record(result).is_final for result in stored):
             return None
         if stored:
-            best, waits_for = merge_transfer_records(stored, placement, failed)
+            best_response, waits_for = merge_transfer_records(stored, placement, fault_by_group)
         else:  # "Not found" proves nothing while a group is unavailable.
-            best, waits_for = item_responses[0], None
-            if failed:
-                unknown = faults.with_item_index(next(iter(failed.values())), item)
-                best = posting_service_pb2.TransferAnswer(fault=faults.fault_to_status(unknown))
+            best_response, waits_for = item_responses[0], None
+            if fault_by_group:
+                item_fault = faults.with_item_index(next(iter(fault_by_group.values())), item)
+                best_response = posting_service_pb2.TransferAnswer(fault=faults.fault_to_status(item_fault))
         if waits_for is not None and not partial:
             if not is_final:
                 return None
@@ -435,14 +446,15 @@ def _merge_transfer_responses(
             )
             unavailable_fault = faults.unavailable(Reason.GROUP_UNREACHABLE, f"group {waits_for}, {explanation}")
             unavailable_fault = faults.with_item_index(unavailable_fault._replace(group=waits_for), item)
-            best = posting_service_pb2.TransferAnswer(fault=faults.fault_to_status(unavailable_fault))
-        merged.transfers.append(best)
-    return merged
+            best_response = posting_service_pb2.TransferAnswer(fault=faults.fault_to_status(unavailable_fault))
+        merged_response.transfers.append(best_response)
+    return merged_response
 
 
 def _check_item_count(ids: Sequence[bytes]) -> None:
-    """Raise `CallFailed` if there are more ids than a group accepts, because the group would close a shared
-    connection.
+    """Raise `CallFailed` if a request has more ids than a group accepts.
+
+    The router checks this itself, because the group would close a connection that other callers share.
     """
     if len(ids) > REQUEST_ITEMS_MAX:
         message = f"{len(ids)} items in one call are more than {REQUEST_ITEMS_MAX}; send several calls"

@@ -48,10 +48,10 @@ class ReplicaReport(NamedTuple):
 
 
 class PlacementSummary(NamedTuple):
-    """The groups that own accounts in one placement epoch."""
+    """The groups that own accounts in one version (epoch) of the assignment of accounts to groups."""
 
     epoch: int
-    """The placement epoch, or 0 if no placement is known yet."""
+    """The version of the assignment of accounts to groups, or 0 if no assignment is known yet."""
     groups: frozenset[int]
 
 
@@ -122,7 +122,7 @@ class ReplicaStatusCache:
 
     @property
     def newest_placement(self) -> PlacementSummary:
-        """The newest placement that any replica has reported."""
+        """The newest assignment of accounts to groups that any replica has reported, as its version and its groups."""
         description = max(
             (report.description for report in self._reports.values()),
             key=lambda report: report.placement_epoch,
@@ -136,7 +136,7 @@ class ReplicaStatusCache:
 
 
 def read_roles(description: DescribeClusterResponse) -> Roles | None:
-    """Return the roles in a description, or None if they come from a later release and cannot be decoded."""
+    """Return the access-control roles in a cluster description, or None if a later release wrote them unreadably."""
     try:
         return decode_roles(description.roles)
     except msgspec.DecodeError:
@@ -190,14 +190,14 @@ def assess_voters(self_reports: Sequence[ReplicaDescription]) -> VoterStatus:
 
     A replica whose log is not open yet lists no voters.
     """
-    best = max(
+    newest_replica = max(
         (replica for replica in self_reports if replica.last_log_index),
         key=lambda replica: (replica.term, replica.last_log_index),
         default=None,
     )
-    voters = () if best is None else tuple(best.voters)
-    empty = {replica.replica for replica in self_reports if replica.voters and not replica.last_log_index}
-    return VoterStatus(voters, tuple(voter for voter in voters if voter in empty))
+    voters = () if newest_replica is None else tuple(newest_replica.voters)
+    empty_replicas = {replica.replica for replica in self_reports if replica.voters and not replica.last_log_index}
+    return VoterStatus(voters, tuple(voter for voter in voters if voter in empty_replicas))
 
 
 def no_leader_fault(
@@ -209,28 +209,28 @@ def no_leader_fault(
     entries.
     """
     voters, empty = assess_voters(self_reports)
-    down = [voter for voter in voters if all(replica.replica != voter for replica in self_reports)]
-    count, alive = len(responded), sum(responded.values())
-    unresponsive = ", ".join(address for address, answered in responded.items() if not answered)
-    if not alive:
+    down_voters = [voter for voter in voters if all(replica.replica != voter for replica in self_reports)]
+    count, responding_count = len(responded), sum(responded.values())
+    unresponsive = ", ".join(address for address, has_responded in responded.items() if not has_responded)
+    if not responding_count:
         addresses = ", ".join(responded)
         subject = f"its replica at {addresses} is" if count == 1 else f"its replicas at {addresses} are"
         message = (
             f"group {group} does not answer: {subject} unresponsive; start the replicas that are down, and restart "
             "any that hang"
         )
-    elif voters and 2 * (len(down) + len(empty)) >= len(voters) and (empty or len(voters) != count):
-        needed = f"{len(voters) // 2 + 1} of the voters {', '.join(voters)} must be running with their data"
+    elif voters and 2 * (len(down_voters) + len(empty)) >= len(voters) and (empty or len(voters) != count):
+        requirement = f"{len(voters) // 2 + 1} of the voters {', '.join(voters)} must be running with their data"
         problems = ", ".join(
-            (*(f"{voter} is unresponsive" for voter in down), *(f"{voter} has no data" for voter in empty))
+            (*(f"{voter} is unresponsive" for voter in down_voters), *(f"{voter} has no data" for voter in empty))
         )
-        remedy = "start the replicas that are down; if " if down else "because "
+        remedy = "start the replicas that are down; if " if down_voters else "because "
         message = (
-            f"group {group} has no leader: {needed}, and {problems}; {remedy}too many are lost, `restore` a backup"
+            f"group {group} has no leader: {requirement}, and {problems}; {remedy}too many are lost, `restore` a backup"
         )
-    elif 2 * alive <= count:
-        needed = f"of its {count} replicas {alive} can be reached, and {count // 2 + 1} are needed"
-        message = f"group {group} has no leader: {needed}; start the replicas that are down at {unresponsive}"
+    elif 2 * responding_count <= count:
+        requirement = f"of its {count} replicas {responding_count} can be reached, and {count // 2 + 1} are needed"
+        message = f"group {group} has no leader: {requirement}; start the replicas that are down at {unresponsive}"
     else:
         message = f"group {group} has no leader yet, although enough of its replicas answer; retry shortly"
         if unresponsive:

@@ -108,11 +108,11 @@ class FailureLog:
         """
         cluster_faults = [fault for fault in faults if fault.code in CLUSTER_FAULT_CODES]
         if cluster_faults and self._rate_limit.allows():
-            first = transfers[cluster_faults[0].item or 0, :2].tobytes()
+            first_failed_id = transfers[cluster_faults[0].item or 0, :2].tobytes()
             message = (
                 f"{len(cluster_faults)} of {len(transfers)} transfers have no outcome: {cluster_faults[0].message}"
             )
-            self._write(message, cluster_faults[0], first, context)
+            self._write(message, cluster_faults[0], first_failed_id, context)
 
     def _write(self, message: str, fault: Fault, transfer_id: bytes, context: Context) -> None:
         (_, caller), *_ = caller_metadata(context)
@@ -124,13 +124,13 @@ class FailureLog:
         span = CURRENT_SPAN.get()
         if trace_id := fault.trace_id or (span.trace_id if span else ""):
             log_fields["trace_id"] = trace_id
-        if withheld := self._rate_limit.take_withheld():
-            log_fields["withheld"] = withheld
+        if suppressed_count := self._rate_limit.take_withheld():
+            log_fields["withheld"] = suppressed_count
         LOG.warning("%s", message, extra=log_fields)
 
 
 def first_id(method: str, request: bytes) -> bytes:
-    """Return the first id in a request, or b"" if it has none or cannot be parsed."""
+    """Return the first transfer id or account id in a request, or b"" if it has none or cannot be parsed."""
     try:
         if method in POST_METHODS:
             return read_batch(request).words[0, :2].tobytes()
@@ -171,14 +171,14 @@ class RequestMetrics:
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the request counter and the latency histogram, omitting methods that were never called."""
-        counted = CounterMetricFamily(
+        request_counter = CounterMetricFamily(
             PREFIX + "router_requests", "Requests by method and outcome.", labels=("method", "outcome")
         )
         for labels, count in self._outcomes.items():
-            counted.add_metric(labels, count)
-        yield counted
-        called = {method for method, _ in self._outcomes}
-        times = {method: histogram for method, histogram in self._durations.items() if method in called}
+            request_counter.add_metric(labels, count)
+        yield request_counter
+        called_methods = {method for method, _ in self._outcomes}
+        times = {method: histogram for method, histogram in self._durations.items() if method in called_methods}
         yield histogram_metric(PREFIX + "router_request_seconds", "Request duration by method.", times, label="method")
 
     def _record_request(

@@ -73,7 +73,7 @@ class _TransferCursor(NamedTuple):
     """The booking time at which the group's list restarts, or 0 to use the request's own time range."""
     is_at_end: bool = False
     last_id: bytes = b""
-    """The id of the last returned transfer, if the page may repeat it.
+    """The id of the last transfer that was returned to the caller, if the group's next page may repeat it.
 
     An id is used instead of a count, because transfers may have been added to or removed from the list since. In a
     cursor at the end, the value is `_MISSED` or empty.
@@ -81,19 +81,19 @@ class _TransferCursor(NamedTuple):
 
     def build_request(self, query: finding_pb2.ListTransfersRequest) -> finding_pb2.ListTransfersRequest:
         """Return the request for this group's next page."""
-        part = finding_pb2.ListTransfersRequest()
-        part.CopyFrom(query)
-        part.page_token = self.token
+        group_request = finding_pb2.ListTransfersRequest()
+        group_request.CopyFrom(query)
+        group_request.page_token = self.token
         if self.from_ns and query.newest_first:
-            part.to_time = self.from_ns + 1
+            group_request.to_time = self.from_ns + 1
         elif self.from_ns:
-            part.from_time = self.from_ns
-        return part
+            group_request.from_time = self.from_ns
+        return group_request
 
     def ending_at(self, until_ns: int, query: finding_pb2.ListTransfersRequest) -> "_TransferCursor":
-        """Return the same position in the list that ends at `until_ns`.
+        """Return this cursor converted for the same search restricted to transfers booked up to `until_ns`.
 
-        The token must be rebuilt, because a group binds its tokens to the request's arguments.
+        The page token must be rebuilt, because a group binds its tokens to the request's arguments.
         """
         if not self.token:
             return self
@@ -141,13 +141,13 @@ class SearchHandlers:
         del query.in_place_of[:]  # The router sets this field for unavailable groups.
         size, arguments = resolve_page_size(query.page_size), token_arguments(query)
         query.reference_text = text  # Groups also search for the text's other Unicode forms.
-        call_group, span = self._bind_caller(query, context), None
+        call_group, time_range = self._bind_caller(query, context), None
         # Each group indexes open reservations by the time at which it learned of them, so the router applies the time
         # range.
         if query.open_holds and (query.from_time or query.to_time):
-            span, query.from_time, query.to_time = range(query.from_time, query.to_time or 1 << 64), 0, 0
+            time_range, query.from_time, query.to_time = range(query.from_time, query.to_time or 1 << 64), 0, 0
         cursors = _decode_cursors(query.page_token, arguments)
-        until = cursors.pop(_SNAPSHOT_KEY, _END_CURSOR)
+        snapshot_cursor = cursors.pop(_SNAPSHOT_KEY, _END_CURSOR)
         is_at_home = _is_search_by_account(query) and not (is_split or self._reading.is_in_split_map(query.account))
         # A newest-first list cannot gain groups after its first page, because their transfers would be newer than that
         # page.
@@ -161,23 +161,29 @@ class SearchHandlers:
             cursors = dict.fromkeys(self._directory.groups, _TransferCursor()) | cursors
         open_cursors = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
         # A list of a past time range reports its transfers in their current state.
-        is_now = not until.from_ns and not has_passed(query.to_time - 1)
-        if not until.from_ns and len(cursors) > 1:
-            until = _END_CURSOR._replace(from_ns=await _choose_snapshot_time(dict(open_cursors), query, call_group))
-            open_cursors = [(group, cursor.ending_at(until.from_ns, query)) for group, cursor in open_cursors]
-        query = _limit_to_snapshot(query, until.from_ns)
-        missed = [group for group, cursor in sorted(cursors.items()) if cursor.last_id == _MISSED]
-        call_at_snapshot = _bind_snapshot_time(call_group, until.from_ns * is_now)
+        is_now = not snapshot_cursor.from_ns and not has_passed(query.to_time - 1)
+        if not snapshot_cursor.from_ns and len(cursors) > 1:
+            snapshot_cursor = _END_CURSOR._replace(
+                from_ns=await _choose_snapshot_time(dict(open_cursors), query, call_group)
+            )
+            open_cursors = [(group, cursor.ending_at(snapshot_cursor.from_ns, query)) for group, cursor in open_cursors]
+        query = _limit_to_snapshot(query, snapshot_cursor.from_ns)
+        missed_groups = [group for group, cursor in sorted(cursors.items()) if cursor.last_id == _MISSED]
+        call_at_snapshot = _bind_snapshot_time(call_group, snapshot_cursor.from_ns * is_now)
         pages = await _fetch_pages(
-            open_cursors, query, size, call_at_snapshot, self._reading.fan_out.has_leader, missed
+            open_cursors, query, size, call_at_snapshot, self._reading.fan_out.has_leader, missed_groups
         )
         if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(query, call_group):
             return await self.list_transfers(request, context, is_split=True)
-        if len(cursors) == len(open_cursors) == 1 and span is None and _can_forward_page(open_cursors[0][1], pages[0]):
+        if (
+            len(cursors) == len(open_cursors) == 1
+            and time_range is None
+            and _can_forward_page(open_cursors[0][1], pages[0])
+        ):
             return _forward_page(pages[0], *open_cursors[0], arguments)
         response = finding_pb2.ListTransfersResponse(
             read_at=[point for page in pages for point in page.read_at],
-            missing=[*missed, *(group for page in pages for group in page.missing)],
+            missing=[*missed_groups, *(group for page in pages for group in page.missing)],
             undecided=[group for page in pages for group in page.undecided],
         )
         pending_by_group = {
@@ -193,27 +199,31 @@ class SearchHandlers:
                 }.values()
             )
         snapshot_ns = max((point.as_of for point in response.read_at), default=0) * (is_now and _is_exact(query))
-        decided, unresponsive = await self._apply_coordinator_records(transfers, query, context, snapshot_ns)
-        response.transfers.extend(transfer for transfer in decided if span is None or transfer.timestamp in span)
+        resolved_transfers, unresponsive = await self._apply_coordinator_records(transfers, query, context, snapshot_ns)
+        response.transfers.extend(
+            transfer for transfer in resolved_transfers if time_range is None or transfer.timestamp in time_range
+        )
         if query.return_partial_success:
             response.missing.extend(sorted(unresponsive - set(response.missing)))
-        after = cursors | {group: pending.cursor() for group, pending in pending_by_group.items()}
-        if not all(cursor.is_at_end for cursor in after.values()):
-            for group in (group for group in response.missing if group in pending_by_group and after[group].is_at_end):
-                after[group] = _END_CURSOR._replace(
+        next_cursors = cursors | {group: pending.cursor() for group, pending in pending_by_group.items()}
+        if not all(cursor.is_at_end for cursor in next_cursors.values()):
+            for group in (
+                group for group in response.missing if group in pending_by_group and next_cursors[group].is_at_end
+            ):
+                next_cursors[group] = _END_CURSOR._replace(
                     from_ns=pending_by_group[group].resume_cursor.from_ns, last_id=_MISSED
                 )
             if not query.newest_first:  # A group at its end may have more transfers by the next page.
-                after |= {
+                next_cursors |= {
                     group: pending.resume_cursor
                     for group, pending in pending_by_group.items()
                     if group not in response.missing
                 }
             # Keep the snapshot time, because the groups' page tokens are valid only for the list that ends at that
             # time.
-            if query.newest_first or any(cursor.token for cursor in after.values()):
-                after[_SNAPSHOT_KEY] = until
-            response.next_page_token = make_token(arguments, _pack_cursors(after))
+            if query.newest_first or any(cursor.token for cursor in next_cursors.values()):
+                next_cursors[_SNAPSHOT_KEY] = snapshot_cursor
+            response.next_page_token = make_token(arguments, _pack_cursors(next_cursors))
         return response.SerializeToString()
 
     def _bind_caller(
@@ -244,13 +254,13 @@ class SearchHandlers:
         listing group's timestamp, because each group lists them by its own time and paging must not skip any. If
         `snapshot_ns` is not 0, later commits, releases and reversals are hidden.
         """
-        elsewhere, retry_refusals = (
+        remote_indexes, retry_refusals = (
             [index for index, transfer in enumerate(transfers) if transfer.coordinator != transfer.group],
             set[int](),
         )
-        if not elsewhere:
+        if not remote_indexes:
             return transfers, set()
-        ids = [transfers[index].transfer.id for index in elsewhere]
+        ids = [transfers[index].transfer.id for index in remote_indexes]
         is_stale = query.consistency.WhichOneof("level") == "stale"
         partial = query.return_partial_success or is_stale
         # A stale read could reach a lagging replica, which might report a finished transfer as open.
@@ -262,34 +272,36 @@ class SearchHandlers:
         )
         if snapshot_ns and _is_search_by_account(query):
             await _rewind_to_snapshot(
-                [transfers[index] for index in elsewhere],
+                [transfers[index] for index in remote_indexes],
                 coordinator_response,
                 query,
                 snapshot_ns,
                 self._bind_caller(query, context),
             )
-        for index, response in zip(elsewhere, coordinator_response.transfers, strict=True):
+        for index, response in zip(remote_indexes, coordinator_response.transfers, strict=True):
             fault = faults.fault_from_status(response.fault) if response.HasField("fault") else None
             if fault is not None and fault.code in UNAVAILABLE_CODES and not partial:
                 raise CallFailed(fault)
             listed_fields = serialize_transfer_fields(transfers[index])
-            listed = transfers[index]
+            listed_transfer = transfers[index]
             transfers[index] = next(
                 (
                     transfer
                     for transfer in (response.stored, *response.duplicates)
                     if serialize_transfer_fields(transfer) == listed_fields
                 ),
-                listed,
+                listed_transfer,
             )
             if not took_effect(transfers[index].outcome):
-                transfers[index].timestamp = listed.timestamp
-            is_id_conflict = transfers[index] is listed and response.HasField(
+                transfers[index].timestamp = listed_transfer.timestamp
+            is_id_conflict = transfers[index] is listed_transfer and response.HasField(
                 "stored"
             )  # An id conflict stores no transfer.
-            if to_group_record(listed).is_refusal and (is_id_conflict or took_effect(transfers[index].outcome)):
+            if to_group_record(listed_transfer).is_refusal and (
+                is_id_conflict or took_effect(transfers[index].outcome)
+            ):
                 retry_refusals.add(index)
-        unresponsive = {transfers[index].coordinator for index in elsewhere if not transfers[index].outcome}
+        unresponsive = {transfers[index].coordinator for index in remote_indexes if not transfers[index].outcome}
         unresponsive -= {point.group for point in coordinator_response.read_at}
         transfers = [transfer for index, transfer in enumerate(transfers) if index not in retry_refusals]
         if query.open_holds:
@@ -312,18 +324,18 @@ class SearchHandlers:
                 for group in outdated_coordinators(results)
             }
         )
-        histories, missing = _collect_histories(results)
+        histories, missing_groups = _collect_histories(results)
         events: list[history_pb2.TransferEvent] = [event for history in histories for event in history.events]
         events.sort(key=lambda event: (event.timestamp, event.group, event.position))
-        resolved, _ = merge_transfer_records(
-            [history.transfer for history in histories], self._directory.placement, missing
+        merged_record, _ = merge_transfer_records(
+            [history.transfer for history in histories], self._directory.placement, missing_groups
         )
         return history_pb2.GetTransferHistoryResponse(
-            transfer=resolved.stored,
+            transfer=merged_record.stored,
             events=events,
             waits_for=awaited_coordinators(histories),
             read_at=[point for history in histories for point in history.read_at],
-            missing=missing,
+            missing=missing_groups,
         ).SerializeToString()
 
     # ---- Accounts ----
@@ -338,43 +350,50 @@ class SearchHandlers:
         call_group, queried_groups = self._bind_caller(query, context), set[int]()
 
         async def list_page(snapshot_ns: int) -> finding_pb2.ListAccountsResponse:
-            remaining, response = (
+            remaining_groups, response = (
                 self._remaining_groups(query.page_token, arguments),
                 finding_pb2.ListAccountsResponse(),
             )
-            while remaining and len(response.accounts) < size:
-                queried_groups.add(group := min(remaining))
-                part = finding_pb2.ListAccountsRequest()
-                part.CopyFrom(query)
-                part.page_token, part.page_size = remaining.pop(group), size - len(response.accounts)
+            while remaining_groups and len(response.accounts) < size:
+                queried_groups.add(group := min(remaining_groups))
+                group_request = finding_pb2.ListAccountsRequest()
+                group_request.CopyFrom(query)
+                group_request.page_token, group_request.page_size = (
+                    remaining_groups.pop(group),
+                    size - len(response.accounts),
+                )
                 page = await _fetch_account_page(
-                    group, part, _bind_snapshot_time(call_group, snapshot_ns), self._reading.fan_out.has_leader
+                    group, group_request, _bind_snapshot_time(call_group, snapshot_ns), self._reading.fan_out.has_leader
                 )
                 response.missing.extend(page.missing)
                 response.accounts.extend(page.accounts)
                 if page.next_page_token:
-                    remaining[group] = page.next_page_token
+                    remaining_groups[group] = page.next_page_token
                     break
-            if remaining:
-                first = min(remaining)
-                response.next_page_token = make_token(arguments, (first, remaining.pop(first), list(remaining.items())))
+            if remaining_groups:
+                first = min(remaining_groups)
+                response.next_page_token = make_token(
+                    arguments, (first, remaining_groups.pop(first), list(remaining_groups.items()))
+                )
             return response
 
         response = await list_page(0)
-        split = [item for item, account in enumerate(response.accounts) if is_bucket(account)]
-        if _is_exact(query) and response.accounts and (split or len(queried_groups) > 1):
+        split_indexes = [item for item, account in enumerate(response.accounts) if is_bucket(account)]
+        if _is_exact(query) and response.accounts and (split_indexes or len(queried_groups) > 1):
             deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
             try:
                 return (
                     await self._reading.split_reader.list_accounts(response, list_page, call_group, deadline_s)
                 ).SerializeToString()
-            except CallFailed as failed:
-                if failed.fault.reason != Reason.BUCKETS_CONTENDED:  # Older groups cannot read snapshots.
+            except CallFailed as error:
+                if error.fault.reason != Reason.BUCKETS_CONTENDED:  # Older groups cannot read snapshots.
                     raise
-        if split:
-            combined = await self._combine_split_accounts(list(response.accounts), split, query, context)
-            for item in split:
-                response.accounts[item].CopyFrom(combined[item])
+        if split_indexes:
+            combined_accounts = await self._combine_split_accounts(
+                list(response.accounts), split_indexes, query, context
+            )
+            for item in split_indexes:
+                response.accounts[item].CopyFrom(combined_accounts[item])
         return response.SerializeToString()
 
     async def _combine_split_accounts(
@@ -473,14 +492,16 @@ def _collect_histories(
     Raises `CallFailed` if no group has a history.
     """
     histories = [result for result in results.values() if not isinstance(result, Fault)]
-    failed = {group: result for group, result in results.items() if isinstance(result, Fault)}
-    missing = {group: result for group, result in failed.items() if result.reason != Reason.TRANSFER_NOT_FOUND}
-    for result in missing.values():
+    fault_by_group = {group: result for group, result in results.items() if isinstance(result, Fault)}
+    unresponsive_faults = {
+        group: result for group, result in fault_by_group.items() if result.reason != Reason.TRANSFER_NOT_FOUND
+    }
+    for result in unresponsive_faults.values():
         if result.code == faults.INVALID_ARGUMENT or result.reason in MOVED_REASONS:
             raise CallFailed(result)
     if not histories:  # The transfer may be in a group that did not respond.
-        raise CallFailed(next(iter((missing or failed).values())))
-    return histories, list(missing)
+        raise CallFailed(next(iter((unresponsive_faults or fault_by_group).values())))
+    return histories, list(unresponsive_faults)
 
 
 async def _choose_snapshot_time(
@@ -507,11 +528,11 @@ async def _choose_snapshot_time(
 
 def _limit_to_snapshot(query: finding_pb2.ListTransfersRequest, until_ns: int) -> finding_pb2.ListTransfersRequest:
     """Return a copy of the request that is limited to transfers booked up to `until_ns`, unless that is 0."""
-    bounded = finding_pb2.ListTransfersRequest()
-    bounded.CopyFrom(query)
+    bounded_request = finding_pb2.ListTransfersRequest()
+    bounded_request.CopyFrom(query)
     if until_ns:
-        bounded.to_time = min(query.to_time or until_ns + 1, until_ns + 1)
-    return bounded
+        bounded_request.to_time = min(query.to_time or until_ns + 1, until_ns + 1)
+    return bounded_request
 
 
 async def _fetch_pages(
@@ -533,20 +554,20 @@ async def _fetch_pages(
     pages = await asyncio.gather(
         *(_fetch_page_or_partial(group, cursor, query, size, call_group, has_leader) for group, cursor in open_cursors)
     )
-    missing = {*missed, *(group for page in pages for group in page.missing)}
-    if not missing or _is_search_by_account(query):
+    missing_groups = {*missed, *(group for page in pages for group in page.missing)}
+    if not missing_groups or _is_search_by_account(query):
         return pages
     stand_in_query = finding_pb2.ListTransfersRequest()
     stand_in_query.CopyFrom(query)
-    stand_in_query.in_place_of.extend(sorted(missing))
-    available = [index for index, (group, _) in enumerate(open_cursors) if group not in missing]
+    stand_in_query.in_place_of.extend(sorted(missing_groups))
+    available_indexes = [index for index, (group, _) in enumerate(open_cursors) if group not in missing_groups]
     stand_in_pages = await asyncio.gather(
         *(
             _fetch_page_or_partial(*open_cursors[index], stand_in_query, size, call_group, has_leader)
-            for index in available
+            for index in available_indexes
         )
     )
-    for index, page in zip(available, stand_in_pages, strict=True):
+    for index, page in zip(available_indexes, stand_in_pages, strict=True):
         pages[index] = page
     return pages
 
@@ -555,15 +576,15 @@ async def _fetch_page(
     group: int, cursor: _TransferCursor, query: finding_pb2.ListTransfersRequest, size: int, call_group: CallGroup
 ) -> finding_pb2.ListTransfersResponse:
     """Fetch one group's page of transfers. The page is empty if the group has no bucket of the split account."""
-    part = cursor.build_request(query)
-    part.page_size = size + bool(cursor.last_id)
+    group_request = cursor.build_request(query)
+    group_request.page_size = size + bool(cursor.last_id)
     try:
         page: finding_pb2.ListTransfersResponse = await call_group(
-            "ListTransfers", group, part, finding_pb2.ListTransfersResponse
+            "ListTransfers", group, group_request, finding_pb2.ListTransfersResponse
         )
         return page
-    except CallFailed as failed:
-        if failed.fault.reason == Reason.PLACED_ELSEWHERE:
+    except CallFailed as error:
+        if error.fault.reason == Reason.PLACED_ELSEWHERE:
             return finding_pb2.ListTransfersResponse()
         raise
 
@@ -601,15 +622,15 @@ async def _read_with_stale_fallback(request: Q, read: Callable[[Q], Awaitable[A]
     stale_request = type(request)()
     stale_request.CopyFrom(request)
     stale_request.consistency.CopyFrom(Consistency(stale=Consistency.Stale()))
-    fresh = asyncio.ensure_future(_none_if_unavailable(read(request)))
-    tasks = [fresh]
+    fresh_read = asyncio.ensure_future(_none_if_unavailable(read(request)))
+    tasks = [fresh_read]
     try:
         await asyncio.wait(tasks, timeout=FRESH_READ_WAIT_S)
-        if not fresh.done() or fresh.result() is None:
+        if not fresh_read.done() or fresh_read.result() is None:
             tasks.append(asyncio.ensure_future(_none_if_unavailable(read(stale_request))))
         for task in asyncio.as_completed(tasks):
             if (response := await task) is not None:
-                return response, not (fresh.done() and fresh.result() is response)
+                return response, not (fresh_read.done() and fresh_read.result() is response)
         return None, True
     finally:
         for task in tasks:
@@ -620,8 +641,8 @@ async def _none_if_unavailable(response: Awaitable[A]) -> A | None:
     """Await a group's response, and return None if the group is unavailable."""
     try:
         return await response
-    except CallFailed as failed:
-        if failed.fault.code not in UNAVAILABLE_CODES:
+    except CallFailed as error:
+        if error.fault.code not in UNAVAILABLE_CODES:
             raise
         return None
 
@@ -638,37 +659,39 @@ async def _rewind_to_snapshot(
     The account's own groups supply those changes, because they run one side of each. An expiry is not undone, because
     no list contains it. Raises `CallFailed`.
     """
-    read_ns, reversed_ = (
+    read_ns, reversed_by_id = (
         {point.group: point.as_of for point in coordinator_response.read_at},
         dict[bytes, transfer_pb2.StoredTransfer](),
     )
     groups = set[int]()
-    for listed_transfer, current in zip(
+    for listed_transfer, current_record in zip(
         listed, (response.stored for response in coordinator_response.transfers), strict=True
     ):
-        if unsigned(current.reversed):
-            reversed_[current.transfer.id] = current
+        if unsigned(current_record.reversed):
+            reversed_by_id[current_record.transfer.id] = current_record
             groups.add(listed_transfer.group)
-        if listed_transfer.reservation_state == _OPEN and current.reservation_state not in (
+        if listed_transfer.reservation_state == _OPEN and current_record.reservation_state not in (
             0,
             transfer_pb2.RESERVATION_STATE_EXPIRED,
         ):
-            current.reservation_state = _OPEN
-            current.remaining.CopyFrom(listed_transfer.remaining)
-            current.committed.CopyFrom(listed_transfer.committed)
-            current.ClearField("given_back")
+            current_record.reservation_state = _OPEN
+            current_record.remaining.CopyFrom(listed_transfer.remaining)
+            current_record.committed.CopyFrom(listed_transfer.committed)
+            current_record.ClearField("given_back")
     kinds, response_type = [transfer_pb2.TRANSFER_KIND_REVERSE], finding_pb2.ListTransfersResponse
-    since = partial(finding_pb2.ListTransfersRequest, account=query.account, kinds=kinds, from_time=snapshot_ns + 1)
+    build_reversals_request = partial(
+        finding_pb2.ListTransfersRequest, account=query.account, kinds=kinds, from_time=snapshot_ns + 1
+    )
     tokens = dict.fromkeys(groups, "")
     while tokens:
         requests = {
-            group: call_group("ListTransfers", group, since(page_token=token), response_type)
+            group: call_group("ListTransfers", group, build_reversals_request(page_token=token), response_type)
             for group, token in tokens.items()
         }
         pages = require_all(await gather_responses(requests))
         tokens = {group: page.next_page_token for group, page in pages.items() if page.next_page_token}
         for transfer in (transfer for page in pages.values() for transfer in page.transfers):
-            if (original := reversed_.get(transfer.transfer.followed)) and transfer.timestamp <= read_ns.get(
+            if (original := reversed_by_id.get(transfer.transfer.followed)) and transfer.timestamp <= read_ns.get(
                 original.group, 0
             ):
                 original.reversed.CopyFrom(uint128(max(0, unsigned(original.reversed) - unsigned(transfer.moved))))
@@ -689,8 +712,9 @@ def _was_returned(
 
 
 def _can_forward_page(cursor: _TransferCursor, page: finding_pb2.ListTransfersResponse) -> bool:
-    """Return whether a page can be forwarded unchanged, because it repeats nothing and its group coordinated every
-    transfer.
+    """Return whether a group's page of transfers can be sent to the caller unchanged.
+
+    That requires that the page repeats no transfer of an earlier page, and that the group coordinated all of them.
     """
     return not cursor.last_id and all(transfer.coordinator == transfer.group for transfer in page.transfers)
 
@@ -698,7 +722,7 @@ def _can_forward_page(cursor: _TransferCursor, page: finding_pb2.ListTransfersRe
 def _forward_page(
     page: finding_pb2.ListTransfersResponse, group: int, cursor: _TransferCursor, arguments: tuple[object, ...]
 ) -> bytes:
-    """Serialize the page of the only group in a list, replacing its page token with the router's own."""
+    """Serialize a page of transfers from the only group that a search covers, with the router's own page token."""
     if page.next_page_token:
         page.next_page_token = make_token(
             arguments, _pack_cursors({group: cursor._replace(token=page.next_page_token)})
@@ -732,7 +756,7 @@ class _PendingTransfers:
 
     @property
     def has_more_pages(self) -> bool:
-        """Whether the group has another page, whose timestamps are not known yet."""
+        """Whether the group has another page of transfers, whose timestamps are not known yet."""
         return bool(self._next_token)
 
     def take(self) -> transfer_pb2.StoredTransfer:
@@ -767,10 +791,10 @@ def _merge_transfers(
     """
     lists = list(lists)
     for _ in range(size):
-        heads = [pending for pending in lists if pending.next is not None]
-        if not heads or any(pending.next is None and pending.has_more_pages for pending in lists):
+        nonempty_pages = [pending for pending in lists if pending.next is not None]
+        if not nonempty_pages or any(pending.next is None and pending.has_more_pages for pending in lists):
             return
-        yield (max if newest_first else min)(heads, key=_merge_key).take()
+        yield (max if newest_first else min)(nonempty_pages, key=_merge_key).take()
 
 
 def _merge_key(pending: _PendingTransfers) -> tuple[int, int]:
@@ -782,17 +806,20 @@ def _decode_cursors(token: str, arguments: tuple[object, ...]) -> dict[int, _Tra
     width = 5 if any(isinstance(value, bytes) for value in state) else 4
     cursors = dict[int, _TransferCursor]()
     for offset in range(0, len(state), width):
-        part = state[offset : offset + width]
-        if [type(value) for value in part] != [int, str, int, bool, bytes][:width] or (width == 4 and part[2]):
+        cursor_fields = state[offset : offset + width]
+        if [type(value) for value in cursor_fields] != [int, str, int, bool, bytes][:width] or (
+            width == 4 and cursor_fields[2]
+        ):
             raise invalid_token_error()
-        group, page, from_ns, is_at_end, *last = part
+        group, page, from_ns, is_at_end, *last = cursor_fields
         cursors[int(str(group))] = _TransferCursor(str(page), int(str(from_ns)), bool(is_at_end), *last)  # type: ignore[arg-type]
     return cursors
 
 
 def _pack_cursors(cursors: Mapping[int, _TransferCursor]) -> tuple[object, ...]:
-    """Flatten cursors for a page token, using the shorter format of older routers if no cursor has a restart time or
-    id.
+    """Flatten each group's cursor into the values of a page token.
+
+    The shorter format of older routers is used if no cursor has a restart time or a last transfer id.
     """
     width = 5 if any(group_cursor.from_ns or group_cursor.last_id for group_cursor in cursors.values()) else 4
     return tuple(part for group, cursor in sorted(cursors.items()) for part in (group, *cursor)[:width])

@@ -52,7 +52,7 @@ POSTING_SERVICE: Final = "postingengine.v1.PostingService"
 ADMIN_SERVICE: Final = "postingengine.v1.AdminService"
 
 ROLES_WAIT_S_MAX: Final = 2.0
-"""How long a request waits for the first roles from a node after the router has started."""
+"""How long a request waits, after the router has started, for a node to report the access-control roles."""
 EXIT_MARGIN_S: Final = 5.0
 """The extra time, beyond the drain timeout, that a replaced router gets to exit."""
 
@@ -72,11 +72,13 @@ class Router:
         """
         self._joins = joins
         self._config, self._address, self._link = config, section.grpc, section.link
-        number = _router_index(config, section)
-        self._security = security = load_security(config, router_name(number))
-        self._tracing = tracing = set_up_tracing(router_name(number))
-        traced = None if tracing is None else partial(create_group_client, factory=partial(TracedGroupClient, tracing))
-        self._directory = ClusterDirectory(config, security, traced)
+        router_index = _router_index(config, section)
+        self._security = security = load_security(config, router_name(router_index))
+        self._tracing = tracing = set_up_tracing(router_name(router_index))
+        traced_client_factory = (
+            None if tracing is None else partial(create_group_client, factory=partial(TracedGroupClient, tracing))
+        )
+        self._directory = ClusterDirectory(config, security, traced_client_factory)
         self._buckets = BucketManager(self._directory, StepSenders(self._directory), BackgroundCommits())
         self._splitting = AccountSplitter(self._directory, config.limits, self._buckets)
         self._rebalancing = Rebalancer(self._directory, self._buckets, self._splitting)
@@ -149,12 +151,12 @@ class Router:
         return build_transport_metadata(self._link, self._config.cluster_id, self._directory.direct_post_addresses)
 
     async def _wait_for_roles(self) -> None:
-        """Wait until a node has reported the roles, for at most `ROLES_WAIT_S_MAX`."""
+        """Wait until a node has reported the access-control roles, for at most `ROLES_WAIT_S_MAX`."""
         await self._directory.wait_until_loaded(time.monotonic() + ROLES_WAIT_S_MAX)
 
     async def _run_background_tasks(self) -> None:
         refresh_task = asyncio.create_task(self._directory.refresh_periodically())
-        background = [
+        background_tasks = [
             asyncio.create_task(coroutine)
             for coroutine in (self._buckets.refresh_periodically(), self._rebalancing.run())
         ]
@@ -166,22 +168,27 @@ class Router:
                 await refresh_task
         finally:
             refresh_task.cancel()
-            for task in background:
+            for task in background_tasks:
                 task.cancel()
 
     def _services(self) -> dict[str, Handlers]:
         directory, limits = self._directory, self._config.limits
-        reading = ReadHandlers(directory, limits, self._buckets)
-        search_handlers = SearchHandlers(directory, limits, reading).handlers()
-        splitting = {name: reading.with_placement(handler) for name, handler in self._splitting.handlers().items()}
-        administration = AdminHandlers(directory, limits).handlers() | splitting
-        search_handlers["KeepPlace"] = reading.with_placement(CursorHandler(directory, reading).serve)
-        posts = {"PostTransfers": self._posting.post_transfers, **reading.handlers(), **search_handlers}
-        posting = self._wrap_unary_handlers(POSTING_SERVICE, posts)
+        read_handlers = ReadHandlers(directory, limits, self._buckets)
+        search_handlers = SearchHandlers(directory, limits, read_handlers).handlers()
+        split_handlers = {
+            name: read_handlers.with_placement(handler) for name, handler in self._splitting.handlers().items()
+        }
+        admin_handlers = AdminHandlers(directory, limits).handlers() | split_handlers
+        search_handlers["KeepPlace"] = read_handlers.with_placement(CursorHandler(directory, read_handlers).serve)
+        unary_handlers = {"PostTransfers": self._posting.post_transfers, **read_handlers.handlers(), **search_handlers}
+        posting_handlers = self._wrap_unary_handlers(POSTING_SERVICE, unary_handlers)
         stream = wrap_stream_handler(partial(self._posting.stream_transfers, self._streams))
-        posting["StreamTransfers"] = grpc.stream_stream_rpc_method_handler(stream)
-        posting["Subscribe"] = self._subscriptions.handler()
-        return {POSTING_SERVICE: posting, ADMIN_SERVICE: self._wrap_unary_handlers(ADMIN_SERVICE, administration)}
+        posting_handlers["StreamTransfers"] = grpc.stream_stream_rpc_method_handler(stream)
+        posting_handlers["Subscribe"] = self._subscriptions.handler()
+        return {
+            POSTING_SERVICE: posting_handlers,
+            ADMIN_SERVICE: self._wrap_unary_handlers(ADMIN_SERVICE, admin_handlers),
+        }
 
     def _wrap_unary_handlers(self, service: str, handlers: dict[str, Handler]) -> Handlers:
         if self._tracing is not None:
@@ -216,23 +223,23 @@ async def run_router(
 
     `after` is the process id of a running router to replace. `file` is the path from which `config` was read.
     """
-    stopped = asyncio.Event()
+    stop_requested = asyncio.Event()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signal_number, stopped.set)
+        loop.add_signal_handler(signal_number, stop_requested.set)
     for warning in unprotected_port_warnings(config):
         logger.warning("%s", warning)
     predecessor = None if after is None else Predecessor(after)
     if predecessor is not None:  # Check the certificate before the old router may be stopped.
         load_security(config, router_name(_router_index(config, section)))
-    joins = predecessor is not None and await predecessor.request_port_sharing(
+    shares_ports = predecessor is not None and await predecessor.request_port_sharing(
         section, config.limits.drain_ms_max / 1000 + EXIT_MARGIN_S
     )
-    router = Router(config, section, joins=joins, file=file)
+    router = Router(config, section, joins=shares_ports, file=file)
     await router.start()
     loop.add_signal_handler(SHARE_PORTS_SIGNAL, share_ports, find_listening_sockets())
     freeze_startup_objects()
     if predecessor is not None:
         await predecessor.take_over(find_listening_sockets())
-    await stopped.wait()
+    await stop_requested.wait()
     await router.stop()

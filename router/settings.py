@@ -97,8 +97,8 @@ class ClusterSettingsHandlers:
     def _change_arguments(self, caller: CallerContext) -> tuple[str, list[int], SendSettingsRequest]:
         """Return the cluster id, the groups and the send function that a settings change needs.
 
-        Changes carry the placement epoch. A source group therefore rejects a change after a cutover, because the new
-        group would miss it.
+        Changes carry the placement epoch, which is the version of the assignment of accounts to groups. A group that
+        has since handed accounts to a new group therefore rejects the change, because the new group would miss it.
         """
         epoch = self._placed().epoch
         caller_with_epoch = caller._replace(metadata=(*caller.metadata, *epoch_metadata(epoch))) if epoch else caller
@@ -115,9 +115,13 @@ class ClusterSettingsHandlers:
         return self._config.cluster_id, self._groups(), send
 
     def _groups(self) -> list[int]:
-        """Return all groups except one that is still being added, which inherits its source group's settings at the
-        cutover.
+        """Return the groups that must log a settings change.
+
+        A group that is still being added is left out, because it inherits its source group's settings when it takes
+        over its accounts.
         """
-        placed = self._placed()
-        configured = (section.group for section in self._config.groups if section.splits is None or not placed.epoch)
-        return sorted({*placed.groups, *configured})
+        placement = self._placed()
+        configured_groups = (
+            section.group for section in self._config.groups if section.splits is None or not placement.epoch
+        )
+        return sorted({*placement.groups, *configured_groups})

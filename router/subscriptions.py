@@ -41,8 +41,9 @@ from router.request_context import ServerContext, caller_metadata, parse_request
 # event, so no event is missed.
 
 PLACEHOLDER_TIME_NS_MAX: Final = 1 << 40
-"""Placeholder cursors have times below this value, 18 minutes after the start of 1970, when no real event was
-booked.
+"""The upper bound on the time in a placeholder cursor, which stands in for an unavailable group's stored cursor.
+
+The bound is 18 minutes after the start of 1970, when no real event was booked.
 """
 
 
@@ -68,11 +69,11 @@ class CursorHandler:
         call_group = self._reading.bind_caller(context)
 
         async def send_to_group(group: int) -> KeepPlaceResponse:
-            part = KeepPlaceRequest()
-            part.CopyFrom(parsed_request)
-            del part.places[:]
-            part.places.extend([cursors[group]] if group in cursors else [])
-            response: KeepPlaceResponse = await call_group("KeepPlace", group, part, KeepPlaceResponse)
+            group_request = KeepPlaceRequest()
+            group_request.CopyFrom(parsed_request)
+            del group_request.places[:]
+            group_request.places.extend([cursors[group]] if group in cursors else [])
+            response: KeepPlaceResponse = await call_group("KeepPlace", group, group_request, KeepPlaceResponse)
             return response
 
         if parsed_request.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET:
@@ -84,12 +85,14 @@ class CursorHandler:
                 if isinstance(result, Fault):
                     raise CallFailed(result)
             return (await send_to_group(groups[0])).SerializeToString()
-        first = await send_to_group(groups[0])
+        first_response = await send_to_group(groups[0])
         is_take = parsed_request.action == SubscriptionAction.SUBSCRIPTION_ACTION_TAKE
-        others = {group: send_to_group(group) for group in groups[1:] if group in cursors or is_take}
-        is_existing = is_take and bool(first.places)
-        stored_cursors: list[GroupPosition] = list(first.places)
-        for group, result in (await gather_responses(others, (lambda _: True) if is_existing else None)).items():
+        other_requests = {group: send_to_group(group) for group in groups[1:] if group in cursors or is_take}
+        is_existing = is_take and bool(first_response.places)
+        stored_cursors: list[GroupPosition] = list(first_response.places)
+        for group, result in (
+            await gather_responses(other_requests, (lambda _: True) if is_existing else None)
+        ).items():
             if not isinstance(result, Fault):
                 stored_cursors += result.places
             elif result.code not in UNAVAILABLE_CODES:
@@ -102,7 +105,10 @@ class CursorHandler:
 
 
 def resolve_placeholder(cursor: GroupPosition, description: DescribeClusterResponse) -> GroupPosition:
-    """Replace a placeholder cursor with the stored cursor from a replica's description. Other cursors are unchanged."""
+    """Replace a placeholder cursor, issued while a group was unavailable, with the cursor that the group has stored.
+
+    The stored cursor comes from a replica's description of the cluster. Other cursors are returned unchanged.
+    """
     if not _is_placeholder(cursor):
         return cursor
     subscriptions = (
@@ -111,13 +117,13 @@ def resolve_placeholder(cursor: GroupPosition, description: DescribeClusterRespo
         if group.group == cursor.group
         for subscription in group.subscriptions
     )
-    matching = (
+    matching_subscriptions = (
         subscription for subscription in subscriptions if _placeholder_time(subscription.subscription) == cursor.time
     )
     return next(
         (
             GroupPosition(group=cursor.group, position=subscription.position, time=subscription.time)
-            for subscription in matching
+            for subscription in matching_subscriptions
         ),
         cursor,
     )
@@ -164,10 +170,10 @@ class SubscribeHandler:
         ]
         if context.time_remaining() is None:  # The caller set no deadline, because it would end the stream.
             deadline_s += max(source.start_allowance_s for source in sources)
-        added = self._directory.added_groups
+        added_groups = self._directory.added_groups
         if request.begin and not request.HasField("from_time"):
             for source in sources:  # A resuming caller has seen no event of a group that was added since.
-                if source.group in added:
+                if source.group in added_groups:
                     source.begin_at_first()
         write_lock = asyncio.Lock()
 
@@ -178,7 +184,9 @@ class SubscribeHandler:
                     await context.write(response)
 
         async def follow_new_groups() -> None:
-            """Wait until an added group has accounts, and then stream it from its first own event."""
+            """Wait until a group added by resharding has accounts, and then stream its events from the first that it
+            logged.
+            """
             while not (new_groups := set(self._select_groups(request)) - {source.group for source in sources}):
                 await asyncio.sleep(NEW_GROUP_POLL_S)
             source = _GroupEventStream(self._directory.client(min(new_groups)), request, caller_metadata(context))
@@ -201,21 +209,21 @@ class SubscribeHandler:
         Raises `CallFailed` if the request names a group that is unknown or not ready.
         """
         cluster_groups = self._directory.groups
-        chosen = sorted(set(request.groups)) or cluster_groups
-        if request.begin and set(cluster_groups) - self._directory.added_groups <= set(chosen):
-            chosen = cluster_groups  # A cursor for all initial groups also covers the groups added later.
+        chosen_groups = sorted(set(request.groups)) or cluster_groups
+        if request.begin and set(cluster_groups) - self._directory.added_groups <= set(chosen_groups):
+            chosen_groups = cluster_groups  # A cursor for all initial groups also covers the groups added later.
         cursor_groups = [cursor.group for cursor in request.begin]
-        for group in (*chosen, *cursor_groups):
+        for group in (*chosen_groups, *cursor_groups):
             if group in self._directory.added_groups - set(cluster_groups):  # This router's placement may be outdated.
                 message = f"group {group} has no accounts yet, or this router has not learned of them; retry shortly"
                 raise CallFailed(faults.unavailable(Reason.NOT_READY, message))
             if group not in cluster_groups:
                 message = f"this cluster has no group {group}, only {', '.join(map(str, cluster_groups))}"
                 raise CallFailed(faults.invalid(Reason.GROUP_UNKNOWN, message, field="groups"))
-        if len(set(cursor_groups)) < len(cursor_groups) or not set(cursor_groups) <= set(chosen):
+        if len(set(cursor_groups)) < len(cursor_groups) or not set(cursor_groups) <= set(chosen_groups):
             message = "begin must list each group at most once, and only groups that the subscription includes"
             raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, message, field="begin"))
-        return chosen
+        return chosen_groups
 
 
 class _GroupEventStream:
@@ -251,7 +259,7 @@ class _GroupEventStream:
         return 2 * max(self._client.probe_timeout_s(address, 0.0) for address in self._client.addresses)
 
     def begin_at_first(self) -> None:
-        """Start at the group's first own event, unless the request has a cursor for the group."""
+        """Start at the first event that the group itself logged, unless the request has a cursor for the group."""
         self._cursor = self.cursor or GroupPosition(group=self.group)
 
     def begin_at_time(self, now_ns: int) -> None:
@@ -356,7 +364,8 @@ class _GroupEventStream:
 async def _start_streams(sources: Sequence[_GroupEventStream], deadline_s: float) -> None:
     """Obtain each group's starting cursor. Raises `CallFailed` if no group responds by the deadline.
 
-    After the first group has responded, slow groups are not awaited for long and start at a time instead.
+    After the first group has responded, slow groups are not awaited for long. Their streams start at the requested
+    time, or the current time, instead of at a journal position.
     """
     now_ns, tasks = time.time_ns(), [asyncio.ensure_future(source.begin()) for source in sources]
     try:

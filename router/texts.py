@@ -1,7 +1,7 @@
-"""Delivers a batch's texts, such as descriptions, to each group before the protocol steps that refer to them.
+"""Delivers a batch's descriptions and text references to each group before the two-phase commit steps that use them.
 
-A local post carries its texts in the request. Cross-group steps do not, because any router or recovery worker may
-repeat them. Each group therefore receives the texts once and keeps them for later steps.
+A post to a single group carries these *texts* in the request. Cross-group steps do not, because any router or recovery
+worker may repeat them. Each group therefore receives the texts once and keeps them for later steps.
 """
 
 import asyncio
@@ -19,17 +19,17 @@ from router.cross_group.step_sender import Sender
 
 
 class BatchTextSender:
-    """Sends the texts of one batch to the groups that need them."""
+    """Sends the descriptions and text references of one batch's transfers to the groups that need them."""
 
     def __init__(self, groups: GroupTexts, texts: Texts) -> None:
         self._groups, self._texts = groups, texts
         self._early_sends: dict[int, asyncio.Task[None]] = {}
 
     def start_sending(self, transfers: Words, homes: npt.NDArray[np.uint16], deadline_s: float) -> None:
-        """Start sending texts to all groups of the cross-group rows concurrently. A failed send is retried when it is
-        needed.
+        """Start sending descriptions and text references to all groups of the cross-group transfers concurrently.
 
-        `transfers` has shape (n, 16). `homes`, shape (n, 2), holds the home groups of their accounts.
+        A failed send is retried when it is needed. `transfers` has shape (n, 16). `homes`, shape (n, 2), holds the home
+        groups of their accounts.
         """
         is_cross_group = homes[:, 0] != homes[:, 1]
         for group in np.unique(homes[is_cross_group]).tolist():
@@ -37,40 +37,49 @@ class BatchTextSender:
             self._early_sends[group] = asyncio.create_task(self._try_send(group, rows, deadline_s))
 
     def wrap_senders(self, sender_of: SenderLookup) -> SenderLookup:
-        """Wrap a sender lookup so that each sender delivers the required texts before its steps."""
+        """Wrap a sender lookup so that each group gets the descriptions and text references before two-phase commit
+        steps.
+        """
         return lambda group: _TextsFirstSender(self, sender_of(group))
 
     async def ensure_delivered(self, group: int, record: StepRecord, deadline_s: float) -> None:
-        """Make sure that `group` has the texts to which the steps refer. Raises `CallFailed`."""
+        """Make sure that `group` has the descriptions and text references of the transfers in `record`.
+
+        Raises `CallFailed`.
+        """
         texts = select_referenced_texts(record.rows, self._texts)
         if self._groups.select_missing(group, texts) and group in self._early_sends:
             await asyncio.wait((self._early_sends[group],))
-        if missing := self._groups.select_missing(group, texts):
-            await self._groups.store(group, missing, deadline_s, frees=not has_reserve_step(record))
+        if missing_texts := self._groups.select_missing(group, texts):
+            await self._groups.store(group, missing_texts, deadline_s, frees=not has_reserve_step(record))
 
     async def _try_send(self, group: int, rows: Words, deadline_s: float) -> None:
         try:
-            if missing := self._groups.select_missing(group, select_referenced_texts(rows, self._texts)):
-                await self._groups.store(group, missing, deadline_s)
+            if missing_texts := self._groups.select_missing(group, select_referenced_texts(rows, self._texts)):
+                await self._groups.store(group, missing_texts, deadline_s)
         except CallFailed:
             return
 
 
 class _TextsFirstSender:
-    """A step sender that delivers one batch's texts to its group before sending steps."""
+    """A sender of two-phase commit steps that first delivers the batch's descriptions and text references to
+    its group.
+    """
 
     def __init__(self, texts: BatchTextSender, sender: Sender) -> None:
         self._texts, self._sender = texts, sender
         self.group = sender.group
 
     async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
-        """Deliver the texts, and then send the steps once."""
+        """Deliver the transfers' descriptions and text references, and then send the two-phase commit steps once."""
         await self._texts.ensure_delivered(self.group, record, deadline_s)
         return await self._sender.send_once(record, sent_as, deadline_s)
 
     async def send_with_retries(
         self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
     ) -> StepReplies:
-        """Deliver the texts, and then send the steps with retries."""
+        """Deliver the transfers' descriptions and text references, and then send the two-phase commit steps with
+        retries.
+        """
         await self._texts.ensure_delivered(self.group, record, deadline_s)
         return await self._sender.send_with_retries(record, sent_as, deadline_s)

@@ -56,12 +56,18 @@ MAKE_BUCKETS: Final = "/engine.peer.v1.PeerService/MakeBuckets"
 DIRECTORY_GROUP: Final = 0
 """The group whose log holds the directory of split accounts."""
 DIRECTORY_REFRESH_S: Final = 10.0
-"""The interval between directory reads. It is long because each read costs group 0 an empty log record."""
+"""The interval between reads of the directory of split accounts.
+
+It is long because each read costs group 0 an empty log record.
+"""
 REFRESH_WAIT_S_MAX: Final = 1.0
-"""How long a caller without a deadline waits for a directory read. The read itself continues."""
+"""How long a caller without a deadline waits for a read of the directory of split accounts.
+
+The read itself continues.
+"""
 READ_S_MAX: Final = 60.0
 FIRST_READ_RETRY_S: Final = 0.1
-"""The retry interval until the directory has been read for the first time."""
+"""The retry interval until the directory of split accounts has been read for the first time."""
 MOVE_ID_PERSON: Final = b"move"
 NONCE_BYTES: Final = 8
 CALLER: Final[Metadata] = ((CALLER_KEY, "router/buckets"),)
@@ -87,29 +93,32 @@ class BucketReport(NamedTuple):
 
 
 class BucketManager:
-    """Holds one router's split map, and reads, creates and funds buckets in the groups."""
+    """Holds one router's map of split accounts, and reads, creates and funds their buckets in the groups."""
 
     def __init__(self, directory: ClusterDirectory, senders: StepSenders, background: BackgroundCommits) -> None:
-        """Start with an empty split map. No request is sent yet."""
+        """Start with an empty map of split accounts. No request is sent yet."""
         self.senders, self.background = senders, background
         self.map = SplitMap()
         self.funds = Funds(self.read_all_buckets, self.post_moves)
         self._directory = directory
         self._is_read = False
         self._seen_ns = 0
-        """The latest group time seen in a bucket response. New BUCKET records are stamped no earlier."""
+        """The latest timestamp that any group has reported in a response about buckets.
+
+        New BUCKET records, which create or update a bucket, are stamped no earlier.
+        """
         self._refresh_task: asyncio.Task[None] | None = None
         self._known_buckets = set[tuple[int, bytes]]()
         """The (group, account) pairs that are known to have a bucket. Buckets are never deleted."""
 
     def posting_services(self) -> SplitAccountServices:
-        """Return the current split map together with the operations that posting a batch needs."""
+        """Return the current map of split accounts together with the operations that posting a batch needs."""
         return SplitAccountServices(self.map, self.funds, self.ensure_buckets, self.fetch_map, self.read_remaining)
 
     # ---- The directory of split accounts ----
 
     async def refresh_periodically(self) -> None:
-        """Read the directory periodically until cancelled."""
+        """Read the directory of split accounts from group 0 periodically until cancelled."""
         try:
             while True:
                 try:
@@ -122,7 +131,7 @@ class BucketManager:
                 self._refresh_task.cancel()
 
     async def refresh(self, deadline_s: float | None = None) -> None:
-        """Add the directory's new entries to the split map. Concurrent callers share one read.
+        """Add newly split accounts from group 0's directory to this router's map. Concurrent callers share one read.
 
         If group 0 does not respond in time, the old map stays in use.
         """
@@ -133,9 +142,9 @@ class BucketManager:
         now_s = asyncio.get_running_loop().time()
         left_s = REFRESH_WAIT_S_MAX if deadline_s is None else max(0.0, deadline_s - now_s)
         done, _ = await asyncio.wait({self._refresh_task}, timeout=left_s)
-        for reading in done:
-            if not reading.cancelled():
-                reading.result()
+        for refresh_task in done:
+            if not refresh_task.cancelled():
+                refresh_task.result()
 
     async def fetch_map(self, accounts: Sequence[bytes], deadline_s: float) -> SplitMap:
         """Ask the accounts' home groups which accounts are split, and return a map that includes those accounts.
@@ -143,17 +152,17 @@ class BucketManager:
         An interrupted split is added to the directory on the way. Raises `CallFailed`.
         """
         reports = await self.read_at_home([account for account in accounts if account not in self.map], deadline_s)
-        split = [account for account, report in reports.items() if report.presence is AccountPresence.BUCKET]
-        if split:
+        split_accounts = [account for account, report in reports.items() if report.presence is AccountPresence.BUCKET]
+        if split_accounts:
             await self.refresh(deadline_s)
-        unfinished = [account for account in split if account not in self.map]
-        if unfinished:
-            await self.sync_buckets(DIRECTORY_GROUP, unfinished, deadline_s)
+        unfinished_splits = [account for account in split_accounts if account not in self.map]
+        if unfinished_splits:
+            await self.sync_buckets(DIRECTORY_GROUP, unfinished_splits, deadline_s)
             await self.refresh(deadline_s)
             # The refresh may have joined a read that started before the directory was written, so read again.
-            if any(account not in self.map for account in unfinished):
+            if any(account not in self.map for account in unfinished_splits):
                 await self.refresh(deadline_s)
-            if any(account not in self.map for account in unfinished):
+            if any(account not in self.map for account in unfinished_splits):
                 raise CallFailed(
                     unavailable(Reason.GROUP_UNREACHABLE, _DIRECTORY_TIMEOUT_MESSAGE)._replace(group=DIRECTORY_GROUP)
                 )
@@ -167,8 +176,8 @@ class BucketManager:
                 response = await self._read(DIRECTORY_GROUP, (), deadline_s, from_epoch)
                 new_splits += map(_parse_split, view_bucket_states(response.buckets))
                 from_epoch = response.next_epoch
-        except CallFailed as failed:
-            logger.info("the directory of split accounts was not read: %s", failed)
+        except CallFailed as error:
+            logger.info("the directory of split accounts was not read: %s", error)
             return
         self._is_read = True
         if new_splits:
@@ -188,7 +197,7 @@ class BucketManager:
     async def read_group(
         self, group: int, accounts: Sequence[bytes], deadline_s: float, *, whole: Whole = None
     ) -> tuple[list[BucketReport], int]:
-        """Return a group's report of each account, and the log index at which the reports hold.
+        """Return each account's settings and bucket balances in one group, and the log index at which they were read.
 
         If `whole` is not None, the group first waits for the open cross-group transactions on these accounts, except
         those whose ids are in `whole`. Raises `CallFailed`.
@@ -197,7 +206,7 @@ class BucketManager:
         return [_parse_report(entry) for entry in view_bucket_states(response.buckets)], response.log_index
 
     async def read_at_home(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, BucketReport]:
-        """Return each account's report from its home group. Raises `CallFailed`."""
+        """Read each account's settings and balances from its home group. Raises `CallFailed`."""
         by_home = dict[int, list[bytes]]()
         for account in dict.fromkeys(accounts):
             by_home.setdefault(self.home_group(account), []).append(account)
@@ -214,10 +223,10 @@ class BucketManager:
     async def read_all_buckets(
         self, account: bytes, deadline_s: float, *, whole: Whole = None, late: Late | None = None
     ) -> SplitState:
-        """Read an account's bucket from all groups concurrently.
+        """Read a split account's bucket from all groups concurrently.
 
         See `read_group` for `whole`. If `late` is given, slow groups are left out and their responses are saved in
-        `late` for the next reading. Raises `CallFailed`.
+        `late` for the next call. Raises `CallFailed`.
         """
         groups, placement = self._directory.groups, self._directory.placement
         read = partial(self.read_group, accounts=[account], deadline_s=deadline_s, whole=whole)
@@ -227,9 +236,9 @@ class BucketManager:
             results = await late.answers(
                 groups, read, placement.epoch, lambda result: result[0][0].presence is AccountPresence.BUCKET
             )
-        unresponsive = [group for group, result in results.items() if isinstance(result, Fault)]
-        omitted = () if late is None or len(unresponsive) == len(results) else unresponsive
-        responses = require_all({group: result for group, result in results.items() if group not in omitted})
+        unresponsive_groups = [group for group, result in results.items() if isinstance(result, Fault)]
+        omitted_groups = () if late is None or len(unresponsive_groups) == len(results) else unresponsive_groups
+        responses = require_all({group: result for group, result in results.items() if group not in omitted_groups})
         if self._directory.placement is not placement:  # A new group may have a bucket that was not read.
             raise CallFailed(
                 stale_placement("a group was added while the account's buckets were being read; retry the request")
@@ -251,7 +260,7 @@ class BucketManager:
             {group: reports.share_id for group, reports in buckets.items()},
             {group: reports.version for group, reports in buckets.items()},
             {group: log_index for group, (_, log_index) in responses.items()},
-            _unresponsive_group_fault(unresponsive[0]) if unresponsive else None,
+            _unresponsive_group_fault(unresponsive_groups[0]) if unresponsive_groups else None,
         )
 
     def home_group(self, account: bytes) -> int:
@@ -286,8 +295,10 @@ class BucketManager:
         request = GetTransfersRequest(ids=ids).SerializeToString()
         client = self._directory.client(group)
         response = GetTransfersResponse.FromString(await client.call(GET_TRANSFERS, request, deadline_s, CALLER))
-        stored = (transfer.stored for transfer in response.transfers if transfer.WhichOneof("answer") == "stored")
-        return {transfer.transfer.id: _remaining_amount(transfer) for transfer in stored}
+        stored_transfers = (
+            transfer.stored for transfer in response.transfers if transfer.WhichOneof("answer") == "stored"
+        )
+        return {transfer.transfer.id: _remaining_amount(transfer) for transfer in stored_transfers}
 
     async def _read(
         self, group: int, accounts: Sequence[bytes], deadline_s: float, from_epoch: int = 0, *, whole: Whole = None
@@ -327,22 +338,23 @@ class BucketManager:
 
         The result is cached, so the group is queried only once per account.
         """
-        unchecked = [account for account in accounts if (group, account) not in self._known_buckets]
-        if not unchecked:
+        unchecked_accounts = [account for account in accounts if (group, account) not in self._known_buckets]
+        if not unchecked_accounts:
             return
-        reports, _ = await self.read_group(group, unchecked, deadline_s)
-        missing = [
+        reports, _ = await self.read_group(group, unchecked_accounts, deadline_s)
+        missing_accounts = [
             account
-            for account, report in zip(unchecked, reports, strict=True)
+            for account, report in zip(unchecked_accounts, reports, strict=True)
             if report.presence is not AccountPresence.BUCKET
         ]
-        await self.sync_buckets(group, missing, deadline_s)
-        self._known_buckets.update((group, account) for account in unchecked)
+        await self.sync_buckets(group, missing_accounts, deadline_s)
+        self._known_buckets.update((group, account) for account in unchecked_accounts)
 
     async def send_rows(
         self, group: int, rows: Sequence[bytes], deadline_s: float, epoch: int | None = None
     ) -> list[tuple[Outcome, int]]:
-        """Send BUCKET records to a group, and return each record's outcome and journal position.
+        """Send BUCKET records, which create or update buckets, to a group, and return each outcome and journal
+        position.
 
         Pass the placement `epoch` if the records must be logged before the group hands accounts to a new group. Raises
         `CallFailed`.
@@ -387,27 +399,30 @@ class BucketManager:
         deadline_s: float,
         flags: Flag = Flag.NONE,
     ) -> bool:
-        """Post one move and return whether it took effect.
+        """Post one move of money between two buckets of a split account, and return whether it took effect.
 
         The id is derived from the account, both groups and `nonce`, so repeating a move with the same nonce posts it
         once.
         """
         row, groups = build_move_row(state, side, move, nonce, flags)
         # On the credit side, the receiving bucket gets its capacity from the debit, which is posted last.
-        waits = side is AccountSide.CREDIT
+        waits_for_debit = side is AccountSide.CREDIT
         try:
-            return await self.post_internal(row, groups, deadline_s, ends_open=state.ends_open, waits_for_debit=waits)
-        except CallFailed as failed:
-            logger.info("a move between buckets has no outcome here: %s", failed)
+            return await self.post_internal(
+                row, groups, deadline_s, ends_open=state.ends_open, waits_for_debit=waits_for_debit
+            )
+        except CallFailed as error:
+            logger.info("a move between buckets has no outcome here: %s", error)
             return False
 
     async def post_internal(
         self, row: bytes, groups: Groups, deadline_s: float, *, ends_open: bool = False, waits_for_debit: bool = False
     ) -> bool:
-        """Post one 128-byte record between two share accounts, and return whether it took effect.
+        """Post one 128-byte transfer between the system-owned accounts of two buckets, and return whether it took
+        effect.
 
-        ends_open: see `SplitState.ends_open`. waits_for_debit: return only after the debit side is posted too. Raises
-        `CallFailed` if the outcome is unknown.
+        See `SplitState.ends_open` for `ends_open`. With `waits_for_debit`, this returns only after the debit side is
+        posted too. Raises `CallFailed` if the outcome is unknown.
         """
         transaction = plan_transaction(row, [groups])
         if isinstance(transaction, PlanFault):
@@ -416,15 +431,15 @@ class BucketManager:
         sent_as = StepRequestOptions(CALLER, ANY_PLACEMENT if ends_open else self._directory.placement.epoch)
         driver = GeneralDriver(transaction, self.senders.sender, sent_as, time.time_ns() + remaining_ns)
         try:
-            decided = await driver.drive_to_decision(deadline_s)
-        except (OriginalElsewhere, BucketUnderfunded) as failed:
-            logger.info("a move between buckets has no outcome here: %s", failed)
+            decision = await driver.drive_to_decision(deadline_s)
+        except (OriginalElsewhere, BucketUnderfunded) as error:
+            logger.info("a move between buckets has no outcome here: %s", error)
             return False
         if waits_for_debit:
             await driver.finish(deadline_s)
         else:
             self.background.schedule(1, driver.finish)
-        return took_effect(decided)
+        return took_effect(decision)
 
 
 def _unresponsive_group_fault(group: int) -> Fault:
@@ -436,7 +451,7 @@ def _unresponsive_group_fault(group: int) -> Fault:
 
 
 def bucket_row_from_report(account: bytes, report: BucketReport) -> bytes:
-    """Build the BUCKET record that copies an account's settings from its home group's report."""
+    """Build the BUCKET record that copies an account's settings, as its home group reported them, to another group."""
     return build_bucket_row(
         account, ledger=report.ledger, code=report.code, flags=report.bucket.flags, version=report.version
     )
@@ -445,7 +460,9 @@ def bucket_row_from_report(account: bytes, report: BucketReport) -> bytes:
 def build_move_row(
     state: SplitState, side: AccountSide, move: BucketMove, nonce: bytes, flags: Flag = Flag.NONE
 ) -> tuple[bytes, Groups]:
-    """Return the 128-byte row of a move, and the groups of its debit side and credit side."""
+    """Return the 128-byte transfer that moves money between two buckets, and the groups of its debit and credit
+    side.
+    """
     id_input = state.account + move.source.to_bytes(2, "little") + move.destination.to_bytes(2, "little") + nonce
     move_id = hashlib.blake2b(id_input, digest_size=16, person=MOVE_ID_PERSON).digest()
     debit, credit = (move.source, move.destination) if side is AccountSide.DEBIT else (move.destination, move.source)

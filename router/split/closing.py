@@ -34,7 +34,10 @@ from router.split.buckets import NONCE_BYTES, BucketManager
 from router.split.funds import SplitState
 
 GUARD_MARGIN_S: Final = 30
-"""How long a guard outlasts the request's deadline, because an update that was sent in time may be logged late."""
+"""How long the reservation that blocks the closing of a non-empty split account outlasts the request's deadline.
+
+The margin is needed because an update that was sent in time may be logged late.
+"""
 
 _BUCKETS_UNSETTLED: Final = unavailable(
     Reason.MERGE_UNFINISHED,
@@ -45,17 +48,22 @@ logger = logging.getLogger(__name__)
 
 
 class ClosingGuard(NamedTuple):
-    """An open reservation that keeps the home from closing an account."""
+    """An open reservation of one minor unit that keeps the home group from closing a split account that is not
+    empty.
+    """
 
     reservation: Event
     groups: Groups
 
 
 class SplitAccountCloser:
-    """Prepares split accounts for the closing updates of one request, and releases the guards afterwards."""
+    """Prepares split accounts for the closing updates of one request, and afterwards releases any guard reservations.
+
+    A *guard* keeps the home group from closing an account that is not empty.
+    """
 
     def __init__(self, buckets: BucketManager) -> None:
-        """Create one instance per request."""
+        """Create a closer, which serves one UpdateAccounts request."""
         self._buckets = buckets
         self._guards: list[ClosingGuard] = []
 
@@ -76,7 +84,10 @@ class SplitAccountCloser:
             await self._place_guard(state, deadline_s)
 
     async def release_guards(self, deadline_s: float) -> None:
-        """Release the guards. Call this only after the home has answered the updates."""
+        """Release the reservations that kept non-empty accounts from being closed.
+
+        Call this only after the home group has responded to the updates.
+        """
         await asyncio.gather(*(self._release(guard, deadline_s) for guard in self._guards))
 
     async def _settle_buckets(self, state: SplitState, deadline_s: float) -> None:
@@ -84,20 +95,20 @@ class SplitAccountCloser:
         moves = plan_moves_to_home(state.home, state.buckets)
         await asyncio.gather(*(self._buckets.post_move(state, side, move, nonce, deadline_s) for move in moves))
         await self._buckets.background.wait_for_pending(deadline_s)
-        settled = await self._buckets.read_all_buckets(state.account, deadline_s)
+        settled_state = await self._buckets.read_all_buckets(state.account, deadline_s)
         if any(
             bucket_balance(bucket) or any(reserved_in_bucket(bucket, reserved_side) for reserved_side in AccountSide)
-            for bucket in settled.buckets
+            for bucket in settled_state.buckets
         ):
             raise CallFailed(_BUCKETS_UNSETTLED)
 
     async def _place_guard(self, state: SplitState, deadline_s: float) -> None:
-        other = min(state.shares.keys() - {state.home}, default=None)
-        if other is None:
+        other_group = min(state.shares.keys() - {state.home}, default=None)
+        if other_group is None:
             return  # The split is unfinished, so the home has the whole account.
         remaining_s = max(0.0, deadline_s - asyncio.get_running_loop().time())
         # The home is the credit side and thus the coordinator, so its own log orders the expiry and the update.
-        groups = Groups(other, state.home)
+        groups = Groups(other_group, state.home)
         reservation = Event(
             id=secrets.token_bytes(ID_BYTES),
             kind=Kind.RESERVE,
@@ -124,12 +135,12 @@ class SplitAccountCloser:
         )
         try:
             await self._buckets.post_internal(pack(release), guard.groups, deadline_s, ends_open=True)
-        except CallFailed as failed:
-            logger.info("the reservation that guarded a closing was not released and will expire: %s", failed)
+        except CallFailed as error:
+            logger.info("the reservation that guarded a closing was not released and will expire: %s", error)
 
 
 def _is_empty(state: SplitState) -> bool:
-    """Return whether the callers' postings add up to zero and no caller's reservation is open."""
-    heads = [bucket.head for bucket in state.buckets]
-    balance = sum(head.credits_posted - head.debits_posted for head in heads)
-    return not balance and not any(head.debits_reserved or head.credits_reserved for head in heads)
+    """Return whether callers' postings add up to zero across a split account's buckets and no reservation is open."""
+    bucket_totals = [bucket.head for bucket in state.buckets]
+    balance = sum(totals.credits_posted - totals.debits_posted for totals in bucket_totals)
+    return not balance and not any(totals.debits_reserved or totals.credits_reserved for totals in bucket_totals)

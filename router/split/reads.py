@@ -74,10 +74,14 @@ class SplitAccountReader:
         `home_responses` holds the responses that the accounts' home groups have just given. Raises `CallFailed`.
         """
         is_stale = request.consistency.WhichOneof("level") == "stale"
-        split = [account for account, response in zip(request.ids, home_responses, strict=True) if is_bucket(response)]
-        shares = await self._read_share_ids(split, deadline_s) if request.with_buckets and not is_stale else {}
+        split_accounts = [
+            account for account, response in zip(request.ids, home_responses, strict=True) if is_bucket(response)
+        ]
+        share_ids = (
+            await self._read_share_ids(split_accounts, deadline_s) if request.with_buckets and not is_stale else {}
+        )
         split_ids_by_group = {
-            group: [*split, *(group_ids[group] for group_ids in shares.values() if group in group_ids)]
+            group: [*split_accounts, *(group_ids[group] for group_ids in share_ids.values() if group in group_ids)]
             for group in self._groups()
         }
         ids_by_group = {group: [*group_ids] for group, group_ids in split_ids_by_group.items()}
@@ -94,16 +98,20 @@ class SplitAccountReader:
                 max(_read_times(_flatten(responses).values())),
                 partial(_read_from_groups, ids_by_group, request, call_group),
             )
-            responses = await _read_snapshot(snapshot_ns, responses, read, _flatten, has_split=bool(split))
+            responses = await _read_snapshot(snapshot_ns, responses, read, _flatten, has_split=bool(split_accounts))
             await self._sync_outdated_buckets(responses, deadline_s)
-        combined = [
-            self._combine_buckets(account, responses, shares.get(account, {}))
+        combined_responses = [
+            self._combine_buckets(account, responses, share_ids.get(account, {}))
             if is_bucket(response)
             else responses[account][response.read_at.group]
             for account, response in zip(request.ids, home_responses, strict=True)
         ]
-        is_split_since = sum(map(is_bucket, combined)) > len(split)
-        return await self.read_accounts(request, combined, call_group, deadline_s) if is_split_since else combined
+        is_split_since = sum(map(is_bucket, combined_responses)) > len(split_accounts)
+        return (
+            await self.read_accounts(request, combined_responses, call_group, deadline_s)
+            if is_split_since
+            else combined_responses
+        )
 
     async def list_accounts(
         self,
@@ -139,26 +147,29 @@ class SplitAccountReader:
         return page
 
     async def _sync_outdated_buckets(self, responses: _ResponsesByAccount, deadline_s: float) -> None:
-        """Copy an account's newest flags to any bucket that has missed them, before the account is reported.
+        """Copy a split account's newest flags to any bucket that has missed them, before the account is reported.
 
         A caller who reads that an account is unfrozen may pay from any bucket immediately. Raises `CallFailed`.
         """
-        outdated = defaultdict[int, list[bytes]](list)
-        for account, heads in responses.items():
-            buckets = {group: response.state for group, response in heads.items() if is_bucket(response)}
-            newest = max(buckets.values(), key=lambda state: state.version, default=AccountState())
+        outdated_by_group = defaultdict[int, list[bytes]](list)
+        for account, bucket_responses in responses.items():
+            buckets = {group: response.state for group, response in bucket_responses.items() if is_bucket(response)}
+            newest_state = max(buckets.values(), key=lambda state: state.version, default=AccountState())
             for group, state in buckets.items():
                 if (
-                    state.version < newest.version
-                    and (sum(state.account.flags) ^ sum(newest.account.flags)) & BUCKET_COPIED_FLAGS
+                    state.version < newest_state.version
+                    and (sum(state.account.flags) ^ sum(newest_state.account.flags)) & BUCKET_COPIED_FLAGS
                 ):
-                    outdated[group].append(account)
+                    outdated_by_group[group].append(account)
         await asyncio.gather(
-            *(self._buckets.sync_buckets(group, accounts, deadline_s) for group, accounts in outdated.items())
+            *(self._buckets.sync_buckets(group, accounts, deadline_s) for group, accounts in outdated_by_group.items())
         )
 
     async def _read_share_ids(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, Mapping[int, bytes]]:
-        """Return the ids of each account's share accounts by group, so that they can be read like ordinary accounts."""
+        """Return, by account and group, the ids of the system-owned *share accounts* that book moves between buckets.
+
+        With these ids they can be read like ordinary accounts.
+        """
         readings = await asyncio.gather(
             *(self._buckets.read_all_buckets(account, deadline_s) for account in dict.fromkeys(accounts))
         )
@@ -167,19 +178,23 @@ class SplitAccountReader:
     def _combine_buckets(
         self, account: bytes, responses: _ResponsesByAccount, shares: Mapping[int, bytes]
     ) -> AccountAnswer:
-        """Return the home group's response with the balances of all heads added up.
+        """Return the home group's response for a split account, with the balances of all buckets added up.
 
-        Moves are omitted because they cancel out.
+        Moves between buckets are omitted because they cancel out.
         """
-        combined, heads = AccountAnswer(), responses[account]
-        combined.CopyFrom(self._home_response(account, heads))
-        if combined.WhichOneof("answer") == "state":
-            combined.state.balances.CopyFrom(_sum_balances([response.state.balances for response in heads.values()]))
-            combined.buckets.extend(
-                _build_bucket_state(heads[group], responses[share][group]) for group, share in shares.items()
+        combined_response, bucket_responses = AccountAnswer(), responses[account]
+        combined_response.CopyFrom(self._home_response(account, bucket_responses))
+        if combined_response.WhichOneof("answer") == "state":
+            combined_response.state.balances.CopyFrom(
+                _sum_balances([response.state.balances for response in bucket_responses.values()])
             )
-            _set_staleness_to_oldest(combined.read_at, (response.read_at for response in heads.values()))
-        return combined
+            combined_response.buckets.extend(
+                _build_bucket_state(bucket_responses[group], responses[share][group]) for group, share in shares.items()
+            )
+            _set_staleness_to_oldest(
+                combined_response.read_at, (response.read_at for response in bucket_responses.values())
+            )
+        return combined_response
 
     def _home_response(self, account: bytes, responses: Mapping[int, M]) -> M:
         """Return the response of the account's home group.
@@ -220,13 +235,16 @@ class SplitAccountReader:
 
         A group that has no bucket yet is left out.
         """
-        part, home = GetBalanceAtRequest(), self._home_group(request)
-        part.CopyFrom(request)
+        group_request, home = GetBalanceAtRequest(), self._home_group(request)
+        group_request.CopyFrom(request)
 
         async def read(snapshot_ns: int) -> list[tuple[int, GetBalanceAtResponse]]:
             response_type = GetBalanceAtResponse
             responses = await gather_responses(
-                {group: call_group("GetBalanceAt", group, part, response_type, snapshot_ns) for group in self._groups()}
+                {
+                    group: call_group("GetBalanceAt", group, group_request, response_type, snapshot_ns)
+                    for group in self._groups()
+                }
             )
             return list(
                 require_all(
@@ -239,7 +257,7 @@ class SplitAccountReader:
             )
 
         if request.basis != Basis.BASIS_VALUE:
-            part.time = min(request.time, snapshot_ns or request.time)
+            group_request.time = min(request.time, snapshot_ns or request.time)
         elif request.consistency.WhichOneof("level") != "stale":
             return await _read_snapshot(snapshot_ns, None, read, dict)
         return await read(0)
@@ -250,7 +268,7 @@ class SplitAccountReader:
     # ---- Statements ----
 
     async def list_entries(self, request: ListEntriesRequest, call_group: CallGroup) -> ListEntriesResponse:
-        """Merge the groups' statements into one page. Raises `CallFailed`.
+        """Merge the statements of a split account's buckets into one page. Raises `CallFailed`.
 
         All pages use the first page's snapshot time, because a group may book more entries between pages.
         """
@@ -270,11 +288,13 @@ class SplitAccountReader:
         if new_groups := [group for group in self._groups() if group not in cursors]:  # A group may have been added.
             cursors |= await self._opening_cursors(new_groups, request, until_ns, call_group)
         read_at, pending, home = None, dict[int, _PendingEntries](), self._home_group(request)
-        wanted = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
-        bounded = _limit_to_snapshot(request, until_ns)
+        open_cursors = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
+        bounded_request = _limit_to_snapshot(request, until_ns)
         requests = {
-            group: call_group("ListEntries", group, _build_group_request(bounded, cursor, size), ListEntriesResponse)
-            for group, cursor in wanted
+            group: call_group(
+                "ListEntries", group, _build_group_request(bounded_request, cursor, size), ListEntriesResponse
+            )
+            for group, cursor in open_cursors
         }
         responses = await gather_responses(requests)
         pages = require_all(
@@ -290,13 +310,15 @@ class SplitAccountReader:
         if read_at is not None:
             _set_staleness_to_oldest(read_at, (page.read_at for page in pages.values()))
         entries = list(_merge_entries(pending, cursors, request.basis, size))
-        after = {
+        next_cursors = {
             group: pending[group].cursor() if group in pending else cursor if cursor.is_at_end else _END_CURSOR
             for group, cursor in cursors.items()
         }
-        after = {group: cursor._replace(balance=cursors[group].balance) for group, cursor in after.items()}
-        is_last_page = all(cursor.is_at_end for cursor in after.values())
-        state = tuple(part for group, cursor in sorted(after.items()) for part in _pack_cursor(group, cursor))
+        next_cursors = {
+            group: cursor._replace(balance=cursors[group].balance) for group, cursor in next_cursors.items()
+        }
+        is_last_page = all(cursor.is_at_end for cursor in next_cursors.values())
+        state = tuple(part for group, cursor in sorted(next_cursors.items()) for part in _pack_cursor(group, cursor))
         token = "" if is_last_page else make_token(arguments, state)
         return ListEntriesResponse(entries=entries, next_page_token=token, read_at=read_at)
 
@@ -309,20 +331,21 @@ class SplitAccountReader:
         booked after its first page.
         """
         state = read_token(request.page_token, _group_token_arguments(request))
-        part = _build_group_request(request, _StatementCursor(request.page_token, 0, 0, False), 1)
+        group_request = _build_group_request(request, _StatementCursor(request.page_token, 0, 0, False), 1)
         page: ListEntriesResponse = await call_group(
-            "ListEntries", self._home_group(request), part, ListEntriesResponse
+            "ListEntries", self._home_group(request), group_request, ListEntriesResponse
         )
         balance = sum(signed(entry.running_balance) - _signed_amount(entry) for entry in page.entries)
         token = make_token(_group_token_arguments(_limit_to_snapshot(request, until_ns)), tuple(state))
-        others = dict.fromkeys(self._groups(), _END_CURSOR) if request.basis == Basis.BASIS_VALUE else {}
-        return others | {self._home_group(request): _StatementCursor(token, 0, balance, False)}
+        other_cursors = dict.fromkeys(self._groups(), _END_CURSOR) if request.basis == Basis.BASIS_VALUE else {}
+        return other_cursors | {self._home_group(request): _StatementCursor(token, 0, balance, False)}
 
     async def _choose_snapshot_time(
         self, request: ListEntriesRequest | GetBalanceAtRequest, until_ns: int, call_group: CallGroup
     ) -> int:
-        """Return the snapshot time: `until_ns` if that is a past booking time, or else the latest group's
-        current time.
+        """Return the time as of which all groups are read.
+
+        That is `until_ns` if it is a past booking time, and otherwise the latest of the groups' current times.
         """
         is_stale = request.consistency.WhichOneof("level") == "stale"
         if request.basis != Basis.BASIS_VALUE and not is_stale and has_passed(until_ns):
@@ -336,7 +359,9 @@ class SplitAccountReader:
     async def _opening_cursors(
         self, groups: Iterable[int], request: ListEntriesRequest, until_ns: int, call_group: CallGroup
     ) -> "dict[int, _StatementCursor]":
-        """Return the first cursor of each group's statement, with opening balances from one snapshot."""
+        """Return the starting cursor in each group's statement of a split account, with opening balances from one
+        snapshot.
+        """
         is_by_value = request.basis == Basis.BASIS_VALUE
         if is_by_value and until_ns and request.page_token:  # A new group has only later entries.
             return dict.fromkeys(groups, _END_CURSOR)
@@ -344,12 +369,12 @@ class SplitAccountReader:
         if not request.from_time and not is_by_value:
             return dict.fromkeys(groups, _StatementCursor("", 0, 0, False))
         before_ns = max(0, request.from_time - 1)
-        part = GetBalanceAtRequest(
+        balance_request = GetBalanceAtRequest(
             account=request.account, basis=request.basis, time=before_ns, consistency=request.consistency
         )
         balances = {
             group: signed(response.balance.balance)
-            for group, response in await self._read_group_balances(part, until_ns, call_group)
+            for group, response in await self._read_group_balances(balance_request, until_ns, call_group)
         }
         return {
             group: _StatementCursor("", 0, balances[group], False) if group in balances else _END_CURSOR
@@ -358,12 +383,12 @@ class SplitAccountReader:
 
 
 class _StatementCursor(NamedTuple):
-    """The position reached in one group's statement."""
+    """The position reached in the statement of one group's bucket of a split account."""
 
     token: str
     """The group's page token for the page that contains the next entry."""
     skipped: int
-    """The number of entries on that page that were already returned."""
+    """The number of statement entries on the group's current page that were already returned."""
     balance: int
     """The bucket's balance after the last returned entry."""
     is_at_end: bool
@@ -382,11 +407,11 @@ def _is_no_bucket_fault(answer: object) -> bool:
 
 def _limit_to_snapshot(request: ListEntriesRequest, until_ns: int) -> ListEntriesRequest:
     """Return a copy of the request that is limited to entries booked up to `until_ns`, unless that is 0."""
-    bounded = ListEntriesRequest()
-    bounded.CopyFrom(request)
+    bounded_request = ListEntriesRequest()
+    bounded_request.CopyFrom(request)
     if until_ns and request.basis != Basis.BASIS_VALUE:
-        bounded.to_time = min(request.to_time or until_ns + 1, until_ns + 1)
-    return bounded
+        bounded_request.to_time = min(request.to_time or until_ns + 1, until_ns + 1)
+    return bounded_request
 
 
 def _group_token_arguments(request: ListEntriesRequest) -> tuple[object, ...]:
@@ -396,15 +421,15 @@ def _group_token_arguments(request: ListEntriesRequest) -> tuple[object, ...]:
 
 def _build_group_request(request: ListEntriesRequest, cursor: _StatementCursor, size: int) -> ListEntriesRequest:
     """Return the request for the page of one group's statement at `cursor`."""
-    part = ListEntriesRequest()
-    part.CopyFrom(request)
-    part.page_token, part.page_size = cursor.token, max(size, cursor.skipped + 1)
-    part.packed = False  # The entries are merged one by one.
-    return part
+    group_request = ListEntriesRequest()
+    group_request.CopyFrom(request)
+    group_request.page_token, group_request.page_size = cursor.token, max(size, cursor.skipped + 1)
+    group_request.packed = False  # The entries are merged one by one.
+    return group_request
 
 
 class _PendingEntries:
-    """The entries of one group's page that have not been returned to the caller yet."""
+    """The statement entries of one group's page that have not been returned to the caller yet."""
 
     def __init__(self, cursor: _StatementCursor, page: ListEntriesResponse, until_ns: int) -> None:
         self._cursor, self._next_token = cursor, page.next_page_token
@@ -418,7 +443,7 @@ class _PendingEntries:
 
     @property
     def has_more_pages(self) -> bool:
-        """Whether the group has another page, whose timestamps are not known yet."""
+        """Whether the group has another page of statement entries, whose timestamps are not known yet."""
         return bool(self._next_token)
 
     def take(self) -> Entry:
@@ -438,17 +463,19 @@ class _PendingEntries:
 def _merge_entries(
     pending: dict[int, _PendingEntries], cursors: dict[int, _StatementCursor], basis: int, size: int
 ) -> Iterable[Entry]:
-    """Yield entries ordered by the basis time and then by group, with the running balance of the whole account.
+    """Yield the statement entries of all buckets in time order, with the running balance of the whole account.
 
-    The merge stops after `size` entries, or when a group with more pages has exhausted its current page. Each group's
-    balance in `cursors` is updated.
+    `basis` selects booking time or value date, and ties are ordered by group. The merge stops after `size` entries, or
+    when a group with more pages has exhausted its current page. Each group's balance in `cursors` is updated.
     """
     total_balance = sum(cursor.balance for cursor in cursors.values())
     for _ in range(size):
-        heads = [(entry, group) for group, page in pending.items() if (entry := page.next) is not None]
-        if not heads or any(page.next is None and page.has_more_pages for page in pending.values()):
+        next_entries = [(entry, group) for group, page in pending.items() if (entry := page.next) is not None]
+        if not next_entries or any(page.next is None and page.has_more_pages for page in pending.values()):
             return
-        _, group = min(heads, key=lambda head: (_entry_time(head[0], basis), head[1], head[0].position))
+        _, group = min(
+            next_entries, key=lambda candidate: (_entry_time(candidate[0], basis), candidate[1], candidate[0].position)
+        )
         entry = pending[group].take()
         amount = _signed_amount(entry)
         total_balance += amount
@@ -470,7 +497,7 @@ def _pack_cursor(group: int, cursor: _StatementCursor) -> tuple[object, ...]:
 
 
 def _decode_cursors(request: ListEntriesRequest, arguments: tuple[object, ...]) -> dict[int, _StatementCursor] | None:
-    """Decode a page token into cursors.
+    """Decode the page token of a split account's statement into one cursor per group.
 
     Return None if there is no token or the home group issued it before the split.
     """
@@ -493,25 +520,29 @@ def _decode_cursors(request: ListEntriesRequest, arguments: tuple[object, ...]) 
 
 
 def _sum_balances(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> Balances:
-    """Add up the balances of `heads`. The share accounts in `moves` count only toward `balance` and `available`."""
+    """Add up the balances that callers' transfers produced in a split account's buckets (`heads`).
+
+    The balances from moves between buckets (`moves`) count only toward `balance` and `available`.
+    """
     sums = AccountCounters(
         *(sum(unsigned(getattr(balances, name)) for balances in heads) for name in AccountCounters._fields)
     )
-    moved = sum(signed(balances.balance) for balances in moves)
+    moved_amount = sum(signed(balances.balance) for balances in moves)
     return Balances(
         debits_posted=uint128(sums.debits_posted),
         credits_posted=uint128(sums.credits_posted),
         debits_reserved=uint128(sums.debits_reserved),
         credits_reserved=uint128(sums.credits_reserved),
-        balance=int128(sums.credits_posted - sums.debits_posted + moved),
+        balance=int128(sums.credits_posted - sums.debits_posted + moved_amount),
         available=int128(sum(signed(balances.available) for balances in (*heads, *moves))),
     )
 
 
 def _build_bucket_state(head: AccountAnswer, share: AccountAnswer) -> BucketState:
-    """Combine a head and its share account into one bucket's state. Raises `CallFailed`.
+    """Build one bucket's state from its balances of callers' transfers (`head`) and of moves between buckets (`share`).
 
-    No move is in transit in a snapshot, because both sides of a move are booked with the same time.
+    No move is in transit in a snapshot, because both sides of a move are booked with the same time. Raises
+    `CallFailed`.
     """
     if not share.HasField("state"):
         message = f"group {head.read_at.group} runs an earlier release that cannot report its bucket; upgrade it"
@@ -527,7 +558,7 @@ def _build_bucket_state(head: AccountAnswer, share: AccountAnswer) -> BucketStat
 
 
 def _set_staleness_to_oldest(point: ReadPoint, others: Iterable[ReadPoint]) -> None:
-    """Set the staleness of a combined response to that of its oldest part."""
+    """Set the staleness of a combined response to that of the stalest group response in it."""
     ages = [other.stale_ms for other in others if other.HasField("stale_ms")]
     if ages:
         point.stale_ms = max(ages)
@@ -539,7 +570,7 @@ def is_bucket(answer: AccountAnswer) -> bool:
 
 
 def items_needing_snapshot(responses: Sequence[AccountAnswer]) -> list[int]:
-    """Return the indexes of the responses that must be read again to form one snapshot.
+    """Return the indexes of the accounts in a response that must be read again to form one consistent snapshot.
 
     The result is empty if no account is split and the responses come from one group.
     """
@@ -597,10 +628,10 @@ async def _read_snapshot(
             after = await snapshot_read
             if not has_split or _read_times(extract_responses(after).values()) <= {snapshot_ns}:
                 return after
-        except CallFailed as failed:
-            if failed.fault.reason != Reason.MOMENT_UNKNOWN:
+        except CallFailed as error:
+            if error.fault.reason != Reason.MOMENT_UNKNOWN:
                 raise
-            fault, after, is_same = failed.fault, await read(0), _is_unchanged
+            fault, after, is_same = error.fault, await read(0), _is_unchanged
         finally:
             snapshot_read.cancel()
         if before is not None and is_same(extract_responses(before), extract_responses(after)):

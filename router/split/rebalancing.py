@@ -36,10 +36,15 @@ from router.split.splitting import AccountSplitter
 
 ROUND_INTERVAL_S: Final = 15.0
 ROUND_TIMEOUT_S: Final = 10.0
-"""How long a round waits for a group, and the initial timeout for finishing an interrupted split."""
+"""How long a maintenance round waits for a group, and the initial timeout for finishing an interrupted account
+split.
+"""
 TIMEOUT_DOUBLINGS_MAX: Final = 3
 BUCKET_BACKFILL_S_MAX: Final = 300.0
-"""How long a group has to list its buckets and receive the missing ones. This work continues between rounds."""
+"""How long a group has to list its split-account buckets and receive the missing ones.
+
+This work continues between maintenance rounds.
+"""
 BUCKETS_PER_REQUEST_MAX: Final = 1024
 """The maximum number of buckets that one request creates."""
 MINUTE_NS: Final = 60 * 10**9
@@ -72,7 +77,9 @@ class Rebalancer:
         self._directory, self._buckets, self._splitting = directory, buckets, splitting
         self._history: dict[tuple[bytes, int], BucketHistory] = {}
         self._pending_reads = dict[bytes, Late]()
-        """The pending bucket reads of each account, so that a slow group's response counts in the next round."""
+        """The unfinished bucket reads of each split account, so that a slow group's response counts in the next
+        round.
+        """
         self._backfill_tasks = dict[int, asyncio.Task[Set[bytes]]]()
         """The running task that creates each group's missing buckets."""
         self._failed_split_attempts = dict[bytes, int]()
@@ -89,16 +96,16 @@ class Rebalancer:
                     await self._run_and_log_errors(self._split_hot_accounts)
                     await self._run_and_log_errors(self._rebalance_all)
         finally:  # Stop the background reads before the channels close.
-            for filling in self._backfill_tasks.values():
-                filling.cancel()
-            for late in self._pending_reads.values():
-                late.drop()
+            for backfill_task in self._backfill_tasks.values():
+                backfill_task.cancel()
+            for pending_reads in self._pending_reads.values():
+                pending_reads.drop()
 
     async def _run_and_log_errors(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
             await work()
-        except CallFailed as failed:
-            logger.info("the split accounts are not rebalanced this time: %s", failed)
+        except CallFailed as error:
+            logger.info("the split accounts are not rebalanced this time: %s", error)
         except Exception:
             logger.exception("rebalancing the split accounts failed")
 
@@ -127,20 +134,20 @@ class Rebalancer:
             return  # Nothing can be spent, and moving the overdraft would make the home refuse a valid closing.
         moves = self._plan_moves(state, side, now_ns)
         nonce = (now_ns // MINUTE_NS).to_bytes(8, "little")
-        posted = await asyncio.gather(
+        posted_flags = await asyncio.gather(
             *(self._buckets.post_move(state, side, move, nonce, deadline_s) for move in moves)
         )
-        self.moves += sum(posted)
+        self.moves += sum(posted_flags)
 
     def _plan_moves(self, state: SplitState, side: AccountSide, now_ns: int) -> list[BucketMove]:
         spendable = {bucket.group: spendable_amount(bucket, side) for bucket in state.buckets}
-        debts = plan_debt_moves(spendable)  # Otherwise other buckets could spend again what FORCE already took.
+        debt_moves = plan_debt_moves(spendable)  # Otherwise other buckets could spend again what FORCE already took.
         demands = []
         for bucket in state.buckets:
             key, outflow = (state.account, bucket.group), cumulative_outflow(bucket, side)
             history = self._history.setdefault(key, BucketHistory(outflow, bucket.share))
             history.update(outflow, bucket.share, now_ns)
-            debt_change = sum(_net_change(bucket_move, bucket.group) for bucket_move in debts)
+            debt_change = sum(_net_change(bucket_move, bucket.group) for bucket_move in debt_moves)
             # A bucket that takes part in a debt payment anyway is also rebalanced in the same round.
             last_move_ns = None if debt_change else history.moved_at_ns
             demands.append(
@@ -148,11 +155,11 @@ class Rebalancer:
             )
         moves = plan_rebalance_moves(demands, now_ns)
         bucket_moves = combine_moves(
-            debts
+            debt_moves
             + [
-                BucketMove(planned.source, share.group, share.amount)
-                for planned in moves
-                for share in planned.allocations
+                BucketMove(planned_move.source, allocation.group, allocation.amount)
+                for planned_move in moves
+                for allocation in planned_move.allocations
             ]
         )
         for group in {group for bucket_move in bucket_moves for group in (bucket_move.source, bucket_move.destination)}:
@@ -162,7 +169,7 @@ class Rebalancer:
     # ---- Interrupted splits ----
 
     async def finish_splits(self) -> None:
-        """Finish the splits that a home group has logged but the directory has not, because their router crashed.
+        """Finish the account splits that a home group has logged but group 0's directory has not, after a router crash.
 
         Until then the account has only its home bucket, which no other group can fund. This also creates the buckets
         that a group missed while it was unavailable.
@@ -173,26 +180,28 @@ class Rebalancer:
                 self._backfill_tasks[group] = asyncio.create_task(self._backfill_buckets(group))
         done, _ = await asyncio.wait(self._backfill_tasks.values(), timeout=ROUND_TIMEOUT_S)
         self._backfill_tasks = {group: task for group, task in self._backfill_tasks.items() if task not in done}
-        interrupted = {account for task in done for account in task.result() if account not in self._buckets.map}
-        if interrupted:
-            await self._buckets.refresh()  # Another router may have finished them.
-        interrupted -= {split.account for split in self._buckets.map.splits}
-        self._failed_split_attempts = {
-            account: tries for account, tries in self._failed_split_attempts.items() if account in interrupted
+        interrupted_accounts = {
+            account for task in done for account in task.result() if account not in self._buckets.map
         }
-        for account in sorted(interrupted):
+        if interrupted_accounts:
+            await self._buckets.refresh()  # Another router may have finished them.
+        interrupted_accounts -= {split.account for split in self._buckets.map.splits}
+        self._failed_split_attempts = {
+            account: tries for account, tries in self._failed_split_attempts.items() if account in interrupted_accounts
+        }
+        for account in sorted(interrupted_accounts):
             tries = self._failed_split_attempts.get(account, 0)
             timeout_s = ROUND_TIMEOUT_S * (1 << min(tries, TIMEOUT_DOUBLINGS_MAX))
             try:
                 await self._splitting.split(account, asyncio.get_running_loop().time() + timeout_s)
-            except CallFailed as failed:  # For example a closed account. Go on with the others.
+            except CallFailed as error:  # For example a closed account. Go on with the others.
                 self._failed_split_attempts[account] = tries + 1
                 if not tries:
                     logger.warning(
                         "the interrupted split of account %s could not be finished; only its home group has "
                         "a bucket: %s",
                         account.hex(),
-                        failed,
+                        error,
                     )
             else:
                 logger.warning("finished the interrupted split of account %s", account.hex())
@@ -203,26 +212,32 @@ class Rebalancer:
         The result is empty if the group is unavailable.
         """
         deadline_s = asyncio.get_running_loop().time() + BUCKET_BACKFILL_S_MAX
-        present = set[bytes]()
+        present_accounts = set[bytes]()
         try:
-            present.update(await self._buckets.list_split_accounts(group, deadline_s))
-            missing = [split.account for split in self._buckets.map.splits if split.account not in present]
-            for first in range(0, len(missing), BUCKETS_PER_REQUEST_MAX):
-                await self._buckets.sync_buckets(group, missing[first : first + BUCKETS_PER_REQUEST_MAX], deadline_s)
-        except CallFailed as failed:
-            logger.info("could not create the missing buckets of group %d in this round: %s", group, failed)
-        return present
+            present_accounts.update(await self._buckets.list_split_accounts(group, deadline_s))
+            missing_accounts = [
+                split.account for split in self._buckets.map.splits if split.account not in present_accounts
+            ]
+            for first in range(0, len(missing_accounts), BUCKETS_PER_REQUEST_MAX):
+                await self._buckets.sync_buckets(
+                    group, missing_accounts[first : first + BUCKETS_PER_REQUEST_MAX], deadline_s
+                )
+        except CallFailed as error:
+            logger.info("could not create the missing buckets of group %d in this round: %s", group, error)
+        return present_accounts
 
     # ---- Automatic splitting ----
 
     async def _split_hot_accounts(self) -> None:
         """Split the accounts that the groups' leaders advise splitting, if the policy is `automatic`."""
-        hot = self._directory.config.hot_accounts
-        if hot.policy is not HotAccountsPolicy.AUTOMATIC:
+        hot_accounts_config = self._directory.config.hot_accounts
+        if hot_accounts_config.policy is not HotAccountsPolicy.AUTOMATIC:
             return
         for candidate in await self._fetch_split_advice():
-            if len(self._buckets.map) >= hot.accounts_max:
-                logger.info("%d accounts are split, the most that hot_accounts allows", hot.accounts_max)
+            if len(self._buckets.map) >= hot_accounts_config.accounts_max:
+                logger.info(
+                    "%d accounts are split, the most that hot_accounts allows", hot_accounts_config.accounts_max
+                )
                 return
             if candidate.account not in self._buckets.map:
                 await self._split(candidate)
@@ -231,20 +246,25 @@ class Rebalancer:
         deadline_s = asyncio.get_running_loop().time() + ROUND_TIMEOUT_S
         try:
             await self._splitting.split(bytes(candidate.account), deadline_s)
-        except CallFailed as failed:
-            logger.warning("account %s is hot and was not split: %s", candidate.account.hex(), failed)
+        except CallFailed as error:
+            logger.warning("account %s is hot and was not split: %s", candidate.account.hex(), error)
         else:
             self.splits += 1
             logger.warning("account %s is split by policy: %s", candidate.account.hex(), candidate.reason)
 
     async def _fetch_split_advice(self) -> Sequence[HotAccount]:
         deadline_s = asyncio.get_running_loop().time() + ROUND_TIMEOUT_S
-        advised = list[HotAccount]()
+        advised_accounts = list[HotAccount]()
         for group in self._directory.groups:
             request, client = ReportHeatRequest(groups=[group]).SerializeToString(), self._directory.client(group)
             response = ReportHeatResponse.FromString(await client.call(REPORT_HEAT, request, deadline_s, CALLER))
-            advised += [candidate for heat in response.groups for candidate in heat.accounts if candidate.split_advised]
-        return sorted(advised, key=lambda candidate: (-candidate.transfers_per_s, candidate.account))
+            advised_accounts += [
+                candidate
+                for group_report in response.groups
+                for candidate in group_report.accounts
+                if candidate.split_advised
+            ]
+        return sorted(advised_accounts, key=lambda candidate: (-candidate.transfers_per_s, candidate.account))
 
 
 def _net_change(move: BucketMove, group: int) -> int:

@@ -82,10 +82,12 @@ class AccountSplitter:
             self._buckets.read_group(home, [account], deadline_s),
             self._buckets.read_group(DIRECTORY_GROUP, [account], deadline_s),
         )
-        at_home, directory_report = home_response[0][0], in_directory[0][0]
-        self._check_splittable(at_home, directory_report)
+        home_report, directory_report = home_response[0][0], in_directory[0][0]
+        self._check_splittable(home_report, directory_report)
         # After this record is logged, the account can no longer move to another group.
-        epoch = await self._create_bucket(home, bucket_row_from_report(account, at_home), deadline_s, placement_epoch)
+        epoch = await self._create_bucket(
+            home, bucket_row_from_report(account, home_report), deadline_s, placement_epoch
+        )
         # Read again, to include any update made meanwhile.
         read_home = partial(self._buckets.read_at_home, [account], deadline_s)
         try:
@@ -94,17 +96,17 @@ class AccountSplitter:
             )
             if home != DIRECTORY_GROUP:
                 epoch = await self._create_bucket(DIRECTORY_GROUP, row, deadline_s)
-        except CallFailed as failed:  # A background round will finish the split.
-            raise CallFailed(faults.after_unknown(failed.fault)) from failed
-        others = sorted(set(self._directory.groups) - {home, DIRECTORY_GROUP})
+        except CallFailed as error:  # A background round will finish the split.
+            raise CallFailed(faults.after_unknown(error.fault)) from error
+        other_groups = sorted(set(self._directory.groups) - {home, DIRECTORY_GROUP})
         results = await asyncio.gather(
-            *(self._create_bucket(group, row, deadline_s) for group in others), return_exceptions=True
+            *(self._create_bucket(group, row, deadline_s) for group in other_groups), return_exceptions=True
         )
         await self._buckets.refresh(deadline_s)
-        created = [
-            group for group, result in zip(others, results, strict=True) if not isinstance(result, BaseException)
+        created_groups = [
+            group for group, result in zip(other_groups, results, strict=True) if not isinstance(result, BaseException)
         ]
-        return SplitAccountResponse(epoch=epoch, home=home, groups=sorted({home, DIRECTORY_GROUP, *created}))
+        return SplitAccountResponse(epoch=epoch, home=home, groups=sorted({home, DIRECTORY_GROUP, *created_groups}))
 
     def _check_splittable(self, home: BucketReport, directory_report: BucketReport) -> None:
         if home.presence is AccountPresence.ABSENT:
@@ -168,7 +170,10 @@ class AccountSplitter:
 
 
 class _MergeProgress:
-    """The progress of one merge. A bucket is done after it was emptied at a time when it had no open reservations."""
+    """The progress of moving a split account's money back to its home bucket.
+
+    A bucket is done after it was emptied at a time when it had no open reservations.
+    """
 
     def __init__(self, buckets: BucketManager) -> None:
         self._buckets = buckets
@@ -182,19 +187,19 @@ class _MergeProgress:
         flags = next((bucket.flags for bucket in state.buckets), 0)
         side = limited_side(flags)
         moves, nonce = plan_moves_to_home(state.home, state.buckets), secrets.token_bytes(NONCE_BYTES)
-        posted = await asyncio.gather(
+        posted_flags = await asyncio.gather(
             *(self._buckets.post_move(state, side or AccountSide.DEBIT, move, nonce, deadline_s) for move in moves)
         )
-        failed = set[int]()
-        for move, is_posted in zip(moves, posted, strict=True):
+        failed_groups = set[int]()
+        for move, is_posted in zip(moves, posted_flags, strict=True):
             if is_posted:
                 self.moved, self.moves = self.moved + move.amount, self.moves + 1
             else:
-                failed.add(move.source if move.destination == state.home else move.destination)
+                failed_groups.add(move.source if move.destination == state.home else move.destination)
         self._groups_with_reservations = _groups_with_reservations(state, side)
-        others = {bucket.group for bucket in state.buckets} - {state.home}
-        self._done |= others - failed - set(self._groups_with_reservations)
-        return others <= self._done
+        other_groups = {bucket.group for bucket in state.buckets} - {state.home}
+        self._done |= other_groups - failed_groups - set(self._groups_with_reservations)
+        return other_groups <= self._done
 
     def timeout_message(self) -> str:
         """Return the error message for a merge that ran out of time."""
@@ -243,7 +248,9 @@ SendUpdates = Callable[[Sequence[AccountUpdate]], Awaitable[Sequence[AccountResu
 
 
 class SplitAccountUpdater:
-    """Wraps account updates with the steps that split accounts need before and after the home group applies them."""
+    """Applies account updates, with the extra work that split accounts need before and after the home group's
+    update.
+    """
 
     def __init__(self, directory: ClusterDirectory, buckets: BucketManager) -> None:
         """Create the updater for the groups in `directory`."""
@@ -255,21 +262,21 @@ class SplitAccountUpdater:
         """Apply updates to accounts that share a home group, including their buckets. Raises `CallFailed`."""
         if self._directory.placement.single_group is not None or not updates:
             return list(await send(updates))
-        split, ticket = await self._read_split_accounts(updates, deadline_s), self._buckets.funds.ticket()
-        closing = SplitAccountCloser(self._buckets)
+        split_reports, ticket = await self._read_split_accounts(updates, deadline_s), self._buckets.funds.ticket()
+        closer = SplitAccountCloser(self._buckets)
         try:
-            prepared = (
-                self._prepare_update(update, split.get(update.account), ticket, closing, deadline_s)
+            preparations = (
+                self._prepare_update(update, split_reports.get(update.account), ticket, closer, deadline_s)
                 for update in updates
             )
-            preparation_faults = await asyncio.gather(*prepared)
-            sent = [update for update, fault in zip(updates, preparation_faults, strict=True) if fault is None]
-            results = await send(sent) if sent else []
+            preparation_faults = await asyncio.gather(*preparations)
+            sent_updates = [update for update, fault in zip(updates, preparation_faults, strict=True) if fault is None]
+            results = await send(sent_updates) if sent_updates else []
         finally:
-            for account in split:
+            for account in split_reports:
                 self._buckets.funds.done(account, ticket)
         final_results, _ = await asyncio.gather(
-            self._propagate_updates(sent, results, deadline_s), closing.release_guards(deadline_s)
+            self._propagate_updates(sent_updates, results, deadline_s), closer.release_guards(deadline_s)
         )
         remaining_results = iter(final_results)
         return [fault or next(remaining_results) for fault in preparation_faults]
@@ -291,7 +298,10 @@ class SplitAccountUpdater:
         closing: SplitAccountCloser,
         deadline_s: float,
     ) -> Fault | None:
-        """Prepare the home group to validate an update on behalf of all buckets. Return the fault if that fails."""
+        """Prepare a split account so that its home group can validate an update alone.
+
+        Return the fault if that fails.
+        """
         # For an outdated version, the home group returns the stored outcome or refuses the update.
         if report is None or update.expected_version < report.version:
             return None
@@ -301,20 +311,23 @@ class SplitAccountUpdater:
             work = partial(self._fund_lower_overdraft, update, report, ticket, deadline_s)
         try:
             await self._directory.run_with_placement(work, deadline_s)
-        except CallFailed as failed:
-            return failed.fault
+        except CallFailed as error:
+            return error.fault
         return None
 
     async def _fund_lower_overdraft(
         self, update: AccountUpdate, report: BucketReport, ticket: int, deadline_s: float
     ) -> None:
-        """Fund the home bucket with the amount by which an overdraft is lowered, unless the whole account has less."""
+        """Before a split account's overdraft limit is lowered, move the amount of the reduction into the home bucket.
+
+        The funding stops if the whole account has less than that amount.
+        """
         side, home = limited_side(report.bucket.flags), report.bucket.group
         while side is not None and report.version <= update.expected_version:
-            lowered = report.bucket.overdraft - unsigned(update.overdraft_limit)
-            if lowered <= max(0, spendable_amount(report.bucket, side)):
+            reduction = report.bucket.overdraft - unsigned(update.overdraft_limit)
+            if reduction <= max(0, spendable_amount(report.bucket, side)):
                 break
-            need = Need(update.account, side, home, (Want(lowered),), ticket)
+            need = Need(update.account, side, home, (Want(reduction),), ticket)
             self._buckets.funds.done(update.account, ticket)
             if (await self._buckets.funds.relieve(need, deadline_s))[0].verdict is Verdict.REFUSE:
                 break
@@ -328,28 +341,34 @@ class SplitAccountUpdater:
         An update that may not have reached every bucket gets an "outcome unknown" fault instead of its result.
         """
         is_done = [int(result.outcome) == Outcome.ACCOUNT_UPDATED for result in results]
-        updated = list(compress(updates, is_done))
+        applied_updates = list(compress(updates, is_done))
         try:
-            split = await self._directory.run_with_placement(
-                partial(self._read_split_accounts, updated, deadline_s), deadline_s
+            split_reports = await self._directory.run_with_placement(
+                partial(self._read_split_accounts, applied_updates, deadline_s), deadline_s
             )
-        except CallFailed as failed:
-            unknown = dict.fromkeys((update.account for update in updated), _partial_update_fault(failed))
+        except CallFailed as error:
+            fault_by_account = dict.fromkeys(
+                (update.account for update in applied_updates), _partial_update_fault(error)
+            )
         else:
-            sync_faults = await asyncio.gather(*(self._sync_other_buckets(account, deadline_s) for account in split))
-            unknown = {account: fault for account, fault in zip(split, sync_faults, strict=True) if fault is not None}
+            sync_faults = await asyncio.gather(
+                *(self._sync_other_buckets(account, deadline_s) for account in split_reports)
+            )
+            fault_by_account = {
+                account: fault for account, fault in zip(split_reports, sync_faults, strict=True) if fault is not None
+            }
         outcomes = zip(updates, results, is_done, strict=True)
-        return [unknown.get(update.account, result) if done else result for update, result, done in outcomes]
+        return [fault_by_account.get(update.account, result) if done else result for update, result, done in outcomes]
 
     async def _sync_other_buckets(self, account: bytes, deadline_s: float) -> Fault | None:
         async def make() -> None:
-            others = sorted(set(self._directory.groups) - {self._buckets.home_group(account)})
-            await asyncio.gather(*(self._buckets.sync_buckets(group, [account], deadline_s) for group in others))
+            other_groups = sorted(set(self._directory.groups) - {self._buckets.home_group(account)})
+            await asyncio.gather(*(self._buckets.sync_buckets(group, [account], deadline_s) for group in other_groups))
 
         try:
             await self._directory.run_with_placement(make, deadline_s)
-        except CallFailed as failed:
-            return _partial_update_fault(failed)
+        except CallFailed as error:
+            return _partial_update_fault(error)
         return None
 
 

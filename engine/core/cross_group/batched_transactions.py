@@ -1,9 +1,9 @@
-"""Lookup tables and digests that drive thousands of single cross-group transfers without a Python object for each.
+"""Lookup tables and hashes that drive thousands of unlinked cross-group transfers without a Python object for each.
 
-A *batched* transaction is one transfer between two groups. Its next step depends only on the two groups' states, so a
-table lookup can drive a whole array of them. The table is computed by calling `driver`, and the digests equal those of
-`plan`, so the fast paths cannot diverge from the general path. A transaction with more legs, or one that meets another
-plan or a reused id, uses `driver` directly.
+A *batched* transaction is one transfer between two groups. Its next two-phase commit step depends only on the two
+groups' states, so a table lookup can drive a whole array of them. The table is computed by calling `driver`, and the
+digests equal those of `plan`, so the fast paths cannot diverge from the general path. A transaction with more legs, or
+one that meets another plan or a reused id, uses `driver` directly.
 """
 
 import hashlib
@@ -28,41 +28,46 @@ from engine.core.cross_group.states import ReservationState, State, Step, Transa
 from engine.core.records import RECORD_BYTES, Kind, Words, extract_kinds
 
 _COMPILED_HASH_ROWS_MIN: Final = 8
-"""Below this number of rows, hashing them one at a time is faster than the compiled loop."""
+"""Below this number of transfers, hashing them one at a time is faster than the compiled loop."""
 _EMPTY_HASH: Final = hashlib.blake2b(digest_size=DIGEST_BYTES, person=DIGEST_PERSON)
 _HEAD_FIELD_COUNT: Final = 8
-"""The number of 16-bit fields (header, sides and padding) before the row of an encoded one-leg transaction."""
+"""The number of 16-bit fields (header, groups and padding) that precede the transfer in an encoded one-leg
+transaction.
+"""
 _HEAD: Final = struct.Struct("<HHH2xHH4x")
-"""The bytes before the row of an encoded one-leg transaction: version, coordinator, leg count and both groups."""
+"""The layout of the bytes that precede the transfer in an encoded one-leg transaction.
+
+They hold the version, the coordinator, the leg count and both groups.
+"""
 _FAMILY_KINDS: Final = (Kind.POST, Kind.RESERVE, Kind.REVERSE, Kind.RELEASE)
 RETURNS_FUNDS_FAMILY: Final = 3
-"""The table family of a transfer for which the coordinator returned part of a reservation.
+"""The first index into `BatchedTable` for a transfer for which the coordinator returned part of a reservation.
 
-Only the coordinator's response reveals this (`TransactionState.given_back`). Until then a RELEASE is in the family of
-POST and a COMMIT is in the family of REVERSE, which is safe because all of them are sent the same steps.
+Only the coordinator's response reveals this (`TransactionState.given_back`). Until then a RELEASE uses the index of
+POST and a COMMIT that of REVERSE, which is safe because all of them are sent the same steps.
 """
 _KIND_OFFSET: Final = 122
 
 
 class BatchedTable(NamedTuple):
-    """The driver's behavior for a single transfer between two groups, as lookup tables.
+    """Lookup tables that give the next two-phase commit step of one transfer between two groups, and when to respond.
 
-    The tables are indexed by [family, participant's state, coordinator's state]. The family depends on the transfer's
-    kind (see `batched_families`), and both states must belong to the transfer's own plan. Amounts and reasons are
-    passed from one group to the other unchanged.
+    The tables are indexed by [family, participant's state, coordinator's state]. A *family* is a set of transfer kinds
+    that behave alike (see `batched_families`). Both states must belong to the transfer's own plan. Amounts and reasons
+    are passed from one group to the other unchanged.
     """
 
     step: npt.NDArray[np.uint8]
-    """The next `Step`, shape (4, 9, 9).
+    """The next two-phase commit `Step`, indexed by [class of transfer kind, participant's state, coordinator's state].
 
-    DECIDE, ABORT and ASK go to the coordinator, and all others to the participant.
+    The shape is (4, 9, 9). DECIDE, ABORT and ASK go to the coordinator, and all others to the participant.
     """
     can_respond: npt.NDArray[np.bool_]
-    """Whether the coordinator's decision may be reported to the caller, shape (4, 9, 9)."""
+    """Whether the coordinator's decision may be reported to the caller, indexed like `step`, shape (4, 9, 9)."""
 
 
 def build_batched_table() -> BatchedTable:
-    """Build the tables by calling `next_steps` and `reportable_decision` for every combination of states."""
+    """Build the two-phase commit lookup tables by running the general driver's rules on every combination of states."""
     step = np.zeros((len(_FAMILY_KINDS), len(State), len(State)), np.uint8)
     can_respond = np.zeros(step.shape, np.bool_)
     for family, kind in enumerate(_FAMILY_KINDS):
@@ -83,10 +88,10 @@ def build_batched_table() -> BatchedTable:
 
 
 def batched_families(rows: Words) -> npt.NDArray[np.uint8]:
-    """Return the table family of each row, shape (n,), for rows of shape (n, 16).
+    """Classify each transfer by kind into a *family*, which is its first index into the `BatchedTable` lookup tables.
 
-    RESERVE is family 1. REVERSE and COMMIT are family 2, because they deliver money or end a reservation at the
-    participant. All other kinds are family 0.
+    `rows` has shape (n, 16), and the result has shape (n,). RESERVE is family 1. REVERSE and COMMIT are family 2,
+    because they deliver money or end a reservation at the participant. All other kinds are family 0.
     """
     kinds = extract_kinds(rows[:, 15])
     families: npt.NDArray[np.uint8] = np.zeros(len(rows), np.uint8)
@@ -115,7 +120,7 @@ def _sample_state(transaction: PlannedTransaction, state: State) -> TransactionS
 def batched_digests(
     rows: Words, sides: npt.NDArray[np.uint16], coordinators: npt.NDArray[np.uint16] | None = None
 ) -> npt.NDArray[np.uint8]:
-    """Return the digest of each row as a one-leg transaction, shape (n, 16).
+    """Return the 16-byte hash that identifies each transfer and its groups as a one-leg transaction, shape (n, 16).
 
     `rows` has shape (n, 16) and is C-contiguous. `sides` has shape (n, 2) and holds the groups of both accounts.
     `coordinators` has shape (n,); if it is None, each credit account's group is the coordinator.
@@ -133,7 +138,7 @@ def batched_digests(
 
 
 def _digest(head: bytes, row: npt.NDArray[np.uint64]) -> bytes:
-    hashed = _EMPTY_HASH.copy()  # Copying is a third faster than initializing a new hash.
-    hashed.update(head)
-    hashed.update(row.data)
-    return hashed.digest()
+    hasher = _EMPTY_HASH.copy()  # Copying is a third faster than initializing a new hash.
+    hasher.update(head)
+    hasher.update(row.data)
+    return hasher.digest()

@@ -1,8 +1,8 @@
-"""Computes the BLAKE2b digests of many batched transactions at once, about five times faster than `hashlib`.
+"""Computes the BLAKE2b hashes of many one-leg cross-group transactions at once, about five times faster than `hashlib`.
 
 This follows RFC 7693 for 144-byte messages, 16-byte digests, no key and the personalization from `plan`. Each message
-is a head followed by a row, and both are read in place. Messages are processed in SIMD lanes. Numba's per-file cache is
-sufficient, because all the code is in this file and tests pin the imported constants.
+is a 16-byte header followed by a 128-byte transfer row, and both are read in place. Messages are processed in SIMD
+lanes. Numba's per-file cache is sufficient, because all the code is in this file and tests pin the imported constants.
 """
 
 from typing import Final
@@ -53,7 +53,7 @@ _SIGMA: Final = np.array(
 _ROUNDS: Final = 12
 _BLOCK_WORDS: Final = 16
 _SECOND_BLOCK_WORD: Final = _BLOCK_WORDS - HEAD_WORDS
-"""The index of the row's word at which the second BLAKE2b block starts."""
+"""The index of the 64-bit word within the transfer row at which the second BLAKE2b block starts."""
 _READ_ONLY: Final = types.Array(types.uint64, 2, "C", readonly=True)
 _FIRST_BLOCK_BYTES: Final = np.uint64(128)
 _MESSAGE_BYTES: Final = np.uint64(144)
@@ -113,7 +113,8 @@ def _compress(v: npt.NDArray[np.uint64], m: npt.NDArray[np.uint64]) -> None:
 
 @cached_jit(types.void(_READ_ONLY, _READ_ONLY, types.uint64[:, ::1]), error_model="numpy", nogil=True)
 def digest_all(heads: npt.NDArray[np.uint64], rows: npt.NDArray[np.uint64], digests: npt.NDArray[np.uint64]) -> None:
-    """Hash each head and row into `digests`, shape (n, 2).
+    """Hash each of `n` transactions, a 16-byte header followed by a 128-byte transfer row, into `digests`, shape (n,
+    2).
 
     `heads` has shape (n, 2) and `rows` has shape (n, 16). All arrays are C-contiguous and hold little-endian 64-bit
     words.

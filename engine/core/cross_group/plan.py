@@ -33,7 +33,7 @@ from engine.core.settings import LEGACY_HASH_VERSION
 PLAN_VERSION: Final = 1
 DIGEST_BYTES: Final = 16
 DIGEST_PERSON: Final = b"chain"
-"""The BLAKE2b personalization string of transaction digests.
+"""The BLAKE2b personalization string for the hash that identifies a transaction's transfers and their groups.
 
 The hash must be cryptographic, because two different transfers with the same id and digest would let a participant post
 amounts that the coordinator did not decide.
@@ -66,7 +66,7 @@ _FLAGS_SHIFT: Final = np.uint64(24)
 
 
 class PlanFault(StrEnum):
-    """The reasons why a transaction cannot be planned.
+    """The reasons why a transfer or chain cannot be assigned to groups for two-phase commit.
 
     The whole transaction fails and nothing is logged. The values are `ErrorInfo` reasons.
     """
@@ -94,13 +94,13 @@ class LegGroups(NamedTuple):
     """The groups that run the debit side and the credit side of one leg."""
 
     debit: int
-    """The group that runs the row's debit account."""
+    """The group that books the transfer's debit account."""
     credit: int
-    """The group that runs the row's credit account."""
+    """The group that books the transfer's credit account."""
 
 
 class OriginalPlacement(NamedTuple):
-    """The groups and the coordinator of an original transfer, which its dependent transfers must use too."""
+    """The groups and the coordinator of a transfer, which any commit, release or reversal of it must use too."""
 
     side: LegGroups
     coordinator: int
@@ -118,7 +118,7 @@ NO_ORIGINALS: Final[Mapping[int, OriginalPlacement]] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PlannedTransaction:
-    """The rows of a transfer or chain together with their plan.
+    """A transfer or chain together with its *plan*: the groups that book each leg, and the coordinator.
 
     Compare two instances by `digest`, or by `rows` if the plan does not matter.
     """
@@ -133,10 +133,11 @@ class PlannedTransaction:
     participants: tuple[int, ...]
     """All groups of the transaction except the coordinator."""
     first_participants: tuple[int, ...]
-    """The participants to prepare first, while no group has the transaction on record. Not part of the digest.
+    """The participants to prepare first, while no group has logged the transaction. Not part of the digest.
 
-    Normally these are all participants. A dependent transfer starts in the group that `plan_in_one_group` would choose,
-    if that group is a participant, so that it excludes an attempt that did not find the original transfer.
+    Normally these are all participants. A commit, release or reversal starts in the group that `plan_in_one_group`
+    would choose, if that group is a participant, so that it excludes an attempt that did not find the original
+    transfer.
     """
     credited_groups: frozenset[int]
     """The participants in which this transaction delivers money or ends a reservation.
@@ -144,7 +145,7 @@ class PlannedTransaction:
     The caller's response waits for these groups, because the caller may then spend the money.
     """
     reservation_legs: tuple[int, ...]
-    """The indexes of the legs of kind RESERVE."""
+    """The indexes of the legs that open a reservation (transfers of kind RESERVE)."""
 
     @property
     def coordinator(self) -> int:
@@ -170,26 +171,26 @@ class PlannedTransaction:
 def plan_transaction(
     rows: bytes, sides: Sequence[LegGroups], originals: Mapping[int, OriginalPlacement] = NO_ORIGINALS
 ) -> PlannedTransaction | PlanFault:
-    """Plan a transaction, or return the reason why that is impossible.
+    """Choose the groups and the coordinator of a transfer or chain, or return the reason why that is impossible.
 
     `rows` holds 128 bytes per leg, as the caller sent them. `sides` holds each leg's groups under the current placement
-    (see `locate_accounts`). `originals` maps the index of each dependent leg to its original's placement, if that is
-    known. An unknown original is assumed to be a single transfer; if it does not exist, the coordinator refuses the
-    dependent leg.
+    (see `locate_accounts`). `originals` maps the index of each commit, release or reversal to its original transfer's
+    placement, if that is known. An unknown original is assumed to be an unlinked transfer; if it does not exist, the
+    coordinator refuses the dependent leg.
     """
     coordinator = _choose_coordinator(sides, originals)
     if isinstance(coordinator, PlanFault):
         return coordinator
-    placed = tuple(originals[leg].side if leg in originals else side for leg, side in enumerate(sides))
-    plan = TransactionPlan(placed, coordinator)
+    placed_sides = tuple(originals[leg].side if leg in originals else side for leg, side in enumerate(sides))
+    plan = TransactionPlan(placed_sides, coordinator)
     return _check_plan(rows, plan) or build_transaction(rows, plan, sides[-1].credit if originals else None)
 
 
 def plan_in_one_group(rows: bytes, sides: Sequence[LegGroups]) -> PlannedTransaction | PlanFault:
-    """Plan a transaction entirely in the home group of its last credit account.
+    """Assign every leg of a transaction to the home group of its last credit account.
 
-    This is used if the original transfer is unknown. The group either refuses the transaction because the original is
-    missing, or responds with the original's plan.
+    This is used if the transfer to commit, release or reverse is unknown. The group either refuses the transaction
+    because that original is missing, or responds with the original's plan.
     """
     group = sides[-1].credit
     plan = TransactionPlan((LegGroups(group, group),) * len(sides), group)
@@ -197,7 +198,10 @@ def plan_in_one_group(rows: bytes, sides: Sequence[LegGroups]) -> PlannedTransac
 
 
 def plan_for_refusal(rows: bytes, sides: Sequence[LegGroups]) -> PlannedTransaction | PlanFault:
-    """Plan a transaction that is certain to be refused, with the home of its last credit account as coordinator."""
+    """Assign groups to a transaction that is certain to be refused, so that the refusal can be logged.
+
+    The home group of its last credit account is the coordinator.
+    """
     plan = TransactionPlan(tuple(sides), sides[-1].credit)
     is_possible = _check_plan(rows, plan) in (None, PlanFault.BALANCING_IN_CHAIN)
     return build_transaction(rows, plan) if is_possible else plan_in_one_group(rows, sides)
@@ -224,7 +228,9 @@ def _check_plan(rows: bytes, plan: TransactionPlan) -> PlanFault | None:
 
 
 def depends_on_balances(rows: bytes) -> bool:
-    """Return whether the amount of any leg depends on a balance or on a remaining amount."""
+    """Return whether any leg is a balancing transfer, or commits or reverses all that remains of its original
+    transfer.
+    """
     if any(flags & _BALANCING_FLAGS for flags in rows[_FLAGS_OFFSET::RECORD_BYTES]):
         return True
     amount_offsets = range(_AMOUNT_OFFSET, len(rows), RECORD_BYTES)
@@ -240,14 +246,16 @@ def _groups_in_plan(plan: TransactionPlan) -> tuple[int, ...]:
 
 
 def build_transaction(rows: bytes, plan: TransactionPlan, first: int | None = None) -> PlannedTransaction:
-    """Combine rows with a plan, without checking the current size limits.
+    """Combine 128-byte transfer rows with their assignment to groups, without checking the current size limits.
 
     `first` is the group to prepare first. It is ignored unless it is a participant.
     """
     groups = _groups_in_plan(plan)
     participants = tuple(group for group in groups if group != plan.coordinator)
     kinds = rows[_KIND_OFFSET::RECORD_BYTES]
-    credited = {group for kind, side in zip(kinds, plan.sides, strict=True) for group in _credited_groups(kind, side)}
+    credited_groups = {
+        group for kind, side in zip(kinds, plan.sides, strict=True) for group in _credited_groups(kind, side)
+    }
     return PlannedTransaction(
         rows,
         plan,
@@ -255,7 +263,7 @@ def build_transaction(rows: bytes, plan: TransactionPlan, first: int | None = No
         groups,
         participants,
         (first,) if first is not None and first in participants else participants,
-        frozenset(credited - {plan.coordinator}),
+        frozenset(credited_groups - {plan.coordinator}),
         tuple(leg for leg, kind in enumerate(kinds) if kind == Kind.RESERVE),
     )
 
@@ -269,7 +277,10 @@ def _credited_groups(kind: int, side: LegGroups) -> tuple[int, ...]:
 
 
 def encode_transaction(transaction: PlannedTransaction) -> bytes:
-    """Encode a transaction for sending between groups, or for a response that reports another plan."""
+    """Encode a transaction's transfers and their assignment to groups as bytes.
+
+    The encoding is sent between groups, and in a response which reports that a different transaction is logged.
+    """
     return _encode(transaction.rows, transaction.plan)
 
 
@@ -301,25 +312,27 @@ def decode_transaction(data: bytes) -> PlannedTransaction:
 def locate_accounts(
     rows: Words, group_of_slot: npt.NDArray[np.uint16], seed: int, placement_hash: int = LEGACY_HASH_VERSION
 ) -> npt.NDArray[np.uint16]:
-    """Return the debit group and credit group of each row under the current placement, shape (n, 2).
+    """Return the debit group and credit group of each transfer under the current placement, shape (n, 2).
 
     `rows` has shape (n, 16) and `group_of_slot` has shape (4096,). `seed` and `placement_hash` come from the cluster's
     settings.
     """
-    writable = rows if rows.flags.writeable else rows.copy()  # The compiled loop accepts only writable arrays.
-    debit, credit = (compute_account_slots(writable, word, seed, placement_hash) for word in (2, 4))
+    writable_rows = rows if rows.flags.writeable else rows.copy()  # The compiled loop accepts only writable arrays.
+    debit, credit = (compute_account_slots(writable_rows, word, seed, placement_hash) for word in (2, 4))
     return np.stack((group_of_slot[debit], group_of_slot[credit]), axis=1)
 
 
 def conflict_outcomes(own: PlannedTransaction, other: PlannedTransaction) -> tuple[Outcome, ...]:
-    """Return an outcome for each leg of `own`, given that `other` has already taken some of its ids.
+    """Return an outcome for each leg of transaction `own`, given that transaction `other` has taken some of its ids.
 
     A leg's outcome names the first field that differs, in the order of the outcome numbers. It is
     ID_REUSED_WITH_DIFFERENT_CHAIN if no field differs, and CHAIN_FAILED if `other` does not have the leg's id.
     """
-    theirs = {row["id"].tobytes(): row for row in _rows_without_link_flag(other)}
-    ours = ((row, theirs.get(row["id"].tobytes())) for row in _rows_without_link_flag(own))
-    return tuple(Outcome.CHAIN_FAILED if their is None else _first_difference(row, their) for row, their in ours)
+    other_rows_by_id = {row["id"].tobytes(): row for row in _rows_without_link_flag(other)}
+    row_pairs = ((row, other_rows_by_id.get(row["id"].tobytes())) for row in _rows_without_link_flag(own))
+    return tuple(
+        Outcome.CHAIN_FAILED if other_row is None else _first_difference(row, other_row) for row, other_row in row_pairs
+    )
 
 
 def _rows_without_link_flag(transaction: PlannedTransaction) -> npt.NDArray[np.void]:
@@ -341,7 +354,10 @@ def leg_ids(transaction: PlannedTransaction) -> tuple[bytes, ...]:
 
 
 def original_ids(rows: bytes) -> dict[int, bytes]:
-    """Map the index of each dependent leg to the id of its original transfer. `rows` holds 128 bytes per leg."""
+    """Map the index of each leg that commits, releases or reverses a transfer to the id of that original transfer.
+
+    `rows` holds 128 bytes per leg.
+    """
     return {
         leg: rows[leg * RECORD_BYTES + _ORIGINAL_ID_OFFSET : leg * RECORD_BYTES + _ORIGINAL_ID_OFFSET + 16]
         for leg, kind in enumerate(rows[_KIND_OFFSET::RECORD_BYTES])
@@ -350,7 +366,8 @@ def original_ids(rows: bytes) -> dict[int, bytes]:
 
 
 def originals_within_chain(rows: bytes) -> dict[int, int]:
-    """Map the index of each leg whose original is in the same chain to that original's index.
+    """Map the index of each leg that commits, releases or reverses an earlier leg of the same chain to that leg's
+    index.
 
     `rows` holds 128 bytes per leg.
     """
@@ -364,13 +381,13 @@ def originals_within_chain(rows: bytes) -> dict[int, int]:
 
 
 def contains_original(other: PlannedTransaction, own: PlannedTransaction) -> bool:
-    """Return whether `other` contains the original of a leg of `own` and shares no id with `own`.
+    """Return whether transaction `other` contains a transfer that `own` commits, releases or reverses.
 
-    A group responds with such a transaction if `own` assumed the wrong plan for the original. The group then logs
-    nothing and has no state for `own`.
+    The result is false if the two transactions share an id. A group responds with such a transaction if `own` assumed
+    the wrong groups for the original transfer. The group then logs nothing and has no state for `own`.
     """
-    theirs = set(leg_ids(other))
-    return theirs.isdisjoint(leg_ids(own)) and not theirs.isdisjoint(original_ids(own.rows).values())
+    other_ids = set(leg_ids(other))
+    return other_ids.isdisjoint(leg_ids(own)) and not other_ids.isdisjoint(original_ids(own.rows).values())
 
 
 def find_original_placement(transaction: PlannedTransaction, original_id: bytes) -> OriginalPlacement | None:
@@ -385,8 +402,8 @@ def find_original_placement(transaction: PlannedTransaction, original_id: bytes)
 
 def chain_starts(rows: Words) -> npt.NDArray[np.int64]:
     """Return the index of the first row of each chain in a batch. An unlinked transfer counts as a chain of one leg."""
-    linked = (rows[:, 15] >> _FLAGS_SHIFT) & _LINKED
-    return np.flatnonzero(np.concatenate(([True], linked[:-1] == 0))) if len(rows) else np.empty(0, np.int64)
+    link_flags = (rows[:, 15] >> _FLAGS_SHIFT) & _LINKED
+    return np.flatnonzero(np.concatenate(([True], link_flags[:-1] == 0))) if len(rows) else np.empty(0, np.int64)
 
 
 def rows_as_requested(stored: Words) -> bytes:

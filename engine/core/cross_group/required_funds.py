@@ -93,15 +93,15 @@ def legs_in_group(
         unpack(transaction.rows), transaction.plan.sides, amounts, returned_amounts, strict=True
     ):
         if group in side:
-            debited = event.debit if side.debit == group else side.debit
-            credited = event.credit if side.credit == group else side.credit
+            debited_account = event.debit if side.debit == group else side.debit
+            credited_account = event.credit if side.credit == group else side.credit
             if event.kind == Kind.REVERSE:
-                debited, credited = credited, debited
-            yield GroupLeg(event.kind, event.ledger, amount, debited, credited, returned)
+                debited_account, credited_account = credited_account, debited_account
+            yield GroupLeg(event.kind, event.ledger, amount, debited_account, credited_account, returned)
 
 
 def prepared_by_ledger(legs: Iterable[GroupLeg], *, each: bool) -> dict[int, int]:
-    """Return the total that a group's legs reserve on each side of each ledger.
+    """Return, per ledger, the amount that a group reserves when it prepares these legs. Debits and credits are equal.
 
     If the accounts need unequal debit and credit totals, a transit account reserves the difference. See
     `required_reservations` for `each`.

@@ -16,7 +16,7 @@ UNDECIDED_OUTCOMES: Final = frozenset({Outcome.UNSPECIFIED, Outcome.SECURED})
 
 
 class GroupRecord(NamedTuple):
-    """One group's record of a transfer id."""
+    """One group's record of the transfer with a given id, as input for determining the transfer's outcome."""
 
     group: int
     coordinator: int | None
@@ -58,13 +58,17 @@ class OutcomeCertainty(Enum):
 
 
 class ResolvedOutcome(NamedTuple):
-    """The combined result for a transfer id. Group records are identified by their index in the input."""
+    """What the records of all groups together say about one transfer id.
+
+    Records are identified by their input index.
+    """
 
     best: int
     """The index of the most authoritative record, which supplies the transfer's fields."""
     certainty: OutcomeCertainty
     still_reserved_index: int | None
-    """For an expired reservation that may still hold money in some group, the index of the record with that amount.
+    """For an expired reservation that may still hold money in some group, the index of the group record with that
+    amount.
 
     If it equals `best`, the amount is the one that the expiry returned. None if no money can still be held.
     """
@@ -79,34 +83,40 @@ def resolve_outcome(records: Sequence[GroupRecord], unresponsive: Collection[int
 
     `unresponsive` lists the groups that did not respond and may also have a record.
     """
-    best = min(range(len(records)), key=lambda index: _authority_key(records[index]))
-    record = records[best]
-    has_expired, ending = record.reservation_state is State.EXPIRED, OutcomeCertainty.AS_SAID
+    best_index = min(range(len(records)), key=lambda index: _authority_key(records[index]))
+    record = records[best_index]
+    has_expired, certainty = record.reservation_state is State.EXPIRED, OutcomeCertainty.AS_SAID
     if not record.is_posted and (record.outcome == Outcome.SECURED or not record.is_final):
-        ending = OutcomeCertainty.OPEN if record.outcome in UNDECIDED_OUTCOMES else OutcomeCertainty.REFUSED
+        certainty = OutcomeCertainty.OPEN if record.outcome in UNDECIDED_OUTCOMES else OutcomeCertainty.REFUSED
     # An unresponsive group may have posted the first transfer.
     may_be_duplicate = is_conflict(record.outcome) and bool(unresponsive)
     if may_be_duplicate:
-        ending = OutcomeCertainty.OPEN
-    holder = None
+        certainty = OutcomeCertainty.OPEN
+    still_reserved_index = None
     if has_expired:  # A group that has not applied the expiry, or is unresponsive, may still hold the money.
-        holder = None if set(record.homes).isdisjoint(unresponsive) else best
+        still_reserved_index = None if set(record.homes).isdisjoint(unresponsive) else best_index
         home_records = (
             index
             for index, other in enumerate(records)
             if other.transfer_fields == record.transfer_fields and other.group in record.homes
         )
-        holder = next((index for index in home_records if records[index].reservation_state is State.HELD), holder)
+        still_reserved_index = next(
+            (index for index in home_records if records[index].reservation_state is State.HELD), still_reserved_index
+        )
     required_groups = set(record.homes) if has_expired else set(unresponsive if may_be_duplicate else ())
     if record.coordinator is not None and (record.reservation_state is not None or not record.is_posted):
         required_groups.add(record.coordinator)
-    others = (
+    other_posted_indexes = (
         index
         for index, other in enumerate(records)
         if other.is_final and other.is_posted and other.transfer_fields != record.transfer_fields
     )
     return ResolvedOutcome(
-        best, ending, holder, tuple(others), min(required_groups.intersection(unresponsive), default=None)
+        best_index,
+        certainty,
+        still_reserved_index,
+        tuple(other_posted_indexes),
+        min(required_groups.intersection(unresponsive), default=None),
     )
 
 

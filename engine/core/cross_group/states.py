@@ -71,9 +71,10 @@ class State(IntEnum):
 
 
 class Step(IntEnum):
-    """A protocol step, which a group logs for one transaction.
+    """A two-phase commit step, which a group logs for one cross-group transaction.
 
-    The values are replicated, so append new members and never renumber.
+    RESERVE, COMMIT and RELEASE are distinct from the kinds of transfer with the same names (`Kind`). The values are
+    replicated, so append new members and never renumber.
     """
 
     NONE = 0
@@ -116,7 +117,7 @@ NEXT_STATE: Final[Mapping[tuple[State, Step], State]] = MappingProxyType(
         (State.HELD, Step.EXPIRE): State.HELD,  # Only one of its reservations ends.
     }
 )
-"""The transitions of a transaction's state.
+"""Maps a cross-group transaction's state in one group, and a two-phase commit step, to the next state.
 
 A RESERVE or DECIDE that fails validation leads to REFUSED instead.
 """
@@ -145,11 +146,11 @@ ENDED_RESERVATION_OUTCOMES: Final[Mapping[State, Outcome]] = MappingProxyType(
 REFUSED_STATES: Final = frozenset({State.REFUSED, State.TOMBSTONE})
 VALIDATED_STEPS: Final = frozenset({Step.RESERVE, Step.DECIDE})
 STEPS_WITH_ALL_LEGS: Final = frozenset({Step.RESERVE, Step.DECIDE, Step.ABORT, Step.ASK})
-"""Steps that carry all legs, because they may be the first message that a group receives about the transaction."""
+"""The two-phase commit steps that carry all legs, because each may be a group's first message about the transaction."""
 
 
 class ReservationState(NamedTuple):
-    """One group's record of a reservation that a RESERVE leg opened."""
+    """One group's record of a caller's reservation that a cross-group transaction opened."""
 
     state: State
     """HELD, COMMITTED, RELEASED or EXPIRED; NONE if the leg does not run in this group."""
@@ -164,7 +165,7 @@ class ReservationState(NamedTuple):
 
 
 class TransactionState(NamedTuple):
-    """The state of one transaction as one group has logged it."""
+    """The state of one cross-group transaction as one group has logged it."""
 
     transaction: "PlannedTransaction"
     state: State
@@ -181,14 +182,16 @@ class TransactionState(NamedTuple):
     leg: int = 0
     """For a refusal, the index of the leg that failed."""
     reservations: tuple[ReservationState, ...] = ()
-    """In the state HELD, one entry for each of `transaction.reservation_legs`."""
+    """In the state HELD, the state of each reservation that the transaction opened, in the order of
+    `reservation_legs`.
+    """
     position: int = 0
     """Journal position of the record that made this state final for the caller; 0 if it is not needed."""
     timestamp_ns: int = 0
 
 
 class StepCommand(NamedTuple):
-    """One protocol step addressed to one group, as a router or recovery worker sends it."""
+    """One two-phase commit step addressed to one group, as a router or recovery worker sends it."""
 
     step: Step
     group: int
@@ -208,7 +211,8 @@ class StepCommand(NamedTuple):
     reason: int = 0
     """For ABORT, the `Outcome` of the refusal.
 
-    For a measured step, the `Outcome` to report if the bucket is underfunded.
+    For a balancing transfer whose amount the router measured across a split account's buckets, it is the `Outcome` to
+    report if this group's bucket is underfunded.
     """
     leg: int = 0
     """For ABORT, the index of the leg that failed. For EXPIRE, the index of the leg whose reservation expired."""
@@ -224,7 +228,10 @@ class LegValidation(NamedTuple):
 
 
 def is_accepted(logged: TransactionState | None, command: StepCommand) -> bool:
-    """Return whether the command changes the state on record. If it does not, the group logs nothing."""
+    """Return whether a two-phase commit step changes the group's logged state.
+
+    If it does not, the group logs nothing.
+    """
     if logged is None:
         return (State.NONE, command.step) in NEXT_STATE
     if (logged.state, command.step) not in NEXT_STATE or logged.transaction.digest != command.transaction.digest:
@@ -233,7 +240,7 @@ def is_accepted(logged: TransactionState | None, command: StepCommand) -> bool:
 
 
 def next_state(logged: TransactionState | None, command: StepCommand, validation: LegValidation) -> TransactionState:
-    """Return the state after a command for which `is_accepted` is true.
+    """Return a transaction's state after a two-phase commit step for which `is_accepted` is true.
 
     `validation` is used only for RESERVE and DECIDE.
     """
@@ -269,7 +276,7 @@ def _first_state(command: StepCommand, state: State, validation: LegValidation) 
 def initial_reservations(
     transaction: "PlannedTransaction", amounts: tuple[int, ...], group: int | None
 ) -> tuple[ReservationState, ...]:
-    """Return a transaction's reservations as they are right after DECIDE or HOLD.
+    """Return the reservations that a transaction opens, as they are right after its DECIDE or HOLD step.
 
     The coordinator (`group` is None) tracks all of them. A participant tracks only those of its own legs.
     """
@@ -297,11 +304,15 @@ def reduce_reservation(
     """
     reservation = get_reservation(logged, leg)
     remaining = reservation.remaining - moved - given_back
-    ends = reservation.state is State.HELD and not (keeps_rest and remaining)
-    state = NEXT_RESERVATION_STATE[reservation.state, step] if ends else reservation.state
-    updated = ReservationState(state, remaining, reservation.expired + (given_back if step is Step.EXPIRE else 0))
+    ends_reservation = reservation.state is State.HELD and not (keeps_rest and remaining)
+    state = NEXT_RESERVATION_STATE[reservation.state, step] if ends_reservation else reservation.state
+    updated_reservation = ReservationState(
+        state, remaining, reservation.expired + (given_back if step is Step.EXPIRE else 0)
+    )
     index = logged.transaction.reservation_legs.index(leg)
-    return logged._replace(reservations=(*logged.reservations[:index], updated, *logged.reservations[index + 1 :]))
+    return logged._replace(
+        reservations=(*logged.reservations[:index], updated_reservation, *logged.reservations[index + 1 :])
+    )
 
 
 def is_open(logged: TransactionState) -> bool:
@@ -317,8 +328,10 @@ def took_effect(logged: TransactionState) -> bool:
 
 
 def build_transition_table() -> npt.NDArray[np.uint8]:
-    """Return `NEXT_STATE` as an array for compiled code, shape (states, steps), with 0 where a step is ignored."""
+    """Return `NEXT_STATE` as an array for compiled code, indexed by [`State`, `Step`], with 0 where a step is
+    ignored.
+    """
     table = np.zeros((len(State), len(Step)), np.uint8)
-    for (state, step), after in NEXT_STATE.items():
-        table[state, step] = after
+    for (state, step), new_state in NEXT_STATE.items():
+        table[state, step] = new_state
     return table

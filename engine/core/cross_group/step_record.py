@@ -67,7 +67,7 @@ STEP: Final = np.dtype(
         ("reserved", "<u8"),
     ]
 )
-"""The dtype of one 64-byte step.
+"""The dtype of one 64-byte two-phase commit step.
 
 `step` is a `Step`, and `legs` is the leg count of the whole transaction. `leg` is the failed leg of an ABORT or the
 expired leg of an EXPIRE.
@@ -96,13 +96,13 @@ STEP_AMOUNT: Final = np.dtype(
         ("given_back_high", "<u8"),
     ]
 )
-"""The dtype of a 40-byte entry with the amount that a row moves and the amount that it returns from a reservation.
+"""The dtype of a 40-byte entry with the amount that a transfer moves and the amount that it returns from a reservation.
 
-In responses, `row` is the index of the leg.
+`row` is the transfer's index in the log record. In responses, it is the index of the leg.
 """
 
 Sides = npt.NDArray[np.uint16]
-"""The debit group and credit group of each row, shape (n, 2)."""
+"""The debit group and credit group of each of `n` transfers, shape (n, 2)."""
 
 PAYLOAD_HEADER: Final = struct.Struct("<HHIII")
 _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
@@ -113,26 +113,31 @@ _LOW_64_BITS: Final = (1 << 64) - 1
 
 
 class StepsDecodeError(ValueError):
-    """Raised if a steps payload has an unknown format version or does not match its rows."""
+    """Raised if encoded two-phase commit steps have an unknown format version or do not match their transfer rows."""
 
 
 class StepRecord(NamedTuple):
-    """Protocol steps together with their rows, as arrays. The arrays are views wherever possible."""
+    """Two-phase commit steps together with the transfers that they apply to, as arrays (views wherever possible)."""
 
     rows: Words
-    """The legs of all steps, shape (n, 16)."""
+    """The `n` transfers that the two-phase commit steps apply to, as 128-byte rows of shape (n, 16)."""
     steps: npt.NDArray[np.void]
-    """The steps in the order in which they are applied, shape (s,), dtype `STEP`."""
+    """The `s` two-phase commit steps in the order in which they are applied, shape (s,), dtype `STEP`."""
     sides: Sides
-    """The debit group and credit group of each row, shape (n, 2)."""
+    """The debit group and credit group of each of the `n` transfers, shape (n, 2)."""
     amounts: npt.NDArray[np.void]
-    """The amounts that differ from the request, in ascending row order, shape (a,), dtype `STEP_AMOUNT`."""
+    """One entry per transfer whose amount differs from the request or that returns reserved money.
+
+    The entries are in ascending row order, with dtype `STEP_AMOUNT`.
+    """
     compact: bool = False
-    """Whether to encode the payload as version 2 or 3 if all steps are batched."""
+    """Whether to use run-length encoding (format version 2 or 3) if every step is for a one-leg transaction."""
 
 
 def encode_steps(record: StepRecord) -> bytes:
-    """Encode a record's payload, which is everything except the rows."""
+    """Encode two-phase commit steps as the payload of a STEPS log record, which is everything except the
+    transfer rows.
+    """
     if record.compact and len(record.steps) == len(record.rows) > 0:
         payload = _encode_runs(record)
         if payload:
@@ -150,7 +155,9 @@ def encode_steps(record: StepRecord) -> bytes:
 
 
 def _encode_runs(record: StepRecord) -> bytes:
-    """Encode the payload as version 2 or 3, or return b"" if any step is not batched."""
+    """Run-length encode two-phase commit steps (version 2 or 3), or return b"" unless all are for one-leg
+    transactions.
+    """
     count = len(record.steps)
     runs, digests = np.empty((count, RUN_WORDS), np.uint64), np.empty((count, 2), np.uint64)
     rows, sides = np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)
@@ -163,22 +170,25 @@ def _encode_runs(record: StepRecord) -> bytes:
 
 
 def measured_step_mask(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
-    """Return a mask of the measured RESERVE and DECIDE steps (see `STEP`). `steps` has shape (s,)."""
+    """Return a mask of the RESERVE and DECIDE steps whose amount the router measured across a split account's buckets.
+
+    `steps` is a one-dimensional array of dtype `STEP`, which describes such steps.
+    """
     mask: npt.NDArray[np.bool_] = (steps["step"] <= Step.DECIDE) & (steps["reason"] != 0)
     return mask
 
 
 def step_words(steps: npt.NDArray[np.void]) -> Words:
-    """Return a view of steps, shape (s,) with dtype `STEP`, as 64-bit words, shape (s, 8)."""
+    """Return a view of `s` two-phase commit steps (dtype `STEP`) as eight 64-bit words each, shape (s, 8)."""
     words: Words = np.ascontiguousarray(steps).view(np.uint64).reshape(-1, STEP.itemsize // 8)
     return words
 
 
 def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) -> StepRecord:
-    """Decode a steps payload into views, which are read-only if the input is.
+    """Decode the payload of a STEPS log record into array views, which are read-only if the input is.
 
     Only the layout is checked, because the service validates each step before logging it. Raises `StepsDecodeError` if
-    the payload is invalid or does not match the rows.
+    the payload is invalid or does not match the transfer rows.
     """
     row_array = rows if isinstance(rows, np.ndarray) else as_words(_require_complete_rows(rows))
     if len(payload) < PAYLOAD_HEADER.size:
@@ -205,7 +215,10 @@ def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) 
 
 
 def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: int) -> StepRecord:
-    """Decode a payload of version 2 or 3. The returned steps and sides are new, writable arrays."""
+    """Decode run-length encoded two-phase commit steps (version 2 or 3).
+
+    The steps and sides are new, writable arrays.
+    """
     count, run_bytes = len(rows), 8 * RUN_WORDS * runs
     digests_offset = PAYLOAD_HEADER.size + run_bytes
     amounts_offset = digests_offset + 16 * count
@@ -230,7 +243,7 @@ def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: i
 
 
 def read_runs(payload: bytes | memoryview, runs: int) -> Words:
-    """Return the runs of a version 2 or 3 payload, shape (runs, 3)."""
+    """Return the run-length encoded entries of a version 2 or 3 STEPS payload, as three 64-bit words each."""
     run_words = _read_words(payload, RUN_WORDS, runs, PAYLOAD_HEADER.size)
     if runs == 1 and payload[_FIRST_INCREMENT_OFFSET : _FIRST_INCREMENT_OFFSET + 2] == b"\0\0":  # The usual case.
         return run_words
@@ -284,7 +297,7 @@ def build_batched_steps(
     amounts: Words | None = None,
     given_back: Words | None = None,
 ) -> StepRecord:
-    """Build one step per row, treating each row as a one-leg transaction that its credit group coordinates.
+    """Build one two-phase commit step per transfer, as a one-leg transaction that its credit group coordinates.
 
     `rows` has shape (n, 16) and holds the transfers as callers sent them. `sides` has shape (n, 2). `digests` has shape
     (n, 16) and comes from `batched_digests`. `step`, `time_ns` and `reasons` are scalars or have shape (n,). `amounts`
@@ -301,43 +314,60 @@ def build_batched_steps(
 
 
 def sparse_amounts(requested: Words, amounts: Words | None, given_back: Words | None = None) -> npt.NDArray[np.void]:
-    """Return `STEP_AMOUNT` entries for the rows whose amount differs from the request or that return reserved money."""
+    """Return `STEP_AMOUNT` entries for the transfers whose amount differs from the request or that return reserved
+    money.
+    """
     if amounts is None and given_back is None:
         return np.empty(0, STEP_AMOUNT)
-    moved = requested if amounts is None else amounts
-    returned = np.zeros_like(moved) if given_back is None else given_back
-    row_indexes = np.flatnonzero((moved != requested).any(axis=1) | returned.any(axis=1))
+    moved_amounts = requested if amounts is None else amounts
+    returned_amounts = np.zeros_like(moved_amounts) if given_back is None else given_back
+    row_indexes = np.flatnonzero((moved_amounts != requested).any(axis=1) | returned_amounts.any(axis=1))
     entries = np.zeros(len(row_indexes), STEP_AMOUNT)
     entries["row"] = row_indexes
-    entries["amount_low"], entries["amount_high"] = moved[row_indexes, 0], moved[row_indexes, 1]
-    entries["given_back_low"], entries["given_back_high"] = returned[row_indexes, 0], returned[row_indexes, 1]
+    entries["amount_low"], entries["amount_high"] = moved_amounts[row_indexes, 0], moved_amounts[row_indexes, 1]
+    entries["given_back_low"], entries["given_back_high"] = (
+        returned_amounts[row_indexes, 0],
+        returned_amounts[row_indexes, 1],
+    )
     return entries
 
 
 def dense_amounts(requested: Words, amounts: npt.NDArray[np.void]) -> tuple[Words, Words]:
-    """Expand `STEP_AMOUNT` entries into each row's moved and returned amount, both of shape (n, 2)."""
-    moved, returned = np.array(requested, np.uint64, order="C"), np.zeros((len(requested), 2), np.uint64)
+    """Expand sparse `STEP_AMOUNT` entries into every transfer's moved amount and amount returned from a reservation.
+
+    Both results have shape (n, 2), with the low and high 64 bits of each amount.
+    """
+    moved_amounts, returned_amounts = (
+        np.array(requested, np.uint64, order="C"),
+        np.zeros((len(requested), 2), np.uint64),
+    )
     if len(amounts):
         row_indexes = amounts["row"]
-        moved[row_indexes, 0], moved[row_indexes, 1] = amounts["amount_low"], amounts["amount_high"]
-        returned[row_indexes, 0], returned[row_indexes, 1] = amounts["given_back_low"], amounts["given_back_high"]
-    return moved, returned
+        moved_amounts[row_indexes, 0], moved_amounts[row_indexes, 1] = amounts["amount_low"], amounts["amount_high"]
+        returned_amounts[row_indexes, 0], returned_amounts[row_indexes, 1] = (
+            amounts["given_back_low"],
+            amounts["given_back_high"],
+        )
+    return moved_amounts, returned_amounts
 
 
 def build_steps(commands: Sequence[StepCommand], times_ns: Sequence[int] = ()) -> StepRecord:
-    """Build a step record from individual commands. `times_ns` holds each step's `time` field, which defaults to 0."""
-    parts = [
+    """Convert individual two-phase commit commands into the arrays of a `StepRecord`.
+
+    `times_ns` holds each step's `time` field, which defaults to 0.
+    """
+    step_records = [
         _build_step(command, time_ns)
         for command, time_ns in zip(commands, times_ns or [0] * len(commands), strict=True)
     ]
-    return join_steps(parts)
+    return join_steps(step_records)
 
 
 def step_time_ns(command: StepCommand, states: Mapping[int, TransactionState], deadline_ns: int) -> int:
-    """Return the `time` field for a command's step (see `STEP`).
+    """Return the time that a two-phase commit step carries: the abort deadline, prepare time or decision time.
 
-    `states` holds each group's latest known state. `deadline_ns` is the time after which recovery workers may abort the
-    prepared transaction.
+    `STEP` says which step carries which time. `states` holds each group's latest known state. `deadline_ns` is the time
+    after which recovery workers may abort the prepared transaction.
     """
     if command.step is Step.RESERVE:
         return deadline_ns
@@ -366,7 +396,7 @@ def _build_step(command: StepCommand, time_ns: int) -> StepRecord:
 
 
 def legs_carried(command: StepCommand) -> list[int]:
-    """Return the indexes of the legs whose rows are sent with a command."""
+    """Return the indexes of the transaction's legs that are sent with a two-phase commit step."""
     if command.step in STEPS_WITH_ALL_LEGS:
         return list(range(command.transaction.leg_count))
     if command.step is Step.EXPIRE:
@@ -380,17 +410,17 @@ def _leg_row(transaction: PlannedTransaction, leg: int, numbered: bool) -> bytes
 
 
 def _build_amount_entries(command: StepCommand, legs: list[int], rows: Words) -> npt.NDArray[np.void]:
-    """Return the amount entries of a command.
+    """Return the `STEP_AMOUNT` entries that are sent with one two-phase commit step.
 
     EXPIRE has a single returned amount, for its leg. Other commands have amounts for every leg of the transaction or
     for none.
     """
-    returned = command.given_back
+    returned_amounts = command.given_back
     if command.step is Step.EXPIRE:
-        return sparse_amounts(rows[:, 6:8], None, split_into_words(returned))
+        return sparse_amounts(rows[:, 6:8], None, split_into_words(returned_amounts))
     amounts = split_into_words([command.amounts[leg] for leg in legs]) if command.amounts else None
     return sparse_amounts(
-        rows[:, 6:8], amounts, split_into_words([returned[leg] for leg in legs]) if returned else None
+        rows[:, 6:8], amounts, split_into_words([returned_amounts[leg] for leg in legs]) if returned_amounts else None
     )
 
 
@@ -400,15 +430,15 @@ def split_into_words(numbers: Sequence[int]) -> Words:
 
 
 def join_steps(records: Sequence[StepRecord]) -> StepRecord:
-    """Concatenate step records, so that the steps of many callers can share one request or log record."""
+    """Concatenate sets of two-phase commit steps, so that many callers can share one request or log record."""
     if not records:
         empty = np.empty((0, RECORD_WORDS), np.uint64)
         return StepRecord(empty, np.empty(0, STEP), np.empty((0, 2), np.uint16), np.empty(0, STEP_AMOUNT))
-    steps, amounts, first = [], [], 0
+    steps, amounts, first_row = [], [], 0
     for record in records:
-        steps.append(_add_to_field(record.steps, "first_row", first))
-        amounts.append(_add_to_field(record.amounts, "row", first))
-        first += len(record.rows)
+        steps.append(_add_to_field(record.steps, "first_row", first_row))
+        amounts.append(_add_to_field(record.amounts, "row", first_row))
+        first_row += len(record.rows)
     return StepRecord(
         np.concatenate([record.rows for record in records]),
         join_tables(steps),
@@ -427,9 +457,9 @@ def join_tables(parts: Sequence[npt.NDArray[np.void]]) -> npt.NDArray[np.void]:
 
 
 def select_steps(record: StepRecord, wanted: npt.NDArray[np.bool_]) -> StepRecord:
-    """Return the steps that the mask `wanted`, shape (s,), selects, with their rows.
+    """Return the two-phase commit steps that the mask `wanted` selects, together with their transfer rows.
 
-    Returns `record` if it selects all.
+    `wanted` has one entry per step. Returns `record` itself if all steps are selected.
     """
     if wanted.all():
         return record
@@ -445,6 +475,6 @@ def select_steps(record: StepRecord, wanted: npt.NDArray[np.bool_]) -> StepRecor
 def _add_to_field(table: npt.NDArray[np.void], field: str, offset: int) -> npt.NDArray[np.void]:
     if not offset:
         return table
-    shifted = table.copy()
-    shifted[field] += np.uint32(offset)
-    return shifted
+    shifted_table = table.copy()
+    shifted_table[field] += np.uint32(offset)
+    return shifted_table

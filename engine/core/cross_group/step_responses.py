@@ -48,13 +48,13 @@ STEP_RESPONSE: Final = np.dtype(
         ("chain_bytes", "<u4"),
     ]
 )
-"""The dtype of one 48-byte response.
+"""The dtype of a group's 48-byte response to one two-phase commit step.
 
 - `state` is a `State`, and NONE if the group has no state.
 - `flags` combines `ON_RECORD`, `OTHER_TRANSACTION`, `SHORT` and `IN_DOUBT`.
 - `reason` and `leg` describe a refusal or an underfunded bucket.
-- `position` and `timestamp` belong to the state's first row.
-- `digest` identifies the transaction on record.
+- `position` and `timestamp` belong to the state's first journal row.
+- `digest` is the hash that identifies the logged transaction.
 - `holds`, `amounts` and `chain_bytes` count this response's entries, or bytes, in the later sections.
 """
 
@@ -73,12 +73,12 @@ STEP_RESERVATION: Final = np.dtype(
 """The dtype of one 40-byte entry that encodes the `ReservationState` of a RESERVE leg."""
 
 ON_RECORD: Final = 1
-"""Response flag: the step changed nothing, and the state was already on record."""
+"""Response flag: the two-phase commit step changed nothing, and the group had logged the reported state before."""
 OTHER_TRANSACTION: Final = 2
-"""Response flag: a different transaction is on record, and the response includes its encoding.
+"""Response flag: the group has logged a different transaction, and the response includes its encoding.
 
-That transaction has the same id with other rows or another plan, shares a leg's id, or contains the original transfer
-under a plan that the step did not expect.
+That transaction has the same id with other transfers or other groups, shares a leg's id, or contains the original
+transfer under a plan that the step did not expect.
 """
 SHORT: Final = 4
 """Response flag: this group's bucket of a split account cannot cover `leg`, although other buckets might.
@@ -96,31 +96,37 @@ _LOW_64_BITS: Final = (1 << 64) - 1
 
 
 class StepResponsesDecodeError(ValueError):
-    """Raised if bytes are not encoded step responses of a known format version."""
+    """Raised if bytes are not encoded responses to two-phase commit steps in a known format version."""
 
 
 class StepResponses(NamedTuple):
-    """A group's responses to a sequence of steps, as arrays."""
+    """A group's responses to a sequence of two-phase commit steps, as arrays."""
 
     entries: npt.NDArray[np.void]
-    """One response per step, shape (s,), dtype `STEP_RESPONSE`."""
+    """One response for each of the `s` two-phase commit steps, shape (s,), dtype `STEP_RESPONSE`."""
     amounts: npt.NDArray[np.void]
-    """The amount entries in the order of the responses, shape (a,), dtype `STEP_AMOUNT`."""
+    """One entry per leg whose amount differs from the request or that returns reserved money.
+
+    The entries are in the order of the responses, with dtype `STEP_AMOUNT`.
+    """
     reservations: npt.NDArray[np.void]
-    """The reservation entries in the order of the responses, shape (h,), dtype `STEP_RESERVATION`."""
+    """The states of the callers' reservations that the responses report, in their order, dtype `STEP_RESERVATION`."""
     transactions: bytes
     """The encoded transactions of the responses that have `OTHER_TRANSACTION` set, concatenated in order."""
 
 
 def encode_step_responses(responses: StepResponses) -> bytes:
-    """Encode step responses for sending."""
+    """Encode a group's responses to two-phase commit steps for sending."""
     entries, amounts, reservations, transactions = responses
     header = _HEADER.pack(STEP_RESPONSES_VERSION, 0, len(entries), len(amounts), len(reservations))
     return b"".join((header, entries.tobytes(), amounts.tobytes(), reservations.tobytes(), transactions))
 
 
 def decode_step_responses(data: bytes | memoryview) -> StepResponses:
-    """Decode step responses as read-only views. Raises `StepResponsesDecodeError` if the bytes are invalid."""
+    """Decode a group's responses to two-phase commit steps as read-only views.
+
+    Raises `StepResponsesDecodeError` if the bytes are invalid.
+    """
     if len(data) < _HEADER.size:
         raise StepResponsesDecodeError(f"answers of {len(data)} bytes are shorter than their header of {_HEADER.size}")
     version, _, count, amounts, reservations = _HEADER.unpack_from(data)
@@ -145,7 +151,7 @@ def decode_step_responses(data: bytes | memoryview) -> StepResponses:
 
 
 def _counts_match(responses: StepResponses) -> bool:
-    """Return whether the later sections have as many entries and bytes as the responses declare."""
+    """Return whether the amount, reservation and transaction sections have the sizes that the responses declare."""
     entries, section_sizes = (
         responses.entries,
         (len(responses.amounts), len(responses.reservations), len(responses.transactions)),
@@ -159,13 +165,13 @@ def _counts_match(responses: StepResponses) -> bool:
 
 
 def blank_step_responses(count: int) -> StepResponses:
-    """Return `count` responses that report no state on record."""
+    """Return `count` responses to two-phase commit steps, each saying that the group has not logged the transaction."""
     responses = np.zeros(count, STEP_RESPONSE)
     return StepResponses(responses, np.empty(0, STEP_AMOUNT), np.empty(0, STEP_RESERVATION), b"")
 
 
 def split_step_responses(responses: StepResponses, counts: Sequence[int]) -> list[StepResponses]:
-    """Split responses into parts of the given sizes, one part for each caller whose steps shared a log record."""
+    """Split a group's responses into sets of the given sizes, one per caller whose steps shared a log record."""
     edges = np.concatenate(([0], np.cumsum(np.array(counts, np.int64))))
     ends = {field: _section_offsets(responses, field)[edges] for field in ("amounts", "holds", "chain_bytes")}
     return [
@@ -180,7 +186,7 @@ def split_step_responses(responses: StepResponses, counts: Sequence[int]) -> lis
 
 
 def join_step_responses(parts: Sequence[StepResponses]) -> StepResponses:
-    """Concatenate several sets of responses."""
+    """Concatenate several sets of responses to two-phase commit steps."""
     if not parts:
         return blank_step_responses(0)
     return StepResponses(
@@ -192,14 +198,17 @@ def join_step_responses(parts: Sequence[StepResponses]) -> StepResponses:
 
 
 def _section_offsets(responses: StepResponses, field: str) -> npt.NDArray[np.int64]:
-    """Return the offset of each response's entries in a section, followed by the section's length, shape (s + 1,)."""
+    """Return where each response's entries start in the variable-length section that `field` counts.
+
+    The section's length follows as the last element, so `s` responses give shape (s + 1,).
+    """
     return np.concatenate(([0], np.cumsum(responses.entries[field].astype(np.int64))))
 
 
 def batched_amounts(responses: StepResponses, requested: Words) -> tuple[Words, Words]:
-    """Return the moved and the returned amounts of one-leg transactions, each of shape (s, 2).
+    """Return the amounts that `s` one-leg transactions moved, and returned from reservations, according to a response.
 
-    `requested` has shape (s, 2) and holds the amounts in the transactions' rows.
+    Both results have shape (s, 2). `requested` has the same shape and holds the amounts that the callers requested.
     """
     response_indexes = np.repeat(np.arange(len(responses.entries)), responses.entries["amounts"])
     by_row = responses.amounts.copy()
@@ -208,29 +217,32 @@ def batched_amounts(responses: StepResponses, requested: Words) -> tuple[Words, 
 
 
 class ReportedState(NamedTuple):
-    """A transaction's state together with the other fields of its response, before encoding."""
+    """A group's response to one two-phase commit step before encoding: the transaction's state and the other fields."""
 
     logged: TransactionState | None
     flags: int = ON_RECORD
     """The response flags. `OTHER_TRANSACTION` is added automatically if the state's digest differs from `digest`."""
     digest: bytes = b""
-    """The digest in the request, or b"" to skip the comparison with the state's digest."""
+    """The transaction hash in the request, or b"" to skip the comparison with the hash of the logged transaction."""
     reason: int = 0
-    """The refusal reason of a `SHORT` response, which has no state to carry it. `leg` serves the same purpose."""
+    """The refusal reason if the response reports an underfunded bucket (`SHORT`), in which case no state carries it.
+
+    The `leg` field holds the affected leg in the same way.
+    """
     leg: int = 0
 
 
 def build_step_responses(states: Iterable[ReportedState]) -> StepResponses:
-    """Build the response arrays from individual states."""
+    """Build the arrays of responses to two-phase commit steps from individual transaction states."""
     return join_step_responses([_build_response(state) for state in states])
 
 
 def _build_response(reported: ReportedState) -> StepResponses:
-    blank, logged = blank_step_responses(1), reported.logged
-    response = blank.entries
+    responses, logged = blank_step_responses(1), reported.logged
+    response = responses.entries
     response["flags"], response["reason"], response["leg"] = reported.flags, reported.reason, reported.leg
     if logged is None:
-        return blank
+        return responses
     is_other_transaction = reported.digest not in (b"", logged.transaction.digest)
     transaction = encode_transaction(logged.transaction) if is_other_transaction else b""
     amounts, reservations = _amount_entries(logged), _reservation_entries(logged)
@@ -245,10 +257,10 @@ def _build_response(reported: ReportedState) -> StepResponses:
 def _amount_entries(logged: TransactionState) -> npt.NDArray[np.void]:
     if logged.state is State.RELEASED:
         return np.empty(0, STEP_AMOUNT)  # No money moved.
-    returned = logged.given_back or (0,) * len(logged.amounts)
+    returned_amounts = logged.given_back or (0,) * len(logged.amounts)
     entries = [
         (leg, 0, amount & _LOW_64_BITS, amount >> 64, returned_amount & _LOW_64_BITS, returned_amount >> 64)
-        for leg, (amount, returned_amount) in enumerate(zip(logged.amounts, returned, strict=True))
+        for leg, (amount, returned_amount) in enumerate(zip(logged.amounts, returned_amounts, strict=True))
         if returned_amount or amount != requested_leg_amount(logged.transaction, leg)
     ]
     return np.array(entries, STEP_AMOUNT)
@@ -295,7 +307,7 @@ def read_states(
 def read_state(
     responses: StepResponses, number: int, transaction: PlannedTransaction, group: int
 ) -> TransactionState | None:
-    """Return the state in the response at index `number`. `read_states` is faster for many responses."""
+    """Decode the transaction state in the response at index `number`. `read_states` is faster for many responses."""
     ends = [_section_offsets(responses, field) for field in ("amounts", "holds", "chain_bytes")]
     return _decode_state(responses, number, transaction, group, *(slice(end[number], end[number + 1]) for end in ends))
 
@@ -316,10 +328,12 @@ def _decode_state(
     transaction = (
         decode_transaction(responses.transactions[chain_bytes]) if response["flags"] & OTHER_TRANSACTION else requested
     )
-    moved, returned = (
+    moved_amounts, returned_amounts = (
         _decode_amounts(transaction, responses.amounts[amounts]) if state not in REFUSED_STATES else ((), ())
     )
-    logged = TransactionState(transaction, state, moved, returned, int(response["reason"]), int(response["leg"]))
+    logged = TransactionState(
+        transaction, state, moved_amounts, returned_amounts, int(response["reason"]), int(response["leg"])
+    )
     logged = logged._replace(position=int(response["position"]), timestamp_ns=int(response["timestamp"]))
     return (
         logged._replace(reservations=_decode_reservations(logged, group, responses.reservations[reservations]))
@@ -331,13 +345,13 @@ def _decode_state(
 def _decode_amounts(
     transaction: PlannedTransaction, entries: npt.NDArray[np.void]
 ) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    moved, returned = (
+    moved_amounts, returned_amounts = (
         [requested_leg_amount(transaction, leg) for leg in range(transaction.leg_count)],
         [0] * transaction.leg_count,
     )
     for leg, _, low, high, back_low, back_high in entries.tolist():
-        moved[leg], returned[leg] = low | high << 64, back_low | back_high << 64
-    return tuple(moved), tuple(returned) if any(returned) else ()
+        moved_amounts[leg], returned_amounts[leg] = low | high << 64, back_low | back_high << 64
+    return tuple(moved_amounts), tuple(returned_amounts) if any(returned_amounts) else ()
 
 
 def _decode_reservations(

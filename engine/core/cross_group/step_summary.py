@@ -1,7 +1,8 @@
-"""Summarizes a STEPS payload without visiting each step. `step_record` describes the format.
+"""Summarizes the two-phase commit steps in a STEPS log record without visiting each step.
 
-A record with thousands of batched steps has only a few runs of similar steps, and usually one. The runs are enough to
-tell which steps occur, which groups run them and whether the journal can store the payload unchanged.
+`step_record` describes the format. It stores consecutive steps with equal fields once, as a *run*. A record with
+thousands of one-leg steps has only a few runs, and usually one. The runs are enough to tell which steps occur, which
+groups run them and whether the journal can store the payload unchanged.
 """
 
 import struct
@@ -32,29 +33,35 @@ _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
 _BELOW_INCREMENT_MASK: Final = np.uint64((1 << TIME_INCREMENT_SHIFT) - 1)
 _ONE: Final = np.uint64(1)
 _RUN: Final = struct.Struct("<IBBHHHHHQ")
-"""The layout of a run: step count, step, zero, coordinator, both groups, reason, time increment and first time."""
+"""The binary layout of a run, which encodes consecutive two-phase commit steps with equal fields.
+
+The fields are the step count, step, zero, coordinator, both groups, reason, time increment and first time.
+"""
 _SINGLE_KIND_SETS: Final = tuple(frozenset((kind,)) for kind in range(256))
 _COMPACT_VERSIONS: Final = (COMPACT_VERSION, TIME_INCREMENT_VERSION)
 _CARRIES_DECISION_TIME: Final = np.zeros(256, np.bool_)
 _CARRIES_DECISION_TIME[[Step.COMMIT, Step.HOLD]] = True
-"""Indexed by `Step`: whether the step carries the time of the decision."""
+"""Indexed by two-phase commit `Step`: whether it carries the time of the coordinator's decision."""
 
 
 class StepSummary(NamedTuple):
-    """A summary of all steps in one record."""
+    """A summary of all two-phase commit steps in one log record."""
 
     kinds: frozenset[int]
-    """The `Step` values that occur in the record."""
+    """The kinds of two-phase commit step (`Step` values) that occur in the log record."""
     payload: bytes
-    """The record's payload if the journal can store it unchanged, and otherwise b"".
+    """The log record's encoded steps if the journal can store them unchanged, and otherwise b"".
 
-    That requires that all steps are batched, that they move the requested amounts, and that `encode_steps` would
-    produce the same bytes.
+    That requires that every step is for a one-leg transaction, that they move the requested amounts, and that
+    `encode_steps` would produce the same bytes.
     """
 
 
 def summarize_steps(record: StepRecord, payload: bytes) -> StepSummary:
-    """Return the summary of a record that was decoded from `payload`."""
+    """Return which two-phase commit steps a log record has, and whether the journal can store `payload` unchanged.
+
+    `record` must have been decoded from `payload`.
+    """
     if len(payload) >= PAYLOAD_HEADER.size:
         version, zero, count, _, amounts = PAYLOAD_HEADER.unpack_from(payload)
         if count == 1 and version in _COMPACT_VERSIONS:  # The usual case needs no array.
@@ -73,7 +80,7 @@ def summarize_steps(record: StepRecord, payload: bytes) -> StepSummary:
 
 
 def sides_of_payload(rows: Words, payload: bytes) -> Sides:
-    """Return each row's debit group and credit group from a payload, shape (n, 2).
+    """Return each transfer's debit group and credit group, shape (n, 2), from the payload of a STEPS log record.
 
     `rows` has shape (n, 16). Raises `StepsDecodeError` if the payload does not match the rows.
     """
@@ -87,10 +94,10 @@ def sides_of_payload(rows: Words, payload: bytes) -> Sides:
 
 
 def decision_times(rows: Words, payload: bytes) -> npt.NDArray[np.uint64] | None:
-    """Return the decision time that a COMMIT or HOLD carries for each row, shape (n,), with 0 for other steps.
+    """Return, for each transfer in a STEPS log record, the coordinator's decision time that its COMMIT or HOLD carries.
 
-    `rows` has shape (n, 16). Returns None if the payload has no COMMIT or HOLD. Raises `StepsDecodeError` if the
-    payload does not match the rows.
+    `rows` has shape (n, 16). The result has shape (n,), with 0 for other steps, and is None if the payload has no
+    COMMIT or HOLD. Raises `StepsDecodeError` if the payload does not match the rows.
     """
     runs = _read_runs_if_compact(payload)
     if runs is None:
@@ -116,7 +123,10 @@ def decision_times(rows: Words, payload: bytes) -> npt.NDArray[np.uint64] | None
 
 
 def _read_runs_if_compact(payload: bytes) -> Words | None:
-    """Return a payload's runs, shape (r, 3), or None if the payload has format version 1 or is truncated."""
+    """Return the `r` run-length encoded entries of a STEPS payload, shape (r, 3).
+
+    Returns None if the payload has format version 1, which is not run-length encoded, or is truncated.
+    """
     if len(payload) < PAYLOAD_HEADER.size:
         return None
     version, _, runs, _, _ = PAYLOAD_HEADER.unpack_from(payload)
@@ -126,7 +136,9 @@ def _read_runs_if_compact(payload: bytes) -> Words | None:
 
 
 def _is_canonical(payload: bytes, runs: Words) -> bool:
-    """Return whether the runs are in canonical form: reserved fields are zero, and no adjacent runs could be merged."""
+    """Return whether run-length encoded steps are canonical: reserved fields are zero, and no adjacent runs could
+    merge.
+    """
     version, zero, *_ = PAYLOAD_HEADER.unpack_from(payload)
     time_increment, length = runs[:, 1] >> _INCREMENT_SHIFT, runs[:, 0] & _STEPS_MASK
     has_increments = bool(time_increment.any())

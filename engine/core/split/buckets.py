@@ -20,14 +20,17 @@ from engine.core.records import AccountFlag, Kind
 INTERNAL_PREFIX: Final = b"\xff" * 8
 """The first eight bytes of the id of every system-owned account."""
 SHARE_KIND: Final = 2
-"""The value in bytes 8 and 9 of a share account's id. Transit accounts have the value 1."""
+"""The value in bytes 8 and 9 of an id that marks a share account, which books moves between a split account's buckets.
+
+Transit accounts have the value 1.
+"""
 BUCKET_COPIED_FLAGS: Final = (
     AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
     | AccountFlag.FROZEN
     | AccountFlag.CLOSED
 )
-"""The account flags that a BUCKET record copies from the home group to the other buckets."""
+"""The account flags that are copied from a split account's home group to its buckets in the other groups."""
 
 
 class AccountPresence(IntEnum):
@@ -86,7 +89,9 @@ on both sides together. `epoch` is the journal position of the BUCKET record tha
 
 
 def share_id(group: int, row: int) -> bytes:
-    """Return the id of the share account at a row of a group's account table."""
+    """Return the id of a share account, which books a bucket's moves, from its group and its row in the account
+    table.
+    """
     return INTERNAL_PREFIX + SHARE_KIND.to_bytes(2, "little") + group.to_bytes(2, "little") + row.to_bytes(4, "little")
 
 
@@ -96,12 +101,15 @@ def is_internal_id(account_id: bytes) -> bool:
 
 
 def is_share_id(account_id: bytes) -> bool:
-    """Return whether the id belongs to a share account."""
+    """Return whether the id belongs to a share account, which books moves between the buckets of a split account."""
     return is_internal_id(account_id) and int.from_bytes(account_id[8:10], "little") == SHARE_KIND
 
 
 def group_of_share(account_id: bytes) -> int:
-    """Return the group of a share account, which is encoded in its id instead of being derived from a hash."""
+    """Return the group of a share account, the system-owned account that books a bucket's moves to other buckets.
+
+    The group is encoded in the id instead of being derived from a hash.
+    """
     return int.from_bytes(account_id[10:12], "little")
 
 
@@ -135,12 +143,12 @@ def view_bucket_states(data: bytes) -> npt.NDArray[np.void]:
 
 
 class AccountPlacement(NamedTuple):
-    """An account's home group and split epoch, according to a router's map."""
+    """An account's home group, and its position in the order of account splits, according to a router's map."""
 
     home: int
-    """The group that owns the account's slot."""
+    """The account's home group, which owns the hash slot of the account's id."""
     split_epoch: int | None = None
-    """The position of the account's split in the directory, or None if it was never split."""
+    """The journal position at which group 0 recorded the account's split, or None if it was never split."""
 
 
 def route_transfer(debit: AccountPlacement, credit: AccountPlacement) -> LegGroups:
@@ -156,8 +164,7 @@ def route_transfer(debit: AccountPlacement, credit: AccountPlacement) -> LegGrou
 
 
 def choose_anchor_account(debit: AccountPlacement, credit: AccountPlacement) -> int:
-    """Return which account's home runs a transfer with a split account: 0 for the debit account, 1 for the credit
-    account.
+    """Return whose home group runs a transfer with a split account: 0 for the debit account, 1 for the credit account.
 
     That is the account that is not split, or the one that was split later.
     """

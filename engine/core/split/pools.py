@@ -12,11 +12,11 @@ from typing import Final, NamedTuple
 from engine.core.records import AccountFlag
 
 SURPLUS_DIVISOR: Final = 2
-"""A move that funds a bucket adds up to 1/N of the source's surplus to the missing amount, so that moves are rare."""
+"""A move that funds a bucket also takes the source bucket's surplus divided by this number, so that moves are rare."""
 
 
 class AccountCounters(NamedTuple):
-    """The posted and reserved totals of one account row, in minor units."""
+    """The posted and reserved totals of one account in one group, in minor units."""
 
     debits_posted: int = 0
     credits_posted: int = 0
@@ -29,22 +29,24 @@ class BucketBalances(NamedTuple):
 
     group: int
     flags: int
-    """The `AccountFlag` bits of the bucket's head."""
+    """The `AccountFlag` bits of the split account, as this bucket has them."""
     head: AccountCounters
-    """The totals of callers' transfers. Moves between buckets are not included."""
+    """The bucket's totals from callers' transfers. Moves between buckets are not included."""
     share: AccountCounters = AccountCounters()
-    """The totals of moves between buckets."""
+    """The bucket's totals from moves of money between the buckets of the split account."""
     overdraft: int = 0
     given_back: int = 0
-    """The total that ended reservations on the head have returned, on both sides together."""
+    """The total that callers' ended reservations on this bucket have returned, on the debit and credit side
+    together.
+    """
 
 
 BucketReading = Sequence[BucketBalances]
-"""One reading of a split account: its buckets, with each group at most once."""
+"""The balances of a split account's buckets from one round of reads, with each group at most once."""
 
 
 class AccountSide(Enum):
-    """The side of an account that a transfer draws on."""
+    """The side of an account, debit or credit, that a transfer draws on."""
 
     DEBIT = "debit"
     CREDIT = "credit"
@@ -58,9 +60,9 @@ def limited_side(flags: int) -> AccountSide | None:
 
 
 def spendable_amount(bucket: BucketBalances, side: AccountSide) -> int:
-    """Return the amount that a bucket can spend on one side, in minor units.
+    """Return the amount that one bucket of a split account can spend on the debit or credit side, in minor units.
 
-    On a limited side the amount is negative only after a FORCE transfer.
+    On a side with a balance limit, the amount is negative only after a transfer with the FORCE flag.
     """
     return sum(
         _inflow(counters, side) - _outflow(counters, side) for counters in (bucket.head, bucket.share)
@@ -78,10 +80,10 @@ def total_spendable(reading: BucketReading, side: AccountSide) -> int:
 
 
 def can_gather(reading: BucketReading, side: AccountSide, group: int, amount: int) -> bool:
-    """Return whether moves can give the bucket in `group` the `amount` on one side and leave no bucket negative there.
+    """Return whether moves between buckets can give the bucket in `group` the `amount` on one side (debit or credit).
 
-    If the account has its limit on the opposite side, an amount on this side is a debt. A debt needs an overdraft,
-    which only the home bucket has.
+    No bucket may end up negative on that side. If the account has its limit on the opposite side, an amount on this
+    side is a debt. A debt needs an overdraft, which only the home bucket has.
     """
 
     def spendable_max(bucket: BucketBalances) -> int:
@@ -90,16 +92,16 @@ def can_gather(reading: BucketReading, side: AccountSide, group: int, amount: in
             bucket.overdraft - bucket.head.debits_reserved - bucket.head.credits_reserved,
         )
 
-    bounded = (bucket for bucket in reading if limited_side(bucket.flags) not in (None, side))
-    return all(spendable_max(bucket) >= (amount if bucket.group == group else 0) for bucket in bounded)
+    limited_buckets = (bucket for bucket in reading if limited_side(bucket.flags) not in (None, side))
+    return all(spendable_max(bucket) >= (amount if bucket.group == group else 0) for bucket in limited_buckets)
 
 
 def spendable_upper_bound(first: BucketReading, second: BucketReading, side: AccountSide) -> int:
-    """Return an upper bound on what the whole account could spend at some moment between two readings.
+    """Return an upper bound on what a whole split account could spend at some time between two reads of its buckets.
 
     `second` must have started after `first` ended. The inflow in `second` is at least the inflow at any moment in
-    between, and the outflow in `first` is at most the outflow at that moment. Only heads are counted, so moves between
-    buckets do not affect the bound.
+    between, and the outflow in `first` is at most the outflow at that moment. Only callers' transfers are counted, so
+    moves between buckets do not affect the bound.
     """
     overdraft = max(sum(_overdraft(bucket, side) for bucket in reading) for reading in (first, second))
     inflow = sum(_inflow(bucket.head, side) + bucket.given_back for bucket in second)
@@ -112,13 +114,16 @@ def cumulative_outflow(bucket: BucketBalances, side: AccountSide) -> int:
 
 
 def readings_agree(first: BucketReading, second: BucketReading) -> bool:
-    """Return whether no caller's transfer changed any bucket between two readings, which makes them a true snapshot."""
+    """Return whether no caller's transfer changed any bucket between two reads, which makes the reads a true
+    snapshot.
+    """
     return _caller_totals(first) == _caller_totals(second)
 
 
 def had_only_inflow(first: BucketReading, second: BucketReading, side: AccountSide) -> bool:
-    """Return whether, between two readings, nothing was spent, reserved or returned on one side and no overdraft
-    changed.
+    """Return whether the funds on one side of a split account can only have grown between two reads of its buckets.
+
+    That is the case if nothing was spent, reserved or returned on that side and no overdraft changed.
     """
     before, after = (
         sorted((bucket.group, _outflow(bucket.head, side), bucket.given_back, bucket.overdraft) for bucket in reading)
@@ -128,7 +133,7 @@ def had_only_inflow(first: BucketReading, second: BucketReading, side: AccountSi
 
 
 class BucketMove(NamedTuple):
-    """One move of money between two buckets."""
+    """One move of money between two buckets of a split account, each given by its group."""
 
     source: int
     destination: int
@@ -143,18 +148,23 @@ def plan_funding_moves(spendable: Mapping[int, int], required: Mapping[int, int]
     are waiting for. The missing amounts come from the fullest buckets. Those buckets then add half of their remaining
     surplus, so that a busy group rarely needs another move.
     """
-    spare = {group: pool - required.get(group, 0) for group, pool in spendable.items()}
+    spare_by_group = {
+        group: spendable_in_group - required.get(group, 0) for group, spendable_in_group in spendable.items()
+    }
     moves: dict[tuple[int, int], int] = {}
     for destination in sorted(required):
-        _cover_deficit(spare, destination, moves)
-    _add_surplus(spare, moves)
+        _cover_deficit(spare_by_group, destination, moves)
+    _add_surplus(spare_by_group, moves)
     return [
         BucketMove(source, destination, amount) for (source, destination), amount in sorted(moves.items()) if amount > 0
     ]
 
 
 def plan_debt_moves(spendable: Mapping[int, int]) -> list[BucketMove]:
-    """Return the moves that bring buckets back to zero after FORCE made them negative, as far as the others can pay."""
+    """Return the moves that bring negative buckets back to zero, as far as the account's other buckets can pay.
+
+    A bucket becomes negative through a transfer with the FORCE flag, which ignores the balance limit.
+    """
     spare, moves = dict(spendable), dict[tuple[int, int], int]()
     for destination in sorted(spendable):
         _cover_deficit(spare, destination, moves)
@@ -199,7 +209,7 @@ def plan_moves_to_home(home: int, reading: BucketReading) -> list[BucketMove]:
     as its own limit allows.
     """
     moves = []
-    spare = sum(
+    home_funds = sum(
         max(0, spendable_amount(bucket, side))
         for bucket in reading
         if bucket.group == home and (side := limited_side(bucket.flags))
@@ -207,12 +217,12 @@ def plan_moves_to_home(home: int, reading: BucketReading) -> list[BucketMove]:
     for bucket in reading:
         side = limited_side(bucket.flags)
         remaining = _posted_balance(bucket) if side is None else spendable_amount(bucket, side)
-        owed = max(0, -remaining) if side is None else min(max(0, -remaining), spare)
+        debt_payment = max(0, -remaining) if side is None else min(max(0, -remaining), home_funds)
         if bucket.group != home and remaining > 0:
             moves.append(BucketMove(bucket.group, home, remaining))
-        elif bucket.group != home and owed:
-            moves.append(BucketMove(home, bucket.group, owed))
-            spare -= owed
+        elif bucket.group != home and debt_payment:
+            moves.append(BucketMove(home, bucket.group, debt_payment))
+            home_funds -= debt_payment
     return moves
 
 
@@ -230,7 +240,7 @@ def _caller_totals(reading: BucketReading) -> list[tuple[int, AccountCounters, i
 
 
 def _overdraft(bucket: BucketBalances, side: AccountSide) -> int:
-    """Return the bucket's overdraft if `side` is the limited side, and otherwise 0."""
+    """Return the bucket's overdraft limit if `side` is the side with a balance limit, and otherwise 0."""
     return bucket.overdraft if limited_side(bucket.flags) is side else 0
 
 
@@ -240,7 +250,7 @@ def _inflow(counters: AccountCounters, side: AccountSide) -> int:
 
 
 def _outflow(counters: AccountCounters, side: AccountSide) -> int:
-    """Return the posted and reserved total on one side."""
+    """Return the posted total plus the reserved total on the debit or credit side."""
     return _reserved(counters, side) + (
         counters.debits_posted if side is AccountSide.DEBIT else counters.credits_posted
     )

@@ -15,13 +15,16 @@ from engine.core.bounds import TRANSACTION_GROUPS_MAX
 MOVE_INTERVAL_NS_MIN: Final = 60 * 10**9
 """The minimum time between two moves that involve the same bucket."""
 UNDERFUNDED_DIVISOR: Final = 2
-"""A bucket receives money only if it has less than 1/N of its target."""
+"""Rebalancing gives a bucket money only if it has less than its target amount divided by this number."""
 SMALLEST_MOVE_DIVISOR: Final = 8
-"""A move must bring at least 1/N of the receiver's target, because a smaller move is not worth the minute's pause."""
+"""A rebalancing move must bring at least the receiving bucket's target amount divided by this number.
+
+A smaller move is not worth the minute for which both buckets are then excluded from further moves.
+"""
 RECEIVERS_MAX: Final = TRANSACTION_GROUPS_MAX - 1
 """The maximum number of buckets that receive money from one source, so that the move fits in one chain."""
 OLD_DEMAND_QUARTERS: Final = 3
-"""The weight of the previous value, in quarters, when the demand is smoothed after a round."""
+"""The weight of a bucket's previous demand, in quarters, in the moving average that each rebalancing round updates."""
 RUNWAY_BITS: Final = 64
 
 
@@ -32,7 +35,10 @@ class BucketDemand(NamedTuple):
     funds: int
     """The amount that the bucket can spend within its limit, in minor units and at least 0."""
     demand: int
-    """The smoothed demand on the bucket's limited side, in minor units per round and at least 0."""
+    """The moving average of the amount that callers spend from the bucket per rebalancing round.
+
+    It is measured on the side with the balance limit, in minor units, and is at least 0.
+    """
     moved_at_ns: int | None = None
     """The time of the last move that involved this bucket, or None if there was none."""
 
@@ -54,7 +60,7 @@ class RebalanceMove(NamedTuple):
 
 
 class _Donor(NamedTuple):
-    """A bucket that has more than its target, with the amounts that it is already planned to send."""
+    """A bucket with more money than its share of the demand calls for, and the amounts that it is planned to send."""
 
     group: int
     surplus: int
@@ -67,26 +73,29 @@ def smooth_demand(before: int, latest: int) -> int:
 
 
 def plan_rebalance_moves(buckets: Sequence[BucketDemand], now_ns: int) -> tuple[RebalanceMove, ...]:
-    """Return the moves to start now, ordered by source group. `buckets` lists each group of one account once.
+    """Return the moves that bring a split account's buckets in line with demand, ordered by source group.
 
-    The result does not depend on the order of `buckets`. It is empty if there is no demand or no money.
+    `buckets` lists each group of one account once, and its order does not affect the result. The result is empty if
+    there is no demand or no money.
     """
     funds, demand = sum(bucket.funds for bucket in buckets), sum(bucket.demand for bucket in buckets)
     if not funds or not demand:
         return ()
     targets = {bucket.group: funds * bucket.demand // demand for bucket in buckets}
-    eligible = [
+    eligible_buckets = [
         bucket
         for bucket in buckets
         if bucket.moved_at_ns is None or now_ns - bucket.moved_at_ns >= MOVE_INTERVAL_NS_MIN
     ]
     donors = [
         _Donor(bucket.group, bucket.funds - targets[bucket.group])
-        for bucket in eligible
+        for bucket in eligible_buckets
         if bucket.funds > targets[bucket.group]
     ]
-    underfunded = [bucket for bucket in eligible if bucket.funds * UNDERFUNDED_DIVISOR < targets[bucket.group]]
-    for receiver in sorted(underfunded, key=_runway):
+    underfunded_buckets = [
+        bucket for bucket in eligible_buckets if bucket.funds * UNDERFUNDED_DIVISOR < targets[bucket.group]
+    ]
+    for receiver in sorted(underfunded_buckets, key=_runway):
         donors = _allocate_to_receiver(donors, receiver, targets[receiver.group])
     return tuple(RebalanceMove(donor.group, donor.allocations) for donor in sorted(donors) if donor.allocations)
 
@@ -100,11 +109,14 @@ def _runway(bucket: BucketDemand) -> tuple[int, int]:
 
 
 def _allocate_to_receiver(donors: list[_Donor], receiver: BucketDemand, target: int) -> list[_Donor]:
-    """Let the donor with the largest surplus fill `receiver` up to its target, and return the updated donors."""
-    available = [candidate for candidate in donors if len(candidate.allocations) < RECEIVERS_MAX]
-    if not available:
+    """Plan a move from the bucket with the largest surplus that fills `receiver` up to `target`.
+
+    Returns the updated list of buckets with a surplus.
+    """
+    available_donors = [candidate for candidate in donors if len(candidate.allocations) < RECEIVERS_MAX]
+    if not available_donors:
         return donors
-    donor = max(available, key=lambda candidate: (candidate.surplus, -candidate.group))
+    donor = max(available_donors, key=lambda candidate: (candidate.surplus, -candidate.group))
     amount = min(target - receiver.funds, donor.surplus)
     if amount * SMALLEST_MOVE_DIVISOR < target:
         return donors
