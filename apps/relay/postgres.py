@@ -311,7 +311,7 @@ class PostgresSink(Sink):
     ) -> None:
         """Store the settings without connecting. Raises `EngineStopped` if `url` is malformed.
 
-        `client` looks up accounts and ledgers. `load_closed_days` fetches the closed business days, and may raise
+        `client` looks up accounts and ledgers. `closed_days` fetches the closed business days, and may raise
         `EngineStopped`.
         """
         self._connection_parameters = parse_connection_url(url)
