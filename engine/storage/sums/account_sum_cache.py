@@ -34,46 +34,52 @@ from engine.storage.sums.entry_sums import (
 from engine.storage.views.tail import Movements
 
 CACHE_FILE_PREFIX: Final = "account-sums"
-"""Prefix of the cache files' names in the data folder. The ledger and the account code follow it."""
+"""Prefix of the names of the interest sum cache files in the data folder. The ledger and account code follow it."""
 CACHE_VERSION: Final = 2
 """Format version of the cache file. Version 1 did not move a non-business date to the next business day."""
 DEFERRED_ENTRIES_MAX: Final = 1 << 20
-"""Maximum number of future-dated entries in the cache. With more, the cache file is not written."""
+"""Maximum number of future-dated ledger entries in an interest sum cache file. With more, the file is not written."""
 _DEFERRED_ENTRY_WORDS: Final = RECORD_WORDS + 7
-"""Number of words in a cached future-dated entry: its journal row and seven words of its `Movements` fields."""
+"""Number of 64-bit words per future-dated entry in the cache: its journal row, plus seven for its posting details.
+
+The details are the accounts, amount and times from `Movements`.
+"""
 
 
 class AccountSumQuery(NamedTuple):
-    """Specifies which accounts to sum, up to which closed day and with which weights."""
+    """Specifies an interest calculation: which accounts to sum, up to which closed day, and the weight of each date."""
 
     label: int
     """The ledger and account code, packed as `ledger << 16 | code`."""
     accounts: npt.NDArray[np.uint64]
-    """Shape (n, 2): the ids of the accounts with that ledger and code, in account table order."""
+    """The ids of the `n` accounts with the queried ledger and account code, in account table order. Shape (n, 2)."""
     calendar: ClosedDayArrays
     weighing: EntryWeighting
 
 
 class _AccountSumFile(SumCacheFile, frozen=True):
-    """The contents of an account sum cache file."""
+    """The contents of a file that caches each account's interest sums."""
 
     first_date: int
     paid_by: bytes
     weights: bytes
-    """The weight of each date, as of the day for which the sums were computed."""
+    """The interest weight by which an entry of each value date was multiplied when the cached sums were computed."""
     accounts: int
-    """The number of accounts covered. Accounts created later come after them in the account table."""
+    """The number of accounts whose sums are in the cache file. Newer accounts come after them in the account table."""
     digest: bytes
-    """The BLAKE3 digest of the covered accounts' ids."""
+    """The BLAKE3 digest of the ids of the accounts whose sums are in the cache file."""
     sums: bytes
-    """The three arrays of `EntrySums` (weighted, paid and unweighted), concatenated."""
+    """Each account's interest-weighted sum, interest received and unweighted sum, as three concatenated arrays."""
     later: bytes
-    """The future-dated entries that the sums do not include, `_DEFERRED_ENTRY_WORDS` words each."""
+    """The packed ledger entries that are dated after the cached day and so are not included in the cached sums.
+
+    Each takes `_DEFERRED_ENTRY_WORDS` 64-bit words.
+    """
     version: int = CACHE_VERSION
 
 
 class _AccountSumState(NamedTuple):
-    """The decoded sums and future-dated entries for the journal up to position `end`."""
+    """The per-account interest sums for the journal up to position `end`, and the future-dated entries left out."""
 
     end: int
     hash: bytes
@@ -92,16 +98,16 @@ class AccountSumCache:
         self._folder, self._lock = folder, threading.Lock()
 
     def compute_sums(self, journal: Journal, book: LedgerState, end: int, query: AccountSumQuery) -> EntrySums:
-        """Return the per-account sums of all entries before position `end`, and update the cache.
+        """Return each account's interest sums over all its entries before journal position `end`, and update the cache.
 
         Raises `SumsTooLarge`.
         """
         path = self._folder / f"{CACHE_FILE_PREFIX}-{query.label >> 16}-{query.label & 0xFFFF}"
         with self._lock:
-            stored = read_cache_file(path, _AccountSumFile, journal)
-            cached_state = None if stored is None else _load_state(stored, query)
+            cache_file = read_cache_file(path, _AccountSumFile, journal)
+            cached_state = None if cache_file is None else _load_state(cache_file, query)
             state = _advance_state(cached_state or _empty_state(query), journal, book, end, query)
-            is_newer = stored is None or len(stored.weights) <= query.weighing.weights.nbytes
+            is_newer = cache_file is None or len(cache_file.weights) <= query.weighing.weights.nbytes
             if (
                 is_newer
                 and (cached_state is None or state.end > cached_state.end)
@@ -122,7 +128,9 @@ def _empty_state(query: AccountSumQuery) -> _AccountSumState:
 
 
 def _load_state(stored: _AccountSumFile, query: AccountSumQuery) -> _AccountSumState | None:
-    """Convert a cache file to the state for the requested day, or return None if the file cannot be reused."""
+    """Convert a cache file to per-account interest sums for the requested day, or return None if it cannot be
+    reused.
+    """
     weighing, cached_weights = query.weighing, np.frombuffer(stored.weights, np.uint64)
     expected_key = (
         CACHE_VERSION,
@@ -138,9 +146,9 @@ def _load_state(stored: _AccountSumFile, query: AccountSumQuery) -> _AccountSumS
     if (weight_increase != weight_increase[0]).any() or weighing.weights[0] < cached_weights[0]:
         return None  # The weights did not all grow equally, as with 30/360 on a 31st.
     state = _empty_state(query)
-    parts = np.frombuffer(stored.sums, np.uint64).reshape(len(EntrySums._fields), stored.accounts, SUM_WORDS)
-    for sums, part in zip(state.sums, parts, strict=True):
-        sums[: stored.accounts] = part
+    cached_arrays = np.frombuffer(stored.sums, np.uint64).reshape(len(EntrySums._fields), stored.accounts, SUM_WORDS)
+    for sums, cached_sums in zip(state.sums, cached_arrays, strict=True):
+        sums[: stored.accounts] = cached_sums
     increase_weights(state.sums, int(weight_increase[0]))
     return _AccountSumState(
         stored.end, stored.hash, state.sums, np.frombuffer(stored.later, np.uint64).reshape(-1, _DEFERRED_ENTRY_WORDS)
@@ -150,8 +158,11 @@ def _load_state(stored: _AccountSumFile, query: AccountSumQuery) -> _AccountSumS
 def _advance_state(
     state: _AccountSumState, journal: Journal, book: LedgerState, end: int, query: AccountSumQuery
 ) -> _AccountSumState:
-    """Return `state` advanced by its future-dated entries and by the blocks that lie entirely within closed days."""
-    entries, last_ns = MovementExtractor(book), int(query.calendar.cutoffs_ns[-1])
+    """Bring cached interest sums up to date for the query's last closed day.
+
+    This adds the future-dated entries that now count, and the journal blocks that lie entirely within closed days.
+    """
+    extractor, last_ns = MovementExtractor(book), int(query.calendar.cutoffs_ns[-1])
     end_position, hash_ = state.end, state.hash
 
     def batches() -> Iterator[tuple[Words, Movements]]:
@@ -162,25 +173,25 @@ def _advance_state(
                 continue
             if int(block.rows[-1, TIMESTAMP]) > last_ns:
                 return
-            yield block.rows, entries.extract(block)
+            yield block.rows, extractor.extract(block)
             end_position, hash_ = block.header.end_position, block.header.hash
 
-    deferred = [np.empty((0, _DEFERRED_ENTRY_WORDS), np.uint64)]
+    deferred_arrays = [np.empty((0, _DEFERRED_ENTRY_WORDS), np.uint64)]
     for rows, movements in batches():
         is_deferred = add_entries(rows, movements, query.calendar, query.weighing, state.sums, is_final=False)
         if is_deferred.any():
-            deferred.append(_pack_entries(rows, movements, is_deferred))
-    return _AccountSumState(end_position, hash_, state.sums, np.concatenate(deferred))
+            deferred_arrays.append(_pack_entries(rows, movements, is_deferred))
+    return _AccountSumState(end_position, hash_, state.sums, np.concatenate(deferred_arrays))
 
 
 def _pack_entries(rows: Words, movements: Movements, is_selected: npt.NDArray[np.bool_]) -> Words:
-    """Pack the selected entries with their journal rows, for storing in the cache."""
+    """Pack the selected posted transfers and their journal rows into one array, for the interest sum cache."""
     offsets, debited, credited, amounts, *times, _ = (values[is_selected] for values in movements)
     return np.column_stack((rows[offsets], debited, credited, amounts, *times)).astype(np.uint64)
 
 
 def _unpack_entries(deferred: Words) -> tuple[Words, Movements]:
-    """Unpack cached future-dated entries into journal rows and their movements."""
+    """Unpack cached future-dated entries into their journal rows and their accounts, amounts and times."""
     debited, credited, low, high, value_ns, booked_ns, dated = deferred[:, RECORD_WORDS:].T.copy()
     movements = Movements(
         np.arange(len(deferred), dtype=np.uint32),

@@ -30,7 +30,7 @@ from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper
 
 _FLAGS_SHIFT: Final = np.uint64(16)
 _OTHER_GROUP_SHIFT: Final = np.uint64(16)
-"""Bit offset of the other group's number within the high word of a transit account's id."""
+"""Bit offset of the counterparty group's number within the upper 64 bits of a transit account's id."""
 _FLAGS_MASK: Final = np.uint64(0xFFFF)
 # Word indexes in an account's row and in an open reservation's row (`engine.core.ledger_state`).
 _COUNTERS_WORD: Final = 2
@@ -45,10 +45,10 @@ _OPEN_WORD: Final = 15
 _ROW_COUNT_WORD: Final = 16
 _CUSTOMER_COUNT_WORD: Final = 17
 _ACCUMULATOR_WORDS: Final = 18
-"""Number of accumulator words per ledger.
+"""Number of 64-bit words in which the audit accumulates one ledger's totals.
 
-The first 16 hold four 128-bit totals in 32-bit pieces, so that no carry is lost. The last two count all rows and
-customer rows.
+The first 16 hold four 128-bit totals in 32-bit pieces, so that no carry is lost. The last two count all accounts and
+customer accounts.
 """
 
 
@@ -61,7 +61,7 @@ class TrialBalance(NamedTuple):
 
     ledger: int
     accounts: int
-    """The number of customer accounts, including buckets of other groups' accounts.
+    """The number of customer accounts in the ledger, including local buckets of split accounts based in other groups.
 
     System-owned accounts count only in the totals.
     """
@@ -76,8 +76,9 @@ class TrialBalance(NamedTuple):
         return self.debits_posted == self.credits_posted and self.debits_reserved == self.credits_reserved
 
     def matches_reserved_total(self, explained: int) -> bool:
-        """Return whether the reserved total equals `explained`, the sum of `reserved_totals` and `prepared_totals`
-        (I7).
+        """Return whether the ledger's reserved debits and credits both equal `explained` (invariant I7).
+
+        `explained` is the amount held by open reservations and prepared cross-group transactions.
         """
         return self.debits_reserved == self.credits_reserved and not to_signed(self.debits_reserved - explained)
 
@@ -124,9 +125,10 @@ def _accumulate(sums: Words, index: I64, word: I64, value: U64) -> None:
 
 @entry((TABLES_TYPE, I64_NUMBER, I64_NUMBER, U64_TYPE, WORDS_TYPE))
 def _add_accounts(tables: LedgerTables, count: int, is_resharded: int, ledgers: U64Array, sums: Words) -> bool:
-    """Add the first `count` accounts to their ledgers' sums. Return False if a ledger is missing from `ledgers`.
+    """Add the counters of the first `count` accounts to the trial balance sums of their ledgers.
 
-    If `is_resharded` is set, accounts that moved to another group are skipped.
+    If `is_resharded` is set, accounts that moved to another group are skipped. Returns False if a ledger is missing
+    from `ledgers`.
     """
     rows, index = tables.accounts, np.int64(0)
     for row in range(count):
@@ -247,7 +249,7 @@ def _sum_by_ledger(
     count: int,
     ledger_words: npt.NDArray[np.uint64],
 ) -> dict[int, list[int]]:
-    """Run an accumulating loop and return the sums of each ledger that has rows.
+    """Sum the account or reservation table by ledger with the compiled function `add`, omitting ledgers without rows.
 
     `ledger_words` holds each row's ledger, and is used if the settings do not list every ledger.
     """
@@ -265,5 +267,5 @@ def _sum_by_ledger(
 
 
 def _assemble_total(sums: list[int], total_index: int) -> int:
-    """Assemble one of a ledger's four totals from its four 32-bit pieces."""
+    """Assemble one of a ledger's 128-bit totals, such as posted debits, from the sums of its four 32-bit pieces."""
     return sum(piece << (32 * index) for index, piece in enumerate(sums[4 * total_index : 4 * total_index + 4]))

@@ -51,16 +51,16 @@ CacheFileT = TypeVar("CacheFileT", bound=SumCacheFile)
 def read_cache_file(path: Path, file_type: type[CacheFileT], journal: Journal) -> CacheFileT | None:
     """Read a sum cache file. Return None if it is missing, damaged or was computed from another journal."""
     try:
-        stored = unseal(path.read_bytes(), file_type, path.parent)
+        cache_file = unseal(path.read_bytes(), file_type, path.parent)
     except (OSError, EngineStopped):
         return None
-    with closing(journal.blocks_from(stored.end - 1)) as blocks:
+    with closing(journal.blocks_from(cache_file.end - 1)) as blocks:
         last_block = next(blocks, None)
     is_same = last_block is not None and (last_block.header.hash, last_block.header.end_position) == (
-        stored.hash,
-        stored.end,
+        cache_file.hash,
+        cache_file.end,
     )
-    return stored if is_same else None
+    return cache_file if is_same else None
 
 
 def write_cache_file(path: Path, stored: SumCacheFile) -> None:
@@ -74,12 +74,15 @@ def write_cache_file(path: Path, stored: SumCacheFile) -> None:
 
 
 CACHE_FILE: Final = "dated-sums"
-"""Name of the date sum cache file in the data folder."""
+"""Name of the file in the data folder that caches totals by account code, booking day and value date."""
 CACHE_VERSION: Final = 2
 """Format version of the cache file. Version 1 assigned everything before the first closed day to that day."""
 _SUM_BYTES: Final = 8 * SUM_WORDS
 _DATE_LIMIT: Final = np.uint64(1 << 20)
-"""Upper bound on dates in days since 1970. A larger value is a time in ns whose business day was not closed yet."""
+"""Threshold that tells dates from timestamps in the keys of cached sums.
+
+A smaller value is a date in days since 1970. Any other value is a time in ns whose business day was not closed yet.
+"""
 _DATE_BITS: Final = np.uint64(20)
 _CODE_MASK: Final = np.uint64(0xFFFF)
 _SYSTEM_ACCOUNT_BITS: Final = np.uint64((AccountFlag.TRANSIT | AccountFlag.SHARE) << 16)
@@ -95,16 +98,19 @@ class DateSumKey(NamedTuple):
     booked: int
     """The booking day in days since 1970, or the time in ns if its business day was not closed yet."""
     dated: int
-    """The value date, encoded like `booked`. A date that the caller gave is kept even if it is not a business day."""
+    """The value date in days since 1970, or the time in ns if its business day was not closed yet.
+
+    A date that the caller gave is kept even if it is not a business day.
+    """
 
 
 class _DateSumFile(SumCacheFile, frozen=True):
-    """The contents of a date sum cache file."""
+    """The contents of the file that caches totals by account code, booking day and value date."""
 
     keys: bytes
-    """The n keys, three u64 words each."""
+    """The key of each cached sum as three 64-bit words: ledger with account code, booking day and value date."""
     sums: bytes
-    """The n sums of credits minus debits, each a signed 192-bit integer."""
+    """The sum of credits minus debits for each key in the cache file, each a signed 192-bit integer."""
     version: int = CACHE_VERSION
 
 
@@ -125,25 +131,27 @@ class DateSumCache:
     def compute_sums(
         self, journal: Journal, book: LedgerState, account_count: int, end: int, calendar: ClosedDayArrays
     ) -> tuple[dict[DateSumKey, int], int]:
-        """Return the sums of the entries booked in closed days, and the position from which further entries may follow.
+        """Return the net totals by account code and date for all closed days, and the journal position they reach.
 
-        `calendar` must list all closed days. Only blocks that are not cached yet are read, up to position `end`, for
-        the first `account_count` accounts.
+        Further entries may follow from that position. `calendar` must list all closed days. Only blocks that are not
+        cached yet are read, up to position `end`, for the first `account_count` accounts.
         """
         with self._lock:
-            stored = self._load(journal)
-            accumulator = _DateSumAccumulator(book, account_count, calendar, stored, self._paid_by)
-            if accumulator.add_blocks(journal, max(stored.end, book.first_own_position), end):
+            cache_file = self._load(journal)
+            accumulator = _DateSumAccumulator(book, account_count, calendar, cache_file, self._paid_by)
+            if accumulator.add_blocks(journal, max(cache_file.end, book.first_own_position), end):
                 write_cache_file(self._path, accumulator.to_cache_file())
             return accumulator.sums, accumulator.end
 
     def _load(self, journal: Journal) -> _DateSumFile:
-        stored = read_cache_file(self._path, _DateSumFile, journal)
-        return _DateSumFile(0, b"", b"", b"") if stored is None or stored.version != CACHE_VERSION else stored
+        cache_file = read_cache_file(self._path, _DateSumFile, journal)
+        return (
+            _DateSumFile(0, b"", b"", b"") if cache_file is None or cache_file.version != CACHE_VERSION else cache_file
+        )
 
 
 class _DateSumAccumulator:
-    """Extends cached date sums with newer journal blocks."""
+    """Adds newer journal blocks to the cached totals by account code, booking day and value date."""
 
     def __init__(
         self,
@@ -158,7 +166,8 @@ class _DateSumAccumulator:
         keys = np.frombuffer(stored.keys, np.uint64).reshape(-1, len(DateSumKey._fields)).tolist()
         parts = (stored.sums[offset : offset + _SUM_BYTES] for offset in range(0, len(stored.sums), _SUM_BYTES))
         self.sums = {
-            DateSumKey(*key): int.from_bytes(part, "little", signed=True) for key, part in zip(keys, parts, strict=True)
+            DateSumKey(*key): int.from_bytes(piece, "little", signed=True)
+            for key, piece in zip(keys, parts, strict=True)
         }
         rows = book.tables.accounts[:account_count]
         labels = (rows[:, 13] & LOW_32_MASK) << SHIFT_16 | rows[:, 14] & _CODE_MASK
@@ -168,11 +177,11 @@ class _DateSumAccumulator:
         self._label_indexes = label_indexes.reshape(-1).astype(np.uint64)
 
     def add_blocks(self, journal: Journal, first: int, end: int) -> bool:
-        """Add the blocks from position `first` on that lie entirely within closed days.
+        """Add to the totals each journal block from position `first` on that lies entirely within closed business days.
 
         Return whether there were any.
         """
-        batcher, entries, previous_end = (
+        batcher, extractor, previous_end = (
             MovementBatcher(self._book, self._add_movements),
             MovementExtractor(self._book),
             self.end,
@@ -187,7 +196,7 @@ class _DateSumAccumulator:
                 if self._paid_by is None:
                     batcher.add(block)
                 else:
-                    self._add_paid(block, entries, self._paid_by)
+                    self._add_paid(block, extractor, self._paid_by)
                 self.end, self._hash = block.header.end_position, block.header.hash
         batcher.finish()
         return self.end > previous_end
@@ -198,7 +207,9 @@ class _DateSumAccumulator:
         return _DateSumFile(self.end, self._hash, np.array([*self.sums], np.uint64).tobytes(), sums)
 
     def _add_paid(self, block: Block, entries: MovementExtractor, paid_by: U64s) -> None:
-        """Add those of a block's transfers that debit or credit the account `paid_by`."""
+        """Add to the totals those transfers in a journal block that debit or credit the interest-paying account
+        `paid_by`.
+        """
         side_matches = [(block.rows[:, side : side + 2] == paid_by).all(axis=1) for side in (DEBIT, CREDIT)]
         if (is_paid := side_matches[0] | side_matches[1]).any():
             movements = entries.extract(block)
@@ -206,15 +217,19 @@ class _DateSumAccumulator:
             self._add_movements(Movements._make(values[is_selected] for values in movements), 0)
 
     def _add_movements(self, movements: Movements, _first: int) -> None:
-        booked, dated = self._map_to_business_days(movements.booked_ns), self._map_to_business_days(movements.value_ns)
+        booking_days, value_dates = (
+            self._map_to_business_days(movements.booked_ns),
+            self._map_to_business_days(movements.value_ns),
+        )
         is_date = movements.dated & (movements.value_ns % np.uint64(DAY_NS) == 0)
-        dated[is_date] = movements.value_ns[is_date] // np.uint64(DAY_NS)
-        dated[movements.value_ns <= np.uint64(EARLY_DATE_ORDINAL_MAX)] = 0
-        is_in_closed_days = (booked < _DATE_LIMIT) & (dated < _DATE_LIMIT)
+        value_dates[is_date] = movements.value_ns[is_date] // np.uint64(DAY_NS)
+        value_dates[movements.value_ns <= np.uint64(EARLY_DATE_ORDINAL_MAX)] = 0
+        is_in_closed_days = (booking_days < _DATE_LIMIT) & (value_dates < _DATE_LIMIT)
         for rows, sign in ((movements.debited, -1), (movements.credited, 1)):
             label_indexes = self._label_indexes[rows]
             keys, key_indexes = np.unique(
-                (label_indexes << _DATE_BITS | booked)[is_in_closed_days] << _DATE_BITS | dated[is_in_closed_days],
+                (label_indexes << _DATE_BITS | booking_days)[is_in_closed_days] << _DATE_BITS
+                | value_dates[is_in_closed_days],
                 return_inverse=True,
             )
             totals = _sum_by_key(movements.amounts[is_in_closed_days], key_indexes.reshape(-1), len(keys))
@@ -223,7 +238,10 @@ class _DateSumAccumulator:
             for index in np.flatnonzero(~is_in_closed_days).tolist():
                 low, high = movements.amounts[index].tolist()
                 self._add_to_key(
-                    int(label_indexes[index]), int(booked[index]), int(dated[index]), sign * (low | high << 64)
+                    int(label_indexes[index]),
+                    int(booking_days[index]),
+                    int(value_dates[index]),
+                    sign * (low | high << 64),
                 )
 
     def _add_to_key(self, label_index: int, booked: int, dated: int, amount: int) -> None:
@@ -243,7 +261,7 @@ class _DateSumAccumulator:
 
 
 def _sum_by_key(amounts: U64s, key_indexes: npt.NDArray[np.intp], count: int) -> list[int]:
-    """Sum `amounts`, shape (n, 2), grouped by `key_indexes`.
+    """Sum the 128-bit `amounts`, shape (n, 2), into `count` totals, where `key_indexes` gives each amount's total.
 
     The amounts are split into 32-bit pieces, whose sums are exact in floating point.
     """
@@ -254,7 +272,7 @@ def _sum_by_key(amounts: U64s, key_indexes: npt.NDArray[np.intp], count: int) ->
         amounts[:, 1] >> SHIFT_32,
     )
     sums = [np.bincount(key_indexes, half, count).astype(np.int64).tolist() for half in halves]
-    return [sum(part << 32 * number for number, part in enumerate(parts)) for parts in zip(*sums, strict=True)]
+    return [sum(piece << 32 * number for number, piece in enumerate(parts)) for parts in zip(*sums, strict=True)]
 
 
 def add_cached_sums(
@@ -266,9 +284,10 @@ def add_cached_sums(
     *,
     keeps_dates: bool = False,
 ) -> None:
-    """Add one account code's cached sums to `weighted`, shape (cells, 3), as `entry_sums` would with all weights 1.
+    """Add one account code's cached totals to the report totals in `weighted`, by booking day and value date.
 
-    If `keeps_dates` is true, a non-business date is not moved to the next business day.
+    `weighted` has one 192-bit total per report cell, shape (cells, 3). The result is as if `entry_sums` had summed the
+    entries with all weights 1. If `keeps_dates` is true, a non-business date is not moved to the next business day.
     """
     day_count = len(calendar.dates)
     for key, total in sums.items():

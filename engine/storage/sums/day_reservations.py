@@ -50,11 +50,11 @@ class SettledReservations(NamedTuple):
     """The reservations that were committed, released or expired in one piece of the journal."""
 
     ids: Words
-    """Shape (n, 2): the distinct ids of those reservations."""
+    """The distinct ids of the `n` reservations that were committed, released or expired. Shape (n, 2)."""
     end: int
-    """The position up to which the journal was read."""
+    """The journal position up to which the scan for ended reservations has read."""
     log_index: int
-    """The log index of the last block that was read."""
+    """The Raft log index of the last journal block that the scan for ended reservations read."""
 
 
 def scan_open_reservations(book: LedgerState, until_ns: int, first: int = 0) -> tuple[npt.NDArray[np.uint64], bool]:
@@ -90,8 +90,8 @@ def scan_settled_reservations(
                 np.isin(extract_kinds(rows[:, LAST_WORD]), _ENDING_KINDS)
                 & (extract_outcomes(rows[:, LAST_WORD]) <= EFFECTIVE_OUTCOME_MAX)
             ]
-            expired = (extract_kinds(rows[:, LAST_WORD]) == Kind.EXPIRE)[:, None]
-            id_arrays.append(np.where(expired, rows[:, ID : ID + 2], rows[:, FOLLOWED : FOLLOWED + 2]))
+            is_expiry = (extract_kinds(rows[:, LAST_WORD]) == Kind.EXPIRE)[:, None]
+            id_arrays.append(np.where(is_expiry, rows[:, ID : ID + 2], rows[:, FOLLOWED : FOLLOWED + 2]))
             count += len(rows)
     return (
         None
@@ -131,7 +131,10 @@ def count_by_age(reserved_ns: npt.NDArray[np.uint64], cutoff_ns: int) -> list[in
 # committed total ever changes, so the event is identical every time it is read.
 
 COMMITTED_TOTALS_VERSION: Final = 2
-"""The first log record version for which the id index has committed totals (`engine.storage.ids.entries`)."""
+"""The first log record version for which the id index stores each reservation's total committed amount.
+
+See `engine.storage.ids.entries`.
+"""
 _UNPOSTED_ENDING_KINDS: Final = (Kind.EXPIRE, Kind.RELEASE)
 _NO_INDEXES: Final = np.empty(0, np.int64)
 
@@ -148,14 +151,14 @@ def find_ending_events(events: JournalEvents) -> npt.NDArray[np.int64]:
 
 
 def read_ended_reservations(loader: BatchLoader, events: JournalEvents, ended: npt.NDArray[np.int64]) -> Words:
-    """Return the RESERVE row, shape (k, 16), of each event in `ended`, with its amount set to the uncommitted
-    remainder.
+    """Return the original reservation for each release or expiry event, with its amount set to the uncommitted rest.
 
-    The amount is 0 if the reservation predates committed totals. Call this on the apply thread.
+    `ended` holds the indexes of those `k` events, and the result holds their RESERVE rows, shape (k, 16). The amount is
+    0 if the reservation was logged before the id index stored committed amounts. Call this on the apply thread.
     """
     rows = as_words(events.packed)[ended]
-    expired = (extract_kinds(rows[:, LAST_WORD]) == Kind.EXPIRE)[:, None]
-    reservation_ids = np.where(expired, rows[:, ID : ID + 2], rows[:, FOLLOWED : FOLLOWED + 2])
+    is_expiry = (extract_kinds(rows[:, LAST_WORD]) == Kind.EXPIRE)[:, None]
+    reservation_ids = np.where(is_expiry, rows[:, ID : ID + 2], rows[:, FOLLOWED : FOLLOWED + 2])
     stored_positions = loader.find_positions(reservation_ids)
     reservations, is_stored = np.zeros((len(ended), LAST_WORD + 1), np.uint64), stored_positions >= 0
     positions, index = np.unique(stored_positions[is_stored].astype(np.uint64), return_inverse=True)
@@ -179,15 +182,15 @@ def complete_ending_events(
     """
     rows = as_words(events.packed).copy()
     is_expiry = extract_kinds(rows[ended, LAST_WORD]) == Kind.EXPIRE
-    released, freed = ended[~is_expiry], reservations[~is_expiry]
-    rows[released, AMOUNT : AMOUNT + 2] = freed[:, AMOUNT : AMOUNT + 2]
-    expired, reservations = ended[is_expiry], reservations[is_expiry]
+    release_indexes, released_reservations = ended[~is_expiry], reservations[~is_expiry]
+    rows[release_indexes, AMOUNT : AMOUNT + 2] = released_reservations[:, AMOUNT : AMOUNT + 2]
+    expiry_indexes, reservations = ended[is_expiry], reservations[is_expiry]
     reservation_codes = extract_codes(reservations[:, LAST_WORD])
-    rows[expired, REFERENCE : REFERENCE + 2] = reservations[:, REFERENCE : REFERENCE + 2]
-    rows[expired, LAST_WORD] |= reservation_codes
+    rows[expiry_indexes, REFERENCE : REFERENCE + 2] = reservations[:, REFERENCE : REFERENCE + 2]
+    rows[expiry_indexes, LAST_WORD] |= reservation_codes
     is_wanted = np.ones(len(rows), np.bool_)
     if codes:
-        is_wanted[expired] = np.isin(reservation_codes, list(codes))
+        is_wanted[expiry_indexes] = np.isin(reservation_codes, list(codes))
     new_indexes = np.cumsum(is_wanted) - 1
     return events._replace(
         packed=rows[is_wanted].tobytes(),

@@ -49,7 +49,7 @@ class DuplicateCount(NamedTuple):
     transfers: int | None
     """The number of retried transfers, or None if no leader counted them."""
     is_partial: bool
-    """Whether the true count may be higher.
+    """Whether the true number of retried transfers may be higher than this count.
 
     A leader that crashes loses its unreported count, and earlier releases do not count.
     """
@@ -67,16 +67,19 @@ class DayDuplicateCounter:
         """The Raft term of the previous block, which reveals a change of leader."""
 
     def add(self, block: Block) -> None:
-        """Add the retry count from a block's log record. Each record reports retries that were answered before it."""
+        """Add the number of retried transfers that a journal block's log record reports.
+
+        Each record reports the retries that were answered before it was logged.
+        """
         if block.header.timestamp_ns <= self._begin_ns:
             return
-        reported = read_duplicate_count(block.preamble)
-        if reported is not None and self._begin_ns < reported.since_ns <= self._cutoff_ns:
-            self._count += reported.transfers
+        reported_count = read_duplicate_count(block.preamble)
+        if reported_count is not None and self._begin_ns < reported_count.since_ns <= self._cutoff_ns:
+            self._count += reported_count.transfers
         if block.header.timestamp_ns <= self._cutoff_ns and read_record_kind(block.preamble) in _CALLER_RECORD_KINDS:
             if (extract_kinds(block.rows[:, LAST_WORD]) != Kind.EXPIRE).any():  # No caller requests an EXPIRE.
-                self._is_counted |= reported is not None
-                self._is_uncounted |= reported is None
+                self._is_counted |= reported_count is not None
+                self._is_uncounted |= reported_count is None
             self._is_uncounted |= self._term not in (None, block.header.term)
             self._term = block.header.term
 
@@ -89,26 +92,26 @@ class DayDuplicateCounter:
 # Movements are processed in large batches, because NumPy's overhead per call would dominate for single blocks.
 
 MOVEMENTS_PER_BATCH: Final = 1 << 16
-"""Number of movements at which a batch is passed on."""
+"""Number of posted transfers that are collected from journal blocks before they are summed as one batch."""
 
 
 class MovementBatcher:
-    """Collects the movements of consecutive blocks into large batches.
+    """Collects the posted transfers of consecutive journal blocks into large batches for summing.
 
     Call `add` for each block in order, and then `finish`.
     """
 
     def __init__(self, book: LedgerState, on_batch: Callable[[Movements, int], None]) -> None:
-        """Pass each batch to `on_batch`, with the position that its offsets count from.
+        """Create a batcher that passes each batch of posted transfers to `on_batch`, with its first journal position.
 
-        The arrays are valid only during the callback. The ledger state is used only to look up account rows, so any
-        thread may use this class.
+        The batch's offsets count from that position, and its arrays are valid only during the callback. The ledger
+        state is used only to look up account rows, so any thread may use this class.
         """
         self._book, self._on_batch = book, on_batch
         self._movements, self._count, self._first_position = allocate_movements(2 * MOVEMENTS_PER_BATCH), 0, 0
 
     def add(self, block: Block) -> None:
-        """Add a block's movements, first passing on the current batch if it is full."""
+        """Add a journal block's posted transfers to the batch. If the batch is full, first pass it to the callback."""
         rows, position = block.rows, block.header.first_position
         if self._count >= MOVEMENTS_PER_BATCH or self._count + len(rows) > len(self._movements.offsets):
             self.finish()
@@ -121,7 +124,7 @@ class MovementBatcher:
         require(self._count >= 0, ExitCode.DATA_DAMAGED, f"the block at position {position} names unknown accounts")
 
     def finish(self) -> None:
-        """Pass the collected movements to the callback, and start a new batch."""
+        """Pass the posted transfers collected so far to the callback, and start a new batch."""
         movements, self._count = self._movements.first(self._count), 0
         self._on_batch(movements, self._first_position)
 
@@ -135,23 +138,32 @@ _FLAGS_SHIFT: Final = np.uint64(16)
 _SYSTEM_ACCOUNT_FLAGS: Final = np.uint64(AccountFlag.TRANSIT | AccountFlag.SHARE)
 _TRANSIT_FLAG: Final = np.uint64(AccountFlag.TRANSIT)
 _IN_TRANSIT_CODE: Final = np.uint64(1 << 16)
-"""The value that replaces the account code in the key of a ledger's transit accounts."""
+"""The placeholder account code under which a day's report totals a ledger's transit accounts."""
 _LEDGER_SHIFT: Final = np.uint64(17)
 _KIND_BITS: Final = np.uint64(8)
 _KIND_MASK: Final = 0xFF
 _OUTCOME_MASK: Final = 0xFFFF
 _NO_POSITIONS: Final = np.empty(0, np.uint64)
 DECIDED_STEPS: Final = np.array([Step.NONE, Step.DECIDE], np.uint8)
-"""The steps whose rows exist in only one group, so that counting them counts each transfer once."""
+"""The two-phase commit `Step` values whose journal rows exist in only one group: local rows and decisions.
+
+Counting those rows counts each transfer once.
+"""
 _IS_DECIDED_STEP: Final = np.isin(np.arange(256), DECIDED_STEPS)
-"""Lookup table for `DECIDED_STEPS`, because calling `np.isin` per block would take as long as reading the block."""
+"""For each `Step` value, whether it marks a local journal row or a coordinator's decision.
+
+It is a lookup table because calling `np.isin` per block would take as long as reading the block.
+"""
 
 TotalsByKey = npt.NDArray[np.object_]
 """An array of unbounded Python integers, with one total per ledger and account code."""
 
 
 class ReportWindow(NamedTuple):
-    """The business day to report on. `known` is the last closed day whose backdated bookings are included."""
+    """The business day to report on, the closed day before it, and the last day whose backdated bookings count.
+
+    That last day is `known`.
+    """
 
     previous_day: ClosedDay
     """The previous closed day, or `NEVER` if there is none."""
@@ -160,20 +172,24 @@ class ReportWindow(NamedTuple):
 
 
 class AccountTotalsCopy(NamedTuple):
-    """A copy of the accounts' posted totals and labels, taken in parts of `ACCOUNTS_PER_COPY` while payments
-    continue.
+    """A copy of every account's posted totals, ledger, code and flags, for a business day's report.
+
+    It is taken in parts of `ACCOUNTS_PER_COPY` accounts while payments continue.
     """
 
     posted: Words
-    """Shape (n, 4): posted debits and credits, each as a low and a high word."""
+    """The posted debits and credits of each of the `n` accounts, each as low and high 64-bit words. Shape (n, 4)."""
     labels: Words
-    """Shape (n, 2): the word with the ledger, and the word with the code and flags."""
+    """For each of the `n` accounts, a 64-bit word with its ledger and another with its code and flags. Shape (n, 2)."""
     positions: npt.NDArray[np.uint64]
-    """Shape (parts,): the end of the journal at the time each part was copied, ascending."""
+    """For each separately copied part of the account table, where the journal ended at that time. Shape (parts,).
+
+    The positions are ascending.
+    """
 
     @property
     def position(self) -> int:
-        """The end of the journal at the time the last part was copied."""
+        """The position at which the journal ended when the last accounts were copied."""
         return int(self.positions[-1])
 
 
@@ -189,28 +205,28 @@ class AccountCodeTotals(NamedTuple):
     credits: int
     closing: int
     later: int
-    """The net amount that was booked after the day with a value date in or before it."""
+    """The net amount that was backdated: booked after the reported day, with a value date in or before that day."""
 
 
 class GroupDayTotals(NamedTuple):
     """One group's contribution to the report of a business day."""
 
     lines: list[AccountCodeTotals]
-    """The totals in ascending order of ledger and code. Lines that are all zero are omitted."""
+    """The day's totals per ledger and account code, in ascending order. Totals that are all zero are omitted."""
     counts: Counter[tuple[int, int, int]]
     """Counts of the transfers that this group decided and the reservations that expired, by (kind, outcome, ledger).
 
     Ledger 0 stands for all unknown ledgers.
     """
     late: npt.NDArray[np.uint64]
-    """Positions of the transfers that were booked in the day with an earlier value date."""
+    """Journal positions of the transfers that were booked in the reported day with an earlier value date."""
     later: npt.NDArray[np.uint64]
-    """Positions of the transfers that were booked after the day with a value date in or before it."""
+    """Journal positions of the transfers that were booked after the reported day with a value date in or before it."""
     duplicates: DuplicateCount
 
 
 def copy_account_totals(book: LedgerState, first: int = 0) -> AccountTotalsCopy:
-    """Copy one part of the account table, from row `first` on.
+    """Copy the posted totals, ledger, code and flags of up to `ACCOUNTS_PER_COPY` accounts from index `first` on.
 
     Call it on the apply thread, where it delays payments.
     """
@@ -240,14 +256,14 @@ def compute_day_totals(
     is the first position of the group's own rows. The source group reports the rows before it
     (`engine.core.reshard_history`).
     """
-    sums = _DayAccumulator(accounts, window, ledgers, book)
+    accumulator = _DayAccumulator(accounts, window, ledgers, book)
     first = journal.position_after_time(window.previous_day.cut_ns) if window.previous_day.cut_ns else 0
     # Start one row earlier, because blocks without rows sort after the last row.
     first = max(own_from, first, 1) - 1
     for block in journal.blocks_within(first, accounts.position):
         if block.header.first_position >= own_from:
-            sums.add(block)
-    return sums.total()
+            accumulator.add(block)
+    return accumulator.total()
 
 
 class _DayAccumulator:
@@ -282,7 +298,7 @@ class _DayAccumulator:
         self._duplicates = DayDuplicateCounter(window.previous_day.cut_ns, window.day.cut_ns)
 
     def add(self, block: Block) -> None:
-        """Add a block's movements, outcome counts and retry count."""
+        """Add a journal block's posted amounts, outcome counts and retry count to the business day's totals."""
         self._batcher.add(block)
         self._untallied_keys.append(self._pack_counted_rows(block))
         self._duplicates.add(block)
@@ -290,48 +306,53 @@ class _DayAccumulator:
     def total(self) -> GroupDayTotals:
         """Return the day's totals, after all blocks have been added."""
         self._batcher.finish()
-        closing_ = self._balances - self._net_after_day
+        closing_balances = self._balances - self._net_after_day
         lines = [
             AccountCodeTotals(
                 key >> int(_LEDGER_SHIFT),
                 None if key & int(_IN_TRANSIT_CODE) else key & int(_CODE_MASK),
-                to_signed(closing_[index] - self._net_within_day[index]),
+                to_signed(closing_balances[index] - self._net_within_day[index]),
                 self._debits[index] % COUNTER_MODULUS,
                 self._credits[index] % COUNTER_MODULUS,
-                to_signed(closing_[index]),
+                to_signed(closing_balances[index]),
                 to_signed(self._net_backdated[index]),
             )
             for index, key in enumerate(self._keys.tolist())
         ]
-        late, later = (
+        late_positions, later_positions = (
             np.concatenate([_NO_POSITIONS, *position_arrays])
             for position_arrays in (self._late_positions, self._later_positions)
         )
         return GroupDayTotals(
-            [line for line in lines if any(line[2:])], self._counts, late, later, self._duplicates.total()
+            [line for line in lines if any(line[2:])],
+            self._counts,
+            late_positions,
+            later_positions,
+            self._duplicates.total(),
         )
 
     def _pack_counted_rows(self, block: Block) -> npt.NDArray[np.uint64]:
-        """Return kind, outcome and ledger, packed in one word, for each row to count in the day.
+        """Return the kind, outcome and ledger, packed in 64 bits, of each journal row that counts in the day's
+        statistics.
 
         Those rows are the callers' transfers that this group decided, and the reservations that expired.
         """
         rows, window = block.rows, self._window
         begin, cutoff = np.uint64(window.previous_day.cut_ns), np.uint64(window.day.cut_ns)
-        within = (rows[:, TIMESTAMP] > begin) & (rows[:, TIMESTAMP] <= cutoff)
-        if not within.any():
+        is_in_day = (rows[:, TIMESTAMP] > begin) & (rows[:, TIMESTAMP] <= cutoff)
+        if not is_in_day.any():
             return _NO_POSITIONS
         kinds, steps = extract_kinds(rows[:, LAST_WORD]), read_row_steps(rows)
-        decided = _IS_DECIDED_STEP[steps] & ((kinds <= Kind.REVERSE) | (kinds == Kind.EXPIRE))
-        aborted = np.flatnonzero(steps == Step.ABORT)
-        record = decode_block_steps(block) if len(aborted) else None
+        is_decided = _IS_DECIDED_STEP[steps] & ((kinds <= Kind.REVERSE) | (kinds == Kind.EXPIRE))
+        abort_indexes = np.flatnonzero(steps == Step.ABORT)
+        record = decode_block_steps(block) if len(abort_indexes) else None
         if record is not None:
             coordinators = np.repeat(record.steps["decider"], record.steps["rows"])
-            decided[aborted] = coordinators[aborted - (len(rows) - len(record.rows))] == self._group
+            is_decided[abort_indexes] = coordinators[abort_indexes - (len(rows) - len(record.rows))] == self._group
         is_move = (rows[:, DEBIT] == ALL_ONES) & (
             rows[:, CREDIT] == ALL_ONES
         )  # Callers never see moves between buckets.
-        is_counted = decided & within & ~is_move
+        is_counted = is_decided & is_in_day & ~is_move
         packed_keys: npt.NDArray[np.uint64] = (
             rows[is_counted, LEDGER] << SHIFT_32
             | extract_outcomes(rows[is_counted, LAST_WORD]) << _KIND_BITS
@@ -340,20 +361,25 @@ class _DayAccumulator:
         return packed_keys
 
     def _add_batch(self, movements: Movements, first_position: int) -> None:
-        """Add one batch of movements to the totals, and tally the outcome counts collected so far."""
+        """Add one batch of posted transfers to the day's totals, and tally the outcome counts collected so far."""
         window = self._window
-        booked, cutoff = movements.booked_ns, np.uint64(window.day.cut_ns)
-        within, after = (booked > np.uint64(window.previous_day.cut_ns)) & (booked <= cutoff), booked > cutoff
-        later = after & (booked <= np.uint64(window.known.cut_ns)) & _is_dated_by(movements, window.day)
+        booked_ns, cutoff = movements.booked_ns, np.uint64(window.day.cut_ns)
+        is_in_day, is_after_day = (
+            (booked_ns > np.uint64(window.previous_day.cut_ns)) & (booked_ns <= cutoff),
+            booked_ns > cutoff,
+        )
+        is_backdated = (
+            is_after_day & (booked_ns <= np.uint64(window.known.cut_ns)) & _is_dated_by(movements, window.day)
+        )
         positions = movements.offsets.astype(np.uint64) + np.uint64(first_position)
-        debited, credited = (  # An account's copied balance does not include rows after its part was copied.
-            after & (positions < self._copied_at[side // ACCOUNTS_PER_COPY])
+        counts_debit, counts_credit = (  # An account's copied balance does not include rows after its part was copied.
+            is_after_day & (positions < self._copied_at[side // ACCOUNTS_PER_COPY])
             for side in (movements.debited, movements.credited)
         )
-        self._net_after_day += self._net_change(movements, debited, credited)
-        self._net_within_day += self._net_change(movements, within, within)
-        self._net_backdated += self._net_change(movements, later, later)
-        is_customer_transfer = within & ~(
+        self._net_after_day += self._net_change(movements, counts_debit, counts_credit)
+        self._net_within_day += self._net_change(movements, is_in_day, is_in_day)
+        self._net_backdated += self._net_change(movements, is_backdated, is_backdated)
+        is_customer_transfer = is_in_day & ~(
             self._is_system_account[movements.debited] & self._is_system_account[movements.credited]
         )
         self._debits += self._sum_by_key(
@@ -362,8 +388,8 @@ class _DayAccumulator:
         self._credits += self._sum_by_key(
             self._key_indexes[movements.credited[is_customer_transfer]], movements.amounts[is_customer_transfer]
         )
-        self._late_positions.append(positions[within & _is_dated_by(movements, window.previous_day)])
-        self._later_positions.append(positions[later])
+        self._late_positions.append(positions[is_in_day & _is_dated_by(movements, window.previous_day)])
+        self._later_positions.append(positions[is_backdated])
         packed_keys = np.concatenate([_NO_POSITIONS, *self._untallied_keys])
         packed_keys[~np.isin(packed_keys >> SHIFT_32, self._ledgers)] &= LOW_32_MASK
         packed_keys, counts = np.unique(packed_keys, return_counts=True)
@@ -376,9 +402,9 @@ class _DayAccumulator:
     def _net_change(
         self, movements: Movements, debited: npt.NDArray[np.bool_], credited: npt.NDArray[np.bool_]
     ) -> TotalsByKey:
-        """Return the net balance change per key.
+        """Return credits minus debits per ledger and account code, for a batch of posted transfers.
 
-        The two masks select the movements whose debit and whose credit count.
+        The masks `debited` and `credited` select the transfers whose debit and whose credit count.
         """
         credit_totals = self._sum_by_key(self._key_indexes[movements.credited[credited]], movements.amounts[credited])
         net_change: TotalsByKey = credit_totals - self._sum_by_key(
@@ -387,7 +413,10 @@ class _DayAccumulator:
         return net_change
 
     def _sum_by_key(self, key_indexes: npt.NDArray[np.int64], amounts: Words) -> TotalsByKey:
-        """Sum `amounts`, shape (n, 2), by key. The amounts are added in 32-bit pieces, so that no carry is lost."""
+        """Sum the 128-bit `amounts`, shape (n, 2), by ledger and account code.
+
+        The amounts are added in 32-bit pieces, so that no carry is lost.
+        """
         totals: TotalsByKey = np.zeros(len(self._keys), np.object_)
         for word in range(2):
             for half, values in enumerate((amounts[:, word] & LOW_32_MASK, amounts[:, word] >> SHIFT_32)):
@@ -398,7 +427,10 @@ class _DayAccumulator:
 
 
 def _is_dated_by(movements: Movements, day: ClosedDay) -> npt.NDArray[np.bool_]:
-    """Return which movements have a caller's value date in or before `day`, by the same rule as `ClosedDay`."""
+    """Return which posted transfers have a caller-supplied value date in or before the closed business day `day`.
+
+    The rule is the same as in `ClosedDay`.
+    """
     latest_ns = np.where(movements.value_ns % np.uint64(DAY_NS) == 0, np.uint64(day.date_ns), np.uint64(day.cut_ns))
-    dated: npt.NDArray[np.bool_] = movements.dated & (movements.value_ns <= latest_ns)
-    return dated
+    is_dated_by_day: npt.NDArray[np.bool_] = movements.dated & (movements.value_ns <= latest_ns)
+    return is_dated_by_day

@@ -50,39 +50,57 @@ class ClosedDayArrays(NamedTuple):
     """The n closed business days in ascending order. Entries count up to the end of the last day."""
 
     cutoffs_ns: npt.NDArray[np.uint64]
-    """Shape (n,): the cutoff time of each closed day."""
+    """The cutoff time of each of the `n` closed business days. Shape (n,)."""
     dates: CellArray
-    """Shape (n,): the date of each closed day, in days since 1970."""
+    """The date of each of the `n` closed business days, in days since 1970. Shape (n,)."""
 
 
 class EntryWeighting(NamedTuple):
-    """Specifies the weight of each entry and the cell that it adds to. The cell is the sum of three offsets."""
+    """Specifies the weight by which each ledger entry is multiplied, and which total of the result it is added to.
+
+    Each total is called a cell. Its index is the sum of three offsets, for the value date, booking day and account.
+    """
 
     first_date: int
-    """The first weighted date, in days since 1970. Earlier entries count as if they had this date."""
+    """The first value date that has its own weight, in days since 1970.
+
+    Earlier entries count as if they had this date.
+    """
     weights: npt.NDArray[np.uint64]
-    """Shape (m,): the weight of each consecutive date from `first_date`."""
+    """The factor for an entry's amount on each of `m` consecutive value dates from `first_date`. Shape (m,)."""
     date_cells: CellArray
-    """Shape (m,): the cell offset for each of those dates."""
+    """For each of the `m` value dates from `first_date`, its offset into the array of result totals. Shape (m,)."""
     day_cells: CellArray
-    """Shape (n,): the cell offset for each closed day of booking."""
+    """For each of the `n` closed days on which an entry can be booked, its offset into the result totals.
+
+    Shape (n,).
+    """
     account_cells: CellArray
-    """Shape (accounts,): the cell offset for each account row, or a negative number to exclude the account."""
+    """For each account, its offset into the result totals, or a negative number to exclude it. Shape (accounts,)."""
     paid_by: npt.NDArray[np.uint64]
-    """Shape (2,): the id of the account that pays interest, or zeros.
+    """The id of the account that pays interest, as two 64-bit words, or zeros if there is none. Shape (2,).
 
     Its transfers are also summed separately, and keep their own dates.
     """
 
 
 class EntrySums(NamedTuple):
-    """The sums per cell. Each array has shape (cells, 3), and holds signed 192-bit integers as little-endian words."""
+    """Sums of ledger entries for interest and reports, with one total ("cell") per account or per date.
+
+    Each array has shape (cells, 3), and holds signed 192-bit integers as little-endian 64-bit words.
+    """
 
     weighed: Words
     paid: Words
-    """The unweighted net amount received from the `paid_by` account, however late it was booked."""
+    """The net amount that each account received from the interest-paying account, however late it was booked.
+
+    It is not weighted.
+    """
     held: Words = np.empty((0, SUM_WORDS), np.uint64)
-    """The unweighted sum per account of the entries in `weighted`. The shape is (0, 3) if it is not needed."""
+    """Each account's plain sum of the same entries that `weighed` sums with interest weights.
+
+    The shape is (0, 3) if it is not needed.
+    """
 
 
 def build_closed_day_arrays(days: Sequence[ClosedDay], epoch: int) -> ClosedDayArrays:
@@ -111,10 +129,10 @@ def sum_entries(
     calendar: ClosedDayArrays,
     weighing: EntryWeighting,
 ) -> EntrySums:
-    """Sum the entries of the group's own rows in the half-open `position_range`.
+    """Compute weighted sums of the ledger entries in the half-open range of journal positions `position_range`.
 
-    The range must reach far enough that everything booked up to the calendar's end has been decided. Any thread that
-    may read the store can call this. Raises `SumsTooLarge`.
+    Rows that resharding copied from a source group are skipped. The range must reach far enough that everything booked
+    up to the calendar's end has been decided. Any thread that may read the store can call this. Raises `SumsTooLarge`.
     """
     sums = allocate_sums(cells)
     add_position_range(journal, book, position_range, calendar, weighing, sums)
@@ -122,7 +140,7 @@ def sum_entries(
 
 
 def allocate_sums(cells: int) -> EntrySums:
-    """Return zeroed sums with the given number of cells."""
+    """Allocate zeroed 192-bit totals for summing ledger entries. `cells` is the number of totals in each array."""
     return EntrySums(np.zeros((cells, SUM_WORDS), np.uint64), np.zeros((cells, SUM_WORDS), np.uint64))
 
 
@@ -134,15 +152,18 @@ def add_position_range(
     weighing: EntryWeighting,
     sums: EntrySums,
 ) -> None:
-    """Add the entries of the group's own rows in the half-open `position_range` to existing sums."""
-    entries = MovementExtractor(book)
+    """Add the weighted ledger entries in the half-open range of journal positions `position_range` to `sums`.
+
+    Rows that resharding copied from a source group are skipped.
+    """
+    extractor = MovementExtractor(book)
     for block in read_own_blocks(journal, book, *position_range):
-        movements = entries.extract(block)
+        movements = extractor.extract(block)
         add_entries(block.rows, movements, calendar, weighing, sums)
 
 
 def read_own_blocks(journal: Journal, book: LedgerState, position: int, end: int) -> Iterator[Block]:
-    """Yield the blocks from `position` up to `end`, skipping those that were copied from a source group."""
+    """Yield the journal blocks from `position` up to `end`, except those that resharding copied from another group."""
     first = max(position, book.first_own_position)
     for block in journal.blocks_within(first, end):
         if block.header.end_position > first:
@@ -150,13 +171,13 @@ def read_own_blocks(journal: Journal, book: LedgerState, position: int, end: int
 
 
 class MovementExtractor:
-    """Extracts the movements of one block at a time into a reusable buffer."""
+    """Extracts the posted transfers of one journal block at a time into reusable arrays."""
 
     def __init__(self, book: LedgerState) -> None:
         self._book, self._buffer = book, allocate_movements(_INITIAL_BUFFER_ROWS)
 
     def extract(self, block: Block) -> Movements:
-        """Return a block's movements. The arrays are valid until the next call."""
+        """Return the accounts, amounts and times of a journal block's posted transfers, valid until the next call."""
         if len(block.rows) > len(self._buffer.offsets):
             self._buffer = allocate_movements(len(block.rows))
         count = collect_movements(
@@ -176,9 +197,10 @@ def add_entries(
     *,
     is_final: bool = True,
 ) -> BoolArray:
-    """Add movements to `sums`. Each movement's journal row is in `rows` at its offset. Raises `SumsTooLarge`.
+    """Add the weighted debits and credits of posted transfers to `sums`. Raises `SumsTooLarge`.
 
-    If `is_final` is false, entries that count fully only for a later day are skipped, and the returned mask marks them.
+    Each transfer's journal row is in `rows` at its offset. If `is_final` is false, entries that count fully only for a
+    later day are skipped, and the returned mask marks them.
     """
     is_deferred = np.zeros(0 if is_final else len(movements.offsets), np.bool_)
     if not len(movements.offsets):
@@ -197,7 +219,10 @@ def add_entries(
 
 
 def increase_weights(sums: EntrySums, extra_weight: int) -> None:
-    """Increase the weight of every entry already in `sums` by `extra_weight`. Raises `SumsTooLarge`."""
+    """Update interest sums as if every ledger entry in them had been weighted `extra_weight` higher.
+
+    Raises `SumsTooLarge`.
+    """
     if extra_weight and _increase_weights(sums.held, np.uint64(extra_weight), sums.weighed) < 0:
         raise SumsTooLarge
 
@@ -226,27 +251,31 @@ def _multiply_amount(low: U64, high: U64, weight: U64) -> tuple[U64, U64, U64]:
 
 @helper
 def _add_to_cell(sums: Words, cell: I64, low: U64, middle: U64, high: U64, is_debit: bool) -> bool:
-    """Add a value below 2^191 to a cell's sum, or subtract it for a debit. Return False on overflow."""
+    """Add a value below 2^191 to the 192-bit total `sums[cell]`, or subtract it for a debit.
+
+    Return False on overflow.
+    """
     carry = ZERO
     if is_debit:
         low, middle, high, carry = low ^ ALL_ONES, middle ^ ALL_ONES, high ^ ALL_ONES, ONE
     sign = sums[cell, 2] & TOP_BIT
     for word, addend in enumerate((low, middle, high)):
-        before = sums[cell, word]
-        after = before + addend
-        next_carry = ONE if after < before else ZERO
-        after += carry
-        if after < carry:
+        old_word = sums[cell, word]
+        new_word = old_word + addend
+        next_carry = ONE if new_word < old_word else ZERO
+        new_word += carry
+        if new_word < carry:
             next_carry = ONE
-        sums[cell, word], carry = after, next_carry
+        sums[cell, word], carry = new_word, next_carry
     return bool(sign != high & TOP_BIT or sign == sums[cell, 2] & TOP_BIT)
 
 
 @helper
 def _add_to_both_sides(sums: Words, cell: I64, debit: I64, credit: I64, low: U64, middle: U64, high: U64) -> bool:
-    """Subtract a value from the debited account's cell and add it to the credited account's cell.
+    """Subtract a 192-bit value from the debited account's total in `sums` and add it to the credited account's total.
 
-    A negative offset excludes that account. Returns False on overflow.
+    `debit` and `credit` are offsets from index `cell`, and a negative offset excludes that account. Returns False on
+    overflow.
     """
     fits = debit < 0 or _add_to_cell(sums, cell + debit, low, middle, high, True)
     return (credit < 0 or _add_to_cell(sums, cell + credit, low, middle, high, False)) and fits
@@ -254,7 +283,7 @@ def _add_to_both_sides(sums: Words, cell: I64, debit: I64, credit: I64, low: U64
 
 @helper
 def _involves_account(row: npt.NDArray[np.uint64], account: npt.NDArray[np.uint64]) -> bool:
-    """Return whether a row debits or credits `account`."""
+    """Return whether a transfer's journal row debits or credits `account`."""
     is_debited = row[DEBIT] == account[0] and row[DEBIT + 1] == account[1]
     return bool(is_debited or (row[CREDIT] == account[0] and row[CREDIT + 1] == account[1]))
 
@@ -276,7 +305,9 @@ def _find_day_index(ends: npt.NDArray[np.uint64] | CellArray, value: U64 | I64) 
 def _resolve_entry_date(
     value_ns: U64, is_dated: bool, keeps_date: bool, cuts_ns: npt.NDArray[np.uint64], dates: CellArray
 ) -> I64:
-    """Return the date on which an entry counts, in days since 1970, or -1 if that is after all closed days."""
+    """Return the value date from which a ledger entry counts, in days since 1970, or -1 if it is after all
+    closed days.
+    """
     if value_ns <= _EARLY_DAYS:
         return 0
     if is_dated and value_ns % _DAY_NS == ZERO:
@@ -322,7 +353,10 @@ def _add_movements(
     unweighted: Words,
     is_deferred: BoolArray,
 ) -> int:
-    """Add movements to the sums, as `add_entries` describes. Return their count, or `_TOO_LARGE` on overflow."""
+    """Add the weighted debits and credits of posted transfers to the totals, as the compiled loop of `add_entries`.
+
+    Return the number of transfers, or `_TOO_LARGE` on overflow.
+    """
     has_payer = paid_by[0] != ZERO or paid_by[1] != ZERO
     for index in range(count):
         debit, credit = account_cells[debited[index]], account_cells[credited[index]]
@@ -352,9 +386,9 @@ def _add_movements(
 
 @entry(types.int64(types.uint64[:, ::1], types.uint64, types.uint64[:, ::1]))
 def _increase_weights(unweighted: Words, extra_weight: U64, weighted: Words) -> int:
-    """Add each unweighted sum times `extra_weight` to the weighted sum.
+    """Add each account's unweighted sum of entries, times `extra_weight`, to its interest-weighted sum.
 
-    Return the number of accounts, or `_TOO_LARGE`.
+    Return the number of accounts, or `_TOO_LARGE` on overflow.
     """
     for index in range(len(unweighted)):
         low, middle, high = unweighted[index, 0], unweighted[index, 1], unweighted[index, 2]

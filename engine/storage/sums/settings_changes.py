@@ -17,7 +17,7 @@ class SettingsChange(NamedTuple):
 
     block: Block
     settings_after: Settings
-    """The settings after the block."""
+    """The group's settings after this journal block was applied."""
     differences: list[tuple[str, str, str]]
     """(name, old value, new value) for each setting that changed."""
 
@@ -25,7 +25,10 @@ class SettingsChange(NamedTuple):
 def read_settings_changes(
     journal: Journal, positions: Sequence[int], before: Settings | None = None
 ) -> Iterator[SettingsChange]:
-    """Yield the settings change made by the block at each of `positions`. `before` is the settings before the first."""
+    """Yield the settings change that the journal block at each of `positions` made.
+
+    `before` holds the settings in effect before the first of those blocks.
+    """
     old_values = {} if before is None else describe_settings(before)
     for block, settings in replay_settings(journal, positions, before):
         new_values = describe_settings(settings)
@@ -39,7 +42,10 @@ def read_settings_changes(
 def replay_settings(
     journal: Journal, positions: Iterable[int], before: Settings | None = None
 ) -> Iterator[tuple[Block, Settings]]:
-    """Yield the block at each of `positions` with the settings after it. `before` is the settings before the first."""
+    """Yield the journal block at each of `positions`, with the group's settings after that block.
+
+    `before` holds the settings in effect before the first of those blocks.
+    """
     for position in positions:
         block = journal.block_at(position)
         if block is None:

@@ -43,10 +43,16 @@ _NON_FIRST_STEPS: Final = np.array([*np.flatnonzero(IS_LATER_STEP), Step.EXPIRE]
 
 
 class IdIndexChecker:
-    """Checks that the id index maps every stored id to its row, and that its dependent totals match the journal."""
+    """Checks that the id index maps every stored id to its journal row.
+
+    It also checks the amounts committed, reversed and expired that the index keeps per transfer.
+    """
 
     def __init__(self, ids: IdempotencyIndex, journal: Journal) -> None:
-        """Start checking `ids`, which must hold only its saved runs. The rest of the journal is indexed here."""
+        """Start checking the id index `ids`, which must hold only the data saved on disk.
+
+        The rest of the journal is added to the index here.
+        """
         self._ids, self._journal = ids, journal
         self._covered = ids.covered_position
         ids.add_blocks(journal.blocks_from(self._covered))
@@ -57,7 +63,7 @@ class IdIndexChecker:
 
     @property
     def covered_position(self) -> int:
-        """The journal position that the saved id runs cover."""
+        """The journal position up to which the id index is saved on disk."""
         return self._covered
 
     def check(self, block: Block) -> None:
@@ -91,7 +97,10 @@ class IdIndexChecker:
                 self._add_dependent(row)
 
     def finish(self) -> None:
-        """Compare the dependent totals with the journal, and check that the runs have no extra entries."""
+        """Check the id index's committed, reversed and expired amounts per transfer against the journal.
+
+        Also check that the saved index has no entries beyond those that the journal explains.
+        """
         stored_count = sum(run.entry_count for run in self._ids.stored_runs.runs[EntryFamily.IDS])
         expect(
             stored_count == self._expected_run_entries,
@@ -108,16 +117,18 @@ class IdIndexChecker:
         for first in range(0, len(items), _IDS_PER_LOOKUP):
             batch = items[first : first + _IDS_PER_LOOKUP]
             transfer_ids = np.frombuffer(b"".join(transfer_id for transfer_id, _ in batch), np.uint64).reshape(-1, 2)
-            totals, committed = (
+            totals, committed_amounts = (
                 self._ids.read_dependent_totals(np.array(transfer_ids)),
                 self._ids.read_committed_amounts(np.array(transfer_ids)).tolist(),
             )
-            for index, (transfer_id, (reversed_sum, ended)) in enumerate(batch):
+            for index, (transfer_id, (reversed_sum, end_state)) in enumerate(batch):
                 low, high = (totals.reversed[index] | totals.expired[index]).tolist()
-                same = (low | high << 64, int(totals.ended[index])) == (reversed_sum, ended)
-                same &= self._is_valid_committed_total(transfer_id, committed[index][0] | committed[index][1] << 64)
+                is_same = (low | high << 64, int(totals.ended[index])) == (reversed_sum, end_state)
+                is_same &= self._is_valid_committed_total(
+                    transfer_id, committed_amounts[index][0] | committed_amounts[index][1] << 64
+                )
                 expect(
-                    same,
+                    is_same,
                     f"the id index's totals for transfer {transfer_id.hex()} do not match its dependent transfers in "
                     "the journal",
                 )
@@ -132,19 +143,19 @@ class IdIndexChecker:
         hits = key_indexes[indexed_positions == positions[key_indexes]]
         hit_counts = np.bincount(hits, minlength=len(ids))
         if (may_repeat & (hit_counts == 0)).any():
-            earlier = (may_repeat & (hit_counts == 0))[key_indexes] & (indexed_positions < positions[key_indexes])
-            earlier_positions, index = np.unique(entries[earlier, 1], return_inverse=True)
-            same = (self._journal.rows_at(earlier_positions)[index.reshape(-1), :2] == ids[key_indexes[earlier]]).all(
-                axis=1
-            )
-            hit_counts[key_indexes[earlier][same]] = 1
+            is_earlier = (may_repeat & (hit_counts == 0))[key_indexes] & (indexed_positions < positions[key_indexes])
+            earlier_positions, index = np.unique(entries[is_earlier, 1], return_inverse=True)
+            is_same_id = (
+                self._journal.rows_at(earlier_positions)[index.reshape(-1), :2] == ids[key_indexes[is_earlier]]
+            ).all(axis=1)
+            hit_counts[key_indexes[is_earlier][is_same_id]] = 1
         if (hit_counts != 1).any():
             position = int(positions[np.flatnonzero(hit_counts != 1)[0]])
             raise build_mismatch_error(f"the id index does not lead to the journal row at position {position}")
         return len(hits)
 
     def _is_valid_committed_total(self, reservation_id: bytes, indexed_total: int) -> bool:
-        """Return whether `indexed_total` is the sum of a reservation's last few COMMITs.
+        """Return whether the id index's committed total for a reservation equals the sum of its last few COMMITs.
 
         Early releases did not index committed amounts, so the first COMMITs may be missing.
         """
@@ -153,17 +164,17 @@ class IdIndexChecker:
 
     def _add_dependent(self, row: np.void) -> None:
         original_id = row["id" if row["kind"] == Kind.EXPIRE else "followed"].tobytes()
-        amount, ended = self._dependent_totals.get(original_id, (0, 0))
-        moved = int(row["amount_low"]) | int(row["amount_high"]) << 64
+        amount, end_state = self._dependent_totals.get(original_id, (0, 0))
+        moved_amount = int(row["amount_low"]) | int(row["amount_high"]) << 64
         if row["kind"] in (Kind.REVERSE, Kind.EXPIRE):
-            amount += moved
+            amount += moved_amount
         elif row["kind"] == Kind.COMMIT:
-            self._committed.setdefault(original_id, []).append(moved)
-        self._dependent_totals[original_id] = (amount, max(ended, _ENDED_BY_KIND[Kind(row["kind"])]))
+            self._committed.setdefault(original_id, []).append(moved_amount)
+        self._dependent_totals[original_id] = (amount, max(end_state, _ENDED_BY_KIND[Kind(row["kind"])]))
 
 
 def _read_original_ids(part: MappedWords) -> list[bytes]:
-    """Return the original transfer ids in one part of a `FOLLOWED` run."""
+    """Return the ids of the transfers whose commits, releases or reversals are recorded in one stored id index part."""
     width = ENTRY_WORDS[EntryFamily.FOLLOWED]
     words = np.ctypeslib.as_array((ctypes.c_uint64 * (part.entries * width)).from_address(part.address))
     return [transfer_id.tobytes() for transfer_id in words.reshape(-1, width)[:, 1:3]]
@@ -171,24 +182,31 @@ def _read_original_ids(part: MappedWords) -> list[bytes]:
 
 def check_checkpoint(checkpoints: Checkpoints, group: int, book: LedgerState) -> None:
     """Compare the saved checkpoint with a ledger state that was replayed to the checkpoint's position."""
-    saved, subject = checkpoints.load(group), f"the checkpoint at position {checkpoints.manifest.next_position}"
-    expect(saved.scalars() == book.scalars(), f"{subject} has {saved.scalars()}, the journal gives {book.scalars()}")
-    expect(saved.settings == book.settings, f"{subject} has other settings than the journal")
-    expect(saved.cursors == book.cursors, f"{subject} has other subscription cursors than the journal")
-    expect(saved.pending_cutover == book.pending_cutover, f"{subject} has another pending cutover than the journal")
-    differing = np.flatnonzero((saved.account_rows() != book.account_rows()).any(axis=1))
-    if len(differing):
-        account_id = book.account_rows()[differing[0], 0:2].tobytes().hex()
+    saved_state, subject = checkpoints.load(group), f"the checkpoint at position {checkpoints.manifest.next_position}"
+    expect(
+        saved_state.scalars() == book.scalars(),
+        f"{subject} has {saved_state.scalars()}, the journal gives {book.scalars()}",
+    )
+    expect(saved_state.settings == book.settings, f"{subject} has other settings than the journal")
+    expect(saved_state.cursors == book.cursors, f"{subject} has other subscription cursors than the journal")
+    expect(
+        saved_state.pending_cutover == book.pending_cutover, f"{subject} has another pending cutover than the journal"
+    )
+    differing_rows = np.flatnonzero((saved_state.account_rows() != book.account_rows()).any(axis=1))
+    if len(differing_rows):
+        account_id = book.account_rows()[differing_rows[0], 0:2].tobytes().hex()
         raise build_mismatch_error(
-            f"{subject} has another account {account_id} than the journal gives, and {len(differing) - 1} others"
+            f"{subject} has another account {account_id} than the journal gives, and {len(differing_rows) - 1} others"
         )
-    same_days = (saved.day_ends, saved.zones) == (book.day_ends, book.zones)
-    same = same_days and np.array_equal(saved.velocity_rows(), book.velocity_rows())
-    expect(same, f"{subject} has other velocity limits, or other usage of them, than the journal gives")
-    same = np.array_equal(_sort_by_word(saved.open_reservations(), 12), _sort_by_word(book.open_reservations(), 12))
-    expect(same, f"{subject} has other open reservations than the journal gives")
+    same_days = (saved_state.day_ends, saved_state.zones) == (book.day_ends, book.zones)
+    is_same = same_days and np.array_equal(saved_state.velocity_rows(), book.velocity_rows())
+    expect(is_same, f"{subject} has other velocity limits, or other usage of them, than the journal gives")
+    is_same = np.array_equal(
+        _sort_by_word(saved_state.open_reservations(), 12), _sort_by_word(book.open_reservations(), 12)
+    )
+    expect(is_same, f"{subject} has other open reservations than the journal gives")
     saved_transactions, replayed_transactions = (
-        _sort_by_word(saved.open_transactions(), 6),
+        _sort_by_word(saved_state.open_transactions(), 6),
         _sort_by_word(book.open_transactions(), 6),
     )
     # Earlier releases saved open transactions without their transfer fields, which is also valid.
@@ -201,12 +219,15 @@ def check_checkpoint(checkpoints: Checkpoints, group: int, book: LedgerState) ->
 
 
 def _sort_by_word(rows: Words, position_word: int) -> Words:
-    ordered: Words = rows[np.argsort(rows[:, position_word])]
-    return ordered
+    sorted_rows: Words = rows[np.argsort(rows[:, position_word])]
+    return sorted_rows
 
 
 def check_views(views: ViewStore, store: Store, book: LedgerState) -> int:
-    """Rebuild every run of the views and compare it with the stored run. Return the position that the views cover."""
+    """Rebuild the stored statement and search indexes from the journal, and check that the results are identical.
+
+    Return the journal position that the stored indexes cover.
+    """
     manifest = views.read_manifest()
     _check_origin(manifest, store.journal)
     expected_first = 0
@@ -221,8 +242,10 @@ def check_views(views: ViewStore, store: Store, book: LedgerState) -> int:
 def _check_origin(manifest: ViewsManifest, journal: Journal) -> None:
     if manifest.runs:
         block = journal.block_for_log_index(manifest.log_index)
-        same = block is not None and block.header.hash == manifest.hash
-        expect(same, "the views were built from another journal (delete them: they are rebuilt automatically)")
+        is_same_journal = block is not None and block.header.hash == manifest.hash
+        expect(
+            is_same_journal, "the views were built from another journal (delete them: they are rebuilt automatically)"
+        )
 
 
 def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, book: LedgerState) -> None:
@@ -247,6 +270,8 @@ def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, book: Ledg
         info = structs.replace(info, mentions=run.mentions, first_mentioned_ns=run.first_mentioned_ns)
         sections[RunSection.MENTIONS] = sections[RunSection.MENTION_TIMES] = _EMPTY_SECTION
     expect(info == run, f"{subject} are noted as {run}, the journal gives {info}")
-    stored = reader.sections(run)
+    stored_sections = reader.sections(run)
     for section in RunSection:
-        expect(np.array_equal(stored[section], sections[section]), f"{subject} differ in {section.name.lower()}")
+        expect(
+            np.array_equal(stored_sections[section], sections[section]), f"{subject} differ in {section.name.lower()}"
+        )

@@ -39,7 +39,7 @@ _LOW_WORD_MASK: Final = (1 << _AMOUNT_BITS) - 1
 _UNDERFUNDED_OUTCOMES: Final = np.array([Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_LIMIT_EXCEEDED], np.uint64)
 _BALANCING_FLAGS: Final = (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)
 _CALLER_BITS_MASK: Final = np.uint64(0xFFFFFFFF)
-"""Mask for the bits of a row's last word that the caller supplies: code, kind and flags."""
+"""Mask for the code, kind and flags that the caller supplies, in the final 64-bit word of a transfer's row."""
 
 
 class _VerificationModel(CutoverModel):
@@ -70,8 +70,10 @@ class _VerificationModel(CutoverModel):
         low, high = 0, leg.amount if comes_earlier(validation) else 0
         while high - low > 1:
             middle = (low + high) // 2
-            tried = validate(decoded_step._replace(legs=[leg._replace(amount=middle)]))
-            low, high, validation = (low, middle, validation) if comes_earlier(tried) else (middle, high, tried)
+            trial_validation = validate(decoded_step._replace(legs=[leg._replace(amount=middle)]))
+            low, high, validation = (
+                (low, middle, validation) if comes_earlier(trial_validation) else (middle, high, trial_validation)
+            )
         return validation
 
 
@@ -81,7 +83,10 @@ class OutcomeChecker:
     """
 
     def __init__(self, group: int, later_groups: tuple[int, ...] = ()) -> None:
-        """Start with an empty model. `later_groups` has the meaning of `StoreRole.becomes`."""
+        """Start with an empty reference model of `group`.
+
+        `later_groups` lists the groups that take over its ledger state at later resharding cutovers, in order.
+        """
         self._model = _VerificationModel(group, future_groups=later_groups)
 
     def check_block(self, block: Block) -> None:
@@ -92,12 +97,12 @@ class OutcomeChecker:
             raise build_mismatch_error(
                 f"the block at position {header.first_position} was applied at another time than its rows say"
             )
-        packed = block.rows.tobytes()
-        if b"".join(expected.rows) != packed:
-            _raise_first_difference(block, expected, packed)
-        requested = dict(zip(block.requested_index.tolist(), _read_requested_amounts(block), strict=True))
+        packed_rows = block.rows.tobytes()
+        if b"".join(expected.rows) != packed_rows:
+            _raise_first_difference(block, expected, packed_rows)
+        requested_amounts = dict(zip(block.requested_index.tolist(), _read_requested_amounts(block), strict=True))
         expect(
-            requested == expected.requested_amounts,
+            requested_amounts == expected.requested_amounts,
             f"the block at position {header.first_position} keeps other requested amounts",
         )
         expect(extra == block.extra, f"the block at position {header.first_position} keeps other steps than the rules")
@@ -119,8 +124,8 @@ class OutcomeChecker:
                 _account_fields(row) == _model_fields(stored_id, account, partner),
                 f"account {stored_id.hex()}, row {number}, differs",
             )
-        same = book.velocity_rows().tolist() == model.velocity_rows()
-        expect(same, "the velocity limits, or their usage, differ from what the rules give")
+        is_same = book.velocity_rows().tolist() == model.velocity_rows()
+        expect(is_same, "the velocity limits, or their usage, differ from what the rules give")
         expected_reservations = {
             stored.event.id: stored.remaining for stored in model.history.values() if stored.is_open
         }
@@ -128,14 +133,16 @@ class OutcomeChecker:
         expect(
             expected_reservations == actual_reservations, "the open reservations differ from those that the rules give"
         )
-        prepared = {stored_id: state for stored_id, state in model.states.items() if state.state is State.RESERVED}
+        prepared_states = {
+            stored_id: state for stored_id, state in model.states.items() if state.state is State.RESERVED
+        }
         actual_digests = {row[0:2].tobytes(): row[2:4].tobytes() for row in book.open_transactions()}
-        digests = {stored_id: state.transaction.digest for stored_id, state in prepared.items()}
+        digests = {stored_id: state.transaction.digest for stored_id, state in prepared_states.items()}
         expect(digests == actual_digests, "the open cross-group transactions differ from those that the rules give")
 
     def _apply_to_model(self, block: Block) -> tuple[ModelBatchResult | ModelStepResult, bytes]:
-        """Apply a block's requests to the model, and return its result and the extra section that the block should
-        have.
+        """Apply a journal block's requests to the reference model, and return the result and the block's expected
+        payload.
         """
         time_ns, self._model.rules = block.header.timestamp_ns, read_format_version(block.preamble)
         if block.extra and read_record_kind(block.preamble) == RecordKind.SETTINGS:
@@ -146,8 +153,8 @@ class OutcomeChecker:
             return self._model.advance_time(time_ns), block.extra
         steps = decode_block_steps(block)
         if steps is not None:
-            refused = steps.rows[extract_outcomes(steps.rows[:, 15]) > EFFECTIVE_OUTCOME_MAX]
-            self._model.refusals = {event.id: event.outcome for event in unpack(refused.tobytes())}
+            refused_rows = steps.rows[extract_outcomes(steps.rows[:, 15]) > EFFECTIVE_OUTCOME_MAX]
+            self._model.refusals = {event.id: event.outcome for event in unpack(refused_rows.tobytes())}
             step_result = self._model.apply_steps(
                 self._add_bucket_amounts(_restore_logged_steps(block, steps), block), time_ns
             )
@@ -157,10 +164,11 @@ class OutcomeChecker:
         return self._model.apply_chains(chains, time_ns, conflicting_chains), b""
 
     def _add_bucket_amounts(self, steps: StepRecord, block: Block) -> StepRecord:
-        """Return the steps with the amounts added that refused balancing transfers found in this group's buckets.
+        """Return the two-phase commit steps with the available amounts filled in for refused balancing transfers.
 
-        The journal keeps only the requested amount, for which the bucket would be underfunded. The engine validated the
-        transfer anyway once no other bucket had funds, using the amount that was available here.
+        A balancing transfer moves as much as is available, here in this group's bucket of a split account. The journal
+        keeps only the requested amount, for which the bucket would be underfunded. The engine validated the transfer
+        anyway once no other bucket had funds, using the amount that was available here.
         """
         outcomes = extract_outcomes(block.rows[len(block.rows) - len(steps.rows) :, 15])
         has_reported_amount = np.repeat(
@@ -169,29 +177,32 @@ class OutcomeChecker:
         rows_with_amounts, available_by_row = set(steps.amounts["row"].tolist()), dict[int, int]()
         for row in np.flatnonzero(has_reported_amount & (outcomes > EFFECTIVE_OUTCOME_MAX)).tolist():
             (event,) = unpack(steps.rows[row].tobytes())
-            available = self._available_in_buckets(event, steps.sides[row].tolist())
-            if row not in rows_with_amounts and available is not None and available < event.amount:
-                available_by_row[row] = available
+            available_amount = self._available_in_buckets(event, steps.sides[row].tolist())
+            if row not in rows_with_amounts and available_amount is not None and available_amount < event.amount:
+                available_by_row[row] = available_amount
         return steps._replace(amounts=_add_amounts(steps.amounts, available_by_row))
 
     def _available_in_buckets(self, event: Event, side: list[int]) -> int | None:
         """Return the amount that a balancing transfer can move in this group's split accounts, or None for other
         transfers.
         """
-        model, available = self._model, list[int]()
+        model, available_amounts = self._model, list[int]()
         account_groups = zip((event.debit, event.credit), side, strict=True)
         debit, credit = (
             model.accounts.get(account_id) if group == model.group else None for account_id, group in account_groups
         )
         if event.kind == Kind.POST and event.flags & Flag.BALANCING_DEBIT and debit is not None and debit.is_head:
-            available.append(max(0, model.available_to_debit(debit)))
+            available_amounts.append(max(0, model.available_to_debit(debit)))
         if event.kind == Kind.POST and event.flags & Flag.BALANCING_CREDIT and credit is not None and credit.is_head:
-            available.append(max(0, model.available_to_credit(credit)))
-        return min(available, default=None)
+            available_amounts.append(max(0, model.available_to_credit(credit)))
+        return min(available_amounts, default=None)
 
 
 def _check_digests(block: Block, steps: StepRecord, expected: ModelStepResult) -> None:
-    """Check that each step's digest matches its transfers and plan, because participants trust that digest."""
+    """Check that the hash in each two-phase commit step matches its transfers and their assignment to groups.
+
+    Participants trust that hash.
+    """
     for step, response in zip(steps.steps, expected.responses, strict=True):
         digest = b"" if response.logged is None else response.logged.transaction.digest
         transaction_id = step["chain_id"].tobytes().hex()
@@ -203,7 +214,10 @@ def _check_digests(block: Block, steps: StepRecord, expected: ModelStepResult) -
 
 
 def _restore_logged_steps(block: Block, steps: StepRecord) -> StepRecord:
-    """Return the steps as they were in the log: with the requested amounts, and without timestamps or outcomes."""
+    """Convert a journal block's two-phase commit steps back to the requests that were in the Raft log.
+
+    They have the requested amounts, and no timestamps or outcomes.
+    """
     rows = steps.rows.copy()
     rows[:, 6:8] = block.requested_amounts()[len(block.rows) - len(rows) :]
     rows[:, 13] = 0
@@ -217,7 +231,7 @@ def _restore_logged_steps(block: Block, steps: StepRecord) -> StepRecord:
 
 
 def _restore_logged_amounts(steps: StepRecord, rows: Words, outcomes: npt.NDArray[np.uint64]) -> npt.NDArray[np.void]:
-    """Return the amounts that were sent along with the steps' rows.
+    """Reconstruct the amounts that other groups sent along with the transfers in a block's two-phase commit steps.
 
     If a transfer was refused because another group had prepared too little, the journal does not keep that amount. Zero
     is substituted, because it produces the same refusal.
@@ -234,15 +248,17 @@ def _restore_logged_amounts(steps: StepRecord, rows: Words, outcomes: npt.NDArra
 
 
 def _add_amounts(amounts: npt.NDArray[np.void], amount_by_row: Mapping[int, int]) -> npt.NDArray[np.void]:
-    """Return the steps' amounts with entries added for more rows, sorted by row."""
+    """Add (transfer row, amount) entries to the amounts sent with two-phase commit steps, keeping them sorted
+    by row.
+    """
     if not amount_by_row:
         return amounts
-    added = np.zeros(len(amount_by_row), STEP_AMOUNT)
-    added["row"] = list(amount_by_row)
-    added["amount_low"] = [amount & _LOW_WORD_MASK for amount in amount_by_row.values()]
-    added["amount_high"] = [amount >> _AMOUNT_BITS for amount in amount_by_row.values()]
-    joined = np.concatenate((amounts, added))
-    return joined[np.argsort(joined["row"], kind="stable")]
+    added_amounts = np.zeros(len(amount_by_row), STEP_AMOUNT)
+    added_amounts["row"] = list(amount_by_row)
+    added_amounts["amount_low"] = [amount & _LOW_WORD_MASK for amount in amount_by_row.values()]
+    added_amounts["amount_high"] = [amount >> _AMOUNT_BITS for amount in amount_by_row.values()]
+    all_amounts = np.concatenate((amounts, added_amounts))
+    return all_amounts[np.argsort(all_amounts["row"], kind="stable")]
 
 
 def _is_measured_elsewhere(row: npt.NDArray[np.uint64], side: list[int], coordinator: int) -> bool:
@@ -257,9 +273,9 @@ def _is_measured_elsewhere(row: npt.NDArray[np.uint64], side: list[int], coordin
 
 
 def _group_into_chains(block: Block) -> tuple[list[list[Event]], set[int]]:
-    """Return a block's requests grouped into chains, and the indexes of the chains that reused a stored id.
+    """Group a journal block's requests into chains of linked transfers, and find the chains that reused a stored id.
 
-    A chain that reused an id is recognized by having only CHAIN_FAILED legs.
+    Returns the chains and the indexes of the latter, which are recognized by having only CHAIN_FAILED legs.
     """
     chains: list[list[Event]] = []
     conflicting_chains: set[int] = set()
@@ -278,8 +294,8 @@ def _group_into_chains(block: Block) -> tuple[list[list[Event]], set[int]]:
 
 def _raise_first_difference(block: Block, expected: ModelBatchResult | ModelStepResult, packed: bytes) -> None:
     """Raise `EngineStopped(CHECK_FAILED)` describing the first row that differs from the model's result."""
-    stored = [packed[offset : offset + RECORD_BYTES] for offset in range(0, len(packed), RECORD_BYTES)]
-    for number, (stored_row, expected_row) in enumerate(zip(stored, expected.rows, strict=False)):
+    stored_rows = [packed[offset : offset + RECORD_BYTES] for offset in range(0, len(packed), RECORD_BYTES)]
+    for number, (stored_row, expected_row) in enumerate(zip(stored_rows, expected.rows, strict=False)):
         if stored_row != expected_row:
             position = block.header.first_position + number
             ((row), (expected_event)) = (*unpack(stored_row), *unpack(expected_row))
@@ -289,7 +305,7 @@ def _raise_first_difference(block: Block, expected: ModelBatchResult | ModelStep
                 f"{getattr(expected_event, field)!r}"
             )
     raise build_mismatch_error(
-        f"the block at position {block.header.first_position} has {len(stored)} rows, the rules give "
+        f"the block at position {block.header.first_position} has {len(stored_rows)} rows, the rules give "
         f"{len(expected.rows)}"
     )
 
@@ -303,7 +319,7 @@ def _words_to_amount(low: np.uint64, high: np.uint64) -> int:
 
 
 def _account_fields(row: np.void) -> tuple[object, ...]:
-    """Return the fields of an account row in the order that `_model_fields` uses."""
+    """Return the fields of an account table row as a tuple that can be compared with the reference model's account."""
     sides = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "overdraft")
     amounts = (_words_to_amount(row[f"{side}_low"], row[f"{side}_high"]) for side in sides)
     names = ("created_at", "ledger", "version", "code", "flags", "partner", "position")

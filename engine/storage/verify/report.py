@@ -31,22 +31,22 @@ class VerificationReport(NamedTuple):
     checkpoint_position: int
     id_runs_position: int
     views_position: int | None
-    """The journal position that the views cover, or None if the folder has no views."""
+    """The journal position that the statement and search indexes cover, or None if the folder has none."""
     own_log_index: int
     """The last applied index of the group's own Raft log.
 
-    It can differ from the head's index, because a resharded group's journal starts with another group's.
+    It can differ from the journal's last log index, because a resharded group's journal starts with another group's.
     """
     elapsed_s: float
 
     def format_summary(self) -> str:
         """Format the summary as one line of output."""
-        checked = (
+        check_summary = (
             "all outcomes checked against the rules" if self.outcomes_judged else "replayed (outcomes not checked)"
         )
         return (
             f"verified {self.head.next_position} journal rows in {self.blocks} blocks up to log index "
-            f"{self.head.log_index}: {checked}; {self.accounts} accounts in {len(self.ledgers)} ledgers balance, "
+            f"{self.head.log_index}: {check_summary}; {self.accounts} accounts in {len(self.ledgers)} ledgers balance, "
             f"{self.open_reservations} open reservations and {self.open_chains} open cross-group transactions "
             f"explain the reserved amounts; head hash {self.head.hash.hex()}"
         )

@@ -29,7 +29,7 @@ from engine.storage.views.run_store import ViewStore
 
 
 def read_verified_blocks(journal: Journal, head: JournalHead, audited_head: AuditedHead | None) -> Iterator[Block]:
-    """Yield every block from the first, verifying each against its predecessor and the last against `head`.
+    """Yield every journal block from the first, verifying the hash chain and that the journal ends at `head`.
 
     A block's arrays are valid only until the next block is requested. Raises `EngineStopped(DATA_DAMAGED)`, naming the
     block.
@@ -93,14 +93,14 @@ def verify(path: Path, *, audited_head: AuditedHead | None = None, outcomes: boo
     Raises `EngineStopped` with a one-sentence message that names the location: DATA_DAMAGED for corruption, and
     CHECK_FAILED for a mismatch.
     """
-    started = time.monotonic()
+    started_s = time.monotonic()
     with open_existing(path) as folder:
         if not (folder.store / DATA_FILE).exists():
             raise EngineStopped(ExitCode.DATA_MISSING, f"{path} holds no store: check the path")
         check_pages(folder.store)
         with Store(folder.store, map_bytes_max=_map_bytes(folder.store), readonly=True) as store:
             report = _verify_store(store, folder, audited_head, outcomes)
-    return report._replace(elapsed_s=time.monotonic() - started)
+    return report._replace(elapsed_s=time.monotonic() - started_s)
 
 
 def _map_bytes(environment: Path) -> int:
@@ -176,19 +176,22 @@ def _check_trial_balances(book: LedgerState, prepared: list[OpenTransaction]) ->
     """Check that every ledger balances (I1), and that open reservations and transactions explain its reserved total
     (I7).
     """
-    current, older = (
+    current_rule_states, older_rule_states = (
         [transaction.stored_state for transaction in prepared if transaction.reserves_peak_amount is uses_peak]
         for uses_peak in (True, False)
     )
-    reservation_totals, transaction_totals = reserved_totals(book), prepared_totals(book.group, current, older)
+    reservation_totals, transaction_totals = (
+        reserved_totals(book),
+        prepared_totals(book.group, current_rule_states, older_rule_states),
+    )
     for balance in trial_balances(book):
         ledger = f"ledger {balance.ledger}"
         expect(balance.is_even, f"{ledger} does not balance: {balance}")
-        explained = reservation_totals.get(balance.ledger, 0) + transaction_totals.get(balance.ledger, 0)
+        explained_amount = reservation_totals.get(balance.ledger, 0) + transaction_totals.get(balance.ledger, 0)
         expect(
-            balance.matches_reserved_total(explained),
+            balance.matches_reserved_total(explained_amount),
             f"{ledger} holds {balance.debits_reserved} as reserved, its open reservations and transactions explain "
-            f"{explained}",
+            f"{explained_amount}",
         )
 
 

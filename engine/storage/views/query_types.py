@@ -1,4 +1,4 @@
-"""The request and response types of the views."""
+"""The request and response types of the read models for statements, past balances and transfer searches."""
 
 import struct
 from enum import IntEnum
@@ -26,13 +26,13 @@ class StatementBasis(IntEnum):
 
 
 class ViewsProgress(NamedTuple):
-    """Marks how much of the journal the views have indexed."""
+    """Marks how much of the journal the read models for statements and searches have indexed."""
 
     log_index: int = 0
     position: int = 0
-    """All journal rows below this position are indexed."""
+    """The journal position below which the read models have indexed every row."""
     timestamp_ns: int = 0
-    """The timestamp of the last indexed row."""
+    """The timestamp of the last journal row that the read models have indexed."""
 
 
 class SideTotals(NamedTuple):
@@ -51,9 +51,9 @@ class StatementCursor(NamedTuple):
     time_ns: int
     position: int
     end_position: int
-    """For the value basis, rows from this position on are omitted.
+    """The journal position from which transfers are omitted in a statement that is ordered by value date.
 
-    They were booked after the first page, and might sort before it.
+    Those transfers were booked after the first page was read, and might sort before it.
     """
     posted: SideTotals
 
@@ -74,43 +74,51 @@ class StatementCursor(NamedTuple):
 
 
 class StatementPage(NamedTuple):
-    """One page of a statement, with n lines ordered by the basis's time and then by journal position."""
+    """One page of an account statement, with `n` lines ordered by booking or value time and then by journal
+    position.
+    """
 
     rows: Words
-    """Shape (n, 16): the journal rows, with their booking times as timestamps."""
+    """The journal row of each of the `n` statement lines, with its booking time as the timestamp. Shape (n, 16)."""
     positions: U64Array
-    """Shape (n,): the journal position of each line."""
+    """The journal position of each of the `n` statement lines. Shape (n,)."""
     debited: npt.NDArray[np.bool_]
-    """Shape (n,): whether the line debits the account. A REVERSE debits the account that its original credited."""
+    """For each of the `n` statement lines, whether it debits the account. Shape (n,).
+
+    A REVERSE debits the account that its original credited.
+    """
     posted: Words
-    """Shape (n, 4): the account's total debits and credits after each line, each as a low and a high word."""
+    """The account's running totals of debits and credits after each of the `n` statement lines. Shape (n, 4).
+
+    Each total is a low and a high 64-bit word.
+    """
     next_cursor: StatementCursor | None
     """The cursor for the next page, or None if this is the last page."""
     covered: ViewsProgress
 
 
 class ViewsSnapshot(NamedTuple):
-    """A consistent snapshot of the views' runs and tail, for answering one query."""
+    """A consistent snapshot of the statement and search indexes, on disk and in memory, for answering one query."""
 
     runs: tuple[ViewRunInfo, ...]
     tail: Movements
     search_entries: SearchEntries
-    """The search index entries of the tail."""
+    """The search index entries of the newest journal rows, which are indexed only in memory."""
     tail_position: int
     tail_first_ns: int
-    """A lower bound on the booking times in the tail."""
+    """A lower bound on the booking times of the newest transfers, which are indexed only in memory."""
     covered: ViewsProgress
 
     def from_position(self, position: int) -> "ViewsSnapshot":
-        """Return the part of the snapshot from `position` on, which must be the position of a cutover.
+        """Return a snapshot without the journal rows before `position`, which must be that of a resharding cutover.
 
-        No run spans a cutover, and neither does the tail once the views have passed it.
+        No stored index run spans a cutover, and neither does the in-memory index once indexing has passed the cutover.
         """
         runs = tuple(run for run in self.runs if run.first_position >= position)
         if self.tail_position >= position:
             return self._replace(runs=runs)
-        mentions = SearchEntries._make(column[:0] for column in self.search_entries)
-        return self._replace(runs=runs, tail=self.tail.first(0), search_entries=mentions)
+        no_search_entries = SearchEntries._make(column[:0] for column in self.search_entries)
+        return self._replace(runs=runs, tail=self.tail.first(0), search_entries=no_search_entries)
 
 
 class StatementQuery(NamedTuple):
@@ -129,6 +137,6 @@ _CURSOR_STRUCT: Final = struct.Struct("<QQQ16s16s")
 
 
 def decode_side_totals(words: U64Array) -> SideTotals:
-    """Decode stored totals, which are debits and credits as a low and a high word each."""
+    """Decode an account's total debits and credits from four 64-bit words, with the low word of each total first."""
     low, high, credits_low, credits_high = (int(word) for word in words)
     return SideTotals(low + (high << 64), credits_low + (credits_high << 64))

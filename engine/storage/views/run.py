@@ -37,7 +37,7 @@ U64Array = npt.NDArray[np.uint64]
 
 
 class RunSection(IntEnum):
-    """The arrays that make up a view run, each one LMDB value.
+    """Names the arrays that make up one immutable run of the statement index. Each array is one LMDB value.
 
     The values are stored, so append members and never renumber.
     """
@@ -70,28 +70,35 @@ class RunSection(IntEnum):
 JOURNAL_ORDER: Final = 0
 VALUE_ORDER: Final = RunSection.VALUE_ACCOUNTS - RunSection.ACCOUNTS
 BOOKED_ORDER: Final = RunSection.BOOKED_ACCOUNTS - RunSection.ACCOUNTS
-"""Offset that turns one of the first six sections into its counterpart in booked order."""
+"""Offset from a `RunSection` that lists entries in journal order to its counterpart in booking time order."""
 _TIMES_SECTION: Final = RunSection.VALUE_TIMES - VALUE_ORDER
 
 RunSections: TypeAlias = dict[RunSection, npt.NDArray[Any]]
-"""The arrays of one run by section. Sums, times and the search index are u64, and the other sections are u32."""
+"""The arrays of one immutable run of the statement index, keyed by `RunSection`.
+
+Sums, times and the search index are u64, and the other arrays are u32.
+"""
 
 
 class AccountEntries(NamedTuple):
-    """One account's c entries in one run, in one order."""
+    """One account's debits and credits in one run of the statement index, in journal, booking or value date order."""
 
     entries: U32Array
-    """Shape (c,): each entry is the row's offset << 1, plus 1 for a debit."""
+    """The account's `c` entries, each packed as its journal row's offset in the run << 1, plus 1 for a debit.
+
+    Shape (c,).
+    """
     sums: Words
-    """Shape (s, 4): total debits and credits (low and high word each) of the first 256, 512, ... entries and of all
-    entries. s may be 0.
+    """Running totals of the account's debits and credits after every 256 entries and after the last. Shape (s, 4).
+
+    Each total is a low and a high 64-bit word. The array is empty if the account has few entries.
     """
     times: U64Array
-    """Shape (c,): the ascending booking or value times of the entries. Empty for journal order."""
+    """The ascending booking or value times of the account's `c` entries, or empty for journal order. Shape (c,)."""
 
 
 def build_run(movements: Movements, pause: Callable[[], None] = lambda: None) -> RunSections:
-    """Build a run's entry and sum sections from its movements.
+    """Build the per-account entry lists and running sums of one statement index run from its posted transfers.
 
     `pause` is called between steps to yield the processor.
     """
@@ -112,9 +119,9 @@ def build_run(movements: Movements, pause: Callable[[], None] = lambda: None) ->
 
 
 def find_account_entries(sections: RunSections, account: int, order: int) -> AccountEntries:
-    """Return views of one account's entries in one order.
+    """Return one account's entries in a run of the statement index, in journal, booking time or value date order.
 
-    The result is empty if the account has no list in that order.
+    The arrays are not copied. The result is empty if the account has no list in that order.
     """
     start, end = _find_account_range(sections, RunSection.ACCOUNTS + order, account)
     first, last = _find_account_range(sections, RunSection.SUM_ACCOUNTS + order, account)
@@ -133,20 +140,23 @@ def _find_account_range(sections: RunSections, accounts_section: int, account: i
 
 
 _PREFETCH_DISTANCE: Final = 24
-"""Number of entries by which the prefetch of an amount runs ahead of the summing."""
+"""Number of entries that the running sum loop looks ahead to prefetch their amounts into the CPU cache."""
 _DIGIT_BITS: Final = 11
 _DIGIT_MASK: Final = np.uint64((1 << _DIGIT_BITS) - 1)
 _NO_TIMES: Final = np.empty(0, np.uint64)
 _MOVES_PER_ENTRY: Final = 8
 _MOVES_MIN: Final = 64
 _INDIVIDUALLY_SORTED_MAX: Final = 1024
-"""Maximum number of accounts in a run that are sorted individually. With more, all entries are sorted at once."""
+"""Maximum number of accounts whose entries are sorted by time one account at a time when an index run is built.
+
+With more, all entries are sorted at once.
+"""
 
 
 def _sort_by_account(movements: Movements, pause: Callable[[], None]) -> U64Array:
-    """Return one sort key per entry, shape (2n,), ordered by account and then by position.
+    """Return a sort key for the debit and for the credit of each posted transfer, ordered by account and position.
 
-    `_build_sections` describes the key.
+    For `n` transfers, the shape is (2n,). A key is `account << 32 | transfer index << 1 | debited`.
     """
     count = len(movements.offsets)
     keys, spare = np.empty(2 * count, np.uint64), np.empty(2 * count, np.uint64)
@@ -180,10 +190,10 @@ def _sort_by_time(keys: U64Array, times: U64Array) -> tuple[U64Array, U64Array]:
 
 @entry("i8(u8[::1], u8[::1], i8[:, ::1])")
 def _insertion_sort_by_time(keys: U64Array, times: U64Array, unsorted_ranges: npt.NDArray[np.int64]) -> int:
-    """Insertion-sort `keys` and `times` in place by time within each account, giving up on accounts that need too many
-    moves.
+    """Insertion-sort each account's entries by time, in place in `keys` and `times`.
 
-    Their (start, end) ranges go to `unsorted_ranges`, shape (a, 2). Returns their count, or -1 if they do not fit.
+    Accounts that need too many moves are left unsorted, and their (start, end) ranges go to `unsorted_ranges`, shape
+    (a, 2). Returns their count, or -1 if they do not fit.
     """
     count, start = 0, 0
     while start < len(keys):
@@ -233,7 +243,7 @@ def _sort_by_digit(keys: U64Array, shift: np.uint64, starts: npt.NDArray[np.int6
 def _select_reordered_accounts(
     is_reordered: npt.NDArray[np.bool_], keys: U64Array, movements: Movements
 ) -> npt.NDArray[np.bool_]:
-    """Return which entry keys belong to an account that has a movement marked in `is_reordered`."""
+    """Return which of the entries in `keys` belong to an account that has any transfer marked in `is_reordered`."""
     accounts = np.zeros(int(keys[-1] >> SHIFT_32) + 1, np.bool_)
     accounts[movements.debited[is_reordered]] = True
     accounts[movements.credited[is_reordered]] = True
@@ -246,22 +256,25 @@ def _movement_indexes(keys: U64Array) -> npt.NDArray[np.int64]:
 
 
 def _build_sections(keys: U64Array, movements: Movements, order: int) -> RunSections:
-    """Build the six sections for one order from sorted keys. A key is `account << 32 | movement << 1 | debited`."""
+    """Build the per-account entry lists and running sums of a statement index run, for one sort order.
+
+    `keys` must be sorted in that order. A key is `account << 32 | transfer index << 1 | debited`.
+    """
     accounts, starts = np.empty(len(keys), np.uint32), np.empty(len(keys) + 1, np.uint32)
     entries = np.empty(len(keys), np.uint32)
     account_count = _list_entries(keys, movements.offsets, accounts, starts, entries)
     accounts, starts = accounts[:account_count].copy(), starts[: account_count + 1].copy()
     lengths = np.diff(starts)
-    summed = np.flatnonzero(lengths >= SUMMED_ENTRIES_MIN)
-    counts = -(-lengths[summed].astype(np.int64) // ENTRIES_PER_SUM)
+    summed_account_indexes = np.flatnonzero(lengths >= SUMMED_ENTRIES_MIN)
+    counts = -(-lengths[summed_account_indexes].astype(np.int64) // ENTRIES_PER_SUM)
     sum_starts = np.concatenate(([0], np.cumsum(counts))).astype(np.uint32)
     sums = np.zeros((int(sum_starts[-1]), 4), np.uint64)
-    _compute_running_sums(keys, movements.amounts, starts, summed, sum_starts, sums)
+    _compute_running_sums(keys, movements.amounts, starts, summed_account_indexes, sum_starts, sums)
     return {
         RunSection(RunSection.ACCOUNTS + order): accounts,
         RunSection(RunSection.STARTS + order): starts,
         RunSection(RunSection.ENTRIES + order): entries,
-        RunSection(RunSection.SUM_ACCOUNTS + order): accounts[summed],
+        RunSection(RunSection.SUM_ACCOUNTS + order): accounts[summed_account_indexes],
         RunSection(RunSection.SUM_STARTS + order): sum_starts,
         RunSection(RunSection.SUMS + order): sums.reshape(-1),
     }
@@ -269,7 +282,10 @@ def _build_sections(keys: U64Array, movements: Movements, order: int) -> RunSect
 
 @entry("i8(u8[::1], u4[::1], u4[::1], u4[::1], u4[::1])")
 def _list_entries(keys: U64Array, offsets: U32Array, accounts: U32Array, starts: U32Array, entries: U32Array) -> int:
-    """Write the entries, and each account's row and first entry index. Return the number of accounts."""
+    """Split sorted keys into a list of packed entries, a list of accounts, and the index of each account's first entry.
+
+    Return the number of accounts.
+    """
     count = 0
     for index in range(len(keys)):
         account = np.uint32(keys[index] >> SHIFT_32)
@@ -308,12 +324,12 @@ def _compute_running_sums(
                 prefetch(amounts, np.int64((keys[index + _PREFETCH_DISTANCE] & LOW_32_MASK) >> ONE), 0)
             movement = np.int64((keys[index] & LOW_32_MASK) >> ONE)
             # Use a mask, because the processor cannot predict a branch on the side.
-            debited = ZERO - (keys[index] & ONE)
+            debit_mask = ZERO - (keys[index] & ONE)
             low, high = amounts[movement, 0], amounts[movement, 1]
-            debits_low += low & debited
-            debits_high += (high & debited) + np.uint64(debits_low < low & debited)
-            credits_low += low & ~debited
-            credits_high += (high & ~debited) + np.uint64(credits_low < low & ~debited)
+            debits_low += low & debit_mask
+            debits_high += (high & debit_mask) + np.uint64(debits_low < low & debit_mask)
+            credits_low += low & ~debit_mask
+            credits_high += (high & ~debit_mask) + np.uint64(credits_low < low & ~debit_mask)
             entries_done = index + 1 - start
             if entries_done % ENTRIES_PER_SUM == 0 or index + 1 == end:
                 total = sums[sum_starts[summed_index] + (entries_done - 1) // ENTRIES_PER_SUM]

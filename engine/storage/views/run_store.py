@@ -1,4 +1,4 @@
-"""Stores the views' runs in their own LMDB environment, with the manifest that lists them."""
+"""Stores the statement and search indexes in their own LMDB environment, as immutable runs listed in a manifest."""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -34,78 +34,92 @@ STATE_DATABASE: Final = b"state"
 MANIFEST_KEY: Final = b"manifest"
 MANIFEST_VERSION: Final = 1
 SEARCH_INDEX_VERSION: Final = 2
-"""Current version of a run's search index, which fixes the indexed fields and the hash. Older indexes are rebuilt."""
+"""Current format version of the transfer search index, which fixes the indexed fields and the hash.
+
+Indexes of an older version are rebuilt.
+"""
 _U64_SECTIONS: Final = frozenset(
     section for section in RunSection if section.name.endswith(("SUMS", "TIMES", "MENTIONS"))
 )
-"""The sections whose elements are u64. All others are u32."""
+"""The arrays of a statement index run whose elements are u64. All others are u32."""
 OWN_TRANSACTION_BYTES_MIN: Final = 1 << 20
-"""A section larger than this is written in its own transaction, because a sync of the Raft log on the same disk waits
-for earlier writes.
+"""An array of the statement index that is larger than this is written in its own LMDB transaction.
+
+Transactions are kept small because a sync of the Raft log on the same disk waits for earlier writes.
 """
 
 
 NOT_RECORDED: Final = -1
 
 SectionCache: TypeAlias = dict[tuple[int, RunSection], npt.NDArray[Any]]
-"""Cache of large sections in LMDB's memory map, keyed by their run's first position and the section.
+"""Cache of the statement index's large memory-mapped arrays, keyed by their run's first position and `RunSection`.
 
-The addresses stay valid (`engine.storage.jit`), because a section is written once. An outdated search index is not read
-until it has been rebuilt. A search touches only the few pages that it needs.
+The addresses stay valid (`engine.storage.jit`), because each array is written once. An outdated search index is not
+read until it has been rebuilt. A search touches only the few pages that it needs.
 """
 
 
 class ViewRunInfo(msgspec.Struct, frozen=True):
-    """The manifest's description of one view run."""
+    """Describes one immutable run of the statement index: the journal positions and the times that it covers."""
 
     first_position: int
     end_position: int
     first_value_ns: int
-    """The earliest value time of the run's movements. It and `last_value_ns` are 0 if there are no movements."""
+    """The earliest value time of the posted transfers in this index run.
+
+    It and `last_value_ns` are 0 if the run has no posted transfers.
+    """
     last_value_ns: int
     last_ns: int
-    """The timestamp of the run's last row."""
+    """The timestamp of the last journal row that this index run covers."""
     first_booked_ns: int = NOT_RECORDED
-    """The earliest booking time of the run's movements.
+    """The earliest booking time of the posted transfers in this index run.
 
     It is `NOT_RECORDED` in runs from old releases, where booking times increase with positions.
     """
     last_booked_ns: int = NOT_RECORDED
     mentions: int = 0
-    """The version of the run's search index, or 0 if an old release wrote the run without one."""
+    """The format version of this index run's transfer search index, or 0 if an old release wrote the run
+    without one.
+    """
     first_mentioned_ns: int = 0
     """The earliest booking time of any transfer in the run's search index."""
 
 
 class ViewsManifest(msgspec.Struct, frozen=True):
-    """The stored list of view runs, which cover the journal in order and without gaps from position 0."""
+    """The stored list of the statement index's immutable runs, which cover the journal from position 0 without gaps."""
 
     runs: tuple[ViewRunInfo, ...] = ()
     log_index: int = 0
-    """The log index of the last block that the runs cover."""
+    """The Raft log index of the last journal block that the stored statement index covers."""
     hash: bytes = GENESIS_HASH
-    """The hash of the last block that the runs cover. Runs that were built from another journal are dropped."""
+    """The hash of the last journal block that the stored statement index covers.
+
+    An index that was built from another journal is dropped.
+    """
     version: int = MANIFEST_VERSION
 
     @property
     def end_position(self) -> int:
-        """The first journal position that no run covers."""
+        """The first journal position that the stored statement index does not cover."""
         return self.runs[-1].end_position if self.runs else 0
 
 
 def fill_booking_bounds(runs: tuple[ViewRunInfo, ...]) -> tuple[ViewRunInfo, ...]:
-    """Return the runs with their booking time bounds filled in where an old release did not record them."""
-    completed: list[ViewRunInfo] = []
+    """Fill in the earliest and latest booking time of each statement index run that an old release wrote
+    without them.
+    """
+    completed_runs: list[ViewRunInfo] = []
     for run in runs:
         first_ns, last_ns = run.first_booked_ns, run.last_booked_ns
         if first_ns == NOT_RECORDED:
-            first_ns, last_ns = completed[-1].last_ns if completed else 0, run.last_ns
-        completed.append(msgspec.structs.replace(run, first_booked_ns=first_ns, last_booked_ns=last_ns))
-    return tuple(completed)
+            first_ns, last_ns = completed_runs[-1].last_ns if completed_runs else 0, run.last_ns
+        completed_runs.append(msgspec.structs.replace(run, first_booked_ns=first_ns, last_booked_ns=last_ns))
+    return tuple(completed_runs)
 
 
 class ViewStore:
-    """The LMDB environment of the views. One thread writes, and any thread may read."""
+    """The LMDB environment that stores the statement and search indexes. One thread writes, and any thread may read."""
 
     def __init__(self, folder: Path, *, map_bytes_max: int, readonly: bool = False) -> None:
         """Open or create the environment in `folder`. Offline tools pass `readonly`. Raises `EngineStopped`."""
@@ -114,7 +128,7 @@ class ViewStore:
         self._prefetcher = ValuePrefetcher(self._environment)
         self._section_cache: SectionCache = {}
         self.is_damaged = False
-        """Whether a write failed because of damaged pages."""
+        """Whether a write to the statement index's LMDB file failed because of damaged pages."""
         with translate_storage_errors(folder):
             self._runs = self._environment.open_db(DATABASE, create=not readonly)
             self._state = self._environment.open_db(STATE_DATABASE, create=not readonly)
@@ -125,13 +139,13 @@ class ViewStore:
         self._environment.close()
 
     def read_manifest(self) -> ViewsManifest:
-        """Return the last committed manifest, or an empty one."""
+        """Return the last committed list of the statement index's runs, or an empty list if none was stored."""
         with self._environment.begin(db=self._state) as transaction:
-            sealed = transaction.get(MANIFEST_KEY)
-        return ViewsManifest() if sealed is None else unseal(sealed, ViewsManifest, self._folder)
+            sealed_manifest = transaction.get(MANIFEST_KEY)
+        return ViewsManifest() if sealed_manifest is None else unseal(sealed_manifest, ViewsManifest, self._folder)
 
     def load_manifest_for(self, journal: Journal) -> ViewsManifest:
-        """Return the manifest if its runs were built from this journal.
+        """Return the list of the statement index's stored runs if they were built from this journal.
 
         Otherwise delete all runs and return an empty manifest.
         """
@@ -156,27 +170,29 @@ class ViewStore:
         run_index: int = -1,
         pause: Callable[[], None] = lambda: None,
     ) -> None:
-        """Write the sections of the run at `run_index` in `manifest`, by default the last, and then write the manifest.
+        """Write the arrays of one statement index run to LMDB, and then the manifest that lists the run.
 
-        `pause` is called between transactions. Sections from an interrupted write are ignored and later overwritten.
-        Raises `EngineStopped`.
+        The run is the one at `run_index` in `manifest`, by default the last. `pause` is called between transactions.
+        Arrays from an interrupted write are ignored and later overwritten. Raises `EngineStopped`.
         """
         try:
             self._write_run(manifest, sections, manifest.runs[run_index].first_position, pause)
-        except EngineStopped as stopped:
-            self.is_damaged |= stopped.code is ExitCode.DATA_DAMAGED
+        except EngineStopped as error:
+            self.is_damaged |= error.code is ExitCode.DATA_DAMAGED
             raise
 
     def _write_run(
         self, manifest: ViewsManifest, sections: RunSections, first_position: int, pause: Callable[[], None]
     ) -> None:
-        large = {section: words for section, words in sections.items() if words.nbytes > OWN_TRANSACTION_BYTES_MIN}
-        for section, words in large.items():
+        large_sections = {
+            section: words for section, words in sections.items() if words.nbytes > OWN_TRANSACTION_BYTES_MIN
+        }
+        for section, words in large_sections.items():
             with write_transaction(self._environment, self._folder) as transaction:
                 self._put(transaction, first_position, section, words)
             pause()
         with write_transaction(self._environment, self._folder) as transaction:
-            for section in sections.keys() - large.keys():
+            for section in sections.keys() - large_sections.keys():
                 self._put(transaction, first_position, section, sections[section])
             transaction.put(MANIFEST_KEY, seal(manifest), db=self._state)
 
@@ -189,28 +205,25 @@ class ViewStore:
 
     @contextmanager
     def open_reader(self) -> Iterator["ViewRunReader"]:
-        """Open a read transaction on the runs. The arrays that it returns are valid only inside the `with` block."""
+        """Open an LMDB read transaction on the statement index. Its arrays are valid only inside the `with` block."""
         with self._environment.begin(db=self._runs, buffers=True) as transaction:
             yield ViewRunReader(transaction, self._prefetcher, self._section_cache)
 
 
 class ViewRunReader:
-    """Reads the sections of view runs within one read transaction."""
+    """Reads the arrays of the statement index's stored runs within one LMDB read transaction."""
 
     def __init__(self, transaction: lmdb.Transaction, prefetcher: ValuePrefetcher, cache: SectionCache) -> None:
-        """Read from `transaction`, which is on the runs database.
-
-        `cache` holds the large sections that were mapped earlier.
-        """
+        """Read from an LMDB `transaction` on the statement index. `cache` holds the large arrays mapped earlier."""
         self._transaction, self._prefetcher, self._section_cache = transaction, prefetcher, cache
 
     def sections(self, run: ViewRunInfo) -> RunSections:
-        """Return a run's read-only sections. Each is mapped when it is first accessed."""
+        """Return the read-only arrays of one statement index run. Each is loaded when it is first accessed."""
         return _LazySections(self._transaction.cursor(), self._prefetcher, run.first_position, self._section_cache)
 
 
 class _LazySections(dict[RunSection, npt.NDArray[Any]]):
-    """A dictionary of one run's sections that loads each section on first access."""
+    """A dictionary of one statement index run's arrays that loads each array from LMDB on first access."""
 
     def __init__(
         self, cursor: lmdb.Cursor, prefetcher: ValuePrefetcher, first_position: int, cache: SectionCache
@@ -239,16 +252,16 @@ class _LazySections(dict[RunSection, npt.NDArray[Any]]):
 
 
 def open_views(folder: Path, journal: Journal, map_bytes_max: int) -> tuple[ViewStore, ViewsManifest]:
-    """Open or create the views of a journal.
+    """Open or create the statement and search indexes of a journal.
 
-    Damaged views are deleted, because they can be rebuilt. Raises `EngineStopped`.
+    Damaged indexes are deleted, because they can be rebuilt. Raises `EngineStopped`.
     """
     try:
         return _open_and_validate(folder, journal, map_bytes_max)
-    except EngineStopped as stopped:
-        if stopped.code is not ExitCode.DATA_DAMAGED:
+    except EngineStopped as error:
+        if error.code is not ExitCode.DATA_DAMAGED:
             raise
-        LOG.warning("%s is damaged (%s): its read models are rebuilt from the journal", folder, stopped.__cause__)
+        LOG.warning("%s is damaged (%s): its read models are rebuilt from the journal", folder, error.__cause__)
     delete_views(folder)
     return _open_and_validate(folder, journal, map_bytes_max)
 
@@ -263,7 +276,7 @@ def _open_and_validate(folder: Path, journal: Journal, map_bytes_max: int) -> tu
 
 
 def delete_views(folder: Path) -> None:
-    """Delete the views' files. No process may have them open."""
+    """Delete the LMDB files of the statement and search indexes. No process may have them open."""
     for name in (DATA_FILE, LOCK_FILE):
         (folder / name).unlink(missing_ok=True)
 

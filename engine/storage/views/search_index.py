@@ -50,13 +50,13 @@ REFERENCE_SALT: Final = 0x7265666572656E63
 ACCOUNT_REFERENCE_SALT: Final = 0x6163636F756E7473
 ACCOUNT_SALT: Final = 0x6E616D6564206279
 ORIGINAL_SALT: Final = 0x666F6C6C6F776564
-"""Salt for the ids of original transfers.
+"""Hash salt for indexing a commit, release or reversal under the id of the transfer that it refers to.
 
 Each kind of search term has its own salt, so that one index serves all four.
 """
 ENTRIES_PER_ROW_MAX: Final = 4
 NEVER_NS: Final = (1 << 63) - 1
-"""The value of the earliest booking time if there are no index entries."""
+"""A timestamp later than any real one, used as the earliest booking time if there are no search index entries."""
 
 _CONFLICT_MIN: Final = np.uint64(10)
 _CONFLICT_MAX: Final = np.uint64(39)
@@ -68,7 +68,7 @@ _ORIGINAL_SALT_U64: Final = np.uint64(ORIGINAL_SALT)
 
 _PAGE_WORDS: Final = 512
 _PAGE_HEADER_WORDS: Final = 2
-"""Size of LMDB's page header in words, which precedes the first index entry."""
+"""Size of LMDB's page header in 64-bit words. It precedes the first search index entry."""
 _INTERPOLATION_STEPS_MAX: Final = 4
 
 _NO_SIDES: Final[Sides] = np.empty((0, 2), np.uint16)
@@ -112,10 +112,11 @@ def _collect_entries(
     entry_times: U64Array,
     count: int,
 ) -> int:
-    """Append the index entries for a block's rows after the first `count` entries, and return the new count.
+    """Append the search index entries for a journal block's rows after the first `count`, and return the new count.
 
     `times` holds the booking times, or is empty if they equal the timestamps. `sides` and `is_reported` describe the
-    block's last rows, which belong to cross-group steps.
+    block's last rows, which belong to cross-group transactions: the groups that own their accounts, and whether this
+    group returns them in searches.
     """
     local_row_count = len(rows) - len(sides)
     for row in range(len(rows)):
@@ -127,9 +128,9 @@ def _collect_entries(
         has_reference = rows[row, 10] | rows[row, 11] != ZERO
         if kind == KIND_CREATE_ACCOUNT:
             if has_reference and took_effect:
-                seeded = seed ^ _ACCOUNT_REFERENCE_SALT_U64
+                salted_seed = seed ^ _ACCOUNT_REFERENCE_SALT_U64
                 count = _append_entry(
-                    entries, entry_times, count, rows[row, 10:12], seeded, offset_bits | ONE, booked_ns
+                    entries, entry_times, count, rows[row, 10:12], salted_seed, offset_bits | ONE, booked_ns
                 )
             continue
         if kind == KIND_EXPIRE:  # An EXPIRE row carries its reservation's id.
@@ -148,8 +149,8 @@ def _collect_entries(
             continue  # A later step ends this transaction and is indexed instead.
         if has_reference:
             entry_word = offset_bits | (ONE if row < local_row_count or is_reported[row - local_row_count] else ZERO)
-            seeded = seed ^ _REFERENCE_SALT_U64
-            count = _append_entry(entries, entry_times, count, rows[row, 10:12], seeded, entry_word, booked_ns)
+            salted_seed = seed ^ _REFERENCE_SALT_U64
+            count = _append_entry(entries, entry_times, count, rows[row, 10:12], salted_seed, entry_word, booked_ns)
         if took_effect and kind in (KIND_POST, KIND_COMMIT, KIND_REVERSE):
             continue
         for side in range(2):
@@ -165,16 +166,20 @@ class SearchEntries(NamedTuple):
     """A set of n search index entries with their booking times."""
 
     words: U64Array
-    """Shape (n,): the entries, each packing a term's hash, a row offset and the reporting bit."""
+    """The `n` search index entries, each packed into 64 bits. Shape (n,).
+
+    An entry holds the search term's hash, the journal row's offset, and a bit that says whether this group returns the
+    transfer in a search of all groups.
+    """
     times: U64Array
-    """Shape (n,): the booking time of each entry's transfer."""
+    """The booking time of the transfer that each of the `n` search index entries points to. Shape (n,)."""
 
     def first_ns(self) -> int:
         """Return the earliest booking time, or `NEVER_NS` if there are no entries."""
         return int(self.times.min(initial=np.uint64(NEVER_NS)))
 
     def sorted_by_hash(self) -> "SearchEntries":
-        """Return the entries sorted by hash, time and offset."""
+        """Return the search index entries sorted by search term hash, then booking time, then journal position."""
         words = np.sort(self.words)
         times = np.empty(1 + int(_row_offsets(words).max(initial=0)), np.uint64)
         times[_row_offsets(self.words)] = self.times  # All entries of one row share its time.
@@ -187,9 +192,9 @@ class SearchEntries(NamedTuple):
         return SearchEntries(self.words[matches], self.times[matches])._sort_by_time()
 
     def _sort_by_time(self) -> "SearchEntries":
-        """Re-sort entries from (hash, offset) order to (hash, time, offset) order.
+        """Reorder search index entries that share a term hash by booking time instead of journal position.
 
-        The two differ only for transfers that another group decided earlier.
+        The two orders differ only for cross-group transfers that another group decided earlier.
         """
         words, times = self
         if not ((times[1:] < times[:-1]) & (words[1:] >> SHIFT_32 == words[:-1] >> SHIFT_32)).any():
@@ -255,7 +260,7 @@ def hash_search_term(term: bytes, salt: int, seed: int) -> np.uint64:
 
 
 class SearchIndexTail:
-    """The search index entries of the rows that are not in a run yet.
+    """The in-memory search index entries of the newest journal rows, which are not in a stored index run yet.
 
     One thread appends, and other threads read snapshots.
     """
@@ -268,17 +273,18 @@ class SearchIndexTail:
         self._count = 0
 
     def append(self, block: Block, offset: int, book: LedgerState, sides: Sides | None, times: U64Array | None) -> None:
-        """Append the index entries of a block whose rows start at `offset`.
+        """Append the search index entries of a journal block that starts `offset` rows after the first indexed row.
 
-        `sides` and `times` are None if it has no steps.
+        `sides` holds the groups that own the accounts of its cross-group transfers, and `times` holds the booking
+        times. Both are None if the block has no two-phase commit steps.
         """
         rows, group = block.rows, book.group_at(block.header.first_position)
         self._ensure_capacity(ENTRIES_PER_ROW_MAX * len(rows))
         is_reported = _NO_REPORTED_FLAGS if sides is None else _is_reported_here(block, len(sides), group)
         if not book.is_own_row(block.header.first_position):
-            steps = 0 if sides is None else len(sides)
-            local = np.full((len(rows) - steps, 2), group, np.uint16)
-            sides = local if sides is None else np.concatenate((local, sides))
+            step_row_count = 0 if sides is None else len(sides)
+            local_sides = np.full((len(rows) - step_row_count, 2), group, np.uint16)
+            sides = local_sides if sides is None else np.concatenate((local_sides, sides))
             is_reported = np.zeros(len(rows), np.bool_)
         self._count = _collect_entries(
             rows if rows.flags.aligned else np.array(rows),
@@ -301,18 +307,20 @@ class SearchIndexTail:
         capacity = len(self._entries.words)
         if self._count + extra_count <= capacity:
             return
-        grown = SearchEntries(*(np.empty(max(2 * capacity, self._count + extra_count), np.uint64) for _ in range(2)))
-        for old, new in zip(self._entries, grown, strict=True):
-            new[: self._count] = old[: self._count]
-        self._entries = grown
+        grown_entries = SearchEntries(
+            *(np.empty(max(2 * capacity, self._count + extra_count), np.uint64) for _ in range(2))
+        )
+        for old_column, new_column in zip(self._entries, grown_entries, strict=True):
+            new_column[: self._count] = old_column[: self._count]
+        self._entries = grown_entries
 
 
 def _is_reported_here(block: Block, row_count: int, group: int) -> npt.NDArray[np.bool_]:
     """Return which of a block's last `row_count` rows end a cross-group transaction that this group coordinates."""
     steps = read_row_steps(block.rows[len(block.rows) - row_count :])
     is_reported: npt.NDArray[np.bool_] = steps == Step.DECIDE
-    aborted = steps == Step.ABORT
-    record = decode_block_steps(block) if aborted.any() else None
+    is_aborted = steps == Step.ABORT
+    record = decode_block_steps(block) if is_aborted.any() else None
     if record is not None:
-        is_reported |= aborted & (np.repeat(record.steps["decider"], record.steps["rows"]) == group)
+        is_reported |= is_aborted & (np.repeat(record.steps["decider"], record.steps["rows"]) == group)
     return is_reported

@@ -1,7 +1,8 @@
-"""Computes account statements and past balances from the view runs, the tail and the journal.
+"""Computes account statements and past balances from the statement index and the journal.
 
-A page costs one lookup per run, because a whole run contributes a single stored sum to a balance. It also reads its own
-lines, and at most 255 journal rows for each run that the time boundary splits.
+The index consists of immutable runs on disk and an in-memory tail for the newest rows. A page costs one lookup per run,
+because a whole run contributes a single stored sum to a balance. It also reads its own lines, and at most 255 journal
+rows for each run that the time boundary splits.
 """
 
 from typing import Final, NamedTuple
@@ -48,7 +49,7 @@ class StatementLines(NamedTuple):
     positions: U64Array
     debited: npt.NDArray[np.bool_]
     times: U64Array
-    """Shape (n,): each line's booking time or value time, according to the statement's basis."""
+    """The time by which each of the `n` statement lines is ordered: its booking time or its value time. Shape (n,)."""
 
     @classmethod
     def empty(cls) -> "StatementLines":
@@ -82,7 +83,10 @@ class StatementLines(NamedTuple):
 
 @entry("void(u8[::1], u8[:, ::1], b1[::1], u8[:, ::1])")
 def fill_running_totals(total: U64Array, rows: Words, debited: npt.NDArray[np.bool_], sums: Words) -> None:
-    """Fill `sums`, shape (n, 4), with the running totals after each line, starting from the opening `total`."""
+    """Fill `sums`, shape (n, 4), with an account's total debits and credits after each of `n` statement lines.
+
+    `total` holds the opening totals.
+    """
     for line in range(len(rows)):
         add_to_side(total, 0 if debited[line] else 1, rows[line, 6], rows[line, 7])
         for word in range(4):
@@ -90,7 +94,10 @@ def fill_running_totals(total: U64Array, rows: Words, debited: npt.NDArray[np.bo
 
 
 def read_lines(journal: Journal, first_position: int, entries: U32Array, basis: StatementBasis) -> StatementLines:
-    """Read the statement lines for entries of the run or tail that starts at `first_position`."""
+    """Read from the journal the statement lines that an account's index `entries` point to.
+
+    The entries hold row offsets from the journal position `first_position`.
+    """
     positions = (entries >> np.uint32(1)).astype(np.uint64) + np.uint64(first_position)
     rows = journal.rows_with_booking_times(positions)
     times = rows[:, 13].copy()
@@ -111,7 +118,10 @@ class BalanceAccumulator:
         self._debited: list[npt.NDArray[np.bool_]] = []
 
     def add_first(self, run: ViewRunInfo, account_entries: AccountEntries, count: int) -> None:
-        """Add the first `count` of an account's entries in a run, using a stored sum for as many as possible."""
+        """Add the first `count` of an account's entries in one statement index run to its totals.
+
+        A precomputed running sum is used for as many of them as possible.
+        """
         if not count:
             return
         begin = 0
@@ -140,9 +150,9 @@ class BalanceAccumulator:
         return SideTotals(*self._posted)
 
     def _add_sum(self, words: U64Array, count: int) -> int:
-        posted = decode_side_totals(words)
-        self._posted[0] += posted.debits
-        self._posted[1] += posted.credits
+        totals = decode_side_totals(words)
+        self._posted[0] += totals.debits
+        self._posted[1] += totals.credits
         return count
 
 
@@ -158,19 +168,24 @@ __all__ = [
 
 
 class _TimeBasis(NamedTuple):
-    """Selects the entry lists and the times that a statement basis uses."""
+    """Selects whether a statement is read from the index by booking time or by value date."""
 
     orders: tuple[int, ...]
-    """The run's orders to try for an account, most specific first. Journal order is the fallback."""
+    """The sort orders in which to look for an account's entries in an index run, most specific first.
+
+    Journal order is the fallback.
+    """
 
     def bounds(self, run: ViewRunInfo) -> tuple[int, int]:
-        """Return the earliest and the latest time in a run, on this basis."""
+        """Return the earliest and the latest time in a statement index run: booking or value times, as this object
+        selects.
+        """
         if self is _BY_VALUE:
             return run.first_value_ns, run.last_value_ns
         return run.first_booked_ns, run.last_booked_ns
 
     def times(self, tail: Movements) -> U64Array:
-        """Return the times of the tail's movements, on this basis."""
+        """Return the booking times or the value times, as this object selects, of the transfers indexed in memory."""
         return tail.value_ns if self is _BY_VALUE else tail.booked_ns
 
 
@@ -179,38 +194,40 @@ _TIME_BASES: Final = {StatementBasis.BOOKED: _TimeBasis((BOOKED_ORDER,)), Statem
 
 
 class StatementReader:
-    """Answers statement and balance queries from one snapshot of the views. Create one per request, on any thread."""
+    """Answers statement and balance queries from one snapshot of the index. Create one per request, on any thread."""
 
     def __init__(self, snapshot: ViewsSnapshot, reader: ViewRunReader, journal: Journal) -> None:
-        """Use a snapshot of the views. The read transaction of `reader` must stay open."""
+        """Read from a snapshot of the statement index. The LMDB read transaction of `reader` must stay open."""
         self._snapshot, self._reader, self._journal = snapshot, reader, journal
         self._position_cache: dict[int, int] = {}
 
     def balance_before(self, account: int, basis: StatementBasis, time_ns: int) -> SideTotals:
-        """Return an account's total posted debits and credits before `time_ns`, on the given basis."""
-        sums, time_basis = BalanceAccumulator(), _TIME_BASES[basis]
+        """Return an account's total posted debits and credits before `time_ns`, by booking time or by value date."""
+        accumulator, time_basis = BalanceAccumulator(), _TIME_BASES[basis]
         for run in self._snapshot.runs:
-            self._add_run(sums, run, account, time_basis, time_ns)
+            self._add_run(accumulator, run, account, time_basis, time_ns)
         tail = self._snapshot.tail
         for side, accounts in enumerate((tail.debited, tail.credited)):
-            selected = np.flatnonzero((accounts == account) & (time_basis.times(tail) < np.uint64(time_ns)))
-            sums.add_amounts(tail.amounts[selected], side)
-        return sums.total(self._journal)
+            selected_indexes = np.flatnonzero((accounts == account) & (time_basis.times(tail) < np.uint64(time_ns)))
+            accumulator.add_amounts(tail.amounts[selected_indexes], side)
+        return accumulator.total(self._journal)
 
     def read_page(self, query: StatementQuery) -> StatementPage:
         """Return one page of an account's statement, with running totals."""
         cursor = query.cursor
-        posted = cursor.posted if cursor else self.balance_before(query.account, query.basis, query.from_ns)
+        opening_totals = cursor.posted if cursor else self.balance_before(query.account, query.basis, query.from_ns)
         end_position = self._snapshot.covered.position
         if cursor and query.basis is StatementBasis.VALUE:
             end_position = min(end_position, cursor.end_position)
-        after = (cursor.time_ns, cursor.position) if cursor else (query.from_ns, -1)
-        lines = self._collect_lines(query, _TIME_BASES[query.basis], after, end_position)
+        start_key = (cursor.time_ns, cursor.position) if cursor else (query.from_ns, -1)
+        lines = self._collect_lines(query, _TIME_BASES[query.basis], start_key, end_position)
         has_more = len(lines.positions) > query.limit
         lines = lines.first(query.limit)
         sums = np.empty((len(lines.positions), 4), np.uint64)
-        opening = np.array(_amount_to_words(posted.debits) + _amount_to_words(posted.credits), np.uint64)
-        fill_running_totals(opening, lines.rows, lines.debited, sums)
+        opening_words = np.array(
+            _amount_to_words(opening_totals.debits) + _amount_to_words(opening_totals.credits), np.uint64
+        )
+        fill_running_totals(opening_words, lines.rows, lines.debited, sums)
         next_cursor = None
         if has_more:
             next_cursor = StatementCursor(
@@ -219,7 +236,7 @@ class StatementReader:
         return StatementPage(lines.rows, lines.positions, lines.debited, sums, next_cursor, self._snapshot.covered)
 
     def _position_at(self, time_ns: int) -> int:
-        """Return the position after all indexed rows whose timestamp is before `time_ns`."""
+        """Return the journal position after all indexed rows whose timestamp is before `time_ns`."""
         if time_ns > self._snapshot.covered.timestamp_ns:
             return self._snapshot.covered.position
         if time_ns not in self._position_cache:
@@ -227,8 +244,9 @@ class StatementReader:
         return self._position_cache[time_ns]
 
     def _find_timed_entries(self, sections: RunSections, account: int, time_basis: _TimeBasis) -> AccountEntries | None:
-        """Return an account's entries in a run from the first list that has times, or None if it has only journal
-        order.
+        """Return an account's entries in one statement index run, sorted by booking or value time, with those times.
+
+        Returns None if the run lists the account's entries only in journal order.
         """
         for order in time_basis.orders:
             account_entries = find_account_entries(sections, account, order)
@@ -264,7 +282,7 @@ class StatementReader:
     def _collect_lines(
         self, query: StatementQuery, time_basis: _TimeBasis, after: tuple[int, int], end_position: int
     ) -> StatementLines:
-        """Return up to `limit` + 1 lines that sort after `after`, a (time, position) pair."""
+        """Return up to `limit` + 1 statement lines that sort after the (time, journal position) pair `after`."""
         lines = self._tail_lines(query, time_basis, after, end_position)
         bounds = [(time_basis.bounds(run), run) for run in self._snapshot.runs]
         candidate_runs = [(first_ns, run) for (first_ns, last_ns), run in bounds if last_ns >= after[0]]
@@ -279,7 +297,10 @@ class StatementReader:
     def _run_lines(
         self, query: StatementQuery, time_basis: _TimeBasis, run: ViewRunInfo, after: tuple[int, int], end_position: int
     ) -> StatementLines:
-        """Return up to `limit` + 1 lines of one run that sort after `after`, a (time, position) pair."""
+        """Return up to `limit` + 1 statement lines from one stored index run that sort after the cursor `after`.
+
+        `after` is a (time, journal position) pair.
+        """
         sections = self._reader.sections(run)
         account_entries = self._find_timed_entries(sections, query.account, time_basis)
         if account_entries is None:
@@ -324,7 +345,10 @@ class StatementReader:
 
 
 def _count_entries_before(entries: U32Array, run: ViewRunInfo, position: int) -> int:
-    """Return how many of a run's entries, which must be in journal order, are before `position`."""
+    """Return how many of an account's entries in a statement index run are before the journal position `position`.
+
+    The entries must be in journal order.
+    """
     offset = min(max(0, position - run.first_position), 1 << 31)
     return int(np.searchsorted(entries, np.uint64(offset << 1)))
 

@@ -1,4 +1,6 @@
-"""Holds the newest movements in memory, in journal order. Queries scan them until they become a view run.
+"""Holds the newest posted transfers in memory, in journal order, until they are written to the statement index.
+
+Queries scan them until they become a run of that index.
 
 A *movement* is a journal row that posted money: a POST, COMMIT or REVERSE that took effect. It has one entry for the
 debited account and one for the credited account. A REVERSE lists the accounts as its original does, but moves money the
@@ -28,7 +30,7 @@ from engine.storage.journal.step_rows import read_block_sides, read_booking_time
 from engine.storage.views.search_index import NEVER_NS, SearchEntries, SearchIndexTail
 
 RUN_ROWS: Final = 1 << 19
-"""Number of journal rows at which the tail becomes a run."""
+"""Number of journal rows that the statement index holds in memory before it writes them to disk as one run."""
 
 _LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
 _PREFETCH_ROWS: Final = 32
@@ -39,28 +41,37 @@ class Movements(NamedTuple):
     """A set of n posted transfers in journal order, as parallel arrays."""
 
     offsets: npt.NDArray[np.uint32]
-    """Shape (n,): each journal position minus the first position of the tail or run."""
+    """The journal position of each of the `n` transfers, relative to the start of the indexed range. Shape (n,)."""
     debited: npt.NDArray[np.uint32]
-    """Shape (n,): the debited account's row in the account table."""
+    """For each of the `n` transfers, the debited account's index in the account table. Shape (n,)."""
     credited: npt.NDArray[np.uint32]
     amounts: Words
-    """Shape (n, 2): the amounts in minor units, as a low and a high word."""
+    """The amount of each of the `n` transfers in minor units, as a low and a high 64-bit word. Shape (n, 2)."""
     value_ns: npt.NDArray[np.uint64]
-    """Shape (n,): the value time, which is `effective_at` if the caller gave one and otherwise the booking time."""
+    """The value time of each of the `n` transfers: the caller's `effective_at`, or else the booking time.
+
+    Shape (n,).
+    """
     booked_ns: npt.NDArray[np.uint64]
-    """Shape (n,): the booking times. They ascend, except for transfers that another group decided earlier."""
+    """The booking time of each of the `n` transfers. Shape (n,).
+
+    The times ascend, except for cross-group transfers that another group decided earlier.
+    """
     dated: npt.NDArray[np.bool_]
-    """Shape (n,): whether the caller gave an `effective_at`."""
+    """For each of the `n` transfers, whether the caller supplied a value date (`effective_at`). Shape (n,)."""
     late: npt.NDArray[np.bool_]
-    """Shape (n,): whether the booking time differs from the row's timestamp."""
+    """For each of the `n` transfers, whether its booking time differs from its journal row's timestamp. Shape (n,).
+
+    That happens if another group decided the transfer.
+    """
 
     def first(self, count: int) -> "Movements":
-        """Return views of the first `count` movements."""
+        """Return the first `count` posted transfers, without copying the arrays."""
         return Movements._make(values[:count] for values in self)
 
 
 def allocate_movements(rows: int) -> Movements:
-    """Allocate uninitialized arrays for the movements of `rows` journal rows."""
+    """Allocate uninitialized arrays for the accounts, amounts and times of up to `rows` posted transfers."""
     return Movements(
         np.empty(rows, np.uint32),
         np.empty(rows, np.uint32),
@@ -83,7 +94,10 @@ def _find_account_row(
     side: np.uint64,
     group: np.uint64,
 ) -> int:
-    """Return the table row of the account whose id is at `word`, or of the transit account if another group owns it."""
+    """Return the account table index of a transfer's debit or credit account, whose id starts at `row[word]`.
+
+    If another group owns the account, return the index of the transit account for that group.
+    """
     low, high = row[word], row[word + 1]
     if side != group:
         low, high = ALL_ONES, build_transit_id_high(side, row[14] & _LEDGER_MASK)
@@ -101,7 +115,7 @@ def _is_movement(last_word: np.uint64) -> bool:
 def _prefetch_accounts(
     slots: npt.NDArray[np.uint64], accounts: Words, seed: np.uint64, rows: Words, first: int, end: int
 ) -> None:
-    """Prefetch the hash slots and rows that `find_hashed` will read for the accounts of some journal rows."""
+    """Prefetch into the CPU cache the account table entries for the posted transfers in rows `first` up to `end`."""
     for index in range(first, end):
         if _is_movement(rows[index, 15]):
             prefetch_slot(slots, hash_id(rows[index, 2], rows[index, 3], seed))
@@ -142,10 +156,11 @@ def _collect_movements(
     late: npt.NDArray[np.bool_],
     count: int,
 ) -> int:
-    """Append a block's movements after the first `count`, and return the new count, or -1 if an account is unknown.
+    """Append the accounts, amounts and times of a journal block's posted transfers to the output arrays.
 
-    `times` holds the booking times, or is empty if they equal the timestamps. `sides` describes the block's last rows,
-    and the rows before those are local.
+    Writing starts at index `count`. Returns the new count, or -1 if an account is unknown. `times` holds the booking
+    times, or is empty if they equal the timestamps. `sides` holds the groups that own the accounts of the block's last
+    rows, and the rows before those are local.
     """
     local_row_count = len(rows) - len(sides)
     for index in range(len(rows)):
@@ -188,11 +203,11 @@ def collect_movements(
     count: int,
     group: int | None = None,
 ) -> int:
-    """Append a block's movements to `into` after the first `count`, and return the new count.
+    """Append a journal block's posted transfers to `into`, starting at index `count`, and return the new count.
 
     Returns -1 if an account is not visible in the ledger state yet. `offset` is the offset of the block's first row.
-    `times` and `sides` come from `journal.read_step_details`. `group` is the group that logged the rows, if that is not
-    the ledger state's group.
+    `times` and `sides` come from `read_booking_times` and `read_block_sides` in `engine.storage.journal.step_rows`.
+    `group` is the group that logged the rows, if that is not the ledger state's group.
     """
     tables = book.tables  # Read this once, because the apply thread replaces the whole object when a table grows.
     return _collect_movements(
@@ -210,25 +225,26 @@ def collect_movements(
 
 
 class ViewsTail:
-    """The movements and search entries from `first_position` on that are not in a run yet.
+    """The in-memory part of the statement and search indexes, which covers the journal from `first_position` on.
 
-    One thread appends, and other threads read snapshots.
+    It holds the posted transfers and search entries that are not in a stored run yet. One thread appends, and other
+    threads read snapshots.
     """
 
     def __init__(self, first_position: int, rows: int = RUN_ROWS) -> None:
-        """Allocate space for the movements of `rows` journal rows. The arrays grow if a block needs more."""
+        """Allocate space to index `rows` journal rows in memory. The arrays grow if a block needs more."""
         self.first_position = first_position
         self.end_position = first_position
         self.first_ns = NEVER_NS
-        """A lower bound on the booking times in the tail."""
+        """A lower bound on the booking times of the transfers that are indexed in memory."""
         self._movements = allocate_movements(rows)
         self._search_entries = SearchIndexTail(rows)
         self._count = 0
 
     def append(self, block: Block, book: LedgerState) -> bool:
-        """Append a block's movements and search entries.
+        """Add a journal block's posted transfers and search index entries to the in-memory index.
 
-        If an account is not in the ledger state yet, append nothing and return False.
+        If an account is not in the ledger state yet, add nothing and return False.
         """
         rows, sides, times = block.rows, read_block_sides(block), read_booking_times(block)
         self._ensure_capacity(len(rows))
@@ -245,7 +261,7 @@ class ViewsTail:
         return True
 
     def snapshot_movements(self) -> Movements:
-        """Return the current movements as views that later appends do not change."""
+        """Return the posted transfers indexed so far, as array views that later appends do not change."""
         return self._movements.first(self._count)
 
     def snapshot_search_entries(self) -> SearchEntries:
@@ -256,11 +272,11 @@ class ViewsTail:
         capacity = len(self._movements.offsets)
         if self._count + rows <= capacity:
             return
-        grown = allocate_movements(max(2 * capacity, self._count + rows))
+        grown_movements = allocate_movements(max(2 * capacity, self._count + rows))
         columns = (
             cast("tuple[npt.NDArray[Any], ...]", self.snapshot_movements()),
-            cast("tuple[npt.NDArray[Any], ...]", grown),
+            cast("tuple[npt.NDArray[Any], ...]", grown_movements),
         )
-        for old, new in zip(*columns, strict=True):
-            np.copyto(new[: self._count], old)
-        self._movements = grown
+        for old_column, new_column in zip(*columns, strict=True):
+            np.copyto(new_column[: self._count], old_column)
+        self._movements = grown_movements

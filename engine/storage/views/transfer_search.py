@@ -71,7 +71,7 @@ class TransferSearchQuery(NamedTuple):
 
     account: bytes | None = None
     reference: bytes | None = None
-    """The reference to match.
+    """The caller-supplied transfer reference to search for.
 
     Each group then returns only the transfers that it decided, so that a search of all groups returns each transfer
     once.
@@ -90,7 +90,7 @@ class TransferSearchQuery(NamedTuple):
     """The exclusive upper bound on the booking time."""
     amount_min: int = 0
     amount_max: int = AMOUNT_MAX
-    """The largest amount to match.
+    """The largest transfer amount that the search matches.
 
     Every RELEASE passes the amount filter, because its row has no amount. The caller filters it after reading the
     reservation.
@@ -99,17 +99,20 @@ class TransferSearchQuery(NamedTuple):
     only_open_reservations: bool = False
     """If true, match only the account's open reservations. Some may end during the search."""
     substituted_groups: frozenset[int] = frozenset()
-    """If any groups are listed, a search by reference also returns transfers that other groups decided.
+    """Other groups on whose behalf this group also answers a search by reference.
 
-    The caller selects those of the listed groups.
+    If any are listed, the search also returns transfers that other groups decided, and the caller selects those of the
+    listed groups.
     """
 
     reference_forms: tuple[bytes, ...] = ()
-    """Other references that are equivalent to `reference`."""
+    """Other 16-byte values that the search treats as equivalent to the transfer reference `reference`."""
 
     @property
     def is_by_reference(self) -> bool:
-        """Whether the search walks the reference's index entries rather than the account's entries."""
+        """Whether the search finds transfers through the index of references rather than through an account's
+        entries.
+        """
         return self.reference is not None and not self.only_open_reservations
 
 
@@ -126,24 +129,25 @@ class TransferSearchPage(NamedTuple):
     """One page of n transfers from a search, in the requested order."""
 
     rows: Words
-    """Shape (n, 16): the rows that ended the transfers in this group, with booking times and the callers' own
-    references.
+    """The journal row with the final outcome in this group of each of the `n` transfers. Shape (n, 16).
+
+    Timestamps are booking times, and references are the values that the callers sent.
     """
     stored: StoredRows
-    """The same rows as the journal stores them, except that the timestamps are booking times."""
+    """The page's transfers as the journal stores them, except that the timestamps are booking times."""
     positions: U64Array
-    """Shape (n,): the journal position of each row."""
+    """The journal position of each of the page's `n` transfers. Shape (n,)."""
     next_cursor: SearchSortKey | None
     """The cursor for the next page, or None if this is the last page."""
     covered: ViewsProgress
 
 
 class _CandidateList(NamedTuple):
-    """Candidate transfers from one run or from the tail, in ascending sort order."""
+    """Transfers from one index segment that may match a search, sorted by booking time and then journal position."""
 
     positions: U64Array
     times: U64Array | None
-    """The booking times, or None if they equal the rows' timestamps."""
+    """The booking times of the candidate transfers, or None if they equal the timestamps of their journal rows."""
 
     def sublist(self, first: int, end: int) -> "_CandidateList":
         """Return the candidates from index `first` up to `end`."""
@@ -154,7 +158,10 @@ _NO_CANDIDATES: Final = _CandidateList(np.empty(0, np.uint64), None)
 
 
 class _Segment(NamedTuple):
-    """A run, or the tail if `run` is None, with the bounds of its booking times."""
+    """One segment of the transfer index, with bounds on its booking times.
+
+    It is a stored run, or the in-memory index of the newest rows if `run` is None.
+    """
 
     run: ViewRunInfo | None
     first_ns: int
@@ -164,15 +171,15 @@ class _Segment(NamedTuple):
 
 
 class TransferSearcher:
-    """Searches transfers in one snapshot of the views. Create one per request, on any thread."""
+    """Searches transfers in one snapshot of the statement and search indexes. Create one per request, on any thread."""
 
     def __init__(
         self, snapshot: ViewsSnapshot, reader: ViewRunReader, journal: Journal, book: LedgerState, texts: StoredTexts
     ) -> None:
-        """Use a snapshot of the views.
+        """Search in a snapshot of the statement and search indexes.
 
-        The read transaction of `reader` must stay open. Only the account and reservation tables of the ledger state are
-        read.
+        The LMDB read transaction of `reader` must stay open. Only the account and reservation tables of the ledger
+        state are read.
         """
         self._snapshot, self._reader, self._journal, self._book = snapshot, reader, journal, book
         self._texts = texts
@@ -227,8 +234,9 @@ class TransferSearcher:
     def find_accounts(
         self, references: Iterable[bytes], after_position: int, limit: int
     ) -> tuple[U64Array, int | None]:
-        """Return the positions of up to `limit` CREATE_ACCOUNT rows with any of the references, oldest first, and the
-        next cursor.
+        """Find up to `limit` accounts that were created with any of the `references`, oldest first.
+
+        Returns the journal positions of their CREATE_ACCOUNT rows, and the cursor for the next page.
         """
         segments = self._list_segments(newest_first=False)
         term_hashes = dict.fromkeys(
@@ -241,8 +249,9 @@ class TransferSearcher:
         return positions[:limit], int(positions[limit - 1]) if len(positions) > limit else None
 
     def find_dependents(self, transfer_id: bytes, limit: int) -> tuple[Words, U64Array]:
-        """Return up to `limit` rows, shape (n, 16), that depend on a transfer or expire it, and their ascending
-        positions.
+        """Return up to `limit` commits, releases, reversals and expiries of a transfer, and their journal positions.
+
+        The rows have shape (n, 16), and the positions are ascending.
         """
         term_hash = hash_search_term(transfer_id, ORIGINAL_SALT, self._book.hash_seed)
         position_arrays = [
@@ -250,16 +259,17 @@ class TransferSearcher:
         ]
         positions = np.sort(np.concatenate(position_arrays))[:limit]
         rows = self._journal.rows_at(positions)
-        expired = extract_kinds(rows[:, LAST_WORD]) == Kind.EXPIRE
+        is_expiry = extract_kinds(rows[:, LAST_WORD]) == Kind.EXPIRE
         matches = np.flatnonzero(
-            np.where(expired, _field_equals(rows, ID, transfer_id), _field_equals(rows, FOLLOWED_ID, transfer_id))
+            np.where(is_expiry, _field_equals(rows, ID, transfer_id), _field_equals(rows, FOLLOWED_ID, transfer_id))
         )
         return rows[matches], positions[matches]
 
     def find_indexed_rows(self, terms: Sequence[bytes], salt: int, to_ns: int, limit: int) -> Words | None:
-        """Return the rows, shape (n, 16), that are indexed under any of `terms` and booked before `to_ns`.
+        """Return the journal rows, shape (n, 16), that the search index lists under any of `terms` before `to_ns`.
 
-        Hash collisions may add other rows. Returns None if there are more than `limit`.
+        `to_ns` bounds the booking time. Hash collisions may add other rows. Returns None if there are more than
+        `limit`.
         """
         if not terms:
             return np.empty((0, RECORD_WORDS), np.uint64)
@@ -270,16 +280,16 @@ class TransferSearcher:
                 break
             if segment.run is None:
                 first, (words, times) = self._snapshot.tail_position, self._snapshot.search_entries
-                selected = np.flatnonzero(np.isin(words & HASH_MASK, hashes))
+                selected_indexes = np.flatnonzero(np.isin(words & HASH_MASK, hashes))
             else:
                 first, sections = segment.run.first_position, self._reader.sections(segment.run)
                 words, times = sections[_SEARCH_INDEX_SECTION], sections[RunSection.MENTION_TIMES]
-                selected = concatenate_ranges(
+                selected_indexes = concatenate_ranges(
                     np.searchsorted(words, hashes), np.searchsorted(words, hashes | LOW_32_MASK, "right")
                 )
-            selected = selected[times[selected] < np.uint64(to_ns)]
-            position_arrays.append(((words[selected] & LOW_32_MASK) >> ONE) + np.uint64(first))
-            count += len(selected)
+            selected_indexes = selected_indexes[times[selected_indexes] < np.uint64(to_ns)]
+            position_arrays.append(((words[selected_indexes] & LOW_32_MASK) >> ONE) + np.uint64(first))
+            count += len(selected_indexes)
             if count > limit:
                 return None
         return (
@@ -291,7 +301,9 @@ class TransferSearcher:
     # Candidate lists.
 
     def _list_segments(self, *, newest_first: bool) -> list[_Segment]:
-        """Return the runs and the tail, in the order in which the search reaches them."""
+        """Return the stored and in-memory segments of the transfer index, in the order in which the search
+        visits them.
+        """
         segments = [_Segment(run, _first_ns(run), run.last_ns) for run in self._snapshot.runs]
         segments.append(_Segment(None, self._snapshot.tail_first_ns, TIME_MAX))
         return sorted(segments, key=lambda segment: -segment.last_ns if newest_first else segment.first_ns)
@@ -304,7 +316,7 @@ class TransferSearcher:
         return [self._list_movements(segment, account_row), self._list_indexed(segment, term_hash)]
 
     def _list_movements(self, segment: _Segment, account_row: int) -> _CandidateList:
-        """Return the transfers in one segment that posted money to or from an account."""
+        """Return the transfers in one segment of the index that posted money to or from an account."""
         if segment.run is None:
             tail = self._snapshot.tail
             indexes = np.flatnonzero((tail.debited == account_row) | (tail.credited == account_row))
@@ -335,12 +347,12 @@ class TransferSearcher:
                 return _NO_CANDIDATES
             words, times = words[term_slice], preload_if_small(sections[RunSection.MENTION_TIMES][term_slice])
         if only_reported_here:
-            selected = words & ONE != 0
-            words, times = words[selected], times[selected]
+            is_reported = words & ONE != 0
+            words, times = words[is_reported], times[is_reported]
         return _CandidateList(((words & LOW_32_MASK) >> ONE) + np.uint64(first), times)
 
     def _count_before(self, candidates: _CandidateList, key: SearchSortKey) -> int:
-        """Return how many of the candidates sort before `key`."""
+        """Return how many of the candidate transfers sort before `key`, a (booking time, journal position) pair."""
         time_ns, position = key
         if candidates.times is None:
             first = self._position_at(time_ns)
@@ -355,7 +367,7 @@ class TransferSearcher:
         )
 
     def _position_at(self, time_ns: int) -> int:
-        """Return the position after all indexed rows whose timestamp is before `time_ns`."""
+        """Return the journal position after all indexed rows whose timestamp is before `time_ns`."""
         if time_ns > self._snapshot.covered.timestamp_ns:
             return self._snapshot.covered.position
         if time_ns not in self._position_cache:
@@ -364,7 +376,7 @@ class TransferSearcher:
 
 
 class _PageCollector:
-    """Collects matching transfers from several segments until the contents of one page are certain."""
+    """Collects matching transfers from several index segments until one page of search results is certain."""
 
     def __init__(
         self,
@@ -380,10 +392,15 @@ class _PageCollector:
         self._positions = np.empty(0, np.uint64)
         self._examined_rows = 0
         self._scan_limit: SearchSortKey | None = None
-        """The key at which the scan stopped early. Transfers beyond it belong to a later page."""
+        """The (booking time, position) at which the search stopped early.
+
+        Transfers beyond it belong to a later page.
+        """
 
     def is_full_before(self, segment: _Segment) -> bool:
-        """Return whether the page is finished, so that this segment and all later ones can be skipped."""
+        """Return whether the page of results is finished, so that this index segment and all later ones can be
+        skipped.
+        """
         if not self._examined_rows:
             return False
         scan_limit, border = self._scan_limit, (segment.first_ns, -1)
@@ -401,40 +418,41 @@ class _PageCollector:
         return len(self._rows) > self._limit and self.count_before(segment) > self._limit
 
     def count_before(self, segment: _Segment) -> int:
-        """Return how many of the collected transfers sort before every transfer of a segment."""
+        """Return how many of the collected transfers sort before every transfer in an index segment."""
         times = self._rows[:, TIMESTAMP]
         return int((times > segment.last_ns if self._newest_first else times < segment.first_ns).sum())
 
     def scan(self, candidates: _CandidateList, count: int) -> None:
-        """Scan a candidate list in search order until `count` rows match, or until the limit on examined rows is
-        reached.
+        """Read candidate transfers from the journal in search order, and collect those that match the filter.
+
+        Stops after `count` matches, or at the limit on examined rows.
         """
-        examined, size, total = 0, count, len(candidates.positions)
-        matched = 0
-        while examined < total and matched < count:
-            if examined >= EXAMINED_ROWS_MAX:
+        examined_count, size, total = 0, count, len(candidates.positions)
+        matched_count = 0
+        while examined_count < total and matched_count < count:
+            if examined_count >= EXAMINED_ROWS_MAX:
                 return
-            size = min(size, total - examined)
+            size = min(size, total - examined_count)
             batch = (
-                candidates.sublist(total - examined - size, total - examined)
+                candidates.sublist(total - examined_count - size, total - examined_count)
                 if self._newest_first
-                else candidates.sublist(examined, examined + size)
+                else candidates.sublist(examined_count, examined_count + size)
             )
-            stored = self._journal.stored_rows_at(batch.positions)
+            stored_rows = self._journal.stored_rows_at(batch.positions)
             if batch.times is not None:
-                stored.rows[:, TIMESTAMP] = batch.times
-            rows = self._texts.restore_references(stored.rows)
-            selected = np.flatnonzero(_matches_query(rows, self._query))
-            self._rows = np.concatenate((self._rows, rows[selected]))
-            self._stored = self._stored.concatenate(stored.select(selected))
-            self._positions = np.concatenate((self._positions, batch.positions[selected]))
-            examined, matched, self._examined_rows = (
-                examined + size,
-                matched + len(selected),
+                stored_rows.rows[:, TIMESTAMP] = batch.times
+            rows = self._texts.restore_references(stored_rows.rows)
+            selected_indexes = np.flatnonzero(_matches_query(rows, self._query))
+            self._rows = np.concatenate((self._rows, rows[selected_indexes]))
+            self._stored = self._stored.concatenate(stored_rows.select(selected_indexes))
+            self._positions = np.concatenate((self._positions, batch.positions[selected_indexes]))
+            examined_count, matched_count, self._examined_rows = (
+                examined_count + size,
+                matched_count + len(selected_indexes),
                 self._examined_rows + size,
             )
             last_index = 0 if self._newest_first else -1
-            if examined >= EXAMINED_ROWS_MAX and examined < total:
+            if examined_count >= EXAMINED_ROWS_MAX and examined_count < total:
                 self._limit_scan((int(rows[last_index, TIMESTAMP]), int(batch.positions[last_index])))
             size = min(4 * size, EXAMINED_ROWS_MAX)
 
@@ -477,18 +495,18 @@ def list_open_reservations(book: LedgerState, account_row: int, end_position: in
 
 
 def has_search_index(run: ViewRunInfo) -> bool:
-    """Return whether a run has a search index of the current version."""
+    """Return whether a stored run of the statement index includes a transfer search index of the current version."""
     return run.mentions == SEARCH_INDEX_VERSION
 
 
 def _first_ns(run: ViewRunInfo) -> int:
-    """Return the earliest booking time of any transfer in a run."""
+    """Return the earliest booking time of any transfer in a stored run of the statement and search indexes."""
     has_moves = run.last_booked_ns != 0
     return min(run.first_booked_ns, run.first_mentioned_ns) if has_moves else run.first_mentioned_ns
 
 
 def _matches_query(rows: Words, query: TransferSearchQuery) -> npt.NDArray[np.bool_]:
-    """Return which rows, shape (n, 16), match the search filter. This also removes hash collisions."""
+    """Return which journal rows, shape (n, 16), match the search filter. This also removes hash collisions."""
     last_words = rows[:, LAST_WORD]
     kinds = extract_kinds(last_words)
     matches: npt.NDArray[np.bool_] = _build_kind_table(query.kinds or TRANSFER_KINDS)[kinds]
@@ -513,7 +531,10 @@ def _matches_query(rows: Words, query: TransferSearchQuery) -> npt.NDArray[np.bo
 
 @cache
 def _build_kind_table(kinds: frozenset[int]) -> npt.NDArray[np.bool_]:
-    """Return a lookup table, shape (256,), for membership in `kinds`. It is cached, because few such sets exist."""
+    """Return a Boolean table, shape (256,), that says whether each transfer kind is in `kinds`.
+
+    It is cached, because few such sets exist.
+    """
     return np.isin(np.arange(256), list(kinds))
 
 
@@ -524,7 +545,9 @@ def _field_equals(rows: Words, word: int, value: bytes) -> npt.NDArray[np.bool_]
 
 
 def field_matches_any(rows: Words, word: int, values: Iterable[bytes]) -> npt.NDArray[np.bool_]:
-    """Return which rows, shape (n, 16), hold one of the 16-byte `values` in the two words from `word`."""
+    """Return which journal rows, shape (n, 16), have one of `values` in the 16-byte field that starts at column
+    `word`.
+    """
     matches = np.zeros(len(rows), np.bool_)
     for value in values:
         matches |= _field_equals(rows, word, value)
@@ -532,7 +555,7 @@ def field_matches_any(rows: Words, word: int, values: Iterable[bytes]) -> npt.ND
 
 
 def _is_amount_below(rows: Words, amount: int) -> npt.NDArray[np.bool_]:
-    """Return which rows have an amount below `amount`, which may be as large as 2^128."""
+    """Return which transfer rows have an amount below `amount`, which may be as large as 2^128."""
     if amount > AMOUNT_MAX:
         return np.ones(len(rows), np.bool_)
     low, high = np.uint64(amount & _MASK_64), np.uint64(amount >> 64)

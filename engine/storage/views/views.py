@@ -1,4 +1,7 @@
-"""The views of one replica: a thread that indexes the journal, and the queries that any thread may run."""
+"""The read models of one replica: a thread that indexes the journal, and the statement and search queries.
+
+Any thread may run the queries.
+"""
 
 import contextlib
 import logging
@@ -58,13 +61,18 @@ from engine.storage.views.transfer_search import (
 # An account's reserved amount at a past time is the reservations made by then, minus what had ended them.
 
 RESERVED_SEARCH_ROWS_MAX: Final = 8192
-"""Maximum number of rows that each of the two searches for a past reserved amount may read: first the account's
-reservations, releases and refusals, and then their dependent transfers.
+"""Maximum number of journal rows read by each of the two searches that compute an account's past reserved amount.
+
+The first finds the account's reservations, releases and refusals. The second finds the commits, releases and expiries
+of those reservations.
 """
 
 
 def compute_reserved_at(searcher: TransferSearcher, account: bytes, to_ns: int) -> SideTotals | None:
-    """Return an account's reserved debits and credits just before `to_ns`, or None if that needs too many rows."""
+    """Return an account's reserved debits and credits just before `to_ns`.
+
+    Returns None if computing them would read too many journal rows.
+    """
     account_rows = searcher.find_indexed_rows([account], ACCOUNT_SALT, to_ns, RESERVED_SEARCH_ROWS_MAX)
     if account_rows is None:
         return None
@@ -78,26 +86,30 @@ def compute_reserved_at(searcher: TransferSearcher, account: bytes, to_ns: int) 
     )
     if dependents is None:
         return None
-    remaining = _compute_remaining(reservations, unpack(dependents.tobytes()))
+    remaining_amounts = _compute_remaining(reservations, unpack(dependents.tobytes()))
     return SideTotals(
-        sum(remaining[event.id] for event in reservations if event.debit == account),
-        sum(remaining[event.id] for event in reservations if event.credit == account),
+        sum(remaining_amounts[event.id] for event in reservations if event.debit == account),
+        sum(remaining_amounts[event.id] for event in reservations if event.credit == account),
     )
 
 
 def _compute_remaining(reservations: Iterable[Event], dependents: Iterable[Event]) -> dict[bytes, int]:
-    """Return the remaining amount of each reservation, by id, after its dependent transfers, which may be in
-    any order.
+    """Return the remaining amount of each reservation, by id, after its commits, releases and expiry in `dependents`.
+
+    Those may be in any order.
     """
-    remaining, ended = {event.id: event.amount for event in reservations}, set[bytes]()
+    remaining_amounts, ended_ids = {event.id: event.amount for event in reservations}, set[bytes]()
     for event in dependents:
         if event.kind == Kind.EXPIRE:
-            ended.add(event.id)
-        elif event.followed in remaining and took_effect(event.outcome) and event.step != Step.RESERVE:
-            remaining[event.followed] -= event.amount
+            ended_ids.add(event.id)
+        elif event.followed in remaining_amounts and took_effect(event.outcome) and event.step != Step.RESERVE:
+            remaining_amounts[event.followed] -= event.amount
             if event.kind != Kind.COMMIT or not event.flags & Flag.KEEP_REST:
-                ended.add(event.followed)
-    return {reservation_id: 0 if reservation_id in ended else amount for reservation_id, amount in remaining.items()}
+                ended_ids.add(event.followed)
+    return {
+        reservation_id: 0 if reservation_id in ended_ids else amount
+        for reservation_id, amount in remaining_amounts.items()
+    }
 
 
 LOG: Final = logging.getLogger(__name__)
@@ -106,38 +118,41 @@ POLL_INTERVAL_S: Final = 0.05
 """Interval between polls of the journal while no query waits. Indexing many blocks at once is cheaper."""
 IDLE_WAIT_S: Final = 1.0
 QUIET_PERIOD_S: Final = 0.2
-"""After this long without new blocks, a half-full tail becomes a run.
+"""After this long without new journal blocks, the in-memory statement index is written to disk if it is half full.
 
-Under load the tail fills up first, because sorting it takes a processor away from payments.
+Under load it fills up completely first, because sorting it takes a processor away from payments.
 """
 PAUSE_S_MAX: Final = 0.05
 PAUSE_FACTOR: Final = 2
-"""While no query waits, each step of building a run is followed by a pause this many times as long.
+"""Ratio of pause time to work time while the statement index is sorted and written, unless a query is waiting.
 
-A group's replicas build runs at the same time, often on one machine, and would otherwise delay payments together.
+A group's replicas do that work at the same time, often on one machine, and would otherwise delay payments together.
 """
 PAUSING_LAG_ROWS_MAX: Final = 1 << 17
-"""The indexer stops pausing if it lags by more rows than this, because rows twice as old must be read from LMDB."""
+"""The indexing thread stops pausing if it lags the journal by more rows than this.
+
+Rows that are twice as old have left the in-memory cache and must be read from LMDB.
+"""
 BLOCKS_PER_STEP: Final = 256
 """Number of blocks indexed per read transaction, because an open reader keeps LMDB from reusing pages."""
 SMALL_BLOCK_ROWS: Final = 64
-"""A block with fewer rows than this is small, meaning that the fixed cost per block dominates its indexing."""
+"""A journal block with fewer rows than this counts as small: the fixed cost per block dominates its indexing."""
 COMBINED_BLOCK_ROWS_MAX: Final = 256
 STATEMENT_LINES_MAX: Final = 8190
 """Maximum number of lines on one statement page."""
 _RETRIES_MAX: Final = 100
 RETRY_S_MIN: Final = 1.0
-"""Initial delay before the views retry after a transient failure. It doubles each time until a run is written."""
+"""Initial delay before indexing is retried after a transient failure. It doubles until a write to disk succeeds."""
 RETRY_S_MAX: Final = 60.0
-"""Upper bound on the delay before the views retry after a transient failure."""
+"""Upper bound on the delay before indexing for statements and searches is retried after a transient failure."""
 _TRANSIENT_FAILURE_MESSAGES: Final = {
     ExitCode.DISK_FULL: "no space is left for {folder}: free some",
     ExitCode.SYNC_FAILED: "the disk refused to store {folder}: check it",
     ExitCode.FAILED: "{failure}",
 }
-"""Messages for the failures that may clear without a restart.
+"""Messages for the indexing failures that may clear without a restart, by exit code.
 
-Retrying is safe, because the views are derived from the journal.
+Retrying is safe, because the read models are derived from the journal.
 """
 
 
@@ -156,7 +171,10 @@ class Views:
         map_bytes_max: int = MAP_BYTES_MAX,
         run_rows: int = RUN_ROWS,
     ) -> None:
-        """Open the views in `folder`, dropping runs that were built from another journal. Raises `EngineStopped`."""
+        """Open the statement and search indexes in `folder`, dropping them if they were built from another journal.
+
+        Raises `EngineStopped`.
+        """
         self._journal, self._texts = store.journal, store.texts
         self._folder, self._map_bytes_max = folder, map_bytes_max
         self._book, self._run_rows = book, run_rows
@@ -175,7 +193,7 @@ class Views:
         self._thread = threads.create_thread("views", self._run, gives_way=True)
 
     def _reset_to_manifest(self, manifest: ViewsManifest) -> None:
-        """Reset the in-memory state to the end of the stored runs."""
+        """Discard the in-memory part of the statement index, so that indexing resumes where the stored part ends."""
         self._manifest, self._runs, self._last_hash = manifest, fill_booking_bounds(manifest.runs), manifest.hash
         last_ns = manifest.runs[-1].last_ns if manifest.runs else 0
         self._covered = ViewsProgress(manifest.log_index, manifest.end_position, last_ns)
@@ -188,7 +206,7 @@ class Views:
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop the indexing thread and close the views. The store must still be open."""
+        """Stop the indexing thread and close the read models. The journal's store must still be open."""
         with self._changed:
             self._stopping = True
             self._changed.notify_all()
@@ -209,14 +227,13 @@ class Views:
 
     @property
     def covered(self) -> ViewsProgress:
-        """How much of the journal the views have indexed."""
+        """How much of the journal the statement and search indexes cover."""
         return self._covered
 
     def wait(self, log_index: int, deadline_s: float) -> bool:
-        """Wait until the views have indexed the saved journal up to `log_index`.
+        """Wait until the statement and search indexes cover the saved journal up to `log_index`.
 
-        Returns False if `deadline_s`, a `time.monotonic` value, passes first. Raises the views' failure while they are
-        failed.
+        Returns False if `deadline_s`, a `time.monotonic` value, passes first. If indexing has failed, raises its error.
         """
         if self._covered.log_index >= log_index:  # The usual case, which need not wake the thread.
             self._raise_if_failed()
@@ -307,7 +324,7 @@ class Views:
             return *searcher.find_accounts(references, after_position, limit), self._covered
 
     def find_dependents(self, transfer_id: bytes, limit: int) -> tuple[Words, U64Array]:
-        """Return up to `limit` rows that depend on a transfer or expire it, and their positions.
+        """Return up to `limit` commits, releases, reversals and expiries of a transfer, and their journal positions.
 
         Raises `SearchIndexNotReady`.
         """
@@ -377,8 +394,8 @@ class Views:
                 if self.failure is not None:
                     self._reopen()
                 self._index_until_stopped()
-            except EngineStopped as stopped:
-                failure = stopped
+            except EngineStopped as engine_error:
+                failure = engine_error
             except Exception as error:  # An unexpected error pauses the views but must not stop payments.
                 failure = EngineStopped(ExitCode.FAILED, f"the read models failed ({error!r}): report this")
             else:
@@ -387,7 +404,7 @@ class Views:
                 return
 
     def _index_until_stopped(self) -> None:
-        """Index new journal blocks until the views are stopped."""
+        """Index new journal blocks for statements and searches until `stop` is called."""
         while not self._stopping:
             self._saved.clear()
             while self._index_next_blocks() and not self._stopping:
@@ -400,9 +417,9 @@ class Views:
             self._pause(POLL_INTERVAL_S)
 
     def _handle_failure(self, failure: EngineStopped) -> bool:
-        """Make queries raise `failure`.
+        """Record an indexing failure so that queries raise it, and return whether indexing should be retried.
 
-        If it is transient, wait for the retry delay and return True, and otherwise return False.
+        For a transient failure, this waits for the retry delay and returns True.
         """
         template = _TRANSIENT_FAILURE_MESSAGES.get(failure.code, "")
         if self._store.is_damaged:
@@ -421,7 +438,7 @@ class Views:
         return bool(template)
 
     def _reopen(self) -> None:
-        """Reopen the views and resume from the stored runs.
+        """Reopen the LMDB environment of the statement index, and resume indexing where its stored data ends.
 
         After a failed write, LMDB may refuse all writes until it is reopened.
         """
@@ -436,8 +453,10 @@ class Views:
 
     def _index_next_blocks(self) -> bool:
         """Index the next few blocks, and return whether any progress was made."""
-        covered = self._covered
-        with contextlib.closing(self._journal.blocks_after(covered.position, covered.log_index)) as blocks:
+        previous_progress = self._covered
+        with contextlib.closing(
+            self._journal.blocks_after(previous_progress.position, previous_progress.log_index)
+        ) as blocks:
             paced_blocks = self._pace_blocks(islice(blocks, BLOCKS_PER_STEP))
             for block in combine_small_blocks(
                 paced_blocks, min(COMBINED_BLOCK_ROWS_MAX, self._tail_rows_missing(self._run_rows))
@@ -457,19 +476,19 @@ class Views:
                     break
         if self._tail_has_rows(self._run_rows):
             self._make_run()
-        return self._covered is not covered
+        return self._covered is not previous_progress
 
     def _tail_has_rows(self, rows: int) -> bool:
-        """Return whether the tail covers at least `rows` journal rows."""
+        """Return whether the in-memory part of the statement index covers at least `rows` journal rows."""
         return self._tail_rows_missing(rows) <= 0
 
     def _tail_rows_missing(self, rows: int) -> int:
-        """Return how many more journal rows the tail needs to cover `rows`."""
+        """Return how many more journal rows the in-memory part of the statement index needs until it covers `rows`."""
         return rows - (self._tail.end_position - self._tail.first_position)
 
     def _pace_blocks(self, blocks: Iterable[Block]) -> Iterator[Block]:
-        """Yield blocks, pausing between small ones unless a query is waiting or the views lag."""
-        pieces = threads.TimeSlicer()
+        """Yield journal blocks for indexing, pausing between small ones unless a query is waiting or indexing lags."""
+        time_slicer = threads.TimeSlicer()
         for block in blocks:
             yield block
             is_caught_up = self._book.next_position - self._covered.position <= PAUSING_LAG_ROWS_MAX
@@ -478,7 +497,7 @@ class Views:
                 and is_caught_up
                 and not (self._waiting_queries or self._stopping)
             ):
-                pieces.pause_if_due()
+                time_slicer.pause_if_due()
 
     def _publish(self, covered: ViewsProgress) -> None:
         with self._changed:
@@ -488,7 +507,7 @@ class Views:
                 self._changed.notify_all()
 
     def _wait_for_account(self, position: int) -> None:
-        """Wait briefly for a block's account to become visible to this thread.
+        """Sleep briefly, so that an account that a journal block refers to can become visible to the indexing thread.
 
         Raises `EngineStopped` after too many tries.
         """
@@ -512,7 +531,10 @@ class Views:
             self._runs = (*self._runs, info)
 
     def _pause_between_steps(self) -> None:
-        """Yield the processor and the disk between two steps, unless a query is waiting or the views lag."""
+        """Pause between two steps of building an index run, to leave the processor and the disk to payments.
+
+        There is no pause if a query is waiting or indexing lags.
+        """
         if self._book.next_position - self._covered.position <= PAUSING_LAG_ROWS_MAX:
             self._pause(min(PAUSE_S_MAX, PAUSE_FACTOR * (time.monotonic() - self._worked_since_s)))
         self._worked_since_s = time.monotonic()
@@ -524,11 +546,14 @@ class Views:
             self._urgent.wait(pause_s)
 
     def _index_older_run(self) -> bool:
-        """Build the search index of the newest run that has no current one. Return whether there was such a run."""
-        unindexed = [run_index for run_index, run in enumerate(self._manifest.runs) if not has_search_index(run)]
-        if not unindexed:
+        """Build the transfer search index for the newest stored index run in which it is missing or outdated.
+
+        Return whether there was such a run.
+        """
+        unindexed_runs = [run_index for run_index, run in enumerate(self._manifest.runs) if not has_search_index(run)]
+        if not unindexed_runs:
             return False
-        run, tail = self._manifest.runs[unindexed[-1]], SearchIndexTail(self._run_rows)
+        run, tail = self._manifest.runs[unindexed_runs[-1]], SearchIndexTail(self._run_rows)
         with contextlib.closing(self._journal.blocks_from(run.first_position)) as blocks:
             for block in blocks:
                 if block.header.first_position >= run.end_position:
@@ -540,16 +565,16 @@ class Views:
                 )
                 tail.append(restored_block, offset, self._book, sides, times)
         runs = [*self._manifest.runs]
-        runs[unindexed[-1]], sections = add_search_index(run, tail.snapshot())
+        runs[unindexed_runs[-1]], sections = add_search_index(run, tail.snapshot())
         manifest = msgspec.structs.replace(self._manifest, runs=tuple(runs))
-        self._store.write_run(manifest, sections, unindexed[-1])
+        self._store.write_run(manifest, sections, unindexed_runs[-1])
         with self._changed:
             self._manifest, self._runs = manifest, fill_booking_bounds(manifest.runs)
         return True
 
 
 class SearchIndexNotReady(Exception):
-    """Raised if a search arrives while runs from an earlier release are still being indexed."""
+    """Raised if a search arrives while the search index for an earlier release's data is still being built."""
 
     def __init__(self, done: int, runs: int) -> None:
         super().__init__(
@@ -558,9 +583,10 @@ class SearchIndexNotReady(Exception):
 
 
 def combine_small_blocks(blocks: Iterable[Block], rows_max: int) -> Iterator[Block]:
-    """Yield blocks, combining consecutive small blocks without an extra section until they have `rows_max` rows.
+    """Yield journal blocks, combining consecutive small blocks until they have `rows_max` rows.
 
-    A combined block has the header of its last block, except for the first position and the row count.
+    Blocks with a payload besides their rows are never combined. A combined block has the header of its last block,
+    except for the first position and the row count.
     """
     rows, last = bytearray(), None
 
@@ -586,27 +612,27 @@ def combine_small_blocks(blocks: Iterable[Block], rows_max: int) -> Iterator[Blo
 
 
 def account_id_to_words(account_id: bytes) -> Words:
-    """Convert an account id to the tables' representation, shape (1, 2)."""
+    """Convert a 16-byte account id to two 64-bit words, shape (1, 2), as the ledger's tables store it."""
     return np.frombuffer(account_id, np.uint64).reshape(1, 2).copy()
 
 
 def make_run(
     tail: ViewsTail, last_ns: int, pause: Callable[[], None] = lambda: None
 ) -> tuple[ViewRunInfo, RunSections]:
-    """Build a run from all rows of a tail, whose last row has the timestamp `last_ns`.
+    """Convert the in-memory part of the statement and search indexes into an immutable run that can be stored.
 
-    `pause` is called between steps.
+    `last_ns` is the timestamp of its last journal row. `pause` is called between steps.
     """
     movements = tail.snapshot_movements()
-    value, booked = (_time_bounds(times) for times in (movements.value_ns, movements.booked_ns))
-    run = ViewRunInfo(tail.first_position, tail.end_position, *value, last_ns, *booked)
+    value_bounds, booking_bounds = (_time_bounds(times) for times in (movements.value_ns, movements.booked_ns))
+    run = ViewRunInfo(tail.first_position, tail.end_position, *value_bounds, last_ns, *booking_bounds)
     run, search_entries = add_search_index(run, tail.snapshot_search_entries())
     pause()
     return run, build_run(movements, pause) | search_entries
 
 
 def add_search_index(run: ViewRunInfo, search_entries: SearchEntries) -> tuple[ViewRunInfo, RunSections]:
-    """Return the run's description marked as having a search index, and the sections of that index."""
+    """Sort the search entries for one index run, and return the run's updated description and the arrays to store."""
     indexed_run = msgspec.structs.replace(
         run, mentions=SEARCH_INDEX_VERSION, first_mentioned_ns=search_entries.first_ns()
     )
