@@ -43,7 +43,7 @@ Every Stripe report has one as a row's first or second reference.
 def reword_repeated_lines(
     account: bytes,
     statements: Sequence[ParsedStatement],
-    imported: Sequence[StoredLine],
+    imported_lines: Sequence[StoredLine],
     withdrawn: Collection[StoredLine],
     numbers: Collection[StatementNumber] = (),
 ) -> list[ParsedStatement]:
@@ -52,14 +52,16 @@ def reword_repeated_lines(
 
     Lines of withdrawn imports count too.
     """
-    if not (imported or withdrawn):
+    if not (imported_lines or withdrawn):
         return list(statements)
     unmatched_by_hash = _index_nearby_lines(
-        account, (line for item in statements for line in item.lines), chain(withdrawn, imported)
+        account, (line for item in statements for line in item.lines), chain(withdrawn, imported_lines)
     )
     if not unmatched_by_hash:
         return list(statements)
-    renumbered_count = len(list(takewhile(lambda item: _is_renumbered(account, item, imported, numbers), statements)))
+    renumbered_count = len(
+        list(takewhile(lambda item: _is_renumbered(account, item, imported_lines, numbers), statements))
+    )
     statements = [
         *(item._replace(sequence=None) for item in statements[:renumbered_count]),
         *statements[renumbered_count:],
@@ -93,8 +95,8 @@ def reword_repeated_lines(
             ),
         )
     else:
-        overlaps = new_indexes and (renumbered_count or _starts_within_imported(statements, imported, numbers))
-        pairs = _pair_by_balance(statements[0].opening, lines, new_indexes, imported) if overlaps else iter(())
+        overlaps = new_indexes and (renumbered_count or _starts_within_imported(statements, imported_lines, numbers))
+        pairs = _pair_by_balance(statements[0].opening, lines, new_indexes, imported_lines) if overlaps else iter(())
     for index, original in list(pairs):
         lines[index] = ParsedLine(
             original.day,
@@ -108,7 +110,7 @@ def reword_repeated_lines(
 
 
 def _index_nearby_lines(
-    account: bytes, lines: Iterable[ParsedLine], imported: Iterable[StoredLine]
+    account: bytes, lines: Iterable[ParsedLine], imported_lines: Iterable[StoredLine]
 ) -> dict[bytes, list[StoredLine]]:
     """Return the imported statement lines dated within `ZONE_DAYS_MAX` days of any of `lines`, keyed by the hash of
     their contents.
@@ -116,20 +118,22 @@ def _index_nearby_lines(
     line_days = {line.day.toordinal() for line in lines}
     days = {day + shift for day in line_days for shift in range(-ZONE_DAYS_MAX, ZONE_DAYS_MAX + 1)}
     by_digest: dict[bytes, list[StoredLine]] = defaultdict(list)
-    for stored_line in imported:
+    for stored_line in imported_lines:
         if stored_line.day.toordinal() in days:
             by_digest[hash_line(account, stored_line)].append(stored_line)
     return by_digest
 
 
 def _pair_by_provider_id(
-    lines: Sequence[ParsedLine], new: Sequence[int], others: Iterable[StoredLine]
+    lines: Sequence[ParsedLine], new_indexes: Sequence[int], others: Iterable[StoredLine]
 ) -> Iterator[tuple[int, StoredLine]]:
     """Pair new lines of a payment provider's report with imported lines that have the same provider id and amount.
 
     Yield the index of the new line and the imported line.
     """
-    index_by_key = {(word, lines[index].amount): index for index in new for word in lines[index].provider_ids.split()}
+    index_by_key = {
+        (word, lines[index].amount): index for index in new_indexes for word in lines[index].provider_ids.split()
+    }
     for stored_line in others if index_by_key else ():
         if is_bank_line(stored_line) or stored_line.batch:
             continue
@@ -143,7 +147,10 @@ def _pair_by_provider_id(
 
 
 def _is_renumbered(
-    account: bytes, statement: ParsedStatement, imported: Sequence[StoredLine], numbers: Collection[StatementNumber]
+    account: bytes,
+    statement: ParsedStatement,
+    imported_lines: Sequence[StoredLine],
+    numbers: Collection[StatementNumber],
 ) -> bool:
     """Return whether a bank statement whose lines add up to zero was already imported under another statement number.
 
@@ -162,13 +169,15 @@ def _is_renumbered(
     lines = [line for line in statement.lines if line.amount]
     if not lines or max(line.day for line in lines) > (last_covered_day(numbers) or date.min):
         return False
-    is_next = any(number.number + 1 == statement.sequence and number < min(own_numbers) for number in numbers)
+    is_next = any(
+        known_number.number + 1 == statement.sequence and known_number < min(own_numbers) for known_number in numbers
+    )
     if is_next and not any(map(str.isdigit, "".join(chain(*(line.references for line in lines))))):
         return False
     ids = {stored_line.id for stored_line in list_numbered_lines(account, [statement])}
-    if any(stored_line.id in ids for stored_line in imported):  # An interrupted import is being retried.
+    if any(stored_line.id in ids for stored_line in imported_lines):  # An interrupted import is being retried.
         return False
-    pairs = list(_pair_by_balance(statement.opening, lines, range(len(lines)), imported))
+    pairs = list(_pair_by_balance(statement.opening, lines, range(len(lines)), imported_lines))
     is_same = all(
         hash_line(account, to_stored_line(lines[index])) == hash_line(account, stored_line)
         for index, stored_line in pairs
@@ -177,34 +186,39 @@ def _is_renumbered(
 
 
 def _starts_within_imported(
-    statements: Sequence[ParsedStatement], imported: Iterable[StoredLine], numbers: Collection[StatementNumber]
+    statements: Sequence[ParsedStatement], imported_lines: Iterable[StoredLine], numbers: Collection[StatementNumber]
 ) -> bool:
     """Return whether the file's first statement overlaps the bank statements that are already imported.
 
     If its opening balance also allows it to be the next statement, its statement number decides.
     """
-    balance = sum(stored_line.amount for stored_line in imported if is_bank_line(stored_line))
-    own_numbers, last = collect_statement_numbers(statements[:1]), max(numbers, default=None)
-    skips = last and any(number > last and number.number > last.number + 1 for number in own_numbers)
+    balance = sum(stored_line.amount for stored_line in imported_lines if is_bank_line(stored_line))
+    own_numbers, last_number = collect_statement_numbers(statements[:1]), max(numbers, default=None)
+    skips = last_number and any(
+        own_number > last_number and own_number.number > last_number.number + 1 for own_number in own_numbers
+    )
     is_past = statements[0].opening not in (balance, statements[-1].closing) and not skips
-    goes_back = last is not None and any(line.day < last.day for line in statements[0].lines)
+    goes_back = last_number is not None and any(line.day < last_number.day for line in statements[0].lines)
     return is_past or (goes_back and statements[0].opening == balance) or not own_numbers.isdisjoint(numbers)
 
 
 def _pair_by_balance(
-    opening: int, lines: Sequence[ParsedLine], new: Sequence[int], imported: Iterable[StoredLine]
+    opening: int, lines: Sequence[ParsedLine], new_indexes: Sequence[int], imported_lines: Iterable[StoredLine]
 ) -> Iterator[tuple[int, StoredLine]]:
     """Pair a file's bank statement lines with imported lines of the same date and amount, starting where the imported
     running balance equals `opening`.
 
     Yield the index of the file's line and the imported line.
     """
-    bank_lines = [stored_line for stored_line in imported if is_bank_line(stored_line)]
+    bank_lines = [stored_line for stored_line in imported_lines if is_bank_line(stored_line)]
     running_balances = compute_running_balances(bank_lines)
-    nonzero_indexes = [*sorted({index for index, line in enumerate(lines) if line.amount} - {*new}), *new]
+    nonzero_indexes = [
+        *sorted({index for index, line in enumerate(lines) if line.amount} - {*new_indexes}),
+        *new_indexes,
+    ]
     days = {line.day for line in lines}
-    for start, first in enumerate(bank_lines):
-        if running_balances[start] != opening or first.kind == LineKind.OPENING or first.day not in days:
+    for start, first_line in enumerate(bank_lines):
+        if running_balances[start] != opening or first_line.kind == LineKind.OPENING or first_line.day not in days:
             continue
         unpaired_indexes: dict[tuple[date, int], list[int]] = defaultdict(list)
         for index in reversed(nonzero_indexes):
@@ -225,8 +239,8 @@ def _pair_by_balance(
 def require_no_duplicates(
     account: bytes,
     statements: Sequence[ParsedStatement],
-    new: Sequence[StoredLine],
-    imported: Sequence[StoredLine],
+    new_lines: Sequence[StoredLine],
+    imported_lines: Sequence[StoredLine],
     numbers: Collection[StatementNumber] = (),
 ) -> None:
     """Raise `MatchingError` if new statement lines look like duplicates of lines imported from other files for the same
@@ -235,41 +249,49 @@ def require_no_duplicates(
     This check covers the cases that a balance check cannot decide. Examples are a bank's CSV export that overlaps its
     statement, and a CSV file whose texts were edited.
     """
-    if new:
+    if new_lines:
         _require_statements_once(statements)
-        _require_rows_once(new, imported)
+        _require_rows_once(new_lines, imported_lines)
         if statements[0].opening is None:
-            _require_same_date_order(account, statements, new, imported)
-    new = [stored_line for stored_line in new if stored_line.kind != LineKind.OPENING and not stored_line.batch]
-    if not new or not imported or any(line.provider_ids for statement in statements for line in statement.lines):
+            _require_same_date_order(account, statements, new_lines, imported_lines)
+    new_lines = [
+        stored_line for stored_line in new_lines if stored_line.kind != LineKind.OPENING and not stored_line.batch
+    ]
+    if (
+        not new_lines
+        or not imported_lines
+        or any(line.provider_ids for statement in statements for line in statement.lines)
+    ):
         return
     is_repeat = statements[0].opening == statements[-1].closing and not collect_statement_numbers(
         statements
     ).isdisjoint(numbers)
     if statements[0].opening is None or is_repeat:
-        _require_uncorrected(account, statements, new, imported, is_repeat=is_repeat)
-    days = {stored_line.day for stored_line in new}
-    others = [
+        _require_uncorrected(account, statements, new_lines, imported_lines, is_repeat=is_repeat)
+    days = {stored_line.day for stored_line in new_lines}
+    same_day_lines = [
         stored_line
-        for stored_line in imported
+        for stored_line in imported_lines
         if stored_line.kind != LineKind.OPENING and stored_line.day in days and not stored_line.batch
     ]
-    if is_bank_line(new[0]):
-        others = [stored_line for stored_line in others if not is_bank_line(stored_line)]
-    digests = {hash_line(account, stored_line) for stored_line in iterate_lines(statements)} if others else set()
+    if is_bank_line(new_lines[0]):
+        same_day_lines = [stored_line for stored_line in same_day_lines if not is_bank_line(stored_line)]
+    digests = (
+        {hash_line(account, stored_line) for stored_line in iterate_lines(statements)} if same_day_lines else set()
+    )
     for of_bank in (True, False):
         candidates = [
             stored_line
-            for stored_line in others
+            for stored_line in same_day_lines
             if is_bank_line(stored_line) == of_bank and hash_line(account, stored_line) not in digests
         ]
-        is_alike = of_bank == is_bank_line(new[0])  # Files of the same type have comparable references.
+        is_alike = of_bank == is_bank_line(new_lines[0])  # Files of the same type have comparable references.
         imported_counts, new_counts = (
             Counter(
                 (stored_line.day, stored_line.amount, is_alike and normalize_counter(stored_line.reference))
                 for stored_line in lines
             )
-            for lines in (candidates, new)
+            for lines in (candidates, new_lines)
         )
         if candidates and (
             imported_counts <= new_counts if is_alike else 2 * (imported_counts & new_counts).total() > len(candidates)
@@ -281,17 +303,17 @@ def require_no_duplicates(
             advice = f"export from a later date, or {_FORGET_ADVICE}"
             raise MatchingError(f"{reason}, and would be there twice: {advice}")
     if statements[0].is_plain_csv:
-        _require_uncovered_days(new, imported, numbers)
+        _require_uncovered_days(new_lines, imported_lines, numbers)
 
 
 def _require_uncovered_days(
-    new: Iterable[StoredLine], imported: Iterable[StoredLine], numbers: Collection[StatementNumber]
+    new_lines: Iterable[StoredLine], imported_lines: Iterable[StoredLine], numbers: Collection[StatementNumber]
 ) -> None:
     """Raise `MatchingError` if a bank's CSV export has new lines on days that imported statements cover completely."""
-    covered_days = {item.day for item in imported if is_bank_line(item)} | {item.day for item in numbers}
-    first, last = min(covered_days, default=date.max), max(covered_days, default=date.min)
-    if day := next((item.day for item in new if first <= item.day <= last), None):
-        reason = f"statements already cover {first} to {last}, and its lines of {day} would be there twice"
+    covered_days = {item.day for item in imported_lines if is_bank_line(item)} | {item.day for item in numbers}
+    first_day, last_day = min(covered_days, default=date.max), max(covered_days, default=date.min)
+    if day := next((item.day for item in new_lines if first_day <= item.day <= last_day), None):
+        reason = f"statements already cover {first_day} to {last_day}, and its lines of {day} would be there twice"
         raise MatchingError(
             f"{reason}: export from a later date, or if it is from another bank, give it an account of its own"
         )
@@ -305,17 +327,20 @@ def _require_statements_once(statements: Sequence[ParsedStatement]) -> None:
     statement_by_key = dict[tuple[object, ...], ParsedStatement]()
     for statement in statements:
         if statement.sequence and statement.lines:
-            other = statement_by_key.setdefault(
+            first_statement = statement_by_key.setdefault(
                 (statement.last_day, statement.sequence, statement.opening, len(statement.lines), statement.lines[0]),
                 statement,
             )
-            if other is not statement and other.lines == statement.lines:
+            if first_statement is not statement and first_statement.lines == statement.lines:
                 reason = f"statement {statement.sequence} of {statement.last_day} appears twice in it"
                 raise MatchingError(f"{reason}: remove one, or if the bank issued two, give the second the next number")
 
 
 def _require_same_date_order(
-    account: bytes, statements: Sequence[ParsedStatement], new: Sequence[StoredLine], imported: Sequence[StoredLine]
+    account: bytes,
+    statements: Sequence[ParsedStatement],
+    new_lines: Sequence[StoredLine],
+    imported_lines: Sequence[StoredLine],
 ) -> None:
     """Raise `MatchingError` if all new lines were already imported with day and month swapped."""
 
@@ -328,24 +353,24 @@ def _require_same_date_order(
             ),
         )
 
-    if any(stored_line.day.day > MONTHS or stored_line.day.day == stored_line.day.month for stored_line in new):
+    if any(stored_line.day.day > MONTHS or stored_line.day.day == stored_line.day.month for stored_line in new_lines):
         return
-    days = {(stored_line.day.month, stored_line.day.day) for stored_line in new}
+    days = {(stored_line.day.month, stored_line.day.day) for stored_line in new_lines}
     swapped_digests = {
         hash_line(account, stored_line)
-        for stored_line in imported
+        for stored_line in imported_lines
         if (stored_line.day.day, stored_line.day.month) in days
     }
     if swapped_digests and (
-        len(new) > 1 or any(line.provider_ids for statement in statements for line in statement.lines)
+        len(new_lines) > 1 or any(line.provider_ids for statement in statements for line in statement.lines)
     ):
         swapped_digests.difference_update(hash_line(account, stored_line) for stored_line in iterate_lines(statements))
-        if swapped_digests.issuperset(map(turned, new)):
+        if swapped_digests.issuperset(map(turned, new_lines)):
             reason = "its rows were imported with day and month the other way round, and would be there twice"
             raise MatchingError(f"{reason}: if that was wrong, withdraw them with --forget and the other --dates")
 
 
-def _require_rows_once(new: Iterable[StoredLine], imported: Iterable[StoredLine]) -> None:
+def _require_rows_once(new_lines: Iterable[StoredLine], imported_lines: Iterable[StoredLine]) -> None:
     """Raise `MatchingError` if a provider's row id shows that the row would be imported twice."""
 
     def named(lines: Iterable[StoredLine]) -> Iterator[tuple[str, int, int]]:
@@ -360,10 +385,10 @@ def _require_rows_once(new: Iterable[StoredLine], imported: Iterable[StoredLine]
                 ):
                     yield match[0], stored_line.kind, stored_line.amount
 
-    rows = Counter(named(new))
+    rows = Counter(named(new_lines))
     if duplicate_row := next((row for row, count in rows.items() if count > 1), None):
         raise MatchingError(f"the row {duplicate_row[0]} appears twice in it: remove one")
-    if imported_row := next((row for row in named(imported if rows else ()) if row in rows), None):
+    if imported_row := next((row for row in named(imported_lines if rows else ()) if row in rows), None):
         reason = f"the row {imported_row[0]} was imported from another file, with another payout, day or text"
         raise MatchingError(f"{reason}, and would be there twice: if this one is right, {_FORGET_ADVICE}")
 
@@ -371,8 +396,8 @@ def _require_rows_once(new: Iterable[StoredLine], imported: Iterable[StoredLine]
 def _require_uncorrected(
     account: bytes,
     statements: Sequence[ParsedStatement],
-    new: Sequence[StoredLine],
-    imported: Sequence[StoredLine],
+    new_lines: Sequence[StoredLine],
+    imported_lines: Sequence[StoredLine],
     *,
     is_repeat: bool,
 ) -> None:
@@ -382,28 +407,36 @@ def _require_uncorrected(
     amount. `is_repeat` says whether the statement's number shows that it overlaps imported statements.
     """
     new_by_reference: dict[tuple[str, int], list[StoredLine]] = defaultdict(list)
-    for stored_line in new:
+    for stored_line in new_lines:
         if any(map(str.isdigit, stored_line.reference)):
             new_by_reference[stored_line.reference, stored_line.kind].append(stored_line)
     candidates = [
         stored_line
-        for stored_line in imported
+        for stored_line in imported_lines
         if (stored_line.reference, stored_line.kind) in new_by_reference and not stored_line.batch
     ]
     if not candidates:
         return
     lines = list(iterate_lines(statements))
-    digests, overlaps = {hash_line(account, stored_line) for stored_line in lines}, is_repeat or len(new) < len(lines)
-    first, last = min(stored_line.day for stored_line in lines), max(stored_line.day for stored_line in lines)
-    for old in candidates:
-        if not first <= old.day <= last or (old.day == first and not overlaps) or hash_line(account, old) in digests:
+    digests, overlaps = (
+        {hash_line(account, stored_line) for stored_line in lines},
+        is_repeat or len(new_lines) < len(lines),
+    )
+    first_day, last_day = min(stored_line.day for stored_line in lines), max(stored_line.day for stored_line in lines)
+    for old_line in candidates:
+        if (
+            not first_day <= old_line.day <= last_day
+            or (old_line.day == first_day and not overlaps)
+            or hash_line(account, old_line) in digests
+        ):
             continue
-        for stored_line in new_by_reference[old.reference, old.kind]:
-            is_like = stored_line.amount == old.amount or (overlaps and stored_line.amount * old.amount > 0)
-            is_other = (stored_line.day, stored_line.amount) != (old.day, old.amount)
-            if is_like and is_other and abs((stored_line.day - old.day).days) <= NEAR_DAYS:
+        for stored_line in new_by_reference[old_line.reference, old_line.kind]:
+            is_like = stored_line.amount == old_line.amount or (overlaps and stored_line.amount * old_line.amount > 0)
+            is_other = (stored_line.day, stored_line.amount) != (old_line.day, old_line.amount)
+            if is_like and is_other and abs((stored_line.day - old_line.day).days) <= NEAR_DAYS:
                 reason = (
-                    f"{old.reference} of {old.day} was imported from another file, and has another day or amount here"
+                    f"{old_line.reference} of {old_line.day} was imported from another file, and has another day or "
+                    "amount here"
                 )
                 advice = f"if they are two payments, put both into this file; otherwise {_FORGET_ADVICE}"
                 raise MatchingError(f"{reason}, and would be there twice: {advice}")

@@ -295,8 +295,8 @@ class EntryTable:
             yield from ((index, entry) for entry in self.find_by_key(original) if entry != index)
         for key in self._by_key:
             if key in self._by_id:
-                referenced_entry, *others = self.find_by_key(key)
-                yield from ((entry, referenced_entry) for entry in others)
+                referenced_entry, *dependent_entries = self.find_by_key(key)
+                yield from ((entry, referenced_entry) for entry in dependent_entries)
 
 
 def derive_reference_keys(reference: str) -> Iterator[ReferenceKey]:
@@ -308,8 +308,8 @@ def derive_reference_keys(reference: str) -> Iterator[ReferenceKey]:
         return
     yield reference.casefold()
     yield from _parse_ids(reference)
-    if "/" in reference and _DIGIT.search(first := _REFERENCE_BOUNDARY.split(reference.casefold(), 1)[0]):
-        yield first
+    if "/" in reference and _DIGIT.search(first_segment := _REFERENCE_BOUNDARY.split(reference.casefold(), 1)[0]):
+        yield first_segment
     if not reference.startswith(NAME_PREFIX):
         yield id_of_name(reference.strip()).bytes
 
@@ -326,7 +326,7 @@ def extract_text_keys(text: str, words_max: int = 1) -> Iterator[ReferenceKey]:
     """Yield the possible payment references in a statement line's text: each word with a digit, alone and with its
     neighbours, and the parts of such words.
     """
-    words = [stripped for word in _WORD.findall(text.casefold()) if (stripped := word.strip(".:/-"))]
+    words = [stripped_word for word in _WORD.findall(text.casefold()) if (stripped_word := word.strip(".:/-"))]
     has_digit = [bool(_DIGIT.search(word)) for word in words]
     for start in range(len(words)):
         for end in range(start + 1, min(start + words_max, len(words)) + 1):
@@ -342,17 +342,17 @@ def extract_text_keys(text: str, words_max: int = 1) -> Iterator[ReferenceKey]:
 
 
 def _split_word(word: str) -> Iterator[str]:
-    parts = _WORD_PART.findall(word)
+    word_parts = _WORD_PART.findall(word)
     if "." in word:
-        parts.append(_ABBREVIATION_PREFIX.sub("", word))
-    if len(parts) > 1:
+        word_parts.append(_ABBREVIATION_PREFIX.sub("", word))
+    if len(word_parts) > 1:
         segments = _REFERENCE_BOUNDARY.split(word)
         runs = (
             "".join(segments[start : start + length])
             for start in range(0, len(segments), 2)
             for length in range(1, 2 * REFERENCE_WORDS_MAX, 2)
         )
-        candidates = dict.fromkeys(candidate.strip("./-") for candidate in (*parts, *runs))
+        candidates = dict.fromkeys(candidate.strip("./-") for candidate in (*word_parts, *runs))
         yield from (
             candidate
             for candidate in candidates

@@ -81,13 +81,15 @@ def _detect_swift_type(text: str) -> str:
     return next((name for field, name in _SWIFT_FIELDS.items() if field in fields), MT940)
 
 
-def explain_wrong_format(start: bytes, expected: str, refusal: str = "", readable: Collection[str] = ()) -> str | None:
+def explain_wrong_format(
+    start: bytes, expected_formats: str, refusal: str = "", readable: Collection[str] = ()
+) -> str | None:
     """Return the reason to refuse a file in a known format, or None if its format is unknown or is in `readable`.
 
-    `expected` names the formats that the command reads, such as "CSV". `refusal` is the reader's own reason. If it
-    already names the format, the result is None too, because the reader's advice is more specific.
+    `expected_formats` names the formats that the command reads, such as "CSV". `refusal` is the reader's own reason.
+    If it already names the format, the result is None too, because the reader's advice is more specific.
     """
     name = detect_format_name(start)
     if name is None or name in readable or refusal.startswith(f"it is {name}"):
         return None
-    return f"it is {name}, a format that this command does not read: export it as {expected}"
+    return f"it is {name}, a format that this command does not read: export it as {expected_formats}"

@@ -87,14 +87,14 @@ def require_short_lines(chunks: Iterable[bytes], end: bytes = b"\n", bytes_max: 
     for chunk in chunks:
         data, start = partial_line + chunk, 0
         while len(data) - start > bytes_max:
-            last = data.rfind(end, start, start + bytes_max)
-            if last < 0:
+            last_line_end = data.rfind(end, start, start + bytes_max)
+            if last_line_end < 0:
                 line += data.count(b"\n", 0, start)
                 subject = "a text or attribute" if end == b">" else "a line"
                 raise InputFileError(
                     f"line {line}: {subject} of more than {_format_size(bytes_max)}, the most that is read"
                 )
-            start = last + 1
+            start = last_line_end + 1
         start = data.rfind(end) + 1
         partial_line, line = data[start:], line + data.count(b"\n", 0, start)
 

@@ -424,7 +424,8 @@ def have_compatible_references(line: StoredLine, other: StoredLine) -> bool:
     They could if one line's reference is empty or appears in the other line.
     """
     return any(
-        first.reference in f"{second.reference} {second.text}" for first, second in ((line, other), (other, line))
+        quoted_line.reference in f"{quoting_line.reference} {quoting_line.text}"
+        for quoted_line, quoting_line in ((line, other), (other, line))
     )
 
 

@@ -113,8 +113,8 @@ def link_by_reference(
             if line.batch or line.kind == LineKind.PAYOUT or index in accepted_lines:
                 links.find_root(index)  # Add the line now, so that components keep the order of the lines.
             _link_line(links, index, lines, entries, payouts)
-    for entry, other in entries.list_dependent_pairs():
-        links.join(~entry, ~other)
+    for entry, original_entry in entries.list_dependent_pairs():
+        links.join(~entry, ~original_entry)
     for accepted_line, entry in accepted:
         links.join(accepted_line, ~entry)
     unlinked_lines = [index for index, line in enumerate(lines) if index not in links and line.kind != LineKind.OPENING]
@@ -282,8 +282,8 @@ class AmountSuggestions:
         for index in free_entries:
             if entries.amounts[index] in self._lines:
                 self._entries[entries.amounts[index]].append((entries.days[index], index))
-        for dated in (*self._lines.values(), *self._entries.values()):
-            dated.sort()
+        for dated_indexes in (*self._lines.values(), *self._entries.values()):
+            dated_indexes.sort()
         self._first_entry_by_line = dict(self._pair_first_choices())
         self._first_line_by_entry = {entry: line for line, entry in self._first_entry_by_line.items()}
 
@@ -291,8 +291,8 @@ class AmountSuggestions:
         """Yield (line index, entry index) pairs that give statement lines their first suggested ledger entry, each
         entry at most once.
         """
-        for amount, dated in self._entries.items():
-            lines, entries = [index for _, index in self._lines[amount]], [index for _, index in dated]
+        for amount, dated_entries in self._entries.items():
+            lines, entries = [index for _, index in self._lines[amount]], [index for _, index in dated_entries]
             yield from pair_by_date(
                 lines, entries, (self._days, self._all_entries.days), (0, NEAR_DAYS, SUGGESTION_WINDOW_DAYS)
             )
@@ -329,8 +329,8 @@ class AmountSuggestions:
 def _list_suggestions(first: int | None, dated: DatedIndexes, day: int) -> Iterator[int]:
     if first is not None:
         yield first
-    others = (index for index in _find_near_day(dated, day) if index != first)
-    yield from islice(others, SUGGESTIONS_MAX - (first is not None))
+    other_indexes = (index for index in _find_near_day(dated, day) if index != first)
+    yield from islice(other_indexes, SUGGESTIONS_MAX - (first is not None))
 
 
 def _find_near_day(dated: DatedIndexes, day: int) -> Iterator[int]:
@@ -486,7 +486,11 @@ class _BookingDates:
         for amount, day in sorted(booked):
             self._days[amount].append(day)
         return_counts = {amount: len(self._days.get(-amount, ())) for amount in self._days}
-        self._days = {amount: left for amount, days in self._days.items() if (left := days[return_counts[amount] :])}
+        self._days = {
+            amount: remaining_days
+            for amount, days in self._days.items()
+            if (remaining_days := days[return_counts[amount] :])
+        }
 
     def has(self, amount: int) -> bool:
         """Return whether the amount was booked on any day."""
@@ -500,7 +504,7 @@ class _BookingDates:
 
 
 def _flatten_indexes(parts: Iterable[SumTerm]) -> tuple[int, ...]:
-    return tuple(index for part in parts for index in part.indexes)
+    return tuple(index for term in parts for index in term.indexes)
 
 
 def _find_with_deduction(sums: Iterable[SumSearch], amount: int, day: int) -> tuple[int, ...] | None:
@@ -508,9 +512,9 @@ def _find_with_deduction(sums: Iterable[SumSearch], amount: int, day: int) -> tu
 
     Return None if so many entries are close to the amount that one fits by chance.
     """
-    near_matches = [(search, parts) for search in sums if (parts := search.find_with_deduction(amount, day))]
+    near_matches = [(search, terms) for search in sums if (terms := search.find_with_deduction(amount, day))]
     return (
-        next((_flatten_indexes(parts) for search, parts in near_matches if not search.is_crowded(amount, day)), None)
+        next((_flatten_indexes(terms) for search, terms in near_matches if not search.is_crowded(amount, day)), None)
         if near_matches
         else ()
     )
@@ -688,8 +692,8 @@ class _Matcher:
         )
         part_of = dict[int, tuple[int, ...]]()
         for open_part in open_parts if len(unexplained_items) > 1 else ():
-            for part in line_sums.find_instalments(open_part.amount, open_part.day, len(open_parts)):
-                part_of.setdefault(part.indexes[0], open_part.indexes)
+            for term in line_sums.find_instalments(open_part.amount, open_part.day, len(open_parts)):
+                part_of.setdefault(term.indexes[0], open_part.indexes)
         explanations, inconclusive_lines, totals = (
             dict[int, tuple[int, ...]](),
             set[int](),
@@ -778,13 +782,13 @@ class _Matcher:
         may still be in transit, so all are kept.
         """
         first_day = min(self._covered_days)
-        opening = sum(line.amount for line in self._lines if line.kind == LineKind.OPENING)
-        is_in_opening = opening == sum(part.amount for part in open_parts if part.day < first_day)
-        return [part for part in open_parts if part.day >= first_day] if is_in_opening else open_parts
+        opening_balance = sum(line.amount for line in self._lines if line.kind == LineKind.OPENING)
+        is_in_opening = opening_balance == sum(term.amount for term in open_parts if term.day < first_day)
+        return [term for term in open_parts if term.day >= first_day] if is_in_opening else open_parts
 
     def _search_exhaustively(
         self,
-        unexplained: Sequence[OpenItem],
+        unexplained_items: Sequence[OpenItem],
         items: Sequence[OpenItem],
         open_parts: Sequence[SumTerm],
         suggestions: AmountSuggestions,
@@ -794,23 +798,23 @@ class _Matcher:
 
         Each line comes with the entries, or with None if the search could not identify them.
         """
-        if not unexplained:
+        if not unexplained_items:
             return
         entries = ExhaustiveSumSearch(open_parts)
         lines = ExhaustiveSumSearch(
             SumTerm(0, open_item.difference, open_item.lines[:1]) for open_item in items if open_item.lines
         )
-        amounts = sorted({part.amount for part in open_parts if not suggestions.is_first_choice(part.indexes[0])})
+        amounts = sorted({term.amount for term in open_parts if not suggestions.is_first_choice(term.indexes[0])})
         reachable_amounts = [total for total in amounts if lines.find(total) != ()]
         """The amounts of unmatched ledger entries that some set of statement lines may add up to."""
         is_few = len(lines.parts) <= SEARCHED_TERMS_MAX and len(reachable_amounts) <= SEARCHED_TERMS_MAX
-        for item in unexplained:
+        for item in unexplained_items:
             amount, combination = item.difference, entries.find(item.difference)
             # The sum includes the item's own difference.
-            if combination and item.entries in [part.indexes for part in combination]:
+            if combination and item.entries in [term.indexes for term in combination]:
                 is_tried = len(open_parts) <= SEARCHED_TERMS_MAX
                 combination = (
-                    ExhaustiveSumSearch(part for part in open_parts if part.indexes != item.entries).find(amount)
+                    ExhaustiveSumSearch(term for term in open_parts if term.indexes != item.entries).find(amount)
                     if is_tried
                     else None
                 )
@@ -1061,7 +1065,7 @@ class _Matcher:
             ],
         )
 
-    def _drop_reversed_duplicates(self, indexes: Sequence[int], matched: _BookingDates) -> list[int]:
+    def _drop_reversed_duplicates(self, indexes: Sequence[int], matched_bookings: _BookingDates) -> list[int]:
         """Mark each statement line that the bank booked twice and then reversed as reconciled, together with the
         reversal.
 
@@ -1075,7 +1079,7 @@ class _Matcher:
             duplicates = [
                 line
                 for line in same_amount
-                if line not in cancelled_lines and matched.has_near(amount, self._days[line])
+                if line not in cancelled_lines and matched_bookings.has_near(amount, self._days[line])
             ]
             reversals = [line for line in by_amount.get(-amount, ()) if line not in cancelled_lines]
             for pair in pair_by_date(duplicates, reversals, (self._days, self._days), (NEAR_DAYS, None)):
@@ -1118,14 +1122,14 @@ class _Matcher:
         covered_days = self._covered_days
         if not covered_days:
             return
-        first, days = min(covered_days), self._entries.days
-        last = max([*covered_days, covered_until.toordinal() if covered_until else 0]) - grace_days
+        first_day, days = min(covered_days), self._entries.days
+        last_due_day = max([*covered_days, covered_until.toordinal() if covered_until else 0]) - grace_days
         for index in unlinked_entries:
             if suggestions.has_line(index):
                 self._entry_states[index] = MatchState.AMBIGUOUS
-            elif days[index] < first or (index == 0 and self._is_first_entry_opening_balance()):
+            elif days[index] < first_day or (index == 0 and self._is_first_entry_opening_balance()):
                 self._entry_states[index] = MatchState.EARLIER
-            elif days[index] <= last or index in self._entries.repairs:
+            elif days[index] <= last_due_day or index in self._entries.repairs:
                 self._entry_states[index] = (
                     MatchState.AMBIGUOUS if index in self._sum_lines_by_entry else MatchState.MISSING_THERE
                 )

@@ -98,15 +98,15 @@ class _Field(NamedTuple):
         Return the match and the remaining lines.
         """
         lines = self.text.split("\n")
-        first, second, *_ = [*map(str.strip, lines[:2]), ""]
-        match = pattern.fullmatch(first)
-        is_cut = match is None or (match.lastgroup == "amount" and _BOOKING_CONTINUATION.match(second))
-        if is_cut and (joined_match := pattern.fullmatch(first + second)):
-            return joined_match, lines[1 + bool(second) :]
+        first_line, second_line, *_ = [*map(str.strip, lines[:2]), ""]
+        match = pattern.fullmatch(first_line)
+        is_cut = match is None or (match.lastgroup == "amount" and _BOOKING_CONTINUATION.match(second_line))
+        if is_cut and (joined_match := pattern.fullmatch(first_line + second_line)):
+            return joined_match, lines[1 + bool(second_line) :]
         if match or not (head := _LOOSE_FIELD_START.match(self.text)):
             return match, lines[1:]
-        rest, *lines = self.text[head.end() :].split("\n")
-        return pattern.fullmatch("".join(head[0].upper().split()) + rest.strip()), lines
+        line_tail, *lines = self.text[head.end() :].split("\n")
+        return pattern.fullmatch("".join(head[0].upper().split()) + line_tail.strip()), lines
 
 
 def read_mt940(text: FileText, account_currency: AccountCurrency) -> Iterator[ParsedStatement]:
@@ -119,8 +119,8 @@ def read_mt940(text: FileText, account_currency: AccountCurrency) -> Iterator[Pa
     if not frames:
         raise MatchingError("it has no statement")
     starts = [frame[0].line_number for frame in frames]
-    for number, fields in groupby(_read_fields(text), lambda field: bisect_right(starts, field.line_number)):
-        yield _parse_statement(frames[number - 1], _group_bookings(fields), account_currency, width)
+    for frame_number, fields in groupby(_read_fields(text), lambda field: bisect_right(starts, field.line_number)):
+        yield _parse_statement(frames[frame_number - 1], _group_bookings(fields), account_currency, width)
 
 
 def _scan_fields(fields: Iterable[_Field], frames: list[list[_Field]]) -> Iterator[str]:
@@ -146,7 +146,7 @@ def _read_fields(text: FileText) -> Iterator[_Field]:
     # Padding, unlike a space between two words.
     if all(line.endswith(" ") for line in split_into_lines(text) if line):
         all_lines = map(str.rstrip, all_lines)
-    for number, line in enumerate(all_lines, 1):
+    for line_number, line in enumerate(all_lines, 1):
         match = _TAG.match(line.lstrip(_FRAMING).removeprefix("-}{5:}").removeprefix("-}"))
         if tag == "86" and match and _MINUTES.match(line) and _HOUR.fullmatch(lines[-1][-3:]):
             match = None
@@ -156,7 +156,7 @@ def _read_fields(text: FileText) -> Iterator[_Field]:
             continue
         if tag:
             yield _Field(tag, "\n".join(lines).rstrip(), start_line)
-        tag, lines, start_line = (match[1].upper(), [match[2]], number) if match else ("", [], number)
+        tag, lines, start_line = (match[1].upper(), [match[2]], line_number) if match else ("", [], line_number)
     if tag:
         yield _Field(tag, "\n".join(lines).rstrip(), start_line)
 
@@ -193,7 +193,7 @@ def _parse_statement(
             raise MatchingError(f"{label} is an interim report, MT942: import the end-of-day statement, MT940")
         if balance_name not in balances:
             raise MatchingError(f"{label} has no {balance_name} balance: the file is truncated")
-    (opening, day), (closing, last_day) = balances["opening"], balances["closing"]
+    (opening_balance, day), (closing_balance, last_day) = balances["opening"], balances["closing"]
     days = day or last_day, last_day or day
     lines = ParsedLines(
         _parse_booking(booking, remittance_texts, account_currency, days, width)
@@ -205,7 +205,7 @@ def _parse_statement(
     is_over = (
         day is not None and last_day is not None and day < last_day and all(line_day > day for line_day in line_days)
     )
-    return ParsedStatement(label, account, opening, closing, lines, day, last_day, sequence, is_over)
+    return ParsedStatement(label, account, opening_balance, closing_balance, lines, day, last_day, sequence, is_over)
 
 
 def _find_closing_currency(frame: Iterable[_Field]) -> str:
@@ -275,8 +275,8 @@ def _parse_booking(
         [customer_reference, *legacy_remittance.references, bank_reference], LEGACY_REFERENCE_PLACEHOLDERS
     )
     text, legacy_text = (
-        normalize_whitespace(" ".join(filter(None, [parsed.text, *extra_lines])))
-        for parsed in (remittance, legacy_remittance)
+        normalize_whitespace(" ".join(filter(None, [parsed_remittance.text, *extra_lines])))
+        for parsed_remittance in (remittance, legacy_remittance)
     )
     is_same = references == legacy_references and text == legacy_text
     german_code = _GERMAN_TRANSACTION_CODE.match("".join(remittance_texts[:1]))
@@ -306,11 +306,11 @@ def _infer_booking_day(month_day: str, value_day: date, period: tuple[date | Non
     """
     if not month_day.strip("0"):
         return value_day
-    first, last = (period[0] or value_day) - _PERIOD_MARGIN, (period[1] or value_day) + _PERIOD_MARGIN
-    days = list(_list_candidate_days(month_day, range(first.year, last.year + 1)))
+    first_day, last_day = (period[0] or value_day) - _PERIOD_MARGIN, (period[1] or value_day) + _PERIOD_MARGIN
+    days = list(_list_candidate_days(month_day, range(first_day.year, last_day.year + 1)))
     if month_day in ("0229", "0230") and value_day.month == 2:
         days = [_parse_value_day(f"{value_day.year % 100:02}{month_day}", location)]
-    if likely_days := [day for day in days if first <= day <= last]:
+    if likely_days := [day for day in days if first_day <= day <= last_day]:
         return min(likely_days, key=lambda day: abs(day - value_day))
     month = int(month_day[:2])
     years = (month - value_day.month > _HALF_YEAR_MONTHS) - (value_day.month - month > _HALF_YEAR_MONTHS)

@@ -31,10 +31,11 @@ def _sort_same_day_files(files: Sequence[FileStatements], indexes: Sequence[int]
     )
     while remaining_indexes:
         balances = {index: _get_balances(files[index]) or (0, 0) for index in remaining_indexes}
-        surplus = Counter(opening for opening, _ in balances.values())
-        surplus.subtract(closing for _, closing in balances.values())
+        surplus = Counter(opening_balance for opening_balance, _ in balances.values())
+        surplus.subtract(closing_balance for _, closing_balance in balances.values())
         start = next(
-            (opening for opening, _ in balances.values() if surplus[opening] > 0), balances[remaining_indexes[0]][0]
+            (opening_balance for opening_balance, _ in balances.values() if surplus[opening_balance] > 0),
+            balances[remaining_indexes[0]][0],
         )
         trail = _chain_by_balance(start, balances)
         yield from trail
@@ -66,14 +67,14 @@ def _chain_by_balance(start: int, balances: dict[int, tuple[int, int]]) -> list[
 
 def _get_balances(file: FileStatements) -> tuple[int, int] | None:
     """Return the file's opening and closing balance, or None if either is not stated."""
-    opening, closing = file[0].opening, file[-1].closing
-    return None if opening is None or closing is None else (opening, closing)
+    opening_balance, closing_balance = file[0].opening, file[-1].closing
+    return None if opening_balance is None or closing_balance is None else (opening_balance, closing_balance)
 
 
 def _tie_break_key(file: FileStatements) -> tuple[bool, int, date, tuple[int, int] | None]:
     """Return the sort key for files whose balances do not determine their order."""
-    number = file[0].sequence
-    return number is None, number or 0, file[-1].last_day or date.max, _get_balances(file)
+    statement_number = file[0].sequence
+    return statement_number is None, statement_number or 0, file[-1].last_day or date.max, _get_balances(file)
 
 
 # Statement numbers reveal a missing statement whose lines add up to zero, which the balances cannot show.
@@ -101,8 +102,12 @@ class StatementGap(NamedTuple):
 
     def __str__(self) -> str:
         """Describe the missing statements for the user."""
-        first, last = self.before.number + 1, self.after.number - 1
-        subject = f"statement {first} is" if first == last else f"statements {first} to {last} are"
+        first_number, last_number = self.before.number + 1, self.after.number - 1
+        subject = (
+            f"statement {first_number} is"
+            if first_number == last_number
+            else f"statements {first_number} to {last_number} are"
+        )
         period = f"between {self.before.number} of {self.before.day} and {self.after.number} of {self.after.day}"
         return f"the bank's {subject} missing, {period}: import the file, even though its lines add up to zero"
 
@@ -116,27 +121,36 @@ def collect_statement_numbers(statements: Iterable[ParsedStatement]) -> set[Stat
     }
 
 
-def last_covered_day(imported: Iterable[StatementNumber]) -> date | None:
+def last_covered_day(imported_numbers: Iterable[StatementNumber]) -> date | None:
     """Return the last day that numbered statements cover, even if the last statements have no lines."""
-    return max((statement.day for statement in imported), default=None)
+    return max((statement.day for statement in imported_numbers), default=None)
 
 
 def find_next_statements(
-    statements: Sequence[ParsedStatement], imported: Collection[StatementNumber]
+    statements: Sequence[ParsedStatement], imported_numbers: Collection[StatementNumber]
 ) -> Sequence[ParsedStatement]:
     """Return the statements at the end of a file whose bank-assigned numbers come after those of all imported
     statements.
 
     Return nothing if any statement before them in the file has not been imported.
     """
-    last, index = max(imported, default=None), len(statements)
-    while last and index and (numbers := collect_statement_numbers([statements[index - 1]])) and min(numbers) > last:
+    last_number, index = max(imported_numbers, default=None), len(statements)
+    while (
+        last_number
+        and index
+        and (numbers := collect_statement_numbers([statements[index - 1]]))
+        and min(numbers) > last_number
+    ):
         index -= 1
-    return statements[index:] if len(collect_statement_numbers(statements[:index]) & set(imported)) == index else ()
+    return (
+        statements[index:]
+        if len(collect_statement_numbers(statements[:index]) & set(imported_numbers)) == index
+        else ()
+    )
 
 
 def find_statement_gaps(
-    imported: Iterable[StatementNumber], repeated_periods: Collection[tuple[date, date]] = ()
+    imported_numbers: Iterable[StatementNumber], repeated_periods: Collection[tuple[date, date]] = ()
 ) -> list[StatementGap]:
     """Return the gaps in the statement numbers, if the bank numbers its statements consecutively.
 
@@ -144,9 +158,13 @@ def find_statement_gaps(
     statement among daily statements belongs to another series. `repeated_periods` holds the first and last day of each
     file that repeats other files.
     """
-    ordered_numbers = sorted(imported)
+    ordered_numbers = sorted(imported_numbers)
     triples = zip(ordered_numbers, ordered_numbers[1:], ordered_numbers[2:], strict=False)
-    other_series = {statement for before, statement, after in triples if _is_of_other_series(before, statement, after)}
+    other_series = {
+        statement
+        for previous_number, statement, next_number in triples
+        if _is_of_other_series(previous_number, statement, next_number)
+    }
     ordered_numbers = [statement for statement in ordered_numbers if statement not in other_series]
     pairs = [StatementGap(*pair) for pair in pairwise(ordered_numbers)]
     steps = [gap.after.number - gap.before.number for gap in pairs]
@@ -154,10 +172,14 @@ def find_statement_gaps(
         return []
     candidates = (gap for gap, step in zip(pairs, steps, strict=True) if step > 1 and not _has_date_based_numbers(gap))
     candidates = (gap for gap in candidates if not _is_series_change(gap, ordered_numbers))
-    return [gap for gap in candidates if not any(first <= gap.before.day < last for first, last in repeated_periods)]
+    return [
+        gap
+        for gap in candidates
+        if not any(first_day <= gap.before.day < last_day for first_day, last_day in repeated_periods)
+    ]
 
 
-def _is_series_change(gap: StatementGap, imported: Sequence[StatementNumber]) -> bool:
+def _is_series_change(gap: StatementGap, imported_numbers: Sequence[StatementNumber]) -> bool:
     """Return whether a gap in statement numbers means that the bank switched to another numbering series, for example
     with a new format.
 
@@ -165,8 +187,8 @@ def _is_series_change(gap: StatementGap, imported: Sequence[StatementNumber]) ->
     passed.
     """
     skipped_count, days = gap.after.number - gap.before.number - 1, (gap.after.day - gap.before.day).days
-    before = [statement.day for statement in imported if statement <= gap.before]
-    return skipped_count > SKIPPED_NUMBERS_PER_DAY_MAX * days > 0 and len(set(before)) == len(before) > 1
+    earlier_days = [statement.day for statement in imported_numbers if statement <= gap.before]
+    return skipped_count > SKIPPED_NUMBERS_PER_DAY_MAX * days > 0 and len(set(earlier_days)) == len(earlier_days) > 1
 
 
 def _is_of_other_series(before: StatementNumber, statement: StatementNumber, after: StatementNumber) -> bool:
@@ -186,16 +208,16 @@ def _is_date_based(statement: StatementNumber) -> bool:
     or preceded by the year (26350, 2026350).
     """
     day = statement.day.timetuple().tm_yday
-    year, rest = divmod(statement.number, YEAR_PREFIX_BASE)
+    year, number_suffix = divmod(statement.number, YEAR_PREFIX_BASE)
     return statement.number // DAY_COUNTER_BASE == day or (
-        rest == day and year in (statement.day.year, statement.day.year % 100)
+        number_suffix == day and year in (statement.day.year, statement.day.year % 100)
     )
 
 
-def _are_days_of_year(imported: Sequence[StatementNumber]) -> bool:
+def _are_days_of_year(imported_numbers: Sequence[StatementNumber]) -> bool:
     """Return whether the statements are numbered by day of the year, which skips numbers on bank holidays."""
-    return len(imported) >= DAY_NUMBERED_STATEMENTS_MIN and all(
-        statement.number == statement.day.timetuple().tm_yday for statement in imported
+    return len(imported_numbers) >= DAY_NUMBERED_STATEMENTS_MIN and all(
+        statement.number == statement.day.timetuple().tm_yday for statement in imported_numbers
     )
 
 
@@ -213,7 +235,11 @@ def collect_account_numbers(statements: Iterable[ParsedStatement]) -> set[str]:
     Provider reports are ignored, because providers use their own numbers.
     """
     bank_statements = (statement for statement in statements if statement.opening is not None or statement.is_plain_csv)
-    return {number for statement in bank_statements if (number := " ".join(statement.account_number.split()))}
+    return {
+        account_number
+        for statement in bank_statements
+        if (account_number := " ".join(statement.account_number.split()))
+    }
 
 
 def check_account_number(
@@ -223,17 +249,17 @@ def check_account_number(
 
     Raise `MatchingError` if a different number is on record, unless the user chose this number explicitly.
     """
-    number = min(collect_account_numbers(statements), default=None)
-    if number is None or any(is_same_account(number, known_number) for known_number in known_numbers):
+    account_number = min(collect_account_numbers(statements), default=None)
+    if account_number is None or any(is_same_account(account_number, known_number) for known_number in known_numbers):
         return None
     if known_numbers and not chosen:
-        others = ", ".join(sorted(known_numbers))
-        reason = f"it is for bank account {number}, but all earlier files were for {others}"
+        known_numbers_text = ", ".join(sorted(known_numbers))
+        reason = f"it is for bank account {account_number}, but all earlier files were for {known_numbers_text}"
         raise MatchingError(
-            f"{reason}: choose the --account that it belongs to, or pass --number '{number}' if the account "
+            f"{reason}: choose the --account that it belongs to, or pass --number '{account_number}' if the account "
             "has two numbers"
         )
-    return number
+    return account_number
 
 
 def is_same_account(number: str, other: str) -> bool:
@@ -247,10 +273,10 @@ def is_same_account(number: str, other: str) -> bool:
 
 def _is_contained_in(number: str, other: str) -> bool:
     other_digits = "".join(_split_account_number(other))
-    return all(part.lstrip("0") in other_digits for part in _split_account_number(number))
+    return all(segment.lstrip("0") in other_digits for segment in _split_account_number(number))
 
 
 def _split_account_number(number: str) -> list[str]:
     bare = _CURRENCY_SUFFIX.sub("", "".join(number.upper().split()))
-    parts = [part for part in _SEPARATORS.split(bare) if part]
-    return [part for part in parts if not _BIC.fullmatch(part)] or parts
+    segments = [segment for segment in _SEPARATORS.split(bare) if segment]
+    return [segment for segment in segments if not _BIC.fullmatch(segment)] or segments

@@ -158,7 +158,10 @@ def _is_balance(rows: Sequence[Sequence[str]], net: int, index: int) -> bool:
     """Return whether a column changes by the net amount in at least half of the rows, as a running balance does."""
     for sign in DECIMAL_SEPARATORS:
         pairs = [pair for pair in _parse_columns(rows, (net, index), sign) if pair and pair[0]]
-        steps = sum(after[1] - before[1] in (after[0], -before[0]) for before, after in pairwise(pairs))
+        steps = sum(
+            next_pair[1] - previous_pair[1] in (next_pair[0], -previous_pair[0])
+            for previous_pair, next_pair in pairwise(pairs)
+        )
         if steps and 2 * steps >= len(pairs) - 1:
             return True
     return False
@@ -256,14 +259,18 @@ def find_unmoved_rows(rows: Sequence[PayPalRow]) -> set[int]:
     return indexes | _find_holds(rows, indexes)
 
 
-def find_balance_only_rows(rows: Sequence[PayPalRow], unmoved: set[int]) -> set[int]:
+def find_balance_only_rows(rows: Sequence[PayPalRow], unmoved_indexes: set[int]) -> set[int]:
     """Return the indexes of the PayPal rows that changed the balance although they are not payments, such as holds.
 
-    Only the rows in `unmoved` are considered.
+    Only the rows in `unmoved_indexes` are considered.
     """
     steps = _compute_balance_changes(rows)
-    first = {index for index in unmoved if steps.get(index) is None and (rows[index].has_impact or rows[index].is_hold)}
-    indexes = first | {index for index in unmoved if steps.get(index)}
+    presumed_indexes = {
+        index
+        for index in unmoved_indexes
+        if steps.get(index) is None and (rows[index].has_impact or rows[index].is_hold)
+    }
+    indexes = presumed_indexes | {index for index in unmoved_indexes if steps.get(index)}
     return {index for index in indexes if rows[index].has_impact is not False}
 
 
@@ -293,15 +300,15 @@ def _compute_balance_changes(rows: Sequence[PayPalRow]) -> dict[int, int | None]
     return max(candidates, key=lambda steps: sum(step in (0, rows[index].net_amount) for index, step in steps.items()))
 
 
-def _find_holds(rows: Sequence[PayPalRow], unmoved: set[int]) -> set[int]:
+def _find_holds(rows: Sequence[PayPalRow], unmoved_indexes: set[int]) -> set[int]:
     """Return the indexes of holds and their releases.
 
     In any language, a hold refers to an authorization and has the same pending status. The payment refers to the
     authorization too, but has the status of completed rows.
     """
-    moving_rows = {index: row for index, row in enumerate(rows) if index not in unmoved}
+    moving_rows = {index: row for index, row in enumerate(rows) if index not in unmoved_indexes}
     ids = {row.id for row in moving_rows.values()}
-    authorizations = {(rows[index].id, rows[index].status) for index in unmoved if rows[index].id not in ids}
+    authorizations = {(rows[index].id, rows[index].status) for index in unmoved_indexes if rows[index].id not in ids}
     dependent_indexes = {
         index for index, row in moving_rows.items() if row.related_id and (row.related_id, row.status) in authorizations
     }
@@ -321,12 +328,18 @@ def _find_holds(rows: Sequence[PayPalRow], unmoved: set[int]) -> set[int]:
         offsetting_indexes[rows[index].related_id, -rows[index].net_amount].append(index)
     usual_statuses = {row.status for row in moving_rows.values() if not (row.related_id or row.is_pending_or_failed)}
     for index, row in enumerate(rows):
-        if row.net_amount >= 0 or row.has_impact is False or (index in unmoved and not row.is_pending_or_failed):
+        if (
+            row.net_amount >= 0
+            or row.has_impact is False
+            or (index in unmoved_indexes and not row.is_pending_or_failed)
+        ):
             continue
         offsets = offsetting_indexes.get((row.id, row.net_amount)) or (
             index in indexes and row.related_id and offsetting_indexes.get((row.related_id, row.net_amount))
         )
-        if offsets and (index in indexes or index in unmoved or _is_released(row, rows[offsets[-1]], usual_statuses)):
+        if offsets and (
+            index in indexes or index in unmoved_indexes or _is_released(row, rows[offsets[-1]], usual_statuses)
+        ):
             indexes |= {index, offsets.pop()}
     return indexes
 

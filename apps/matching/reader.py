@@ -149,10 +149,14 @@ def _check_balances(statements: list[ParsedStatement], account_currency: Account
             )
             reason = f"{statement.name} {sums}, but closes with {account_currency.format_amount(statement.closing)}"
             raise MatchingError(f"{reason}: lines are missing, or were changed")
-    for before, after in pairwise(statements):
-        if _is_continuous(before, after):
+    for previous_statement, next_statement in pairwise(statements):
+        if _is_continuous(previous_statement, next_statement):
             continue
-        reason = f"{before.name} closes with {account_currency.format_amount(before.closing or 0)}"
-        reason += f", and {after.name} opens with {account_currency.format_amount(after.opening or 0)}"
+        reason = (
+            f"{previous_statement.name} closes with {account_currency.format_amount(previous_statement.closing or 0)}"
+        )
+        reason += (
+            f", and {next_statement.name} opens with {account_currency.format_amount(next_statement.opening or 0)}"
+        )
         raise MatchingError(f"{reason}: a statement is missing in between")
     return statements

@@ -69,18 +69,18 @@ def detect_wrap_width(fields: Iterable[str]) -> int:
 
 def read_remittance(field_text: str, width: int) -> Remittance:
     """Parse one `:86:` field, given the width at which the file wraps lines."""
-    unwrapped = _unwrap_lines(field_text.split("\n"), width)
-    start_match = _SUBFIELDS_START.match(unwrapped)
+    unwrapped_text = _unwrap_lines(field_text.split("\n"), width)
+    start_match = _SUBFIELDS_START.match(unwrapped_text)
     if start_match is None:
-        names, plain = "", unwrapped
+        names, purpose_text = "", unwrapped_text
     else:
-        fields = re.split(rf"{re.escape(start_match[1])}([0-9]{{2}})", unwrapped)
+        fields = re.split(rf"{re.escape(start_match[1])}([0-9]{{2}})", unwrapped_text)
         pairs = list(zip(fields[1::2], fields[2::2], strict=True))
         names = _join_subfields([text for key, text in pairs if key in ("32", "33")])
-        plain = _join_subfields([text for key, text in pairs if key[0] in "26"])
-    parts = _split_by_tag(plain)
-    references = [normalize_whitespace(parts.pop(key, "")) for key in REFERENCE_TAGS]
-    return Remittance(references, normalize_whitespace(" ".join(filter(None, [names, *parts.values()]))))
+        purpose_text = _join_subfields([text for key, text in pairs if key[0] in "26"])
+    text_by_tag = _split_by_tag(purpose_text)
+    references = [normalize_whitespace(text_by_tag.pop(key, "")) for key in REFERENCE_TAGS]
+    return Remittance(references, normalize_whitespace(" ".join(filter(None, [names, *text_by_tag.values()]))))
 
 
 def _unwrap_lines(lines: Sequence[str], width: int) -> str:
@@ -158,14 +158,14 @@ def read_legacy_remittance(field_text: str) -> Remittance:
     fields = _LEGACY_SUBFIELD.split(field_text.replace("\n", ""))
     pairs = list(zip(fields[1::2], fields[2::2], strict=True))
     words = [f"\n{text}" if _LEGACY_TAG.match(text) else text for key, text in pairs if key[0] in "26"]
-    plain = "".join(words) if pairs else fields[0]
-    parts: dict[str, list[str]] = defaultdict(list)
-    parts[""] = ["".join(text for key, text in pairs if key in ("32", "33"))]
+    purpose_text = "".join(words) if pairs else fields[0]
+    values_by_tag: dict[str, list[str]] = defaultdict(list)
+    values_by_tag[""] = ["".join(text for key, text in pairs if key in ("32", "33"))]
     start, key = 0, "text"
-    for match in [*_LEGACY_TAG.finditer(plain), None]:
-        if value := plain[start : match.start() if match else None].strip(" /\n"):
-            parts[key].append(value)
+    for match in [*_LEGACY_TAG.finditer(purpose_text), None]:
+        if value := purpose_text[start : match.start() if match else None].strip(" /\n"):
+            values_by_tag[key].append(value)
         if match:
             start, key = match.end(), match[1] or match[2]
-    text_by_tag = {name: " ".join(values) for name, values in parts.items() if any(values)}
+    text_by_tag = {name: " ".join(values) for name, values in values_by_tag.items() if any(values)}
     return Remittance([text_by_tag.pop(tag, "") for tag in REFERENCE_TAGS], " ".join(text_by_tag.values()))

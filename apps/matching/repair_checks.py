@@ -142,31 +142,33 @@ def check_repair(
 
 
 def check_statement_coverage(
-    entries: EntryTable, item: OpenItem, gaps: Iterable[tuple[date, date]], until: date, grace_days: int
+    entries: EntryTable, item: OpenItem, gaps: Iterable[tuple[date, date]], last_covered_day: date, grace_days: int
 ) -> Iterator[RepairObjection]:
     """Yield objections to correcting a discrepancy if statements that are not imported yet could still report its
     ledger entry.
 
-    `gaps` holds the first and last day of each period that the files omit. `until` is the last day that the files
-    cover.
+    `gaps` holds the first and last day of each period that the files omit. `last_covered_day` is the last day that the
+    files cover.
     """
     if not item.entries or item.difference * entries.amounts[item.entries[0]] > 0:
         return
     day = entries.day(item.entries[0])
-    for first, last in gaps:
-        if first - timedelta(days=NEAR_DAYS) <= day <= last:
+    for first_day, last_day in gaps:
+        if first_day - timedelta(days=NEAR_DAYS) <= day <= last_day:
             yield RepairObjection(
-                f"lines from {first} to {last} are missing, and may include it: import their file", is_likely=True
+                f"lines from {first_day} to {last_day} are missing, and may include it: import their file",
+                is_likely=True,
             )
     entry_amount, difference = abs(entries.amounts[item.entries[0]]), abs(item.difference)
     is_part = bool(item.lines) and CHARGE_PERCENT_MAX * entry_amount < 100 * difference < 100 * entry_amount
     if (is_part or not item.lines) and item.entries[0] not in entries.repairs:
         weekdays_passed = sum(
-            (until - timedelta(days=days_back)).weekday() < WEEKDAYS for days_back in range((until - day).days)
+            (last_covered_day - timedelta(days=days_back)).weekday() < WEEKDAYS
+            for days_back in range((last_covered_day - day).days)
         )
-        if day > until or weekdays_passed < grace_days:
+        if day > last_covered_day or weekdays_passed < grace_days:
             yield RepairObjection(
-                f"the statements end on {until}, and a later one may include it: wait for that statement",
+                f"the statements end on {last_covered_day}, and a later one may include it: wait for that statement",
                 is_likely=False,
             )
 
@@ -242,24 +244,29 @@ def _find_possible_counterparts(subject: OpenAmount, others: Iterable[OpenAmount
     All amounts in the same direction qualify, with two exceptions. One is an amount with another number of the same
     reference series. The other is an amount that dwarfs `subject` even after similar amounts are added to it.
     """
-    same_direction = [other for other in others if other.amount * subject.amount > 0]
+    same_direction = [candidate for candidate in others if candidate.amount * subject.amount > 0]
     same_side = (
-        other
-        for other in same_direction
-        if (other.side == "line", other.is_fee_or_interest) == (subject.side == "line", subject.is_fee_or_interest)
+        candidate
+        for candidate in same_direction
+        if (candidate.side == "line", candidate.is_fee_or_interest)
+        == (subject.side == "line", subject.is_fee_or_interest)
     )
     similar_total = sum(
-        other.amount for other in same_side if abs(other.amount) <= SIMILAR_AMOUNT_RATIO_MAX * abs(subject.amount)
+        candidate.amount
+        for candidate in same_side
+        if abs(candidate.amount) <= SIMILAR_AMOUNT_RATIO_MAX * abs(subject.amount)
     )
     amount_max = abs(subject.amount + similar_total) * (
         FEE_ESTIMATE_RATIO_MAX if subject.is_fee_or_interest else SUM_RATIO_MAX
     )
     opposite_side = (
-        other
-        for other in same_direction
-        if (other.side == "line") != (subject.side == "line") and abs(other.amount) <= amount_max
+        candidate
+        for candidate in same_direction
+        if (candidate.side == "line") != (subject.side == "line") and abs(candidate.amount) <= amount_max
     )
-    return [other for other in opposite_side if not _is_other_serial_number(subject.reference, other.reference)]
+    return [
+        candidate for candidate in opposite_side if not _is_other_serial_number(subject.reference, candidate.reference)
+    ]
 
 
 def _is_other_serial_number(reference: ReferenceKey, other: ReferenceKey) -> bool:
@@ -274,10 +281,14 @@ def _check_counterparts(subject: OpenAmount, others: Sequence[OpenAmount]) -> It
     """Yield an objection if the possible counterparts in `others` add up to at least half of the unmatched amount,
     because a correction could then widen the real difference.
     """
-    if 2 * sum(abs(other.amount) for other in others) < abs(subject.amount):
+    if 2 * sum(abs(counterpart.amount) for counterpart in others) < abs(subject.amount):
         return
     closest = min(
-        others, key=lambda other: (abs(other.amount) < abs(subject.amount), abs(other.amount - subject.amount))
+        others,
+        key=lambda counterpart: (
+            abs(counterpart.amount) < abs(subject.amount),
+            abs(counterpart.amount - subject.amount),
+        ),
     )
     reason = f"it may be a part of the open {closest.side} {IdBytes(closest.id)}, or all of it with charges"
     if len(others) > 1:
@@ -309,17 +320,17 @@ def _check_money_in_side(
         return
     if item.lines:
         day = lines[item.lines[0]].day.toordinal()
-        others = ((entries.days[index], -entries.amounts[index]) for index in free_entries)
+        opposite_amounts = ((entries.days[index], -entries.amounts[index]) for index in free_entries)
     else:
         day = entries.days[item.entries[0]]
-        others = (
+        opposite_amounts = (
             (lines[linked_item.lines[0]].day.toordinal(), linked_item.difference)
             for linked_item in result.linked_items
             if linked_item.lines
         )
     is_linked = item in find_opposite_sign_items(result, entries)
     if is_linked or any(
-        amount == item.difference and abs(other_day - day) <= NEAR_DAYS for other_day, amount in others
+        amount == item.difference and abs(other_day - day) <= NEAR_DAYS for other_day, amount in opposite_amounts
     ):
         reason = "the other side has this amount with the opposite sign, and nothing matches: was --money-in wrong?"
         yield RepairObjection(f"{reason} If the entry is wrong, reverse it", is_linked)
@@ -349,14 +360,16 @@ def _check_csv_overlap(result: MatchResult, lines: Sequence[StoredLine], line: S
         unmatched_amounts = Counter(other.amount for other in booked_lines) - Counter(
             other.amount for other in nearby_lines
         )
-        others = [other for other in booked_lines if unmatched_amounts[other.amount]]
-        is_covered = any(other.day == line.day and other.amount * line.amount > 0 for other in others)
+        overlapping_lines = [other for other in booked_lines if unmatched_amounts[other.amount]]
+        is_covered = any(other.day == line.day and other.amount * line.amount > 0 for other in overlapping_lines)
     else:
-        others = nearby_lines
+        overlapping_lines = nearby_lines
         is_covered = bool(bank_lines) and min(other.day for other in bank_lines) <= line.day <= max(
             other.day for other in bank_lines
         )
-    if is_covered or any(other.amount == line.amount and have_compatible_references(other, line) for other in others):
+    if is_covered or any(
+        other.amount == line.amount and have_compatible_references(other, line) for other in overlapping_lines
+    ):
         reason = "a statement and a CSV file both cover these days, and may report this payment twice"
         yield RepairObjection(f"{reason}: withdraw the CSV file with --forget", is_likely=True)
 
@@ -385,7 +398,7 @@ def _check_last_instalment(
     for larger_entry in larger_entries if instalment_lines and line.kind not in (LineKind.FEE, LineKind.PAYOUT) else ():
         is_near = abs(entries.days[larger_entry] - line.day.toordinal()) <= RUN_DAYS_MAX
         if is_near and (combination := sums.find(entries.amounts[larger_entry] - line.amount)):
-            line_ids = " and ".join(str(IdBytes(lines[part.indexes[0]].id)) for part in combination)
+            line_ids = " and ".join(str(IdBytes(lines[term.indexes[0]].id)) for term in combination)
             reason = (
                 f"together with the repaired lines {line_ids} it adds up to the open entry "
                 f"{IdBytes(entries.id(larger_entry))}"

@@ -102,8 +102,10 @@ class ColumnMapping(NamedTuple):
         `titles` must be in lower case.
         """
         chosen_titles = {
-            name: next((title for title in (self.column[name], *others) if title.lower() in titles), self.column[name])
-            for name, others in self.alternative_titles.items()
+            name: next(
+                (title for title in (self.column[name], *alternatives) if title.lower() in titles), self.column[name]
+            )
+            for name, alternatives in self.alternative_titles.items()
         }
         column = self.column | chosen_titles
         if self.name == STRIPE and "batch" in column and column["batch"].lower() not in titles:
@@ -539,10 +541,10 @@ def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: Co
     needed_titles.update(filter(RUNNING_BALANCE_TITLE.fullmatch, titles))
     needed_titles.update(_find_significant_columns(header, titles, mapping))
     if mapping.name == paypal.MAPPING_NAME:
-        first = zip(titles, header.sample_rows[0] if header.sample_rows else (), strict=False)
+        first_row_cells = zip(titles, header.sample_rows[0] if header.sample_rows else (), strict=False)
         needed_titles |= {
             *paypal.TITLE_TRANSLATIONS,
-            *(title for title, cell in first if paypal.EVENT_CODE.fullmatch(cell)),
+            *(title for title, cell in first_row_cells if paypal.EVENT_CODE.fullmatch(cell)),
         }
     amounts = (
         [amount_title.lower() for amount_title in mapping.amount_titles]
@@ -623,8 +625,8 @@ def _require_one_account(rows: Sequence[CsvRow], title: str, mapping: ColumnMapp
     """
     cells = dict.fromkeys(row.cell(title) for row in rows)
     if len(cells) > 1 and "" not in cells and not mapping.has_no_account_column:
-        first, second, *_ = cells
-        reason = f"it has {first!r} and {second!r} under {title!r}, which is not read"
+        first_cell, second_cell, *_ = cells
+        reason = f"it has {first_cell!r} and {second_cell!r} under {title!r}, which is not read"
         advice = (
             "if those are accounts of yours, make that column the mapping's `account`, and choose one with --number"
         )
@@ -678,8 +680,10 @@ def _analyze_paypal_rows(
             line_numbers[index] for index in paypal.find_balance_only_rows(paypal_rows, unmoved_indexes)
         }
         if gaps := paypal.find_rows_after_gaps(paypal_rows):
-            more = f" and {len(gaps) - 1} more" if len(gaps) > 1 else ""
-            reason = f"rows are missing, because no row leads to the balance of line {line_numbers[gaps[0]]}{more}"
+            more_gaps_text = f" and {len(gaps) - 1} more" if len(gaps) > 1 else ""
+            reason = (
+                f"rows are missing, because no row leads to the balance of line {line_numbers[gaps[0]]}{more_gaps_text}"
+            )
             gap = f"{reason}: download all transactions of these days, and import that file too"
     return unmoved_lines, [row for row in rows if row.line_number in balance_only_lines], gap
 
@@ -712,8 +716,11 @@ def _detect_formats(
     except ValueError as error:
         raise MatchingError(str(error)) from error
     if order is None:
-        first = next(row for row in rows if detect_date_order([row.cell(date_title)]) is None)
-        reason = f"line {first.line_number}: {first.cell(date_title)!r} could begin with the day or the month"
+        ambiguous_row = next(row for row in rows if detect_date_order([row.cell(date_title)]) is None)
+        reason = (
+            f"line {ambiguous_row.line_number}: {ambiguous_row.cell(date_title)!r} could begin with the day or "
+            "the month"
+        )
         raise MatchingError(f"{reason}: say --dates dmy or --dates mdy")
     formats, title = _FileFormats(parser, order, 1), mapping.column.get("debit", "")
     is_signed = (

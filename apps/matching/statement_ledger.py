@@ -264,9 +264,9 @@ class StatementLedger:
     def load_bank_account_numbers(self) -> set[str]:
         """Return the bank account numbers that appeared in the imported statements."""
         return {
-            number
+            account_number
             for note in self._load_notes(self._notes_account)[0]
-            if (number := _parse_bank_account_number(note.description))
+            if (account_number := _parse_bank_account_number(note.description))
         }
 
     def load_zero_balance_day(self) -> date | None:
@@ -288,7 +288,9 @@ class StatementLedger:
         """
         notes, reversed_ids = self._load_notes(self._notes_account)
         numbers = {bytes(note.transfer_id): _parse_statement_number(note.description) for note in notes}
-        return {id: number for id, number in numbers.items() if number is not None}, reversed_ids
+        return {
+            id: statement_number for id, statement_number in numbers.items() if statement_number is not None
+        }, reversed_ids
 
     def _load_notes(self, account: bytes) -> tuple[list[Entry], set[bytes]]:
         """Return an internal account's metadata transfers that have not been reversed, and the ids of those
@@ -320,7 +322,7 @@ class StatementLedger:
     def save_day_balances(self, file: bytes, day_balances: Iterable[DayBalances], ledger: int) -> None:
         """Record the daily balances that a file states."""
         notes = (
-            " ".join([f"{_BALANCES_NOTE_PREFIX}{balances.day}", *(f"{number:d}" for number in balances[1:])])
+            " ".join([f"{_BALANCES_NOTE_PREFIX}{balances.day}", *(f"{field_value:d}" for field_value in balances[1:])])
             for balances in day_balances
         )
         self._save_notes(notes, ledger, file)
@@ -359,7 +361,9 @@ class StatementLedger:
 
     def delete_statement_numbers(self, numbers: Collection[StatementNumber], ledger: int) -> None:
         """Delete the records of these statement numbers."""
-        self._delete_notes((id for id, number in self._load_number_notes()[0].items() if number in numbers), ledger)
+        self._delete_notes(
+            (id for id, statement_number in self._load_number_notes()[0].items() if statement_number in numbers), ledger
+        )
 
     def delete_bank_account_notes(self, ledger: int) -> None:
         """Delete the stored bank account numbers and the stored date of a zero opening balance.
@@ -552,9 +556,9 @@ def _parse_statement_number(description: str) -> StatementNumber | None:
 
     Return None for any other text.
     """
-    day, _, number = description.partition(" ")
+    day, _, number_text = description.partition(" ")
     try:
-        return StatementNumber(date.fromisoformat(day), int(number))
+        return StatementNumber(date.fromisoformat(day), int(number_text))
     except ValueError:
         return None
 
@@ -565,8 +569,10 @@ def _parse_day_balances(description: str) -> DayBalances | None:
     Return None for any other text.
     """
     try:
-        day, opening, closing, of_bank, is_whole = description.removeprefix(_BALANCES_NOTE_PREFIX).split()
-        return DayBalances(date.fromisoformat(day), int(opening), int(closing), of_bank == "1", is_whole == "1")
+        day, opening_text, closing_text, of_bank, is_whole = description.removeprefix(_BALANCES_NOTE_PREFIX).split()
+        return DayBalances(
+            date.fromisoformat(day), int(opening_text), int(closing_text), of_bank == "1", is_whole == "1"
+        )
     except ValueError:
         return None
 
@@ -686,10 +692,10 @@ def _find_sum_item(decision: MatchResult, item: OpenItem) -> OpenItem | None:
 
     That may be `item` itself. Return None if there is none.
     """
-    others = (
+    other_lines = (
         line for entry in item.entries for line in decision.sum_lines_by_entry.get(entry, ()) if line not in item.lines
     )
-    line = next(others, None)
+    line = next(other_lines, None)
     if line is None:
         return item if item.combination else None
     return next(linked_item for linked_item in decision.linked_items if line in linked_item.lines)
@@ -722,22 +728,24 @@ def find_matching_reservations(
         *derive_reference_keys(line.reference),
         *extract_text_keys(f"{line.reference} {line.text}", REFERENCE_WORDS_MAX),
     }
-    parts = [SumTerm(0, reservation.amount, (index,)) for index, reservation in enumerate(reservations)]
+    reservation_terms = [SumTerm(0, reservation.amount, (index,)) for index, reservation in enumerate(reservations)]
     indexes = [
         position
         for position, reservation in enumerate(reservations)
         if reservation.amount * missing_amount > 0 and line_keys & {reservation.id, reservation.reference}
     ]
-    if parts and not indexes:
-        sums, entry_terms = SumSearch(parts), (SumTerm(0, amount, ()) for amount in free_amounts)
-        summed_terms = sums.find_on_any_day(missing_amount) or ExhaustiveSumSearch(parts).find(missing_amount)
+    if reservation_terms and not indexes:
+        sums, entry_terms = SumSearch(reservation_terms), (SumTerm(0, amount, ()) for amount in free_amounts)
+        summed_terms = sums.find_on_any_day(missing_amount) or ExhaustiveSumSearch(reservation_terms).find(
+            missing_amount
+        )
         if not summed_terms and (near_match := sums.find_with_deduction(missing_amount, 0)):
             summed_terms = None if sums.is_crowded(missing_amount, 0) else near_match
         if summed_terms == ():
-            summed_terms = ExhaustiveSumSearch([*parts, *entry_terms]).find(missing_amount)
+            summed_terms = ExhaustiveSumSearch([*reservation_terms, *entry_terms]).find(missing_amount)
         if summed_terms is None:
             return None
-        indexes = [index for part in summed_terms for index in part.indexes]
+        indexes = [index for term in summed_terms for index in term.indexes]
     return [reservations[index].id for index in indexes]
 
 

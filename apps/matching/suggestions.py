@@ -157,9 +157,12 @@ class SumSearch:
         amount that was sent before charges.
         """
         quoted_amounts = (
-            int(re.sub("[.,]", "", number)) * (1 if amount > 0 else -1) for number in _AMOUNT.findall(text)
+            int(re.sub("[.,]", "", amount_text)) * (1 if amount > 0 else -1) for amount_text in _AMOUNT.findall(text)
         )
-        matches = (self._get_window(*self._window_bounds(day)).find(quoted, several=False) for quoted in quoted_amounts)
+        matches = (
+            self._get_window(*self._window_bounds(day)).find(quoted_amount, several=False)
+            for quoted_amount in quoted_amounts
+        )
         return next((match for match in matches if len(match) == 1), ())
 
     def build_day_totals(self) -> "SumSearch":
@@ -232,12 +235,19 @@ class SumSearch:
         if day not in self._runs:
             runs = self._runs[day] = {}
             for same_sign, days, sums in self._terms_by_sign:
-                ends = {last: bisect_right(days, last) for last in range(day - RUN_DAYS_MAX * 2, day + RUN_DAYS_MAX)}
-                for last in range(day - SUGGESTION_WINDOW_DAYS, day + SUGGESTION_WINDOW_DAYS + 1):
-                    end = ends[last]
-                    for before in range(last - 1, last - RUN_DAYS_MAX - 1, -1) if end > ends[last - 1] else ():
-                        if end - ends[before] > 1:
-                            runs.setdefault(sums[end] - sums[ends[before]], (same_sign, ends[before], end))
+                ends = {
+                    last_day: bisect_right(days, last_day)
+                    for last_day in range(day - RUN_DAYS_MAX * 2, day + RUN_DAYS_MAX)
+                }
+                for last_day in range(day - SUGGESTION_WINDOW_DAYS, day + SUGGESTION_WINDOW_DAYS + 1):
+                    end = ends[last_day]
+                    for day_before_run in (
+                        range(last_day - 1, last_day - RUN_DAYS_MAX - 1, -1) if end > ends[last_day - 1] else ()
+                    ):
+                        if end - ends[day_before_run] > 1:
+                            runs.setdefault(
+                                sums[end] - sums[ends[day_before_run]], (same_sign, ends[day_before_run], end)
+                            )
         same_sign, start, end = self._runs[day].get(amount, ([], 0, 0))
         return tuple(same_sign[start:end])
 
@@ -309,7 +319,7 @@ class ExhaustiveSumSearch:
             return ()
         if abs(amount) < SEARCHED_UNITS_MAX * len(self._searched_terms) and (combination := self._halves.find(amount)):
             return None if _is_chance_match(len(combination), len(self.parts), amount // self._unit) else combination
-        return None if any(self.may_include(amount, untried) for untried in self._untried) else ()
+        return None if any(self.may_include(amount, untried_amount) for untried_amount in self._untried) else ()
 
     def may_include(self, amount: int, part: int) -> bool:
         """Return whether a subset of the unmatched amounts that adds up to `amount` could include the amount `part`.
@@ -335,9 +345,9 @@ class _MeetInTheMiddle:
     def __init__(self, parts: Sequence[SumTerm], first_half_size: int) -> None:
         self._parts, self._first_half_size = parts, first_half_size
         self._left, self._left_sizes = _compute_subset_sums(parts[:first_half_size])
-        right, sizes = _compute_subset_sums(parts[first_half_size:])
-        self._order = np.lexsort((sizes, right))
-        self._right, self._right_sizes = right[self._order], sizes[self._order]
+        right_sums, sizes = _compute_subset_sums(parts[first_half_size:])
+        self._order = np.lexsort((sizes, right_sums))
+        self._right, self._right_sizes = right_sums[self._order], sizes[self._order]
 
     def find(self, amount: int) -> tuple[SumTerm, ...]:
         """Return the smallest subset of the candidate amounts that adds up to `amount`, or an empty tuple."""
@@ -345,8 +355,8 @@ class _MeetInTheMiddle:
         (hits,) = (self._left + self._right[complements] == amount).nonzero()
         if not len(hits):
             return ()
-        best = hits[np.argmin(self._left_sizes[hits] + self._right_sizes[complements[hits]])]
-        subset_mask = int(best) | int(self._order[complements[best]]) << self._first_half_size
+        best_left_mask = hits[np.argmin(self._left_sizes[hits] + self._right_sizes[complements[hits]])]
+        subset_mask = int(best_left_mask) | int(self._order[complements[best_left_mask]]) << self._first_half_size
         return tuple(term for index, term in enumerate(self._parts) if subset_mask >> index & 1)
 
 
@@ -420,9 +430,9 @@ class _PairSearch:
         """Return two of the candidate amounts that add up to `amount`, or an empty tuple."""
         for index in np.flatnonzero(self._is_slot_used[(amount & LOOKUP_MASK) - self._slots & LOOKUP_MASK]).tolist():
             first_amount = self._amounts[index]
-            other = self._term_by_amount.get(amount - first_amount)
-            if other is not None and other is not self._term_by_amount[first_amount]:
-                return self._term_by_amount[first_amount], other
+            second_term = self._term_by_amount.get(amount - first_amount)
+            if second_term is not None and second_term is not self._term_by_amount[first_amount]:
+                return self._term_by_amount[first_amount], second_term
         return ()
 
 
@@ -469,10 +479,12 @@ class LooseReferenceIndex:
                 mentioned_entries |= dict.fromkeys(self._by_full_reference.get(name, ()))
         for word in text.split() if self._by_prefix else ():
             mentioned_entries |= dict.fromkeys(self._by_prefix.get("".join(_split_letters_and_digits(word)), ()))
-        used_numbers = {number for key in linked if isinstance(key, str) for number in _SERIAL.findall(key)}
-        for number in _SERIAL.findall(text):
+        used_numbers = {
+            serial_number for key in linked if isinstance(key, str) for serial_number in _SERIAL.findall(key)
+        }
+        for serial_number in _SERIAL.findall(text):
             mentioned_entries |= dict.fromkeys(
-                () if number in used_numbers else self._serials.get(number.lstrip("0"), ())
+                () if serial_number in used_numbers else self._serials.get(serial_number.lstrip("0"), ())
             )
         return list(mentioned_entries)
 

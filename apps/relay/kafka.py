@@ -266,12 +266,12 @@ def read_properties(path: Path) -> dict[str, str]:
     except (OSError, UnicodeDecodeError) as error:
         raise EngineStopped(ExitCode.USAGE, f"{path} cannot be read: {error}") from error
     properties = {}
-    for number, line in enumerate(lines, 1):
+    for line_number, line in enumerate(lines, 1):
         if not line or line.startswith("#"):
             continue
         setting = re.fullmatch(r"([\w.-]+)\s*=\s*(.*)", line)
         if setting is None:  # The line is not quoted, because it may hold a password.
-            raise EngineStopped(ExitCode.USAGE, f"line {number} of {path} is not NAME=VALUE")
+            raise EngineStopped(ExitCode.USAGE, f"line {line_number} of {path} is not NAME=VALUE")
         properties[setting[1]] = setting[2]
     return properties
 

@@ -171,9 +171,9 @@ class NatsSink(BrokerSink[str]):
         manager = cast(Connection, self._connection).jsm(timeout=RESPONSE_TIMEOUT_S)
         bodies = list[bytes]()
         # Messages are fetched one at a time, because other publishers' messages may be large.
-        for number in numbers:
+        for sequence_number in numbers:
             with suppress(NotFoundError):
-                message = await manager.get_msg(stream, number)
+                message = await manager.get_msg(stream, sequence_number)
                 if message.data and (message.subject or "").rsplit(".", 2)[0] == self._subject:
                     bodies.append(message.data)
         return bodies
@@ -198,8 +198,8 @@ def read_credentials(path: Path) -> RawCredentials:
 
 def require_subject(subject: str) -> str:
     """Return `subject` if events can be published under it. Raises `EngineStopped` otherwise."""
-    parts = subject.split(".")
-    if all(parts) and not WILDCARDS & {*parts} and subject.split() == [subject]:
+    tokens = subject.split(".")
+    if all(tokens) and not WILDCARDS & {*tokens} and subject.split() == [subject]:
         return subject
     message = "not a valid NATS subject: use names separated by dots, without spaces, * or >"
     raise EngineStopped(ExitCode.USAGE, f"--subject {subject!r}: {message}, such as posting-engine")

@@ -218,21 +218,21 @@ class ParquetSink(Sink):
 
     def finish(self) -> None:
         """Write all buffered rows to files and save the cursor."""
-        number, files = self._state.number + 1, dict[str, str]()
+        file_number, files = self._state.number + 1, dict[str, str]()
         self._pack_rows()
         client = self._client if self._state.has_names and self._packed_tables else None
         ledgers = {} if client is None else client.ledgers()
         try:
-            for index, ((table, ledger, day), parts) in enumerate(self._packed_tables.items()):
-                staging_name = f"{number}-{index}"
-                files[staging_name] = f"{table}/ledger={ledger}/day={day}/{number:08d}.parquet"
-                rows = pa.concat_tables(parts)
+            for index, ((table, ledger, day), chunks) in enumerate(self._packed_tables.items()):
+                staging_name = f"{file_number}-{index}"
+                files[staging_name] = f"{table}/ledger={ledger}/day={day}/{file_number:08d}.parquet"
+                rows = pa.concat_tables(chunks)
                 if client is not None:
                     rows = _add_metadata_columns(rows, ledgers.get(ledger), client, has_limits=self._state.has_limits)
                 with (self._folder / STAGING_FOLDER / staging_name).open("wb") as file:
                     parquet.write_table(rows, file)
                     _sync_file(file)
-            self._state = msgspec.structs.replace(self._state, cursor=self._cursor, files=files, number=number)
+            self._state = msgspec.structs.replace(self._state, cursor=self._cursor, files=files, number=file_number)
             state_path = self._folder / STAGING_FOLDER / "place"
             with state_path.open("wb") as file:
                 file.write(msgspec.json.encode(self._state))

@@ -231,9 +231,11 @@ class TableChanges:
             self._adjust_reservation(event, reservation, event.amount)
         elif kind in (EventKind.RELEASE, EventKind.COMMIT):
             original = self._find_reservation(event, event.followed)
-            remaining = self.remaining[original]
+            remaining_amount = self.remaining[original]
             keeps_remaining = kind is EventKind.COMMIT and event.flags & Flag.KEEP_REST
-            self._adjust_reservation(event, original, -min(event.amount, remaining) if keeps_remaining else -remaining)
+            self._adjust_reservation(
+                event, original, -min(event.amount, remaining_amount) if keeps_remaining else -remaining_amount
+            )
         row = build_transfer_row(event)
         if kind in MONEY_MOVING_KINDS:
             debited_account, credited_account = event.debit, event.credit
@@ -547,8 +549,8 @@ def load_referenced_rows(connection: "psycopg.Connection[Any]", events: Iterable
         query = f"SELECT {columns} FROM transfers WHERE id = ANY(%b) AND remaining IS NOT NULL"
         cursor.execute(query, [to_id_parameters(reservation_ids)])
         rows = TableChanges(load_accounts(connection, account_ids), {})
-        for id, group, payer, remaining in cursor:
-            rows.remaining[ReservationKey(id.bytes, group)] = int(remaining)
+        for id, group, payer, remaining_amount in cursor:
+            rows.remaining[ReservationKey(id.bytes, group)] = int(remaining_amount)
             rows.payers.setdefault(id.bytes, {})[group] = payer.bytes
         return rows
 
@@ -605,7 +607,7 @@ def _upsert_accounts(connection: "psycopg.Connection[Any]", accounts: Mapping[by
     comma = sql.SQL(", ")
     statement = sql.SQL(
         "INSERT INTO accounts ({0}) SELECT {1} FROM unnest({2}) AS new({0}) ON CONFLICT (id) DO UPDATE SET {3}"
-    ).format(*[comma.join(parts) for parts in (identifiers, values, arrays, assignments)])
+    ).format(*[comma.join(sql_fragments) for sql_fragments in (identifiers, values, arrays, assignments)])
     rows = [account.to_row(IdBytes(id)) for id, account in accounts.items()]
     connection.execute(statement, [list(column) for column in zip(*rows, strict=True)])
 

@@ -166,7 +166,7 @@ def compare_rows(
         message = f"the entries of {late_accounts} accounts are still waiting to be reordered"
         raise EngineStopped(ExitCode.REFUSED, f"{message}: compare again once the relay has caught up")
     transfer_count = mismatch_count = expired_count = 0
-    reported = list[RowMismatch]()
+    reported_mismatches = list[RowMismatch]()
     end = {group: place.position for group, place in places.items()}
     kinds = [*TRANSFER_KINDS, EventKind.EXPIRE, EventKind.CREATE_ACCOUNT]
     with closing(client.event_batches(since_ns, kinds=kinds, wait_s=timeout_s)) as batches:
@@ -180,25 +180,25 @@ def compare_rows(
                 *_find_creation_mismatches(connection, creation_events),
             ):
                 mismatch_count += 1
-                reported += [mismatch] if len(reported) < REPORTED_MISMATCHES_MAX else []
+                reported_mismatches += [mismatch] if len(reported_mismatches) < REPORTED_MISMATCHES_MAX else []
             transfer_count, expired_count = (
                 transfer_count + len(transfers),
                 expired_count + len(events) - len(transfers),
             )
     (counts,) = connection.execute(COUNT_TRANSFERS_SQL, [to_datetime(since_ns or 1)] * 2).fetchall()
-    for label, count, expected in zip(
+    for label, count, expected_count in zip(
         ("transfers", "expired reservations"), counts, (transfer_count, expired_count), strict=True
     ):
-        if count > expected:
-            mismatch_count += count - expected
-            reported.append(RowMismatch(IdBytes(bytes(16)), label, str(count), str(expected)))
+        if count > expected_count:
+            mismatch_count += count - expected_count
+            reported_mismatches.append(RowMismatch(IdBytes(bytes(16)), label, str(count), str(expected_count)))
     for query in (ENTRY_MISMATCHES_SQL, SEQUENCE_MISMATCHES_SQL, TOTAL_MISMATCHES_SQL):
         mismatches = connection.execute(
             f"SELECT count(*) OVER (), * FROM ({query}) AS amiss LIMIT {REPORTED_MISMATCHES_MAX}"
         ).fetchall()
         mismatch_count += mismatches[0][0] if mismatches else 0
-        reported += [RowMismatch(IdBytes(id.bytes), *texts) for _, id, *texts in mismatches]
-    return RowComparisonResult(transfer_count, mismatch_count, reported[:REPORTED_MISMATCHES_MAX])
+        reported_mismatches += [RowMismatch(IdBytes(id.bytes), *texts) for _, id, *texts in mismatches]
+    return RowComparisonResult(transfer_count, mismatch_count, reported_mismatches[:REPORTED_MISMATCHES_MAX])
 
 
 def _find_transfer_mismatches(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -> Iterable[RowMismatch]:
@@ -213,35 +213,42 @@ def _find_transfer_mismatches(connection: "psycopg.Connection[Any]", events: Ite
             rows.setdefault(row[0], []).append(row)
     for event in events:
         row = _select_matching_row(event, rows.get(event.id, []))
-        expected: tuple[Any, ...] = build_transfer_row(event)
+        expected_row: tuple[Any, ...] = build_transfer_row(event)
         if row is not None and event.kind is EventKind.EXPIRE:
-            row, expected = row[-1:], (to_datetime(event.timestamp),)
+            row, expected_row = row[-1:], (to_datetime(event.timestamp),)
         if row is None:
             yield RowMismatch(event.id, "transfer", MISSING, PRESENT)
-        elif row[: len(expected)] != expected:
-            names = COMPARED_COLUMNS if len(expected) > 1 else ("expired_at",)
+        elif row[: len(expected_row)] != expected_row:
+            names = COMPARED_COLUMNS if len(expected_row) > 1 else ("expired_at",)
             index = next(
-                index for index, (copied, reported) in enumerate(zip(row, expected, strict=False)) if copied != reported
+                index
+                for index, (copied_value, event_value) in enumerate(zip(row, expected_row, strict=False))
+                if copied_value != event_value
             )
-            yield RowMismatch(event.id, names[index].replace("_", " "), str(row[index]), str(expected[index]))
+            yield RowMismatch(event.id, names[index].replace("_", " "), str(row[index]), str(expected_row[index]))
 
 
-def _find_creation_mismatches(connection: "psycopg.Connection[Any]", created: list[Event]) -> Iterable[RowMismatch]:
+def _find_creation_mismatches(
+    connection: "psycopg.Connection[Any]", creation_events: list[Event]
+) -> Iterable[RowMismatch]:
     """Compare account creation events with the accounts in PostgreSQL, and yield the mismatches in fields that never
     change.
 
     The balance comparison reports missing accounts.
     """
     copied_accounts, expected_rows = (
-        load_accounts(connection, (creation.id for creation in created)) if created else {},
+        load_accounts(connection, (creation.id for creation in creation_events)) if creation_events else {},
         TableChanges({}, {}),
     )
-    for event in created:
+    for event in creation_events:
         expected_rows.apply_event(event)
         for name in IMMUTABLE_ACCOUNT_FIELDS if event.id in copied_accounts else ():
-            actual, expected = getattr(copied_accounts[event.id], name), getattr(expected_rows.accounts[event.id], name)
-            if actual != expected:
-                yield RowMismatch(event.id, name.replace("_", " "), str(actual), str(expected))
+            actual, expected_value = (
+                getattr(copied_accounts[event.id], name),
+                getattr(expected_rows.accounts[event.id], name),
+            )
+            if actual != expected_value:
+                yield RowMismatch(event.id, name.replace("_", " "), str(actual), str(expected_value))
 
 
 def _select_matching_row(event: Event, rows: Iterable[tuple[Any, ...]]) -> tuple[Any, ...] | None:
@@ -390,8 +397,10 @@ class _CopyComparison:
         """
         ledgers = self._client.ledgers()
         for copied_row in self._connection.execute("SELECT ledger, code, scale FROM ledgers"):
-            if copied_row != (expected := tuple(ledgers.get(copied_row[0], ()))):
-                yield RowMismatch(IdBytes(bytes(16)), "ledger", str(copied_row), str(expected) if expected else MISSING)
+            if copied_row != (expected_row := tuple(ledgers.get(copied_row[0], ()))):
+                yield RowMismatch(
+                    IdBytes(bytes(16)), "ledger", str(copied_row), str(expected_row) if expected_row else MISSING
+                )
 
     def _find_differing_accounts(self) -> dict[bytes, ComparedAccount | None]:
         """Return the engine's state of each account that differs from its PostgreSQL row, keyed by id.

@@ -25,9 +25,9 @@ def build_transfer_row(event: Event) -> tuple[Any, ...]:
 
     `requested` is None if the whole remaining amount was requested.
     """
-    requested = None if event.requested == AMOUNT_ALL else event.requested
+    requested_amount = None if event.requested == AMOUNT_ALL else event.requested
     return (
-        *(event.id, event.kind.name, event.debit, event.credit, event.amount, requested, event.ledger),
+        *(event.id, event.kind.name, event.debit, event.credit, event.amount, requested_amount, event.ledger),
         *(event.code, list_flag_names(Flag(event.flags)), id_or_none(event.reference), id_or_none(event.followed)),
         *(
             to_datetime(event.timestamp),

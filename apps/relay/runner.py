@@ -325,12 +325,12 @@ def stop_on_sigterm() -> Iterator[None]:
     # A custom SIGINT handler is left in place.
     has_default_sigint = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     signals = (signal.SIGTERM, signal.SIGINT) if has_default_sigint else (signal.SIGTERM,)
-    previous_handlers = [(number, signal.signal(number, stop)) for number in signals]
+    previous_handlers = [(signal_number, signal.signal(signal_number, stop)) for signal_number in signals]
     try:
         yield
     finally:
-        for number, handler in previous_handlers:
-            signal.signal(number, handler)
+        for signal_number, handler in previous_handlers:
+            signal.signal(signal_number, handler)
 
 
 # Under load, events from several groups are merged into booking order, up to the time that all groups have reached.

@@ -72,30 +72,31 @@ def month_end(day: date) -> date:
 
 
 def build_closed_period(
-    first: date, business_days: BusinessDays, earlier: Sequence[BusinessDay] = ()
+    first: date, business_days: BusinessDays, earlier_days: Sequence[BusinessDay] = ()
 ) -> StatementPeriod:
     """Return the statement period (business days and cutoff times) of the month that starts on `first`. Raise
     `EngineStopped` unless all of its business days are closed.
 
-    `earlier` holds the business days before the first closed one. Without them, everything posted before that day
+    `earlier_days` holds the business days before the first closed one. Without them, everything posted before that day
     belongs to its month.
     """
-    last = month_end(first)
-    if date.fromisoformat(business_days.next.date) <= last:
+    last_day = month_end(first)
+    if date.fromisoformat(business_days.next.date) <= last_day:
         message = f"{first:%Y-%m} is not over: its business day {business_days.next.date} is open"
         raise EngineStopped(
             ExitCode.REFUSED, f"{message}; `posting-engine day close {business_days.next.date}` closes it"
         )
     cutoffs = {
-        date.fromisoformat(business_day.date): business_day.cut for business_day in (*earlier, *business_days.closed)
+        date.fromisoformat(business_day.date): business_day.cut
+        for business_day in (*earlier_days, *business_days.closed)
     }
-    days_in_month = [day for day in cutoffs if first <= day <= last]
+    days_in_month = [day for day in cutoffs if first <= day <= last_day]
     if not days_in_month:
         raise EngineStopped(
             ExitCode.REFUSED, f"{first:%Y-%m} has no closed business day: see `posting-engine day list`"
         )
-    before = max((cut for day, cut in cutoffs.items() if day < first), default=0)
-    return StatementPeriod(first, last, before, days_in_month, [cutoffs[day] for day in days_in_month])
+    previous_cutoff_ns = max((cutoff_ns for day, cutoff_ns in cutoffs.items() if day < first), default=0)
+    return StatementPeriod(first, last_day, previous_cutoff_ns, days_in_month, [cutoffs[day] for day in days_in_month])
 
 
 # Business days that ended before the first close were never closed themselves, but jobs cover them too.
@@ -117,18 +118,22 @@ def load_days_before_first_close(server: Server, business_days: BusinessDays) ->
     """
     if not business_days.closed:
         return []
-    first = business_days.closed[0]
+    first_closed_day = business_days.closed[0]
     try:
         calendar = find_first_calendar(server.call(server.admin.ReadSettings, ReadSettingsRequest()).history)
     except EngineStopped as error:
         if not is_permission_denied(error):
             raise
         message = (
-            f"days before {first.date} end by the calendar of today: reading the earlier calendar needs the role audit"
+            f"days before {first_closed_day.date} end by the calendar of today: reading the earlier calendar needs "
+            "the role audit"
         )
         click.echo(message, err=True)
         calendar = parse_calendar(business_days.calendar, 0)
-    return [day_message(day) for day in days_before(calendar, ClosedDay(_ordinal(first.date), first.cut))]
+    return [
+        day_message(day)
+        for day in days_before(calendar, ClosedDay(_ordinal(first_closed_day.date), first_closed_day.cut))
+    ]
 
 
 def find_first_calendar(history: Sequence[SettingChange]) -> Calendar:
@@ -141,10 +146,10 @@ def find_first_calendar(history: Sequence[SettingChange]) -> Calendar:
             break
         if change.name == CALENDAR_SETTING:
             description = change.after
-    parts = _CALENDAR_DESCRIPTION.fullmatch(description)
-    if parts is None:
+    calendar_match = _CALENDAR_DESCRIPTION.fullmatch(description)
+    if calendar_match is None:
         return Calendar()
-    hours, minutes, zone, without = parts.groups()
+    hours, minutes, zone, without = calendar_match.groups()
     days_off = (without or "").split(", ") if without else []
     weekend = tuple(WEEKDAYS.index(item) + 1 for item in days_off if item in WEEKDAYS)
     holidays = tuple(_ordinal(item) for item in days_off if item not in WEEKDAYS)
@@ -169,7 +174,7 @@ def load_ledgers_at(server: Server, until_ns: int) -> dict[int, Ledger]:
 
     Raise `EngineStopped` if the request fails.
     """
-    ledgers = {number: Ledger(*info) for number, info in server.ledgers.items()}
+    ledgers = {ledger_number: Ledger(*info) for ledger_number, info in server.ledgers.items()}
     try:
         history = server.call(server.admin.ReadSettings, ReadSettingsRequest()).history
     except EngineStopped as error:
@@ -178,23 +183,27 @@ def load_ledgers_at(server: Server, until_ns: int) -> dict[int, Ledger]:
         click.echo("ledgers have the codes of today: reading earlier codes needs the role audit", err=True)
         return ledgers
     for change in reversed(history):
-        number = change.name.removeprefix(LEDGER_SETTING_PREFIX)
+        ledger_number = change.name.removeprefix(LEDGER_SETTING_PREFIX)
         if change.timestamp <= until_ns:
             break
-        if change.name.startswith(LEDGER_SETTING_PREFIX) and number.isdecimal() and int(number) in ledgers:
+        if (
+            change.name.startswith(LEDGER_SETTING_PREFIX)
+            and ledger_number.isdecimal()
+            and int(ledger_number) in ledgers
+        ):
             code = (change.before or change.after).partition(":")[0]
-            ledgers[int(number)] = ledgers[int(number)]._replace(code=code)
+            ledgers[int(ledger_number)] = ledgers[int(ledger_number)]._replace(code=code)
     return ledgers
 
 
 # Recognizing interest payments, whose value dates are not moved to a business day.
 
 
-def format_interest_description(until: date) -> str:
-    """Return the description of an interest payment that covers the days through `until` and is dated on the
+def format_interest_description(last_day: date) -> str:
+    """Return the description of an interest payment that covers the days through `last_day` and is dated on the
     next day.
     """
-    return f"interest until {until}"
+    return f"interest until {last_day}"
 
 
 async def load_interest_accounts(
@@ -221,24 +230,25 @@ _EPOCH = EPOCH.toordinal()
 class ValueDates:
     """Computes the value dates of entries from the closed business days, and from the calendar for later days."""
 
-    def __init__(self, business_days: BusinessDays, earlier: Sequence[BusinessDay] = ()) -> None:
+    def __init__(self, business_days: BusinessDays, earlier_days: Sequence[BusinessDay] = ()) -> None:
         """Index the business days.
 
-        `earlier` holds those before the first closed one. Without them, entries of that time keep their given date.
+        `earlier_days` holds those before the first closed one. Without them, entries of that time keep their given
+        date.
         """
-        closed = [*earlier, *business_days.closed]
-        self._days = [date.fromisoformat(business_day.date).toordinal() for business_day in closed]
-        self._cutoffs_ns = [business_day.cut for business_day in closed]
+        past_days = [*earlier_days, *business_days.closed]
+        self._days = [date.fromisoformat(business_day.date).toordinal() for business_day in past_days]
+        self._cutoffs_ns = [business_day.cut for business_day in past_days]
         self._next_open_day, self._calendar = (
             date.fromisoformat(business_days.next.date).toordinal(),
             parse_calendar(business_days.calendar, 0),
         )
 
-    def apply(self, entry: Entry, accrued: bytes | None) -> Entry:
+    def apply(self, entry: Entry, interest_payer_id: bytes | None) -> Entry:
         """Return the entry with `effective_at` set to its value date.
 
-        `accrued` is the account that pays interest to this account. An interest payment keeps its date even if that is
-        not a business day.
+        `interest_payer_id` is the account that pays interest to this account. An interest payment keeps its date even
+        if that is not a business day.
         """
         effective_ns = entry.effective_at
         is_date = effective_ns % DAY_NS == 0 and effective_ns != entry.timestamp
@@ -246,7 +256,7 @@ class ValueDates:
             return entry
         given_day = effective_ns // DAY_NS + _EPOCH
         if is_date and (
-            entry.counter_account == accrued
+            entry.counter_account == interest_payer_id
             or entry.description
             == format_interest_description(date.fromordinal(given_day - 1))  # As seen by the paying account.
         ):
@@ -307,26 +317,26 @@ async def read_statement(
     ledger: Ledger,
     period: StatementPeriod,
     value_dates: ValueDates,
-    accrued: bytes | None = None,
+    interest_payer_id: bytes | None = None,
 ) -> MonthlyStatement:
     """Read an account's statement for a period. Raise `EngineStopped` if the entries do not add up to the closing
     balance.
 
-    `accrued` is the account that pays interest to this account.
+    `interest_payer_id` is the account that pays interest to this account.
     """
     entries = [
-        value_dates.apply(entry, accrued)
+        value_dates.apply(entry, interest_payer_id)
         async for entry in client.statement(
             account.id, from_time=period.after_ns + 1, to_time=period.until_ns + 1, page_entries=PAGE_ENTRIES
         )
     ]
     entries = await add_reservation_texts(client, entries)
-    closing = (await client.balance_at(account.id, period.until_ns)).posted
-    opening = entries[0].running_balance - signed_amount(entries[0]) if entries else closing
-    if opening + sum(map(signed_amount, entries)) != closing:
+    closing_balance = (await client.balance_at(account.id, period.until_ns)).posted
+    opening_balance = entries[0].running_balance - signed_amount(entries[0]) if entries else closing_balance
+    if opening_balance + sum(map(signed_amount, entries)) != closing_balance:
         message = f"the lines of {id_text(account.id)} do not add up to its balance"
         raise EngineStopped(ExitCode.CHECK_FAILED, f"{message}: run `posting-engine reconcile`")
-    return MonthlyStatement(account, ledger, period, opening, entries, closing)
+    return MonthlyStatement(account, ledger, period, opening_balance, entries, closing_balance)
 
 
 async def add_account_names(
@@ -355,9 +365,9 @@ async def add_reservation_texts(client: AsyncClient, entries: list[Entry]) -> li
     ]
     reservation_ids = list(dict.fromkeys(entry.followed for entry in commits))
     reservations = {
-        as_id(stored.transfer.id): stored.transfer
-        for stored in await read_all(client.transfers, reservation_ids)
-        if stored is not None
+        as_id(stored_transfer.transfer.id): stored_transfer.transfer
+        for stored_transfer in await read_all(client.transfers, reservation_ids)
+        if stored_transfer is not None
     }
     return [
         _copy_reservation_texts(entry, reservations.get(entry.followed)) if entry.kind is Kind.COMMIT else entry
