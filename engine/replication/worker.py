@@ -38,11 +38,11 @@ single sequential caller arrive further apart.
 class Worker(Protocol):
     """Runs disk jobs one at a time, in submission order."""
 
-    def submit(self, job: DiskJob, done: JobCallback, *, brief: bool = False) -> None:
-        """Run `job` off the event loop, then call `done` on the loop. A `brief` job and its `done` may run inline."""
+    def submit(self, job: DiskJob, on_done: JobCallback, *, brief: bool = False) -> None:
+        """Run `job` off the event loop, then call `on_done` on the loop. If `brief` is set, both may run inline."""
 
     def wait(self) -> None:
-        """Block until every submitted job has finished, calling each `done` callback on this thread."""
+        """Block until every submitted job has finished, calling each `on_done` callback on this thread."""
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Schedule `callback` on the event loop. It never runs inside this call."""
@@ -104,15 +104,15 @@ class ThreadWorker:
         self._thread = threads.create_thread(name, self._run)
         self._thread.start()
 
-    def submit(self, job: DiskJob, done: JobCallback, *, brief: bool = False) -> None:
+    def submit(self, job: DiskJob, on_done: JobCallback, *, brief: bool = False) -> None:
         """Queue a disk job for the worker thread, or run it right here if it is brief and the disk is fast and idle.
 
         The log bounds the queue: it submits one write batch, one spare segment and one recycling job at a time.
         """
         if brief and not self._outstanding and self._disk_speed.can_run_inline():
-            return done(self._disk_speed.run(job))
+            return on_done(self._disk_speed.run(job))
         self._outstanding += 1
-        return self._jobs.put((job, done))
+        return self._jobs.put((job, on_done))
 
     def wait(self) -> None:
         """Block until all jobs have finished. Raises SYNC_FAILED if a job takes longer than `WAIT_S_MAX`."""
@@ -135,8 +135,8 @@ class ThreadWorker:
 
     def _run(self) -> None:
         while (queued_job := self._jobs.get()) is not None:
-            job, done = queued_job
-            self._finished.put((done, self._disk_speed.run(job)))
+            job, on_done = queued_job
+            self._finished.put((on_done, self._disk_speed.run(job)))
             try:
                 self._loop.call_soon_threadsafe(self._deliver)
             except RuntimeError:  # the event loop is closed, but `wait` can still collect the result
@@ -151,9 +151,9 @@ class ThreadWorker:
             self._finish(job_result)
 
     def _finish(self, item: tuple[JobCallback, EngineStopped | None]) -> None:
-        done, failure = item
+        on_done, failure = item
         self._outstanding -= 1
-        done(failure)
+        on_done(failure)
 
 
 class ImmediateWorker:
@@ -163,9 +163,9 @@ class ImmediateWorker:
         """Start with no deferred callbacks."""
         self._deferred: list[Callable[[], None]] = []
 
-    def submit(self, job: DiskJob, done: JobCallback, *, brief: bool = False) -> None:
-        """Run the job and its `done` callback before returning."""
-        done(_run_catching_failure(job))
+    def submit(self, job: DiskJob, on_done: JobCallback, *, brief: bool = False) -> None:
+        """Run the job and its `on_done` callback before returning."""
+        on_done(_run_catching_failure(job))
 
     def wait(self) -> None:
         """Return immediately, because no job is ever outstanding."""

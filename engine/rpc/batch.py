@@ -137,11 +137,11 @@ def clamp_attempt(attempt: int) -> int:
 
 def encode_varint(number: int) -> bytes:
     """Return a non-negative number as protobuf's varint."""
-    encoded = b""
+    varint_bytes = b""
     while number > 0x7F:
-        encoded += _BYTES[number & 0x7F | 0x80]
+        varint_bytes += _BYTES[number & 0x7F | 0x80]
         number >>= 7
-    return encoded + _BYTES[number]
+    return varint_bytes + _BYTES[number]
 
 
 def _parse_with_generated_class(data: bytes) -> Batch:

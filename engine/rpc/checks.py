@@ -40,17 +40,17 @@ def find_item_faults(rows: Words, unreadable: list[Fault]) -> list[Fault]:
     return [faults_by_item[item] for item in sorted(faults_by_item)]
 
 
-def spread_over_chains(rows: Words, marked: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
+def spread_over_chains(rows: Words, mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
     """Extend a boolean mask over `n` transfers so that marking one transfer marks its whole linked chain.
 
-    `marked` has shape (n,), and `rows` has shape (n, 16).
+    `mask` has shape (n,), and `rows` has shape (n, 16).
     """
-    if not marked.any():
-        return marked
+    if not mask.any():
+        return mask
     kind_words = rows[:, _KIND_WORD]
     links_to_next = ((kind_words & _LINKED) != 0) & ((kind_words & _COMMAND_KINDS) == 0)
     chain_numbers = np.concatenate(([0], np.cumsum(~links_to_next[:-1])))
-    extended_mask: npt.NDArray[np.bool_] = np.isin(chain_numbers, chain_numbers[marked])
+    extended_mask: npt.NDArray[np.bool_] = np.isin(chain_numbers, chain_numbers[mask])
     return extended_mask
 
 

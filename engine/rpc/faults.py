@@ -193,8 +193,8 @@ class CallFailed(Exception):
 
 def status_code_number(code: grpc.StatusCode) -> int:
     """Return the wire number of a gRPC status code."""
-    number: int = code.value[0]
-    return number
+    wire_number: int = code.value[0]
+    return wire_number
 
 
 CODES: Final = {status_code_number(code): code for code in grpc.StatusCode}

@@ -80,7 +80,7 @@ def id_or_empty(identity: bytes) -> bytes:
 def _items_to_rows(
     items: Sequence[Item], encode_item: Callable[[Item], bytes], fallback_flags: Callable[[Item], int]
 ) -> tuple[Words, list[Fault]]:
-    packed, faults = bytearray(len(items) * RECORD_BYTES), list[Fault]()
+    row_bytes, faults = bytearray(len(items) * RECORD_BYTES), list[Fault]()
     for index, item in enumerate(items):
         try:
             record = encode_item(item)
@@ -89,8 +89,8 @@ def _items_to_rows(
             record = RECORD_STRUCT.pack(
                 NO_ID, NO_ID, NO_ID, 0, 0, NO_ID, NO_ID, 0, 0, 0, 0, 0, 0, fallback_flags(item), 0, 0
             )
-        packed[index * RECORD_BYTES : (index + 1) * RECORD_BYTES] = record
-    return as_words(packed), faults
+        row_bytes[index * RECORD_BYTES : (index + 1) * RECORD_BYTES] = record
+    return as_words(row_bytes), faults
 
 
 def _encode_transfer(transfer: Transfer, texts: Texts) -> bytes:

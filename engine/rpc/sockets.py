@@ -92,18 +92,18 @@ def format_socket_address(name: tuple[Any, ...]) -> str:
     return f"ipv6:[{name[0]}]:{name[1]}" if ":" in name[0] else f"ipv4:{name[0]}:{name[1]}"
 
 
-def configure_socket(raw: socket.socket | None, *, pings: bool = False) -> None:
+def configure_socket(raw_socket: socket.socket | None, *, pings: bool = False) -> None:
     """Turn off Nagle's algorithm, and make the kernel close connections to machines that are gone.
 
     Pass `pings` if both ends detect that themselves, because the kernel's timeout would also close a slow connection
     whose window stays full. Buffer sizes are left alone, because setting one turns off the kernel's autotuning.
     """
-    if raw is None or raw.family not in {socket.AF_INET, socket.AF_INET6}:
+    if raw_socket is None or raw_socket.family not in {socket.AF_INET, socket.AF_INET6}:
         return
-    raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    raw_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0 if pings else UNACKNOWLEDGED_MS_MAX)
+        raw_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0 if pings else UNACKNOWLEDGED_MS_MAX)
 
 
 def address_in_use(address: str) -> EngineStopped:

@@ -261,18 +261,18 @@ class _Stream:
             self._failure = error
             return None
 
-    async def _post_batch(self, numbered: NumberedBatch, task: "asyncio.Task[None]") -> bytes | Fault:
+    async def _post_batch(self, numbered_batch: NumberedBatch, task: "asyncio.Task[None]") -> bytes | Fault:
         timeout_timer: asyncio.TimerHandle | None = None
-        if numbered.timeout_ms:  # `asyncio.timeout` would cost several times as much as this timer.
+        if numbered_batch.timeout_ms:  # `asyncio.timeout` would cost several times as much as this timer.
             timeout_timer = self._loop.call_later(
-                numbered.timeout_ms / 1000 + TIMEOUT_GRACE_S, self._cancel_timed_out, task
+                numbered_batch.timeout_ms / 1000 + TIMEOUT_GRACE_S, self._cancel_timed_out, task
             )
         try:
             if self._is_ending:
                 raise CallFailed(_STOPPING)
             self._calls.enter()
             try:
-                return _encode_results(numbered.number, await self._post(numbered))
+                return _encode_results(numbered_batch.number, await self._post(numbered_batch))
             finally:
                 self._calls.leave()
         except CallFailed as error:
@@ -308,12 +308,17 @@ def read_numbered_batch(data: bytes) -> NumberedBatch:
     fields = read_fields(data, _TAGS)
     if fields is not None:
         varint_fields, byte_fields = fields
-        number, timeout_ms = varint_fields.get(_NUMBER_TAG, 0), varint_fields.get(_TIMEOUT_MS_TAG, 0) & (1 << 32) - 1
+        batch_number, timeout_ms = (
+            varint_fields.get(_NUMBER_TAG, 0),
+            varint_fields.get(_TIMEOUT_MS_TAG, 0) & (1 << 32) - 1,
+        )
         batch = bytes(byte_fields.get(_BATCH_TAG, b""))
         trace = byte_fields.get(_TRACEPARENT_TAG)
         traceparent = "" if trace is None else bytes(trace).decode("ascii", "replace")
         in_parts = varint_fields.get(_IN_PARTS_TAG, 0) != 0
-        return NumberedBatch(number & (1 << 64) - 1, batch, min(timeout_ms, TIMEOUT_MS_MAX), traceparent, in_parts)
+        return NumberedBatch(
+            batch_number & (1 << 64) - 1, batch, min(timeout_ms, TIMEOUT_MS_MAX), traceparent, in_parts
+        )
     try:
         request = StreamTransfersRequest.FromString(data)
     except DecodeError as error:

@@ -124,8 +124,8 @@ async def _log_metadata(
     ]
     try:
         async with asyncio.timeout_at(deadline_s):
-            for first in range(0, len(newer_values), ACCOUNTS_PER_RECORD_MAX):
-                change = SetAccountMetadata(tuple(newer_values[first : first + ACCOUNTS_PER_RECORD_MAX]))
+            for start_index in range(0, len(newer_values), ACCOUNTS_PER_RECORD_MAX):
+                change = SetAccountMetadata(tuple(newer_values[start_index : start_index + ACCOUNTS_PER_RECORD_MAX]))
                 await replica.batcher.log_change(encode_change(change), identity)
     except TimeoutError:
         raise CallFailed(outcome_unknown(_NAMES_UNKNOWN_MESSAGE)) from None

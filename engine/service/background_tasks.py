@@ -23,7 +23,7 @@ def start_background_task(work: Coroutine[None, None, None], description: str) -
 def start_shared_task(work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
     """Start a task that several callers may await. Its failure is not reported if none of them is still waiting."""
     task = asyncio.create_task(work)
-    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    task.add_done_callback(lambda done_task: done_task.cancelled() or done_task.exception())
     return task
 
 

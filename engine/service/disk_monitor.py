@@ -143,13 +143,13 @@ class DiskScrubber:
         """
         end = self._replica.machine.book.next_position
         begin = random.randrange(end) if end else 0
-        for first, until in ((begin, end), (0, begin)):
-            cursor = ScrubCursor(first)
-            while not cursor.is_end and cursor.position < until:
+        for start_position, end_position in ((begin, end), (0, begin)):
+            cursor = ScrubCursor(start_position)
+            while not cursor.is_end and cursor.position < end_position:
                 before_bytes = cursor.read_bytes
-                read = partial(journal_again, folder=self._replica.machine.store.folder, after=cursor)
+                scrub_job = partial(journal_again, folder=self._replica.machine.store.folder, after=cursor)
                 try:
-                    cursor = await self._feed.run_on_journal(partial(read, bytes_max=SCRUB_READ_BYTES))
+                    cursor = await self._feed.run_on_journal(partial(scrub_job, bytes_max=SCRUB_READ_BYTES))
                 except CallFailed:
                     await asyncio.sleep(STORE_UNAVAILABLE_RETRY_S)
                 yield cursor.read_bytes - before_bytes

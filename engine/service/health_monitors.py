@@ -182,14 +182,14 @@ class QuorumMonitor:
             LOG.warning(sentence)
 
     def _format_warning(self, count: int, unresponsive: list[str]) -> str:
-        needed = f"group {self._group} has no leader: {count // 2 + 1} of its {count} replicas must be up"
+        summary = f"group {self._group} has no leader: {count // 2 + 1} of its {count} replicas must be up"
         if not unresponsive:
             return (
-                f"{needed}, which they are; a leader will be elected shortly if enough of them have their "
+                f"{summary}, which they are; a leader will be elected shortly if enough of them have their "
                 "data: see `describe`"
             )
         missing_peers = " and ".join(
             f"replica {peer} at {self._addresses.get(peer, 'an address that cluster.yml lacks')}"
             for peer in unresponsive
         )
-        return f"{needed}, and this one waits for {missing_peers}: start what is down there, or correct the address"
+        return f"{summary}, and this one waits for {missing_peers}: start what is down there, or correct the address"

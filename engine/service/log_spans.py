@@ -108,9 +108,11 @@ class LogSpans:
     async def _sample_log(self) -> None:
         while self._traced_requests:
             status = self._status()
-            synced = {peer.replica: peer.match_index for peer in status.peers}
-            applied = self._applied_index()
-            self._samples.append(LogSample(time.time_ns(), status.last_index, status.commit_index, applied, synced))
+            synced_indexes = {peer.replica: peer.match_index for peer in status.peers}
+            applied_index = self._applied_index()
+            self._samples.append(
+                LogSample(time.time_ns(), status.last_index, status.commit_index, applied_index, synced_indexes)
+            )
             await asyncio.sleep(SAMPLE_INTERVAL_S)
 
     async def _record_spans(self, span: Span, log_index: int, started_ns: int, answered_ns: int) -> None:

@@ -477,8 +477,10 @@ def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> 
 
 def _make_reused_id_detector(replica: Replica, groups: RpcGroupLookup) -> ReusedIdDetector:
     replica.reused_ids.report = groups.load()
-    findings, others = replica.reused_ids, lambda: replica.identity.other_groups
-    return ReusedIdDetector(replica.identity.group, others, groups, findings, is_leader=lambda: replica.is_leader)
+    findings, get_other_groups = replica.reused_ids, lambda: replica.identity.other_groups
+    return ReusedIdDetector(
+        replica.identity.group, get_other_groups, groups, findings, is_leader=lambda: replica.is_leader
+    )
 
 
 def _make_servers(
@@ -502,12 +504,13 @@ def _make_servers(
         STEP: wrap(STEP, build_bytes_handler(peer, "Step")),
     }
     server_greeting = encode_greeting(replica_identity.config.cluster_id, replica_identity.group)
-    wrapped = with_placement_check(replica, wrap)
+    wrap_with_check = with_placement_check(replica, wrap)
     binary_handlers |= {
-        path: wrapped(path, build_bytes_handler(posting, path.rpartition("/")[2])) for path in READ_METHODS
+        path: wrap_with_check(path, build_bytes_handler(posting, path.rpartition("/")[2])) for path in READ_METHODS
     }
     services = {
-        service.descriptor.full_name: method_handlers(service, calls, wrapped) for service in (posting, admin, peer)
+        service.descriptor.full_name: method_handlers(service, calls, wrap_with_check)
+        for service in (posting, admin, peer)
     }
     services[ADMIN_SERVICE.full_name] |= method_handlers(journal, calls)
     services[POSTING_SERVICE.full_name]["Subscribe"] = subscriptions.handler()

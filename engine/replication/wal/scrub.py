@@ -40,8 +40,8 @@ def _find_end_offset(path: Path, next_path: Path) -> int:
         leading_bytes = os.pread(file.fileno(), SEGMENT_HEADER_BYTES + START_BYTES_MAX, 0)
     header = decode_segment_header(leading_bytes)
     start = decode_start_record(leading_bytes[SEGMENT_HEADER_BYTES:], header.seed) if header is not None else None
-    number, offset = (0, 0) if start is None else unpack_position(start.previous_end)
-    return offset if path.name.endswith(f"-{number:010d}") else 0
+    segment_number, offset = (0, 0) if start is None else unpack_position(start.previous_end)
+    return offset if path.name.endswith(f"-{segment_number:010d}") else 0
 
 
 def _verify_segment(path: Path, descriptor: int, limit: int) -> Iterator[int]:

@@ -172,9 +172,9 @@ def decode_segment_header(data: BytesLike) -> SegmentHeader | None:
     body = data[: SEGMENT.size]
     if _CRC.unpack_from(data, SEGMENT.size)[0] != crc32c(body):
         return None
-    _, version, group, number, salt, segment_bytes, cluster, replica = SEGMENT.unpack(body)
+    _, version, group, segment_number, salt, segment_bytes, cluster, replica = SEGMENT.unpack(body)
     name = replica.rstrip(b"\0").decode()
-    return SegmentHeader(version, LogOwner(cluster.hex(), group, name), number, salt, segment_bytes)
+    return SegmentHeader(version, LogOwner(cluster.hex(), group, name), segment_number, salt, segment_bytes)
 
 
 def encode_record_header(seed: int, header: RecordHeader) -> bytes:

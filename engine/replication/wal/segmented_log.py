@@ -210,17 +210,17 @@ class SegmentedLog:
     """
 
     def __init__(
-        self, files: SegmentFiles, recovered: RecoveredLog, worker: Worker, lock: int, cache_bytes: int
+        self, files: SegmentFiles, recovered_log: RecoveredLog, worker: Worker, lock: int, cache_bytes: int
     ) -> None:
         """Initialize the log from recovered state. Callers should use `open` instead."""
         self._files, self._worker, self._lock = files, worker, lock
-        self.recovered = recovered
-        self.index: EntryIndex = recovered.index
+        self.recovered = recovered_log
+        self.index: EntryIndex = recovered_log.index
         """The disk position, length and term of every retained entry."""
         self._cache = RecordCache(cache_bytes)
-        self.term, self.voted_for = recovered.term, recovered.voted_for
-        self._tail = LogTail(files, recovered.end, self._get_start_state)
-        self._oldest_number = min(recovered.segment_numbers, default=self._tail.number)
+        self.term, self.voted_for = recovered_log.term, recovered_log.voted_for
+        self._tail = LogTail(files, recovered_log.end, self._get_start_state)
+        self._oldest_number = min(recovered_log.segment_numbers, default=self._tail.number)
         self._in_flight: WriteBatch | None = None
         self.durable_index = self.index.last_index
         """The highest index that is certainly on disk. It decreases if the log is truncated below it."""
@@ -477,9 +477,9 @@ class SegmentedLog:
         self.durable_serial = first_batch.serial
         files.recycle(
             [
-                number
-                for number in numbers
-                if number not in recovered_log.segment_numbers and number != self._tail.number
+                segment_number
+                for segment_number in numbers
+                if segment_number not in recovered_log.segment_numbers and segment_number != self._tail.number
             ]
         )
 
@@ -493,13 +493,13 @@ class SegmentedLog:
 
     def _read(self, index: int) -> tuple[bytes, int]:
         position, length = self.index.locate(index)
-        number, offset = unpack_position(position)
-        data = self._files.read(number, offset, RECORD_HEADER_BYTES + length)
-        header = decode_record(data, 0, self._files.crc_seed(number))
+        segment_number, offset = unpack_position(position)
+        data = self._files.read(segment_number, offset, RECORD_HEADER_BYTES + length)
+        header = decode_record(data, 0, self._files.crc_seed(segment_number))
         if header is None or header.log_index != index or header.length != length:
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED,
-                f"{self._files.segment_path(number)} is damaged at byte {offset}; replace this "
+                f"{self._files.segment_path(segment_number)} is damaged at byte {offset}; replace this "
                 "replica, or, if its group has no other, restore it from a backup",
             )
         return data[RECORD_HEADER_BYTES:], header.payload_crc
@@ -541,10 +541,10 @@ class SegmentedLog:
 
     def _request_spare(self) -> None:
         """Create the next segment in the background, so that no write batch has to wait for it."""
-        number = self._tail.number + 1
-        if not self._spare_wanted and number not in self._files.descriptors:
+        segment_number = self._tail.number + 1
+        if not self._spare_wanted and segment_number not in self._files.descriptors:
             self._spare_wanted = True
-            self._worker.submit(lambda: self._files.ensure_segment(number), self._on_spare_done)
+            self._worker.submit(lambda: self._files.ensure_segment(segment_number), self._on_spare_done)
 
     def _on_spare_done(self, failure: EngineStopped | None) -> None:
         self._spare_wanted = False

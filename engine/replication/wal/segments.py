@@ -1,7 +1,7 @@
 """Creates, writes and recycles the segment files of one log.
 
 In the log folder, `segment-<number>` holds records, `scrap-<number>` is an old segment that is waiting to be reused,
-and `new` is a segment being created. A file is renamed to `segment-<number>` only after its header and size are
+and `new_path` is a segment being created. A file is renamed to `segment-<number>` only after its header and size are
 durable. An invalid segment header therefore always indicates corruption and cannot result from a crash.
 """
 
@@ -99,12 +99,12 @@ class SegmentFiles:
     def write(self, writes: Sequence[SegmentWrite]) -> None:
         """Write a batch of log records to their segment files and sync them. All are durable when this returns."""
         written_segments: dict[int, None] = {}  # used as an ordered set
-        for number, offset, buffers in writes:
-            self.ensure_segment(number)
-            self.disk.pwrite(self.descriptors[number], _join_small_buffers(buffers), offset)
-            written_segments[number] = None
-        for number in written_segments:
-            self.disk.sync(self.descriptors[number])
+        for segment_number, offset, buffers in writes:
+            self.ensure_segment(segment_number)
+            self.disk.pwrite(self.descriptors[segment_number], _join_small_buffers(buffers), offset)
+            written_segments[segment_number] = None
+        for segment_number in written_segments:
+            self.disk.sync(self.descriptors[segment_number])
 
     def is_small_write(self, writes: Sequence[SegmentWrite]) -> bool:
         """Return whether a batch is a single small write to an existing segment."""
@@ -126,15 +126,15 @@ class SegmentFiles:
 
     def recycle(self, numbers: Iterable[int]) -> None:
         """Remove segments from the log, keeping up to `RECYCLED_FILES_MAX` files for reuse and deleting the others."""
-        existing_numbers = [number for number in numbers if number in self.descriptors]
-        for number in existing_numbers:
-            self.disk.close(self.descriptors.pop(number))
+        existing_numbers = [segment_number for segment_number in numbers if segment_number in self.descriptors]
+        for segment_number in existing_numbers:
+            self.disk.close(self.descriptors.pop(segment_number))
             if len(self._recycled_names) < RECYCLED_FILES_MAX:
-                recycled_name = f"{_RECYCLED_PREFIX}{number:010d}"
-                self.disk.rename(self.segment_path(number), self.folder / recycled_name)
+                recycled_name = f"{_RECYCLED_PREFIX}{segment_number:010d}"
+                self.disk.rename(self.segment_path(segment_number), self.folder / recycled_name)
                 self._recycled_names.append(recycled_name)
             else:
-                self.disk.remove(self.segment_path(number))
+                self.disk.remove(self.segment_path(segment_number))
         if existing_numbers:
             # The rename must be durable before the file gets a new header, or a crash could leave that header under the
             # old name.
@@ -146,25 +146,25 @@ class SegmentFiles:
             self.disk.close(descriptor)
         self.descriptors.clear()
 
-    def _reuse_recycled_file(self, new: Path) -> int | None:
-        """Rename a recycled file of the right size to `new` and return its descriptor, or None if there is none."""
+    def _reuse_recycled_file(self, new_path: Path) -> int | None:
+        """Rename a recycled file of the right size to `new_path` and return its descriptor, or None if none exists."""
         while self._recycled_names:
             path = self.folder / self._recycled_names.pop()
             descriptor = self.disk.open(path)
             if self.disk.size(descriptor) == self.segment_bytes:
-                self.disk.rename(path, new)
+                self.disk.rename(path, new_path)
                 return descriptor
             self.disk.close(descriptor)
             self.disk.remove(path)
         return None
 
-    def _allocate_file(self, new: Path) -> int:
-        descriptor = self.disk.open(new, create=True)
+    def _allocate_file(self, new_path: Path) -> int:
+        descriptor = self.disk.open(new_path, create=True)
         try:
             self.disk.allocate(descriptor, self.segment_bytes)
         except EngineStopped:
             self.disk.close(descriptor)
-            self.disk.remove(new)
+            self.disk.remove(new_path)
             raise
         return descriptor
 

@@ -89,10 +89,10 @@ def rename_if_full(path: Path) -> None:
 
 
 def _shift_log_files(path: Path) -> None:
-    names = [path, *(path.with_name(f"{path.name}.{number}") for number in range(1, OLD_FILES_MAX + 1))]
-    for newer, older in reversed(list(pairwise(names))):
+    names = [path, *(path.with_name(f"{path.name}.{file_number}") for file_number in range(1, OLD_FILES_MAX + 1))]
+    for newer_path, older_path in reversed(list(pairwise(names))):
         with contextlib.suppress(FileNotFoundError):
-            newer.replace(older)
+            newer_path.replace(older_path)
 
 
 def _is_same_file(path: Path, descriptor: int) -> bool:

@@ -166,8 +166,8 @@ class Histogram:
 
     def set_exemplar(self, seconds: float, trace_id: str) -> None:
         """Store a trace as the exemplar of the bucket for `seconds`, replacing the previous exemplar."""
-        bound = _BOUNDS[bisect_left(BOUNDS_S, seconds)]
-        self._exemplars[bound] = Exemplar({"trace_id": trace_id}, seconds, time.time())
+        upper_bound = _BOUNDS[bisect_left(BOUNDS_S, seconds)]
+        self._exemplars[upper_bound] = Exemplar({"trace_id": trace_id}, seconds, time.time())
 
     def cumulative(self) -> list[tuple[str, float]]:
         """Return (upper bound, cumulative count) pairs in ascending order, as Prometheus expects."""
@@ -176,8 +176,10 @@ class Histogram:
     def buckets(self) -> list[tuple[str, float] | tuple[str, float, Exemplar]]:
         """Return the cumulative buckets, each with its exemplar if it has one."""
         return [
-            (bound, count, self._exemplars[bound]) if bound in self._exemplars else (bound, count)
-            for bound, count in self.cumulative()
+            (upper_bound, count, self._exemplars[upper_bound])
+            if upper_bound in self._exemplars
+            else (upper_bound, count)
+            for upper_bound, count in self.cumulative()
         ]
 
 

@@ -295,9 +295,9 @@ def _get_accounts_ledgers(response: bytes) -> Iterator[int]:
 def _get_transfers_ledgers(response: bytes) -> Iterator[int]:
     parsed_message = _parse_or_empty(posting.GetTransfersResponse, response)
     return (
-        stored.transfer.ledger
+        stored_transfer.transfer.ledger
         for result in parsed_message.transfers
-        for stored in ([result.stored] if result.HasField("stored") else []) + list(result.duplicates)
+        for stored_transfer in ([result.stored] if result.HasField("stored") else []) + list(result.duplicates)
     )
 
 
@@ -307,7 +307,10 @@ def _list_accounts_ledgers(response: bytes) -> Iterator[int]:
 
 
 def _list_transfers_ledgers(response: bytes) -> Iterator[int]:
-    return (stored.transfer.ledger for stored in _parse_or_empty(ListTransfersResponse, response).transfers)
+    return (
+        stored_transfer.transfer.ledger
+        for stored_transfer in _parse_or_empty(ListTransfersResponse, response).transfers
+    )
 
 
 def _history_ledgers(response: bytes) -> Iterable[int]:
@@ -375,9 +378,9 @@ def _filter_list_open_response(response: bytes, ledgers: Collection[int]) -> byt
     return parsed_message.SerializeToString()
 
 
-def _retain_items(items: Any, retained: list[Any]) -> None:
-    if len(retained) < len(items):
-        copies = [type(item).FromString(item.SerializeToString()) for item in retained]
+def _retain_items(items: Any, retained_items: list[Any]) -> None:
+    if len(retained_items) < len(items):
+        copies = [type(item).FromString(item.SerializeToString()) for item in retained_items]
         del items[:]
         items.extend(copies)
 

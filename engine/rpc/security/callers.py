@@ -229,11 +229,11 @@ def apply_caller_limits(context: object, post: PostBatch) -> PostBatch:
         return post
     name, limits = context.identity.name, context.limits
 
-    async def post_one(numbered: NumberedBatch) -> bytes:
-        size = len(numbered.batch)
+    async def post_one(numbered_batch: NumberedBatch) -> bytes:
+        size = len(numbered_batch.batch)
         limits.enter(name, size)
         try:
-            return await post(numbered)
+            return await post(numbered_batch)
         finally:
             limits.leave(name, size)
 

@@ -39,11 +39,11 @@ class TlsListener:
     """Accepts connections and passes each to a handler after its first bytes arrive. Use it on one event loop only."""
 
     def __init__(
-        self, listening: Sequence[socket.socket], handle_connection: ConnectionHandler, handshake_s_max: float
+        self, listening_sockets: Sequence[socket.socket], handle_connection: ConnectionHandler, handshake_s_max: float
     ) -> None:
-        """Start accepting connections on the `listening` sockets."""
+        """Start accepting connections on `listening_sockets`."""
         self._listening, self._handle_connection, self._handshake_s_max = (
-            list(listening),
+            list(listening_sockets),
             handle_connection,
             handshake_s_max,
         )
@@ -67,14 +67,14 @@ class TlsListener:
         if self._pending_handshakes:
             await asyncio.wait(list(self._pending_handshakes))
 
-    def _accept(self, listening: socket.socket) -> None:
+    def _accept(self, listening_socket: socket.socket) -> None:
         for _ in range(ACCEPT_BATCH_MAX):
             try:
-                connection, _ = listening.accept()
+                connection, _ = listening_socket.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                self._pause(listening, error)
+                self._pause(listening_socket, error)
                 return
             connection.setblocking(False)
             if len(self._pending_handshakes) >= PENDING_HANDSHAKES_MAX:
@@ -83,16 +83,16 @@ class TlsListener:
                 oldest_handshake.cancel()
             task = self._loop.create_task(self._run_handshake(connection))
             self._pending_handshakes[task] = None
-            task.add_done_callback(lambda done: self._pending_handshakes.pop(done, None))
+            task.add_done_callback(lambda done_task: self._pending_handshakes.pop(done_task, None))
 
-    def _pause(self, listening: socket.socket, error: OSError) -> None:
+    def _pause(self, listening_socket: socket.socket, error: OSError) -> None:
         """Pause accepting after an error, usually a lack of file descriptors. Clients wait in the backlog meanwhile."""
         LOG.warning("a connection cannot be accepted (%s): raise the limit of open files", error.strerror)
-        self._loop.remove_reader(listening)
+        self._loop.remove_reader(listening_socket)
 
         def go_on() -> None:
-            if listening in self._listening:
-                self._loop.add_reader(listening, self._accept, listening)
+            if listening_socket in self._listening:
+                self._loop.add_reader(listening_socket, self._accept, listening_socket)
 
         self._loop.call_later(NO_FILES_PAUSE_S, go_on)
 

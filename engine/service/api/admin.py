@@ -320,8 +320,8 @@ class AdminServicer:
                 response = await self._client(group).call(
                     CHANGE_LEDGERS, request.SerializeToString(), deadline, metadata
                 )
-            except CallFailed as failed:
-                return failed.fault
+            except CallFailed as error:
+                return error.fault
             return ChangeLedgersResponse.FromString(response)
 
         return config.cluster_id, sorted(groups), ask
@@ -350,9 +350,9 @@ class AdminServicer:
             leader=status.leader or "",
             replicas=[
                 self._describe_self()
-                if other.id == replica.identity.replica.id
-                else self._describe_peer(other, peers.get(other.id))
-                for other in replica.members.replicas
+                if member.id == replica.identity.replica.id
+                else self._describe_peer(member, peers.get(member.id))
+                for member in replica.members.replicas
             ],
             accounts=0 if book.is_source_copy else book.local_account_count,
             open_reservations=0 if book.is_source_copy else book.open_reservation_count,
@@ -413,22 +413,22 @@ class AdminServicer:
         return description
 
 
-def explain_leadership_refusal(status: LogStatus, named: str, group: int) -> str:
+def explain_leadership_refusal(status: LogStatus, target_name: str, group: int) -> str:
     """Explain why leadership cannot go to the named replica (or to any, if none is named). Return an empty string if it
     can.
 
     An unresponsive or lagging replica is not refused, because the transfer waits for it.
     """
-    if named and status.voters and named not in status.voters:
-        remedy = f"it gets one by `posting-engine replicas {' '.join([*status.voters, named])} --group {group}`"
-        return f"replica {named} of group {group} has no vote: {remedy}"
+    if target_name and status.voters and target_name not in status.voters:
+        remedy = f"it gets one by `posting-engine replicas {' '.join([*status.voters, target_name])} --group {group}`"
+        return f"replica {target_name} of group {group} has no vote: {remedy}"
     responsive = {peer.replica: peer.trouble for peer in status.peers if peer.since_contact_s <= LAST_CONTACT_S_MAX}
     problems = {name: responsive[name] for name in status.voters if name in responsive}
-    candidates = [name for name in problems if name == named or (not named and name != status.replica)]
-    best = min(candidates, key=problems.__getitem__, default=None)
-    if best is None or problems[best].severity <= min(problems.values()).severity:
+    candidates = [name for name in problems if name == target_name or (not target_name and name != status.replica)]
+    best_candidate = min(candidates, key=problems.__getitem__, default=None)
+    if best_candidate is None or problems[best_candidate].severity <= min(problems.values()).severity:
         return ""
-    return f"replica {best} of group {group} is not made its leader: {problems[best].message}"
+    return f"replica {best_candidate} of group {group} is not made its leader: {problems[best_candidate].message}"
 
 
 def _describe_standby(log: ArchiveLog) -> StandbyPlace:

@@ -92,9 +92,9 @@ class BucketIndex:
         """Return up to `size` buckets of split accounts that were created at or after journal position `from_epoch`."""
         rows, shares = book.account_rows(), self.shares(book)
         epochs = rows[shares, 15]
-        first = int(np.searchsorted(epochs, np.uint64(from_epoch)))
-        heads = (rows[shares[first : first + size], 14] >> _PARTNER_SHIFT).astype(np.int64) - 1
-        end = first + size
+        start_index = int(np.searchsorted(epochs, np.uint64(from_epoch)))
+        heads = (rows[shares[start_index : start_index + size], 14] >> _PARTNER_SHIFT).astype(np.int64) - 1
+        end = start_index + size
         return BucketPage(_states_at(book, heads), int(epochs[end]) if end < len(epochs) else 0)
 
 
@@ -216,8 +216,8 @@ def missing_buckets(book: LedgerState, rows: Words, *, is_shared: bool) -> list[
     thread may call this, because a bucket that is missed during its creation only causes a retry.
     """
     is_missing = np.zeros(len(rows), np.bool_)
-    for first in (2, 4):
-        is_missing |= book.locate_accounts(rows[:, first : first + 2]) < -1
+    for account_column in (2, 4):
+        is_missing |= book.locate_accounts(rows[:, account_column : account_column + 2]) < -1
     if not is_shared and is_missing.any():
         is_missing |= np.maximum.accumulate(is_missing) & (faults_of(rows) == 0)
     return [

@@ -127,7 +127,7 @@ def with_placement_check(replica: Replica, wrap: HandlerDecorator) -> HandlerDec
     """Extend the RPC handler wrapper `wrap`, so that a read is repeated or refused if resharding moves accounts during
     it.
     """
-    return lambda path, read: wrap(path, _wrap_read(replica, read) if is_read_only(path) else read)
+    return lambda path, handler: wrap(path, _wrap_read(replica, handler) if is_read_only(path) else handler)
 
 
 def _wrap_read(replica: Replica, read: UnaryHandler) -> UnaryHandler:

@@ -217,15 +217,15 @@ class FreezeWaiter:
 
         def split_and_open() -> list[int]:
             rows = machine.book.locate_accounts(np.ascontiguousarray(accounts))
-            here, bucket_rows = (
+            local_items, bucket_rows = (
                 items[rows >= 0],
                 machine.book.account_rows()[rows[rows >= 0]].reshape(-1).view(ACCOUNT_DTYPE),
             )
             may_pass = (
-                bucket_rows["version"] <= words[here].view(RECORD_DTYPE).reshape(-1)["timeout_s"]
+                bucket_rows["version"] <= words[local_items].view(RECORD_DTYPE).reshape(-1)["timeout_s"]
             )  # the expected version
             is_open = bucket_rows["flags"] & (_FROZEN_OR_CLOSED | AccountFlag.BUCKET) == AccountFlag.BUCKET
-            return list(map(int, here[may_pass & is_open]))
+            return list(map(int, local_items[may_pass & is_open]))
 
         return [with_item_index(NOT_FROZEN, item) for item in await replica.applier.run(split_and_open)]
 

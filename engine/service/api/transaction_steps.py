@@ -111,33 +111,33 @@ async def handle_steps(
     )
 
 
-async def _read_stored_states(replica: Replica, queried: StepRecord, deadline_s: float) -> StepResponses:
+async def _read_stored_states(replica: Replica, queried_steps: StepRecord, deadline_s: float) -> StepResponses:
     """Read the stored state of the cross-group transaction that each two-phase commit step belongs to.
 
     If any step is a status query (ASK), the read first waits for a read barrier.
     """
     try:
         async with asyncio.timeout_at(deadline_s):
-            if (queried.steps["step"] == Step.ASK).any():
+            if (queried_steps.steps["step"] == Step.ASK).any():
                 await replica.barrier()
             return join_step_responses(
                 [
                     await replica.applier.run(partial(replica.machine.read_stored_responses, job_steps))
-                    for job_steps in _split_into_jobs(queried)
+                    for job_steps in _split_into_jobs(queried_steps)
                 ]
             )
     except TimeoutError:
         raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
 
 
-def _split_into_jobs(queried: StepRecord) -> list[StepRecord]:
+def _split_into_jobs(queried_steps: StepRecord) -> list[StepRecord]:
     """Split a lookup of two-phase commit steps into short jobs, so that log records can be applied between the jobs.
 
     Each job has at most `MULTI_LEG_PER_JOB_MAX` transactions with more than one transfer.
     """
-    job_numbers = np.cumsum(queried.steps["legs"] > 1) // MULTI_LEG_PER_JOB_MAX
+    job_numbers = np.cumsum(queried_steps.steps["legs"] > 1) // MULTI_LEG_PER_JOB_MAX
     edges = [0, *(np.flatnonzero(np.diff(job_numbers)) + 1).tolist(), len(job_numbers)]
-    return [slice_steps(queried, first, last) for first, last in pairwise(edges)]
+    return [slice_steps(queried_steps, start_index, end_index) for start_index, end_index in pairwise(edges)]
 
 
 async def _log_unless_in_doubt(
@@ -188,10 +188,10 @@ async def _handle_in_doubt(replica: Replica, record: StepRecord, answers: StepRe
     await _end_overdue(replica, accounts.reshape(-1, 2))
     if caller.epoch is None and caller.attempt > 1:  # the sender is a recovery worker
         blockers = await _find_greatest_blockers(replica, accounts)
-        for number, pair_index in zip(in_doubt_indexes.tolist(), pair_indexes.reshape(-1).tolist(), strict=True):
+        for step_index, pair_index in zip(in_doubt_indexes.tolist(), pair_indexes.reshape(-1).tolist(), strict=True):
             if (blocker := blockers[pair_index]) is not None:
-                answers.entries["digest"][number] = np.void(blocker.digest)
-                answers.entries["timestamp"][number] = blocker.hops
+                answers.entries["digest"][step_index] = np.void(blocker.digest)
+                answers.entries["timestamp"][step_index] = blocker.hops
 
 
 async def _end_overdue(replica: Replica, accounts: Words) -> None:
@@ -218,9 +218,9 @@ async def _find_greatest_blockers(replica: Replica, accounts: Words) -> list[Blo
         open_by_pair = (machine.find_transactions_on(machine.book.find_accounts(pair.reshape(2, 2))) for pair in pairs)
         return [_oldest_ids_by_digest(machine.book, transactions) for transactions in open_by_pair]
 
-    for first in range(0, len(accounts), ACCOUNT_PAIRS_PER_JOB_MAX):
+    for start_index in range(0, len(accounts), ACCOUNT_PAIRS_PER_JOB_MAX):
         for ids_by_digest in await replica.applier.run(
-            partial(blocking, accounts[first : first + ACCOUNT_PAIRS_PER_JOB_MAX])
+            partial(blocking, accounts[start_index : start_index + ACCOUNT_PAIRS_PER_JOB_MAX])
         ):
             blockers.append(
                 None
@@ -230,11 +230,13 @@ async def _find_greatest_blockers(replica: Replica, accounts: Words) -> list[Blo
     return blockers
 
 
-def _oldest_ids_by_digest(book: LedgerState, opened: OpenReferences) -> dict[bytes, bytes]:
+def _oldest_ids_by_digest(book: LedgerState, open_transactions: OpenReferences) -> dict[bytes, bytes]:
     """Return the ids of the oldest of these open cross-group transactions, keyed by the hash of each one's transfers
     and routing plan.
     """
-    oldest_indexes = opened[np.argsort(opened[:, RESERVED_NS_COLUMN], kind="stable")[:BLOCKERS_MAX], 0]
+    oldest_indexes = open_transactions[
+        np.argsort(open_transactions[:, RESERVED_NS_COLUMN], kind="stable")[:BLOCKERS_MAX], 0
+    ]
     return {
         transaction[2:].tobytes(): transaction[:2].tobytes()
         for transaction in book.tables.transactions[oldest_indexes, :4]
@@ -254,8 +256,10 @@ def _select_responses(answers: StepResponses, wanted: npt.NDArray[np.bool_]) -> 
     The mask has one entry per step.
     """
     lengths, values = _runs(wanted)
-    parts = split_step_responses(answers, lengths)
-    return join_step_responses([part for part, is_wanted in zip(parts, values, strict=True) if is_wanted])
+    response_runs = split_step_responses(answers, lengths)
+    return join_step_responses(
+        [response_run for response_run, is_wanted in zip(response_runs, values, strict=True) if is_wanted]
+    )
 
 
 def _interleave_responses(
@@ -313,10 +317,10 @@ def validate_steps(record: StepRecord, group: int) -> bool:
 
     Raises `CallFailed` (INVALID_ARGUMENT) unless `group` may log every step.
     """
-    is_complete, batched = _CARRIES_ALL_LEGS[record.steps["step"]], _are_batched(record, group)
-    if batched and is_complete.all() and _has_valid_rows_and_digests(record):
+    is_complete, is_batched = _CARRIES_ALL_LEGS[record.steps["step"]], _are_batched(record, group)
+    if is_batched and is_complete.all() and _has_valid_rows_and_digests(record):
         return True
-    if not batched:
+    if not is_batched:
         _require(
             _IS_KNOWN_STEP[record.steps["step"]],
             Reason.STEPS_UNREADABLE,
@@ -328,7 +332,7 @@ def validate_steps(record: StepRecord, group: int) -> bool:
     if is_complete.any():
         _require_valid(record, is_complete)
         _require_digests(record, is_complete)
-    return batched
+    return is_batched
 
 
 def _are_batched(record: StepRecord, group: int) -> bool:
@@ -359,16 +363,16 @@ def _require_plans(record: StepRecord, is_complete: Flags, group: int) -> None:
     """Raise `CallFailed` unless each two-phase commit step names valid groups, and this group has the role (coordinator
     or participant) that the step requires.
     """
-    steps, first = record.steps, record.steps["first_row"]
+    steps, first_rows = record.steps, record.steps["first_row"]
     debit, credit = record.sides[:, 0], record.sides[:, 1]  # column by column: to reduce rows of two takes far longer
-    has_valid_groups = np.maximum.reduceat(np.maximum(debit, credit), first) < GROUPS_MAX
+    has_valid_groups = np.maximum.reduceat(np.maximum(debit, credit), first_rows) < GROUPS_MAX
     _require(
         has_valid_groups & (steps["decider"] < GROUPS_MAX), Reason.PLAN_DIFFERS, "step {} names an invalid group number"
     )
     is_local_leg = (debit == group) | (credit == group)
     has_local_leg, has_only_local_legs = (
-        np.logical_or.reduceat(is_local_leg, first),
-        np.logical_and.reduceat(is_local_leg, first),
+        np.logical_or.reduceat(is_local_leg, first_rows),
+        np.logical_and.reduceat(is_local_leg, first_rows),
     )
     is_coordinator = steps["decider"] == group
     is_participant = ~is_coordinator & np.where(is_complete, has_local_leg, has_only_local_legs)
@@ -379,7 +383,7 @@ def _require_plans(record: StepRecord, is_complete: Flags, group: int) -> None:
     _require(steps["leg"] < steps["legs"], Reason.STEPS_UNREADABLE, "step {} names a leg that its chain does not have")
     reasons = (steps["reason"] != 0) == (steps["step"] == Step.ABORT)
     if not reasons.all():
-        reasons |= measured_step_mask(steps) & (extract_flags(record.rows[first, 15]) & _BALANCING != 0)
+        reasons |= measured_step_mask(steps) & (extract_flags(record.rows[first_rows, 15]) & _BALANCING != 0)
     _require(reasons, Reason.STEPS_UNREADABLE, "step {} is an ABORT without a reason, or has one and is not")
 
 
@@ -437,11 +441,11 @@ def _require_digests(record: StepRecord, is_complete: Flags) -> None:
     _require(digest_matches, Reason.PLAN_DIFFERS, "the digest of step {} does not match its transfers and plan")
 
 
-def _has_batched_digests(record: StepRecord, batched: Flags) -> Flags:
-    """For each single-transfer step that `batched` selects, return whether its digest is the hash of its transfer and
-    routing plan.
+def _has_batched_digests(record: StepRecord, batched_mask: Flags) -> Flags:
+    """For each single-transfer step that `batched_mask` selects, return whether its digest is the hash of its
+    transfer and routing plan.
     """
-    selection = batched if not batched.all() else slice(None)  # mostly all: nothing is copied
+    selection = batched_mask if not batched_mask.all() else slice(None)  # mostly all: nothing is copied
     steps = record.steps[selection]
     rows = steps["first_row"] if len(steps) != len(record.rows) else slice(None)
     transfer_rows: Words = np.ascontiguousarray(record.rows[rows])
@@ -459,16 +463,20 @@ def _compute_digest(record: StepRecord, step: int) -> bytes:
     different accounts than its original transfer has moved with its own accounts.
     """
     step_entry = record.steps[step]
-    first, last = int(step_entry["first_row"]), int(step_entry["first_row"]) + int(step_entry["rows"])
-    sides = tuple(LegGroups(debit, credit) for debit, credit in record.sides[first:last].tolist())
+    first_row, end_row = int(step_entry["first_row"]), int(step_entry["first_row"]) + int(step_entry["rows"])
+    sides = tuple(LegGroups(debit, credit) for debit, credit in record.sides[first_row:end_row].tolist())
     chain = build_transaction(
-        np.ascontiguousarray(record.rows[first:last]).tobytes(), TransactionPlan(sides, int(step_entry["decider"]))
+        np.ascontiguousarray(record.rows[first_row:end_row]).tobytes(),
+        TransactionPlan(sides, int(step_entry["decider"])),
     )
     if len(chain.groups) > TRANSACTION_GROUPS_MAX and Step(step_entry["step"]) in VALIDATED_STEPS:
         message = f"the chain of step {step} takes {len(chain.groups)} groups, more than {TRANSACTION_GROUPS_MAX}"
         raise CallFailed(invalid(Reason.PLAN_DIFFERS, message, item=step))
-    accounts, inner = record.rows[first:last, 2:6], originals_within_chain(chain.rows).items()
-    if any(sides[leg] != sides[original] and (accounts[leg] == accounts[original]).all() for leg, original in inner):
+    accounts, dependent_legs = record.rows[first_row:end_row, 2:6], originals_within_chain(chain.rows).items()
+    if any(
+        sides[leg] != sides[original] and (accounts[leg] == accounts[original]).all()
+        for leg, original in dependent_legs
+    ):
         message = f"the chain of step {step} has a leg that is placed in different groups than its original transfer"
         raise CallFailed(invalid(Reason.PLAN_DIFFERS, message, item=step))
     return chain.digest

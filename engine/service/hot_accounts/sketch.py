@@ -166,10 +166,10 @@ def _count_entry(
 def _next_random(totals: npt.NDArray[np.uint64]) -> U64:
     """Return the next number below 2^32 from a deterministic pseudo-random sequence."""
     totals[_SAMPLES_DRAWN] += ONE
-    mixed = totals[_SAMPLES_DRAWN] * _MIX_1
-    mixed ^= mixed >> _SHIFT_32
-    mixed *= _MIX_2
-    return mixed >> _SHIFT_32
+    mixed_bits = totals[_SAMPLES_DRAWN] * _MIX_1
+    mixed_bits ^= mixed_bits >> _SHIFT_32
+    mixed_bits *= _MIX_2
+    return mixed_bits >> _SHIFT_32
 
 
 @_entry("void(u8[:, ::1], b1[::1], u8, u8, u8[:, ::1], u8[::1], u8[::1])")
@@ -187,8 +187,8 @@ def _count_rows(
     A row counts only if it stores a transfer for the first time.
     """
     sample_weight = np.uint64(max(1, (len(rows) + ROWS_COUNTED_MAX - 1) // ROWS_COUNTED_MAX))
-    for first in range(0, len(rows), np.int64(sample_weight)):
-        row = first + np.int64((_next_random(totals) * sample_weight) >> _SHIFT_32)
+    for start_row in range(0, len(rows), np.int64(sample_weight)):
+        row = start_row + np.int64((_next_random(totals) * sample_weight) >> _SHIFT_32)
         if row >= len(rows):
             continue
         kind = (rows[row, 15] >> KIND_SHIFT) & _BYTE
@@ -200,15 +200,15 @@ def _count_rows(
         debit_here = slot_is_ours[slot_from_hash(debit, rows[row, 2], rows[row, 3], seed, placement_hash)]
         credit_here = slot_is_ours[slot_from_hash(credit, rows[row, 4], rows[row, 5], seed, placement_hash)]
         # A row without a step ran in one group, because the other account has a bucket here.
-        crossing = sample_weight if debit_here != credit_here and step != _STEP_NONE else ZERO
+        cross_group_weight = sample_weight if debit_here != credit_here and step != _STEP_NONE else ZERO
         totals[_TRANSFERS] += sample_weight
-        totals[_CROSS_GROUP_TRANSFERS] += crossing
+        totals[_CROSS_GROUP_TRANSFERS] += cross_group_weight
         if debit_here:
             low, high = rows[row, 2], rows[row, 3]
-            _count_entry(counters, slots, totals, debit, low, high, _DEBITS, crossing, sample_weight, seed)
+            _count_entry(counters, slots, totals, debit, low, high, _DEBITS, cross_group_weight, sample_weight, seed)
         if credit_here:
             low, high = rows[row, 4], rows[row, 5]
-            _count_entry(counters, slots, totals, credit, low, high, _CREDITS, crossing, sample_weight, seed)
+            _count_entry(counters, slots, totals, credit, low, high, _CREDITS, cross_group_weight, sample_weight, seed)
 
 
 class HeavyHitterSketch:
@@ -248,10 +248,10 @@ class HeavyHitterSketch:
 
     def top(self, accounts_max: int) -> tuple[AccountActivity, ...]:
         """Return the accounts with the most debits and credits, in descending order. Ties are ordered by id."""
-        used, offset = self._counters[: int(self._totals[_COUNT])], int(self._totals[_OFFSET])
-        entries = used[:, _DEBITS] + used[:, _CREDITS]
-        order = np.lexsort((used[:, 1], used[:, 0], ~entries))[:accounts_max]
-        return tuple(_build_activity(used[row], offset) for row in order)
+        used_counters, offset = self._counters[: int(self._totals[_COUNT])], int(self._totals[_OFFSET])
+        entries = used_counters[:, _DEBITS] + used_counters[:, _CREDITS]
+        order = np.lexsort((used_counters[:, 1], used_counters[:, 0], ~entries))[:accounts_max]
+        return tuple(_build_activity(used_counters[row], offset) for row in order)
 
     def clear(self) -> None:
         """Reset all counts."""
@@ -260,10 +260,10 @@ class HeavyHitterSketch:
 
 
 def _build_activity(counter: npt.NDArray[np.uint64], offset: int) -> AccountActivity:
-    weight, debits, credits, crossing = (
+    weight, debits, credits, cross_group_entries = (
         int(counter[word]) for word in (_WEIGHT, _DEBITS, _CREDITS, _CROSS_GROUP_ENTRIES)
     )
     # The weight that purges subtracted while the account was tracked is still in its debits and credits. The rest of
     # the offset bounds the entries that were lost when it was dropped earlier.
     missed_max = weight + offset - (debits + credits)
-    return AccountActivity(counter[:2].tobytes(), debits, credits, crossing, missed_max)
+    return AccountActivity(counter[:2].tobytes(), debits, credits, cross_group_entries, missed_max)

@@ -145,15 +145,17 @@ def _reason_limit_reached(split: int, policy: HotAccountsConfig) -> str | None:
     return f"{split} hotter accounts of this group already reach the limit of accounts_max {policy.accounts_max}"
 
 
-def _reason_to_split(activity: AccountActivity, window: ActivityWindow, limited: bool) -> str:
+def _reason_to_split(activity: AccountActivity, window: ActivityWindow, has_balance_limit: bool) -> str:
     share, rate = window.share_percent(activity), window.per_s(activity.entries)
-    crossing = 100 * activity.cross_group // activity.entries
+    cross_group_share = 100 * activity.cross_group // activity.entries
     money = (
-        "; each bucket will hold a part of its money, and an underfunded bucket draws on the others" if limited else ""
+        "; each bucket will hold a part of its money, and an underfunded bucket draws on the others"
+        if has_balance_limit
+        else ""
     )
     return (
-        f"split it: it takes part in {share} % of this group's transfers, {rate} a second, and {crossing} % of them "
-        f"cross groups; with a bucket in every group each would run in one{money}"
+        f"split it: it takes part in {share} % of this group's transfers, {rate} a second, and "
+        f"{cross_group_share} % of them cross groups; with a bucket in every group each would run in one{money}"
     )
 
 

@@ -87,7 +87,7 @@ class ApplyCounters:
                 self.conflicts += count if is_conflict(word & 0xFFFF) else 0
         if self._buffered_responses:
             responses = np.frombuffer(
-                b"".join([buffered.tobytes() for buffered in self._buffered_responses]), STEP_RESPONSE
+                b"".join([responses.tobytes() for responses in self._buffered_responses]), STEP_RESPONSE
             )
             self.replays += int(np.count_nonzero(responses["flags"] & ON_RECORD))
         self._buffered_meta, self._buffered_results, self._buffered_responses = [], [], []

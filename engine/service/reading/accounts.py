@@ -113,12 +113,15 @@ async def build_accounts_response(
     Raises `CallFailed`.
     """
     response = GetAccountsResponse(accounts=_build_results(snapshot, 0, replica.identity.group))
-    for first in range(IDS_PER_JOB_MAX, len(snapshot.row_indexes), IDS_PER_JOB_MAX):
+    for first_item in range(IDS_PER_JOB_MAX, len(snapshot.row_indexes), IDS_PER_JOB_MAX):
         load_creations = partial(
-            _load_creation_rows, replica.machine, snapshot.rows, snapshot.row_indexes[first : first + IDS_PER_JOB_MAX]
+            _load_creation_rows,
+            replica.machine,
+            snapshot.rows,
+            snapshot.row_indexes[first_item : first_item + IDS_PER_JOB_MAX],
         )
         snapshot = snapshot._replace(creations=await replica.read(CURRENT_STATE, deadline_s, load_creations))
-        response.accounts.extend(_build_results(snapshot, first, replica.identity.group))
+        response.accounts.extend(_build_results(snapshot, first_item, replica.identity.group))
     await fill_in_texts(replica, (result.state.account for result in response.accounts), deadline_s)
     await fill_account_metadata(replica, (result.state.account for result in response.accounts), deadline_s)
     return response
@@ -140,10 +143,12 @@ def subtract_change(snapshot: AccountSnapshot, row_index: int, delta: AccountCou
         snapshot.rows[name + "_high"][row_index], snapshot.rows[name + "_low"][row_index] = high, low
 
 
-def _build_balances(row: npt.NDArray[np.void], prepared: Words | None) -> Balances:
+def _build_balances(row: npt.NDArray[np.void], prepared_funds: Words | None) -> Balances:
     """Return the balances of an account, given its row of dtype `ACCOUNT_DTYPE`."""
     debits, credits, debits_reserved, credits_reserved = (_read_amount(row, name) for name in _COUNTERS)
-    debits_low, debits_high, credits_low, credits_high = (0, 0, 0, 0) if prepared is None else prepared.tolist()
+    debits_low, debits_high, credits_low, credits_high = (
+        (0, 0, 0, 0) if prepared_funds is None else prepared_funds.tolist()
+    )
     debits_prepared, credits_prepared = debits_low | debits_high << 64, credits_low | credits_high << 64
     # A share account has no overdraft. It uses the overdraft words to count the amounts that reservations returned.
     limit = 0 if int(row["flags"]) & AccountFlag.SHARE else _read_amount(row, "overdraft")
@@ -157,15 +162,15 @@ def _build_balances(row: npt.NDArray[np.void], prepared: Words | None) -> Balanc
         credits_reserved=uint128(credits_reserved),
         balance=int128(credits - debits),
         available=int128(available),
-        debits_under_way=None if prepared is None else uint128(debits_prepared),
-        credits_under_way=None if prepared is None else uint128(credits_prepared),
+        debits_under_way=None if prepared_funds is None else uint128(debits_prepared),
+        credits_under_way=None if prepared_funds is None else uint128(credits_prepared),
     )
 
 
 def account_rows_at(machine: StateMachine, positions: npt.NDArray[np.uint64]) -> Words:
     """Return the journal rows at `positions`, in the same order, shape (m, 16). Runs on the apply thread."""
-    ascending, index = np.unique(positions, return_inverse=True)
-    return machine.loader.stored_rows_at(ascending).rows[index]
+    sorted_positions, index = np.unique(positions, return_inverse=True)
+    return machine.loader.stored_rows_at(sorted_positions).rows[index]
 
 
 def copy_without_prepared_funds(book: LedgerState, accounts: npt.NDArray[np.int64]) -> Words:
@@ -174,13 +179,13 @@ def copy_without_prepared_funds(book: LedgerState, accounts: npt.NDArray[np.int6
 
     Runs on the apply thread.
     """
-    rows, prepared = book.account_rows()[accounts], book.tables.in_doubt[accounts]
-    if prepared.any():
+    rows, prepared_funds = book.account_rows()[accounts], book.tables.in_doubt[accounts]
+    if prepared_funds.any():
         for low in (0, 2):
             column = _RESERVED_WORD + low
-            borrow = rows[:, column] < prepared[:, low]
-            rows[:, column] -= prepared[:, low]
-            rows[:, column + 1] -= prepared[:, low + 1] + borrow
+            borrow = rows[:, column] < prepared_funds[:, low]
+            rows[:, column] -= prepared_funds[:, low]
+            rows[:, column + 1] -= prepared_funds[:, low + 1] + borrow
     return rows
 
 
@@ -203,7 +208,7 @@ def _copy_accounts(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], 
     machine, row_indexes = replica.machine, find()
     local_items = np.flatnonzero(row_indexes >= 0)
     rows = copy_without_prepared_funds(machine.book, row_indexes[local_items]).reshape(-1).view(ACCOUNT_DTYPE)
-    prepared = machine.book.tables.in_doubt[row_indexes[local_items]] if is_stale else None
+    prepared_funds = machine.book.tables.in_doubt[row_indexes[local_items]] if is_stale else None
     row_indexes[local_items] = np.arange(len(local_items))
     book, limits_by_row, periods = machine.book, {}, {}
     if book.velocity_row_count and len(
@@ -223,7 +228,7 @@ def _copy_accounts(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], 
         by_zone = {zone: LimitPeriods(names[zone], now_ns, *book.find_period_ends(now_ns, zone)) for zone in set(zones)}
         periods = {row: by_zone[zone] for row, zone in zip(limited_rows.tolist(), zones, strict=True)}
     creations = _load_creation_rows(machine, rows, row_indexes[:IDS_PER_JOB_MAX])
-    return AccountSnapshot(row_indexes, rows, prepared, creations, replica.read_point(), limits_by_row, periods)
+    return AccountSnapshot(row_indexes, rows, prepared_funds, creations, replica.read_point(), limits_by_row, periods)
 
 
 def _without_undecided(limit: velocity_limits.VelocityLimit) -> velocity_limits.VelocityLimit:
@@ -256,8 +261,8 @@ def _build_results(snapshot: AccountSnapshot, first_item: int, group: int) -> "l
     results, creations = [], iter(snapshot.creations)
     for offset, row_index in enumerate(snapshot.row_indexes[first_item : first_item + IDS_PER_JOB_MAX].tolist()):
         if row_index >= 0:
-            prepared = None if snapshot.prepared is None else snapshot.prepared[row_index]
-            state = _build_account_state(snapshot.rows[row_index], prepared, next(creations))
+            prepared_funds = None if snapshot.prepared is None else snapshot.prepared[row_index]
+            state = _build_account_state(snapshot.rows[row_index], prepared_funds, next(creations))
             for side, limit in enumerate(snapshot.limits.get(row_index, ())):
                 if int(snapshot.rows[row_index]["flags"]) & velocity_limits.VELOCITY_FLAGS[side]:
                     _add_velocity_limit(state, side, limit, snapshot.periods[row_index])
@@ -304,7 +309,7 @@ def _add_velocity_limit(
     (balances.credit_allowance if side else balances.debit_allowance).CopyFrom(usage)
 
 
-def _build_account_state(row: npt.NDArray[np.void], prepared: Words | None, creation: Words) -> AccountState:
+def _build_account_state(row: npt.NDArray[np.void], prepared_funds: Words | None, creation: Words) -> AccountState:
     (creation_event,) = unpack(creation.tobytes())
     flags = int(row["flags"])
     return AccountState(
@@ -318,7 +323,7 @@ def _build_account_state(row: npt.NDArray[np.void], prepared: Words | None, crea
         ),
         version=int(row["version"]),
         created_at=int(row["created_at"]),
-        balances=_build_balances(row, prepared),
+        balances=_build_balances(row, prepared_funds),
     )
 
 

@@ -111,14 +111,17 @@ def sum_legs(
 
     `legacy_legs` holds transactions that were prepared before `log_record.RULES_3`, which reserved funds differently.
     """
-    prepared, pending = defaultdict[int, int](int), defaultdict[TransitKey, int](int)
-    for each, legs in (*((True, legs) for legs in legs_by_transaction), *((False, legs) for legs in legacy_legs)):
-        for ledger, amount in prepared_by_ledger(legs, each=each).items():
-            prepared[ledger] += amount
+    prepared_funds, pending_amounts = defaultdict[int, int](int), defaultdict[TransitKey, int](int)
+    for has_current_rules, legs in (
+        *((True, legs) for legs in legs_by_transaction),
+        *((False, legs) for legs in legacy_legs),
+    ):
+        for ledger, amount in prepared_by_ledger(legs, each=has_current_rules).items():
+            prepared_funds[ledger] += amount
         for pair, amount in _transit_changes(legs):
-            pending[pair] += amount
+            pending_amounts[pair] += amount
     return OpenTransactionTotals(
-        transaction_count, dict(prepared), {pair: to_signed(amount) for pair, amount in pending.items()}
+        transaction_count, dict(prepared_funds), {pair: to_signed(amount) for pair, amount in pending_amounts.items()}
     )
 
 
@@ -144,19 +147,19 @@ def merge_batched_legs(book: LedgerState, transactions: Words, first_rows: Words
     )
     unique_keys, key_indexes = np.unique(keys.astype(np.uint64), axis=0, return_inverse=True)
     return [
-        [_batched_leg(_LegKey(*fields), _sum_amounts(transactions[key_indexes.reshape(-1) == number, 4:6]))]
-        for number, fields in enumerate(unique_keys.tolist())
+        [_batched_leg(_LegKey(*fields), _sum_amounts(transactions[key_indexes.reshape(-1) == key_index, 4:6]))]
+        for key_index, fields in enumerate(unique_keys.tolist())
     ]
 
 
 def _batched_leg(key: _LegKey, amount: int) -> GroupLeg:
-    debited, credited = (
+    debit_side, credit_side = (
         key.peer if key.is_incoming else _LOCAL_DEBIT_PLACEHOLDER,
         key.peer if key.is_outgoing else _LOCAL_CREDIT_PLACEHOLDER,
     )
     if key.kind == Kind.REVERSE:
-        debited, credited = credited, debited
-    return GroupLeg(key.kind, key.ledger, amount, debited, credited)
+        debit_side, credit_side = credit_side, debit_side
+    return GroupLeg(key.kind, key.ledger, amount, debit_side, credit_side)
 
 
 def _sum_amounts(amounts: Words) -> int:

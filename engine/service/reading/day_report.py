@@ -84,11 +84,11 @@ async def reservation_ages(
     """
     machine = replica.machine
     (cut_ns, end), position_chunks = bounds, [still_open]
-    first = await _read_journal(statements, lambda journal: journal.position_after_time(cut_ns))
+    cutoff_position = await _read_journal(statements, lambda journal: journal.position_after_time(cut_ns))
     chunk: SettledReservations | None = None
     while (
         chunk := await _read_journal(
-            statements, partial(scan_settled_reservations, previous=chunk, first=first, end=end)
+            statements, partial(scan_settled_reservations, previous=chunk, first=cutoff_position, end=end)
         )
     ) is not None:
         for start in range(0, len(chunk.ids), LOOKUP_IDS_MAX):
@@ -97,7 +97,7 @@ async def reservation_ages(
                 CURRENT_STATE, deadline_s, partial(machine.loader.find_positions, ids)
             )
             position_chunks.append(
-                reserve_positions[(reserve_positions >= 0) & (reserve_positions < first)].astype(np.uint64)
+                reserve_positions[(reserve_positions >= 0) & (reserve_positions < cutoff_position)].astype(np.uint64)
             )
     positions = np.concatenate(position_chunks)
     counts = await _read_journal(
@@ -161,12 +161,12 @@ async def report_day(
             "later day, or none"
         )
         raise CallFailed(refused(Reason.DAY_NOT_CLOSED, message)._replace(field="known_at"))
-    earlier_days = [NO_CLOSED_DAY, *(closed for closed in settings.days.closed if closed.day < day.day)]
+    earlier_days = [NO_CLOSED_DAY, *(closed_day for closed_day in settings.days.closed if closed_day.day < day.day)]
     window = ReportWindow(earlier_days[-1], day, known_at)
     await wait_until_decided(replica, known_at.cut_ns, deadline_s)
     accounts, reservation_positions = await _copy_accounts_and_reservations(replica, day, deadline_s)
-    read = partial(_build_group_report, replica=replica, settings=settings, accounts=accounts, window=window)
-    report: GroupDay = await statements.read_views(None, known_at.cut_ns, Consistency(), deadline_s, read)
+    build_report = partial(_build_group_report, replica=replica, settings=settings, accounts=accounts, window=window)
+    report: GroupDay = await statements.read_views(None, known_at.cut_ns, Consistency(), deadline_s, build_report)
     ages = await reservation_ages(
         replica, statements, reservation_positions, (day.cut_ns, accounts.position), deadline_s
     )

@@ -76,15 +76,18 @@ class _SumQuery(NamedTuple):
     merged_days: int
     """The number of leading booking days that are reported as a single total."""
 
-    def with_earlier_days(self, earlier: ClosedDayArrays) -> "_SumQuery":
+    def with_earlier_days(self, earlier_days: ClosedDayArrays) -> "_SumQuery":
         """Return a copy of the query with the days before the first close prepended to both calendars."""
-        closed, calendar = (
+        closed_days, calendar = (
             ClosedDayArrays(
-                np.concatenate((earlier.cutoffs_ns, days.cutoffs_ns)), np.concatenate((earlier.dates, days.dates))
+                np.concatenate((earlier_days.cutoffs_ns, days.cutoffs_ns)),
+                np.concatenate((earlier_days.dates, days.dates)),
             )
             for days in (self.closed, self.calendar)
         )
-        return self._replace(closed=closed, calendar=calendar, merged_days=self.merged_days + len(earlier.dates))
+        return self._replace(
+            closed=closed_days, calendar=calendar, merged_days=self.merged_days + len(earlier_days.dates)
+        )
 
 
 class _LedgerExtent(NamedTuple):
@@ -130,20 +133,20 @@ class EntrySums:
         if not len(query.weights):
             return SumEntriesResponse(dated=await self._sum_by_date(query, deadline_s))
         arguments = token_arguments(request)
-        first, digest = read_token(request.page_token, arguments) if request.page_token else (0, None)
+        start_index, digest = read_token(request.page_token, arguments) if request.page_token else (0, None)
         async with self._lock_computation(deadline_s):
             if not request.page_token:  # More may have been paid since another caller cached this result.
                 self._cached_result = None
             rows = await self._sum_by_account(query, arguments, deadline_s)
         current_digest = xxhash.xxh3_64_intdigest(rows.data)
-        if not isinstance(first, int) or digest not in (None, current_digest):
+        if not isinstance(start_index, int) or digest not in (None, current_digest):
             message = "the paid amounts have changed since the first page: start again without page_token"
             raise CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))
         size = request.page_size if 0 < request.page_size < PAGE_ACCOUNTS_MAX else PAGE_ACCOUNTS_MAX
-        token = make_token(arguments, (first + size, current_digest)) if first + size < len(rows) else ""
+        token = make_token(arguments, (start_index + size, current_digest)) if start_index + size < len(rows) else ""
         if not token:
             self._cached_result = None
-        return SumEntriesResponse(accounts=rows[first : first + size].tobytes(), next_page_token=token)
+        return SumEntriesResponse(accounts=rows[start_index : start_index + size].tobytes(), next_page_token=token)
 
     async def _days_before(self, settings: Settings, deadline_s: float) -> ClosedDayArrays:
         """Return the business days before the first closed day, which were never closed explicitly."""
@@ -257,15 +260,15 @@ class EntrySums:
         if not cells:
             account_query = AccountSumQuery(label, ids, query.calendar, weighing)
             return ids, self._account_sum_cache.compute_sums(journal, book, extent.position, account_query)
-        cached_sums, first = self._date_sum_cache.compute_sums(
+        cached_sums, start_position = self._date_sum_cache.compute_sums(
             journal, book, extent.accounts, extent.position, query.closed
         )
-        sums = sum_entries(journal, book, (first, extent.position), cells, query.calendar, weighing)
+        sums = sum_entries(journal, book, (start_position, extent.position), cells, query.calendar, weighing)
         add_cached_sums(cached_sums, label, query.calendar, weighing, sums.weighed)
         # Without gaps in the calendar, every date is a business day and needs no correction.
         if query.paid_by.any() and (np.diff(query.calendar.dates) > 1).any():
             payment_cache = DateSumCache(self._folder, query.paid_by)
-            paid_sums = payment_cache.compute_sums(journal, book, extent.accounts, first, query.closed)[0]
+            paid_sums = payment_cache.compute_sums(journal, book, extent.accounts, start_position, query.closed)[0]
             add_cached_sums(
                 {key: -sum_ for key, sum_ in paid_sums.items()}, label, query.calendar, weighing, sums.weighed
             )
@@ -329,5 +332,5 @@ def _dated_sums(query: _SumQuery, sums: Words) -> Iterator[DatedSum]:
         total = int.from_bytes(sums[day, date].tobytes(), "little", signed=True)
         if not -_INT128_MAX <= total < _INT128_MAX:
             raise CallFailed(refused(Reason.SUMS_TOO_LARGE, _TOO_LARGE))
-        booked = format_day_ordinal(dates[query.merged_days + day - 1] + _EPOCH) if day else ""
-        yield DatedSum(booked=booked, date=format_day_ordinal(query.first_date + date + _EPOCH), sum=int128(total))
+        booking_day = format_day_ordinal(dates[query.merged_days + day - 1] + _EPOCH) if day else ""
+        yield DatedSum(booked=booking_day, date=format_day_ordinal(query.first_date + date + _EPOCH), sum=int128(total))

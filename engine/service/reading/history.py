@@ -111,8 +111,8 @@ async def get_history(
     )
     if fault is not None:
         raise CallFailed(fault._replace(item=None))
-    read = partial(statements.read_views, None, TIME_MAX - 1, CURRENT_STATE, deadline_s)
-    family: _TransferFamily = await read(partial(_collect_dependents, transfer=request.id))
+    read_views = partial(statements.read_views, None, TIME_MAX - 1, CURRENT_STATE, deadline_s)
+    family: _TransferFamily = await read_views(partial(_collect_dependents, transfer=request.id))
     step_positions = await replica.read(
         CURRENT_STATE, deadline_s, partial(_locate_steps, replica.machine, family, lookup_response.read_at[0].as_of)
     )
@@ -121,9 +121,11 @@ async def get_history(
     still_open = await replica.transaction_waiter.wait_until_finished(step_positions.undecided, until_s)
     final_ns = int(still_open[:, RESERVED_NS_COLUMN].min()) if len(still_open) else TIME_MAX
     steps = [step for step in step_positions.steps if replica.machine.book.is_own_row(step[1])]
-    events: list[TransferEvent] = await read(partial(_read_events, replica=replica, steps=steps, final_ns=final_ns))
+    events: list[TransferEvent] = await read_views(
+        partial(_read_events, replica=replica, steps=steps, final_ns=final_ns)
+    )
     if request.with_repeats:
-        events += await read(partial(_read_retries, replica=replica, events=events))
+        events += await read_views(partial(_read_retries, replica=replica, events=events))
     await _fill_in_released_amounts(replica, events, step_positions.released, deadline_s)
     events.sort(key=lambda event: event.position)
     return GetTransferHistoryResponse(
@@ -140,9 +142,9 @@ def _collect_dependents(views: Views, _: int, transfer: bytes) -> _TransferFamil
 
     Runs on a reader thread.
     """
-    family, seen, pending = _TransferFamily([], []), {transfer}, [(0, transfer)]
-    while pending and len(family.ids) < EVENTS_MAX:
-        family.ids.append(heapq.heappop(pending)[1])
+    family, seen_ids, pending_heap = _TransferFamily([], []), {transfer}, [(0, transfer)]
+    while pending_heap and len(family.ids) < EVENTS_MAX:
+        family.ids.append(heapq.heappop(pending_heap)[1])
         try:
             # A payment can have any number of partial reversals.
             rows, positions = views.find_dependents(family.ids[-1], EVENTS_MAX)
@@ -151,9 +153,9 @@ def _collect_dependents(views: Views, _: int, transfer: bytes) -> _TransferFamil
         for event, position in zip(unpack(rows.tobytes()), positions.tolist(), strict=True):
             if event.kind == Kind.EXPIRE:
                 family.expired.append((event.id, position))
-            elif event.id not in seen:  # The id appears once per step of a cross-group transaction.
-                seen.add(event.id)
-                heapq.heappush(pending, (position, event.id))
+            elif event.id not in seen_ids:  # The id appears once per step of a cross-group transaction.
+                seen_ids.add(event.id)
+                heapq.heappush(pending_heap, (position, event.id))
     return family
 
 
@@ -171,43 +173,50 @@ def _locate_steps(machine: StateMachine, family: _TransferFamily, as_of_ns: int)
     ]
     positions = np.unique(first_positions[stored_indexes].astype(np.uint64))
     rows = loader.stored_rows_at(positions).rows
-    released = {event.id: event.followed for event in unpack(rows.tobytes()) if event.kind == Kind.RELEASE}
+    reservation_by_release = {
+        event.id: event.followed for event in unpack(rows.tobytes()) if event.kind == Kind.RELEASE
+    }
     step_rows = loader.transaction_states.read_step_details(rows, positions)
     outcomes = extract_outcomes(rows[:, LAST_WORD])
     prepared_indexes = np.flatnonzero((step_rows.step == Step.RESERVE) & (outcomes == Outcome.SECURED))
-    undecided = machine.find_transactions_on(
+    open_transactions = machine.find_transactions_on(
         machine.book.find_accounts(np.ascontiguousarray(rows[:, 2:6]).reshape(-1, 2))
     )
     last_ns = machine.book.last_timestamp_ns if len(prepared_indexes) else int(rows[:, TIMESTAMP].max(initial=0))
-    is_own = np.isin(undecided[:, 1], positions.astype(np.int64))
-    undecided = undecided[~is_own & (undecided[:, RESERVED_NS_COLUMN] < last_ns)]
+    is_own = np.isin(open_transactions[:, 1], positions.astype(np.int64))
+    open_transactions = open_transactions[~is_own & (open_transactions[:, RESERVED_NS_COLUMN] < last_ns)]
     if not len(prepared_indexes):
-        return _StepPositions(steps, set(), released, undecided)
+        return _StepPositions(steps, set(), reservation_by_release, open_transactions)
     later_positions = loader.transaction_states.find_later_step_positions(step_rows.transaction_id[prepared_indexes])
     later_positions = np.where(later_positions < end, later_positions, -1)
     prepared_ids = np.ascontiguousarray(rows[prepared_indexes, ID : ID + 2]).tobytes()
     steps += [
-        (prepared_ids[number * ID_BYTES : (number + 1) * ID_BYTES], position)
-        for number, position in enumerate(later_positions.tolist())
+        (prepared_ids[id_index * ID_BYTES : (id_index + 1) * ID_BYTES], position)
+        for id_index, position in enumerate(later_positions.tolist())
         if position >= 0
     ]
     return _StepPositions(
-        steps, set(step_rows.coordinator[prepared_indexes[later_positions < 0]].tolist()), released, undecided
+        steps,
+        set(step_rows.coordinator[prepared_indexes[later_positions < 0]].tolist()),
+        reservation_by_release,
+        open_transactions,
     )
 
 
 async def _fill_in_released_amounts(
-    replica: Replica, events: Iterable[TransferEvent], released: Mapping[bytes, bytes], deadline_s: float
+    replica: Replica, events: Iterable[TransferEvent], reservation_by_release: Mapping[bytes, bytes], deadline_s: float
 ) -> None:
     """Set the amount of each RELEASE event. A RELEASE row stores no amount, so it is read from the reservation."""
-    release_events = [event for event in events if event.transfer_id in released and took_effect(event.outcome)]
+    release_events = [
+        event for event in events if event.transfer_id in reservation_by_release and took_effect(event.outcome)
+    ]
     if not release_events:
         return
     returned_amounts = await read_returned_amounts(
-        replica, (released[event.transfer_id] for event in release_events), deadline_s
+        replica, (reservation_by_release[event.transfer_id] for event in release_events), deadline_s
     )
     for event in release_events:
-        event.amount.CopyFrom(returned_amounts[released[event.transfer_id]])
+        event.amount.CopyFrom(returned_amounts[reservation_by_release[event.transfer_id]])
 
 
 def _read_events(

@@ -132,18 +132,20 @@ async def _with_reservations(
 
     Reservations that end during the scan are omitted.
     """
-    oldest, first = np.empty((2, 0), np.int64), 0
+    oldest_reservations, start_row = np.empty((2, 0), np.int64), 0
     while True:
-        job = partial(_scan_oldest_reservations, replica.machine.book, first, after, count + 1)
+        job = partial(_scan_oldest_reservations, replica.machine.book, start_row, after, count + 1)
         chunk_oldest, is_last = await replica.read(CURRENT_STATE, deadline_s, job)
-        oldest = np.concatenate((oldest, chunk_oldest), axis=1)
-        oldest = oldest[:, np.argsort(oldest[0], kind="stable")[: count + 1]]
-        first += ROWS_PER_JOB_MAX
+        oldest_reservations = np.concatenate((oldest_reservations, chunk_oldest), axis=1)
+        oldest_reservations = oldest_reservations[:, np.argsort(oldest_reservations[0], kind="stable")[: count + 1]]
+        start_row += ROWS_PER_JOB_MAX
         if is_last:
             break
-    page_candidates = oldest[:, :count]
+    page_candidates = oldest_reservations[:, :count]
     rows = await replica.read(CURRENT_STATE, deadline_s, partial(_copy_if_open, replica.machine.book, page_candidates))
-    next_cursor = (RESERVATIONS, int(page_candidates[0, -1]) if count else -1) if oldest.shape[1] > count else None
+    next_cursor = (
+        (RESERVATIONS, int(page_candidates[0, -1]) if count else -1) if oldest_reservations.shape[1] > count else None
+    )
     return page._replace(reservations=rows, next_cursor=next_cursor, pending_scan=None)
 
 
@@ -159,8 +161,8 @@ def _scan_oldest_reservations(
     table = book.tables.reservations[first : min(first + ROWS_PER_JOB_MAX, high)]
     matches = np.flatnonzero((table[:, _POSITION] >= np.uint64(after + 1)) & (table[:, _OPEN] != 0))
     positions = table[matches, _POSITION].astype(np.int64)
-    oldest = np.argsort(positions, kind="stable")[:count]
-    return np.stack((positions[oldest], matches[oldest] + first)), first + ROWS_PER_JOB_MAX >= high
+    oldest_indexes = np.argsort(positions, kind="stable")[:count]
+    return np.stack((positions[oldest_indexes], matches[oldest_indexes] + first)), first + ROWS_PER_JOB_MAX >= high
 
 
 def _copy_if_open(book: LedgerState, candidates: npt.NDArray[np.int64]) -> Words:
@@ -179,8 +181,8 @@ async def _read_reserve_events(replica: Replica, positions: Words, deadline_s: f
     This takes several jobs, so that log records can be applied in between.
     """
     rows = [_NO_ROWS]
-    for first in range(0, len(positions), IDS_PER_JOB_MAX):
-        position_slice = positions[first : first + IDS_PER_JOB_MAX]
+    for start_index in range(0, len(positions), IDS_PER_JOB_MAX):
+        position_slice = positions[start_index : start_index + IDS_PER_JOB_MAX]
         job = partial(replica.machine.loader.stored_rows_at, position_slice)
         rows.append((await replica.read(CURRENT_STATE, deadline_s, job)).rows)
     return unpack(np.concatenate(rows).tobytes())

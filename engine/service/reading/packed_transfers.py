@@ -98,75 +98,75 @@ class TransferColumns(NamedTuple):
 
 
 @helper
-def _write_varint(out: Bytes, offset: int, number: np.uint64) -> int:
+def _write_varint(buffer: Bytes, offset: int, number: np.uint64) -> int:
     """Write a varint, seven bits per byte, and return the offset after it."""
     while number > _LOW_7:
-        out[offset] = np.uint8((number & _LOW_7) | _CONTINUATION_BIT)
+        buffer[offset] = np.uint8((number & _LOW_7) | _CONTINUATION_BIT)
         number >>= _SEVEN
         offset += 1
-    out[offset] = np.uint8(number)
+    buffer[offset] = np.uint8(number)
     return offset + 1
 
 
 @helper
-def _write_varint_field(out: Bytes, offset: int, field: int, number: np.uint64) -> int:
+def _write_varint_field(buffer: Bytes, offset: int, field: int, number: np.uint64) -> int:
     """Write a varint field, unless its value is 0."""
     if number == _ZERO:
         return offset
-    out[offset] = np.uint8(field << 3)
-    return _write_varint(out, offset + 1, number)
+    buffer[offset] = np.uint8(field << 3)
+    return _write_varint(buffer, offset + 1, number)
 
 
 @helper
-def _write_word(out: Bytes, offset: int, word: np.uint64) -> int:
+def _write_word(buffer: Bytes, offset: int, word: np.uint64) -> int:
     for byte in range(8):
-        out[offset + byte] = np.uint8((word >> (_EIGHT * np.uint64(byte))) & _BYTE)
+        buffer[offset + byte] = np.uint8((word >> (_EIGHT * np.uint64(byte))) & _BYTE)
     return offset + 8
 
 
 @helper
-def _write_fixed64_field(out: Bytes, offset: int, field: int, word: np.uint64) -> int:
+def _write_fixed64_field(buffer: Bytes, offset: int, field: int, word: np.uint64) -> int:
     """Write a fixed64 field, unless its value is 0."""
     if word == _ZERO:
         return offset
-    out[offset] = np.uint8(field << 3 | 1)
-    return _write_word(out, offset + 1, word)
+    buffer[offset] = np.uint8(field << 3 | 1)
+    return _write_word(buffer, offset + 1, word)
 
 
 @helper
-def _write_id(out: Bytes, offset: int, field: int, low: np.uint64, high: np.uint64) -> int:
+def _write_id(buffer: Bytes, offset: int, field: int, low: np.uint64, high: np.uint64) -> int:
     """Write a 16-byte id field."""
-    out[offset], out[offset + 1] = np.uint8(field << 3 | 2), np.uint8(16)
-    return _write_word(out, _write_word(out, offset + 2, low), high)
+    buffer[offset], buffer[offset + 1] = np.uint8(field << 3 | 2), np.uint8(16)
+    return _write_word(buffer, _write_word(buffer, offset + 2, low), high)
 
 
 @helper
-def _write_optional_id(out: Bytes, offset: int, field: int, low: np.uint64, high: np.uint64) -> int:
-    return offset if low | high == _ZERO else _write_id(out, offset, field, low, high)
+def _write_optional_id(buffer: Bytes, offset: int, field: int, low: np.uint64, high: np.uint64) -> int:
+    return offset if low | high == _ZERO else _write_id(buffer, offset, field, low, high)
 
 
 @helper
-def _write_amount(out: Bytes, offset: int, field: int, low: np.uint64, high: np.uint64) -> int:
+def _write_amount(buffer: Bytes, offset: int, field: int, low: np.uint64, high: np.uint64) -> int:
     """Write a Uint128 message field."""
-    end = _write_fixed64_field(out, _write_fixed64_field(out, offset + 2, 1, low), 2, high)
-    out[offset], out[offset + 1] = np.uint8(field << 3 | 2), np.uint8(end - offset - 2)
+    end = _write_fixed64_field(buffer, _write_fixed64_field(buffer, offset + 2, 1, low), 2, high)
+    buffer[offset], buffer[offset + 1] = np.uint8(field << 3 | 2), np.uint8(end - offset - 2)
     return end
 
 
 @helper
-def _write_message_header(out: Bytes, begin: int, field: int, end: int) -> int:
+def _write_message_header(buffer: Bytes, begin: int, field: int, end: int) -> int:
     """Write the tag and length of a nested message into the three bytes left free at `begin`.
 
     The length is always padded to two bytes.
     """
     length = np.uint64(end - begin - 3)
-    out[begin], out[begin + 1] = np.uint8(field << 3 | 2), np.uint8((length & _LOW_7) | _CONTINUATION_BIT)
-    out[begin + 2] = np.uint8(length >> _SEVEN)
+    buffer[begin], buffer[begin + 1] = np.uint8(field << 3 | 2), np.uint8((length & _LOW_7) | _CONTINUATION_BIT)
+    buffer[begin + 2] = np.uint8(length >> _SEVEN)
     return end
 
 
 @helper
-def _write_flags(out: Bytes, offset: int, field: int, flags: np.uint64) -> int:
+def _write_flags(buffer: Bytes, offset: int, field: int, flags: np.uint64) -> int:
     """Write a bit mask as a packed repeated field, with one value per set bit. Only the lowest seven bits are used."""
     if flags == _ZERO:
         return offset
@@ -174,9 +174,9 @@ def _write_flags(out: Bytes, offset: int, field: int, flags: np.uint64) -> int:
     for bit in range(7):
         flag = flags & (_ONE << np.uint64(bit))
         if flag != _ZERO:
-            out[end] = np.uint8(flag)
+            buffer[end] = np.uint8(flag)
             end += 1
-    out[offset], out[offset + 1] = np.uint8(field << 3 | 2), np.uint8(end - offset - 2)
+    buffer[offset], buffer[offset + 1] = np.uint8(field << 3 | 2), np.uint8(end - offset - 2)
     return end
 
 
@@ -185,23 +185,23 @@ def _write_flags(out: Bytes, offset: int, field: int, flags: np.uint64) -> int:
 
 @helper
 def _write_requested_transfer(
-    out: Bytes, offset: int, row: npt.NDArray[np.uint64], low: np.uint64, high: np.uint64
+    buffer: Bytes, offset: int, row: npt.NDArray[np.uint64], low: np.uint64, high: np.uint64
 ) -> int:
     """Write the Transfer message as it was requested, with the amount given by `low` and `high`."""
-    last = row[LAST_WORD]
-    kind, end = (last >> KIND_SHIFT) & _BYTE, offset + 3
-    end = _write_id(out, end, 1, row[ID], row[ID + 1])
-    end = _write_id(out, end, 2, row[DEBIT], row[DEBIT + 1])
-    end = _write_id(out, end, 3, row[CREDIT], row[CREDIT + 1])
-    end = _write_amount(out, end, 4, low, high)
-    end = _write_varint_field(out, end, 5, row[LEDGER] & _LOWER)
-    end = _write_varint_field(out, end, 6, kind if kind <= _REVERSE else _ZERO)
-    end = _write_flags(out, end, 7, (last >> FLAGS_SHIFT) & _BYTE)
-    end = _write_optional_id(out, end, 8, row[FOLLOWED], row[FOLLOWED + 1])
-    end = _write_optional_id(out, end, 9, row[REFERENCE], row[REFERENCE + 1])
-    end = _write_varint_field(out, end, 10, last & _SIXTEEN_BITS)
-    end = _write_varint_field(out, end, 11, row[LEDGER] >> _HALF_BITS)
-    return _write_message_header(out, offset, 1, _write_fixed64_field(out, end, 12, row[EFFECTIVE_AT]))
+    last_word = row[LAST_WORD]
+    kind, end = (last_word >> KIND_SHIFT) & _BYTE, offset + 3
+    end = _write_id(buffer, end, 1, row[ID], row[ID + 1])
+    end = _write_id(buffer, end, 2, row[DEBIT], row[DEBIT + 1])
+    end = _write_id(buffer, end, 3, row[CREDIT], row[CREDIT + 1])
+    end = _write_amount(buffer, end, 4, low, high)
+    end = _write_varint_field(buffer, end, 5, row[LEDGER] & _LOWER)
+    end = _write_varint_field(buffer, end, 6, kind if kind <= _REVERSE else _ZERO)
+    end = _write_flags(buffer, end, 7, (last_word >> FLAGS_SHIFT) & _BYTE)
+    end = _write_optional_id(buffer, end, 8, row[FOLLOWED], row[FOLLOWED + 1])
+    end = _write_optional_id(buffer, end, 9, row[REFERENCE], row[REFERENCE + 1])
+    end = _write_varint_field(buffer, end, 10, last_word & _SIXTEEN_BITS)
+    end = _write_varint_field(buffer, end, 11, row[LEDGER] >> _HALF_BITS)
+    return _write_message_header(buffer, offset, 1, _write_fixed64_field(buffer, end, 12, row[EFFECTIVE_AT]))
 
 
 @helper
@@ -245,44 +245,46 @@ def _write_transfers(
     coordinators: npt.NDArray[np.uint16],
     states: npt.NDArray[np.uint8],
     chain_last: npt.NDArray[np.bool_],
-    ended: npt.NDArray[np.uint8],
+    reservation_ends: npt.NDArray[np.uint8],
     reservation_states: npt.NDArray[np.uint64],
     group: np.uint16,
-    out: Bytes,
+    buffer: Bytes,
 ) -> int:
     """Write each transfer as a StoredTransfer in field 1 of the enclosing message, and return the number of bytes
     written.
     """
     end = 0
     for index in range(len(rows)):
-        last, begin, is_coordinator = rows[index, LAST_WORD], end, coordinators[index] == group
-        kind, leg = (last >> KIND_SHIFT) & _BYTE, (last >> LEG_SHIFT) & _LEG_MASK
-        outcome = _known_outcome((last >> OUTCOME_SHIFT) & _SIXTEEN_BITS, states[index], is_coordinator)
+        last_word, begin, is_coordinator = rows[index, LAST_WORD], end, coordinators[index] == group
+        kind, leg = (last_word >> KIND_SHIFT) & _BYTE, (last_word >> LEG_SHIFT) & _LEG_MASK
+        outcome = _known_outcome((last_word >> OUTCOME_SHIFT) & _SIXTEEN_BITS, states[index], is_coordinator)
         took_effect = outcome != _ZERO and outcome <= _EFFECT_MAX
-        is_alone = chain_last[index] and leg == _ZERO and (last >> FLAGS_SHIFT) & _LINKED == _ZERO
+        is_alone = chain_last[index] and leg == _ZERO and (last_word >> FLAGS_SHIFT) & _LINKED == _ZERO
         # Only the coordinator of a POST or COMMIT knows how much of it was reversed.
         is_known = is_coordinator or kind not in (_POST, _COMMIT) or (outcome != _ZERO and not took_effect)
-        moved = rows[index, AMOUNT : AMOUNT + 2]
-        end = _write_requested_transfer(out, end + 3, rows[index], requested[index, 0], requested[index, 1])
-        end = _write_amount(out, end, 2, moved[0] if took_effect else _ZERO, moved[1] if took_effect else _ZERO)
-        end = _write_varint_field(out, end, 3, outcome)
-        end = _write_fixed64_field(out, end, 4, rows[index, TIMESTAMP])
-        end = _write_varint_field(out, end, 5, np.uint64(group))
-        end = _write_varint_field(out, end, 6, positions[index])
-        end = _write_varint_field(out, end, 7, leg)
-        end = _write_varint_field(out, end, 8, _chain_state(outcome, took_effect, is_alone))
+        moved_amount = rows[index, AMOUNT : AMOUNT + 2]
+        end = _write_requested_transfer(buffer, end + 3, rows[index], requested[index, 0], requested[index, 1])
+        end = _write_amount(
+            buffer, end, 2, moved_amount[0] if took_effect else _ZERO, moved_amount[1] if took_effect else _ZERO
+        )
+        end = _write_varint_field(buffer, end, 3, outcome)
+        end = _write_fixed64_field(buffer, end, 4, rows[index, TIMESTAMP])
+        end = _write_varint_field(buffer, end, 5, np.uint64(group))
+        end = _write_varint_field(buffer, end, 6, positions[index])
+        end = _write_varint_field(buffer, end, 7, leg)
+        end = _write_varint_field(buffer, end, 8, _chain_state(outcome, took_effect, is_alone))
         if kind == _RESERVE and took_effect:
-            end = _write_varint_field(out, end, 9, reservation_states[ended[index]])
+            end = _write_varint_field(buffer, end, 9, reservation_states[reservation_ends[index]])
         if is_known:
-            end = _write_amount(out, end, 10, reversed_[index, 0], reversed_[index, 1])
-        out[end] = np.uint8(13 << 3)
-        end = _write_message_header(out, begin, 1, _write_varint(out, end + 1, np.uint64(coordinators[index])))
+            end = _write_amount(buffer, end, 10, reversed_[index, 0], reversed_[index, 1])
+        buffer[end] = np.uint8(13 << 3)
+        end = _write_message_header(buffer, begin, 1, _write_varint(buffer, end + 1, np.uint64(coordinators[index])))
     return end
 
 
 def stored_transfers(columns: TransferColumns, group: int) -> list[StoredTransfer]:
     """Return the StoredTransfer messages that `group` reports for the transfers in `columns`."""
-    out = np.empty(TRANSFER_BYTES_MAX * len(columns.rows), np.uint8)
+    buffer = np.empty(TRANSFER_BYTES_MAX * len(columns.rows), np.uint8)
     end = _write_transfers(
         columns.rows,
         columns.requested,
@@ -294,6 +296,6 @@ def stored_transfers(columns: TransferColumns, group: int) -> list[StoredTransfe
         columns.ended,
         _RESERVATION_STATES,
         np.uint16(group),
-        out,
+        buffer,
     )
-    return list(ListTransfersResponse.FromString(out[:end].tobytes()).transfers)
+    return list(ListTransfersResponse.FromString(buffer[:end].tobytes()).transfers)

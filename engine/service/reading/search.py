@@ -82,8 +82,10 @@ async def list_transfers(
         time_ns, position = parse_integer_cursor(read_token(request.page_token, arguments), 2)
         page_range = page_range._replace(cursor=(time_ns, position))
     account = None if criteria.is_by_reference else criteria.account
-    read = partial(_find_transfer_page, criteria=criteria, page_range=page_range)
-    matches, until_ns = await statements.read_views(account, criteria.to_ns - 1, request.consistency, deadline_s, read)
+    find_page = partial(_find_transfer_page, criteria=criteria, page_range=page_range)
+    matches, until_ns = await statements.read_views(
+        account, criteria.to_ns - 1, request.consistency, deadline_s, find_page
+    )
     views_progress = matches.covered
     point = ReadPoint(
         group=replica.identity.group, log_index=views_progress.log_index, as_of=views_progress.timestamp_ns
@@ -194,9 +196,11 @@ async def _load_matching_transfers(
     if not len(rows):
         return []
     steps = read_row_steps(rows)
-    preloaded = PreloadedTransfers(np.where(steps == Step.NONE, matches.positions.astype(np.int64), -1), matches.stored)
+    preloaded_transfers = PreloadedTransfers(
+        np.where(steps == Step.NONE, matches.positions.astype(np.int64), -1), matches.stored
+    )
     ids = np.ascontiguousarray(rows[:, ID : ID + 2])
-    transfers, points = await read_transfers(replica, ids, CURRENT_STATE, deadline_s, preloaded)
+    transfers, points = await read_transfers(replica, ids, CURRENT_STATE, deadline_s, preloaded_transfers)
     with_read_times = [
         (transfer, points[index // IDS_PER_JOB_MAX].as_of)
         for index, transfer in enumerate(transfers)
@@ -279,8 +283,8 @@ async def list_accounts(
     if request.name and not request.reference:
         job = partial(_find_by_name, replica, request, _name_cursor(state), resolve_page_size(request.page_size))
     else:
-        (after,) = parse_integer_cursor(state, 1) if state else (-1,)
-        job = partial(_find_accounts, replica, request, reference_forms, after, resolve_page_size(request.page_size))
+        (cursor,) = parse_integer_cursor(state, 1) if state else (-1,)
+        job = partial(_find_accounts, replica, request, reference_forms, cursor, resolve_page_size(request.page_size))
     await advance_log_time(replica, moment_ns, deadline_s)
     ids, next_cursor = await statements.read_views(None, TIME_MAX - 1, request.consistency, deadline_s, job)
     response = ListAccountsResponse()
@@ -354,7 +358,7 @@ def _find_by_name(
         is_match &= rows[:, 13] & _LOWER == request.ledger
     if request.codes:
         is_match &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
-    matches = [ids[number] for number in np.flatnonzero(is_match).tolist()]
+    matches = [ids[match_index] for match_index in np.flatnonzero(is_match).tolist()]
     next_cursor = _NameCursor(next_key, log_index) if next_key else None
     return [account for account in matches if _matches_metadata(metadata.get(account), request)], next_cursor
 

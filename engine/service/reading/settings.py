@@ -58,13 +58,13 @@ def _iterate_history(replica: Replica, settings: Settings) -> Iterator[SettingCh
     """
     for change in read_settings_changes(replica.machine.store.journal, (0, *settings.changes)):
         callers = read_callers(change.block.preamble)
-        for name, before, after in change.differences:
+        for name, old_value, new_value in change.differences:
             yield SettingChange(
                 timestamp=change.block.header.timestamp_ns,
                 changed_by=callers[0].identity if callers else "",
                 name=name,
-                before=before,
-                after=after,
+                before=old_value,
+                after=new_value,
                 log_index=change.block.header.log_index,
             )
 
@@ -106,8 +106,8 @@ class SettingsEventDescriber:
             positions, read_settings_changes(journal, positions, self._latest_settings), strict=False
         ):
             lines = (
-                f"{name}: {f'{before} -> ' if before else ''}{after or 'none'}"
-                for name, before, after in change.differences
+                f"{name}: {f'{old_value} -> ' if old_value else ''}{new_value or 'none'}"
+                for name, old_value, new_value in change.differences
             )
             self._descriptions[position] = "; ".join(lines) if position else INITIAL_SETTINGS_DESCRIPTION
             self._latest_settings = change.settings_after

@@ -148,31 +148,38 @@ async def transfers_at(
     expired, because an idle group's snapshot time may be older than the call. Raises `CallFailed`.
     """
     originals = {
-        stored.transfer.id: (stored, read_ns)
-        for stored, read_ns in transfers
+        stored_transfer.transfer.id: (stored_transfer, read_ns)
+        for stored_transfer, read_ns in transfers
         if read_ns > moment_ns
-        and (unsigned(stored.reversed) or unsigned(stored.committed) or stored.HasField("given_back"))
+        and (
+            unsigned(stored_transfer.reversed)
+            or unsigned(stored_transfer.committed)
+            or stored_transfer.HasField("given_back")
+        )
     }
     accounts = {
         account
-        for stored, _ in originals.values()
-        for account in (stored.transfer.debit_account, stored.transfer.credit_account)
+        for stored_transfer, _ in originals.values()
+        for account in (stored_transfer.transfer.debit_account, stored_transfer.transfer.credit_account)
     }
     later_changes = await find_changes_after(replica, accounts, moment_ns, deadline_s) if accounts else {}
     for event, stored_ns in {
         (change.event, change.stored_ns) for changes in later_changes.values() for change in changes
     }:
-        stored, read_ns = originals.get(event.followed, (None, 0))
-        if stored is None or stored_ns > read_ns:
+        stored_transfer, read_ns = originals.get(event.followed, (None, 0))
+        if stored_transfer is None or stored_ns > read_ns:
             continue
-        if event.kind == Kind.REVERSE and stored.HasField("reversed"):
-            stored.reversed.CopyFrom(uint128(unsigned(stored.reversed) - event.amount))
+        if event.kind == Kind.REVERSE and stored_transfer.HasField("reversed"):
+            stored_transfer.reversed.CopyFrom(uint128(unsigned(stored_transfer.reversed) - event.amount))
         elif event.kind in (Kind.COMMIT, Kind.RELEASE):
-            committed = unsigned(stored.committed) - event.amount * (event.kind == Kind.COMMIT)
-            stored.committed.CopyFrom(uint128(committed))
-            stored.remaining.CopyFrom(uint128(unsigned(stored.moved) - committed))
-            stored.reservation_state, stored.expired_everywhere = ReservationState.RESERVATION_STATE_OPEN, False
-            stored.ClearField("given_back")
+            committed_amount = unsigned(stored_transfer.committed) - event.amount * (event.kind == Kind.COMMIT)
+            stored_transfer.committed.CopyFrom(uint128(committed_amount))
+            stored_transfer.remaining.CopyFrom(uint128(unsigned(stored_transfer.moved) - committed_amount))
+            stored_transfer.reservation_state, stored_transfer.expired_everywhere = (
+                ReservationState.RESERVATION_STATE_OPEN,
+                False,
+            )
+            stored_transfer.ClearField("given_back")
 
 
 def subtract_later_changes(
@@ -194,16 +201,22 @@ def subtract_later_changes(
 
 
 async def find_changes_after(
-    replica: Replica, accounts: Collection[bytes], moment_ns: int, deadline_s: float, limited: Collection[bytes] = ()
+    replica: Replica,
+    accounts: Collection[bytes],
+    moment_ns: int,
+    deadline_s: float,
+    limited_accounts: Collection[bytes] = (),
 ) -> dict[bytes, list[AccountChange]]:
     """Return the changes booked on each account after `moment_ns`.
 
-    `limited` lists the accounts that have velocity limits. Raises `CallFailed`.
+    `limited_accounts` lists the accounts that have velocity limits. Raises `CallFailed`.
     """
     changes_by_account, account_ids = defaultdict[bytes, list[AccountChange]](list), frozenset(accounts)
     end, count = replica.machine.book.next_position, FIRST_JOB_ROWS
     while end:
-        job = partial(_scan_changes, replica.machine, account_ids, limited, moment_ns, max(0, end - count), end)
+        job = partial(
+            _scan_changes, replica.machine, account_ids, limited_accounts, moment_ns, max(0, end - count), end
+        )
         changes, end = await replica.read(CURRENT_STATE, deadline_s, job, is_short=count == FIRST_JOB_ROWS)
         for account, change in changes:
             changes_by_account[account].append(change)
@@ -212,7 +225,12 @@ async def find_changes_after(
 
 
 def _scan_changes(
-    machine: StateMachine, accounts: frozenset[bytes], limited: Collection[bytes], moment_ns: int, first: int, end: int
+    machine: StateMachine,
+    accounts: frozenset[bytes],
+    limited_accounts: Collection[bytes],
+    moment_ns: int,
+    first: int,
+    end: int,
 ) -> tuple[list[tuple[bytes, AccountChange]], int]:
     """Return the changes to `accounts` in journal positions `first` to `end` that were booked after `moment_ns`.
 
@@ -248,7 +266,7 @@ def _scan_changes(
                             event,
                             side,
                             delta,
-                            _counted_since_ns(machine, event) if account in limited else 0,
+                            _counted_since_ns(machine, event) if account in limited_accounts else 0,
                         ),
                     )
                     for side, (account, group, delta) in enumerate(effects)
@@ -314,9 +332,14 @@ def _compute_effects(
         elif loader.versions_at(position)[0] < COMMITTED_TOTALS_VERSION:
             return sides, (None, None)
         returned = join_words(reservation[0, 6:8]) - join_words(loader.ids.read_committed_amounts(reservation_id)[0])
-    posted = amount if kind in (Kind.POST, Kind.COMMIT) else 0
-    reserved = {Kind.POST: 0, Kind.RESERVE: amount, Kind.EXPIRE: -amount}.get(Kind(kind), -posted - returned)
-    return sides, (AccountCounters(posted, 0, reserved, 0), AccountCounters(0, posted, 0, reserved))
+    posted_amount = amount if kind in (Kind.POST, Kind.COMMIT) else 0
+    reserved_change = {Kind.POST: 0, Kind.RESERVE: amount, Kind.EXPIRE: -amount}.get(
+        Kind(kind), -posted_amount - returned
+    )
+    return sides, (
+        AccountCounters(posted_amount, 0, reserved_change, 0),
+        AccountCounters(0, posted_amount, 0, reserved_change),
+    )
 
 
 def _undo_change(snapshot: AccountSnapshot, row_index: int, change: AccountChange, delta: AccountCounters) -> None:

@@ -337,12 +337,12 @@ class StatementReader:
         if scope.basis is StatementBasis.BOOKED:
             final_ns = reserved_ns = min(scope.until_ns, now_ns)
         accounts = [] if scope.account is None else [scope.account]
-        undecided = machine.find_transactions_on(machine.book.find_accounts(ids_to_words(accounts)))
-        undecided = undecided[undecided[:, RESERVED_NS_COLUMN] <= reserved_ns]
-        if not len(undecided) and machine.synced_log_index < machine.applied_index:
+        open_transactions = machine.find_transactions_on(machine.book.find_accounts(ids_to_words(accounts)))
+        open_transactions = open_transactions[open_transactions[:, RESERVED_NS_COLUMN] <= reserved_ns]
+        if not len(open_transactions) and machine.synced_log_index < machine.applied_index:
             # Save only if records are unsaved. Otherwise the caller would wait for merges and checkpoints for nothing.
             machine.save()
-        return _FinalityCheck(undecided, reserved_ns, _FinalPoint(machine.applied_index, final_ns))
+        return _FinalityCheck(open_transactions, reserved_ns, _FinalPoint(machine.applied_index, final_ns))
 
     def _read_when_covered(
         self, final: "_FinalPoint", until_s: float, read: Callable[[Views, int], T | None]
@@ -406,7 +406,7 @@ class StatementReader:
         )
 
     def _build_balance(
-        self, posted: SideTotals, covered: ViewsProgress, reserved: SideTotals | None
+        self, posted: SideTotals, views_progress: ViewsProgress, reserved: SideTotals | None
     ) -> GetBalanceAtResponse:
         balance = PostedBalance(
             debits_posted=uint128(posted.debits),
@@ -415,10 +415,12 @@ class StatementReader:
             debits_reserved=None if reserved is None else uint128(reserved.debits),
             credits_reserved=None if reserved is None else uint128(reserved.credits),
         )
-        return GetBalanceAtResponse(balance=balance, read_at=self._read_point(covered))
+        return GetBalanceAtResponse(balance=balance, read_at=self._read_point(views_progress))
 
-    def _read_point(self, covered: ViewsProgress) -> ReadPoint:
-        return ReadPoint(group=self._replica.identity.group, log_index=covered.log_index, as_of=covered.timestamp_ns)
+    def _read_point(self, views_progress: ViewsProgress) -> ReadPoint:
+        return ReadPoint(
+            group=self._replica.identity.group, log_index=views_progress.log_index, as_of=views_progress.timestamp_ns
+        )
 
 
 def require_account_id(account: bytes) -> bytes:

@@ -61,15 +61,15 @@ def read_reservation_amounts(
     rows: Words,
     positions: npt.NDArray[np.uint64],
     states: npt.NDArray[np.uint8],
-    ended: npt.NDArray[np.uint8],
+    reservation_ends: npt.NDArray[np.uint8],
     book: LedgerState,
     ids: IdempotencyIndex,
     journal: Journal,
 ) -> dict[int, ReservationAmounts]:
     """Return the remaining and committed amounts of each successful reservation among these journal rows, by row index.
 
-    `rows` has shape (m, 16) and holds the amounts that moved. `states` has each row's transaction `State`, and `ended`
-    has its `ReservationEnd` value.
+    `rows` has shape (m, 16) and holds the amounts that moved. `states` has each row's transaction `State`, and
+    `reservation_ends` has its `ReservationEnd` value.
     """
     fields = rows.view(RECORD_DTYPE).reshape(-1)
     reservation_rows = [
@@ -80,18 +80,18 @@ def read_reservation_amounts(
     if not reservation_rows:
         return {}
     reservation_ids = np.ascontiguousarray(rows[reservation_rows, 0:2])
-    table_rows, committed = book.find_reservations(reservation_ids), ids.read_committed_amounts(reservation_ids)
+    table_rows, committed_amounts = book.find_reservations(reservation_ids), ids.read_committed_amounts(reservation_ids)
     versions = journal.versions_at(positions[reservation_rows])
     amounts = {}
     for index, table_row, committed_words, version in zip(
-        reservation_rows, table_rows.tolist(), committed.tolist(), versions.tolist(), strict=True
+        reservation_rows, table_rows.tolist(), committed_amounts.tolist(), versions.tolist(), strict=True
     ):
-        remaining = join_words(book.tables.reservations[table_row, REMAINING_WORDS]) if table_row >= 0 else 0
-        if ended[index] == ReservationEnd.OPEN:
-            amounts[index] = ReservationAmounts(remaining, join_words(rows[index, 6:8]) - remaining)
+        remaining_amount = join_words(book.tables.reservations[table_row, REMAINING_WORDS]) if table_row >= 0 else 0
+        if reservation_ends[index] == ReservationEnd.OPEN:
+            amounts[index] = ReservationAmounts(remaining_amount, join_words(rows[index, 6:8]) - remaining_amount)
         else:
             amounts[index] = ReservationAmounts(
-                remaining,
+                remaining_amount,
                 committed_words[0] | committed_words[1] << 64 if version >= COMMITTED_TOTALS_VERSION else None,
             )
     return amounts
@@ -142,14 +142,14 @@ async def get_transfers(replica: Replica, request: GetTransfersRequest, deadline
     Raises `CallFailed` if the request is invalid, or if this replica cannot provide the requested consistency.
     """
     require_ids(request.ids)
-    read = read_transfers if len(request.ids) <= IDS_PER_JOB_MAX else _read_many
-    transfers, read_at = await read(replica, ids_to_words(request.ids), request.consistency, deadline_s)
+    transfer_reader = read_transfers if len(request.ids) <= IDS_PER_JOB_MAX else _read_many
+    transfers, read_at = await transfer_reader(replica, ids_to_words(request.ids), request.consistency, deadline_s)
     return GetTransfersResponse(
         transfers=[
             TransferAnswer(fault=fault_to_status(with_item_index(_NOT_FOUND, item)))
-            if stored is None
-            else TransferAnswer(stored=stored)
-            for item, stored in enumerate(transfers)
+            if stored_transfer is None
+            else TransferAnswer(stored=stored_transfer)
+            for item, stored_transfer in enumerate(transfers)
         ],
         read_at=read_at,
     )
@@ -160,7 +160,7 @@ async def read_transfers(
     ids: Words,
     consistency: Consistency,
     deadline_s: float,
-    preloaded: PreloadedTransfers | None = None,
+    preloaded_transfers: PreloadedTransfers | None = None,
 ) -> tuple[list[StoredTransfer | None], list[ReadPoint]]:
     """Return the transfers with `ids`, shape (n, 2), and the read point of each chunk of ids.
 
@@ -168,9 +168,14 @@ async def read_transfers(
     consistency.
     """
     transfers, points = list[StoredTransfer | None](), list[ReadPoint]()
-    for first in range(0, len(ids), IDS_PER_JOB_MAX):
-        id_slice = slice(first, first + IDS_PER_JOB_MAX)
-        job = partial(_copy_transfers, replica, ids[id_slice], None if preloaded is None else preloaded.part(id_slice))
+    for start_index in range(0, len(ids), IDS_PER_JOB_MAX):
+        id_slice = slice(start_index, start_index + IDS_PER_JOB_MAX)
+        job = partial(
+            _copy_transfers,
+            replica,
+            ids[id_slice],
+            None if preloaded_transfers is None else preloaded_transfers.part(id_slice),
+        )
         snapshot = await replica.read(consistency, deadline_s, job, is_short=len(ids) <= SHORT_IDS_MAX)
         if len(snapshot.overdue) and consistency.WhichOneof("level") != "stale":
             await wait_for_expiry(replica, snapshot.overdue, deadline_s)
@@ -206,13 +211,18 @@ async def _read_many(
     machine.on_rows = [*machine.on_rows, note]
     try:
         transfers, _ = await read_transfers(replica, ids, consistency, deadline_s)
-        job = partial(again, np.array([stored is not None and not stored.outcome for stored in transfers]))
+        job = partial(
+            again,
+            np.array([stored_transfer is not None and not stored_transfer.outcome for stored_transfer in transfers]),
+        )
         is_stale = consistency.WhichOneof("level") == "stale"
         stale_indexes, snapshot = await replica.read(consistency if is_stale else CURRENT_STATE, deadline_s, job)
     finally:
         machine.on_rows = [listener for listener in machine.on_rows if listener is not note]
-    for index, stored in zip(stale_indexes, await _build_transfers(replica, snapshot, deadline_s), strict=True):
-        transfers[index] = stored
+    for index, stored_transfer in zip(
+        stale_indexes, await _build_transfers(replica, snapshot, deadline_s), strict=True
+    ):
+        transfers[index] = stored_transfer
     return transfers, [snapshot.read_at]
 
 
@@ -225,7 +235,9 @@ async def _build_transfers(
     transfers = _encode_snapshot(snapshot, replica.identity.group)
     if (extract_kinds(snapshot.columns.rows[:, LAST_WORD]) == Kind.RELEASE).any():
         await _fill_in_released_amounts(replica, transfers, deadline_s)
-    await fill_in_texts(replica, (stored.transfer for stored in transfers if stored is not None), deadline_s)
+    await fill_in_texts(
+        replica, (stored_transfer.transfer for stored_transfer in transfers if stored_transfer is not None), deadline_s
+    )
     return transfers
 
 
@@ -238,7 +250,10 @@ async def read_returned_amounts(
     """
     ids = sorted(set(reservations))
     transfers, _ = await read_transfers(replica, ids_to_words(ids), CURRENT_STATE, deadline_s)
-    return {id: Uint128() if stored is None else stored.given_back for id, stored in zip(ids, transfers, strict=True)}
+    return {
+        id: Uint128() if stored_transfer is None else stored_transfer.given_back
+        for id, stored_transfer in zip(ids, transfers, strict=True)
+    }
 
 
 async def _fill_in_released_amounts(
@@ -246,30 +261,37 @@ async def _fill_in_released_amounts(
 ) -> None:
     """Set the moved amount of each RELEASE. A RELEASE row stores no amount, so it is read from the reservation."""
     releases = [
-        stored
-        for stored in transfers
-        if stored is not None and stored.transfer.kind == RELEASE and took_effect(stored.outcome)
+        stored_transfer
+        for stored_transfer in transfers
+        if stored_transfer is not None
+        and stored_transfer.transfer.kind == RELEASE
+        and took_effect(stored_transfer.outcome)
     ]
     if releases:
         returned_amounts = await read_returned_amounts(
-            replica, (stored.transfer.followed for stored in releases), deadline_s
+            replica, (stored_transfer.transfer.followed for stored_transfer in releases), deadline_s
         )
-        for stored in releases:
-            stored.moved.CopyFrom(returned_amounts[stored.transfer.followed])
+        for stored_transfer in releases:
+            stored_transfer.moved.CopyFrom(returned_amounts[stored_transfer.transfer.followed])
 
 
-def _copy_transfers(replica: Replica, ids: Words, preloaded: PreloadedTransfers | None) -> _TransferSnapshot:
+def _copy_transfers(replica: Replica, ids: Words, preloaded_transfers: PreloadedTransfers | None) -> _TransferSnapshot:
     """Copy the requested transfers and their current state. Runs on the apply thread."""
     machine = replica.machine
-    loader, id_positions = machine.loader, np.full(len(ids), -1) if preloaded is None else preloaded.positions.copy()
-    missing = np.flatnonzero(id_positions < 0)
-    if len(missing):
-        id_positions[missing] = loader.find_positions(ids[missing])
-    positions, first, index = np.unique(
+    loader, id_positions = (
+        machine.loader,
+        np.full(len(ids), -1) if preloaded_transfers is None else preloaded_transfers.positions.copy(),
+    )
+    missing_indexes = np.flatnonzero(id_positions < 0)
+    if len(missing_indexes):
+        id_positions[missing_indexes] = loader.find_positions(ids[missing_indexes])
+    positions, first_indexes, index = np.unique(
         id_positions[id_positions >= 0].astype(np.uint64), return_index=True, return_inverse=True
     )
     stored_rows = (
-        loader.stored_rows_at(positions) if preloaded is None or len(missing) else preloaded.stored.select(first)
+        loader.stored_rows_at(positions)
+        if preloaded_transfers is None or len(missing_indexes)
+        else preloaded_transfers.stored.select(first_indexes)
     )
     later_state = loader.read_dependent_totals(stored_rows.rows)
     steps = loader.transaction_states.read_step_details(stored_rows.rows, positions)
@@ -350,17 +372,17 @@ def _encode_snapshot(snapshot: _TransferSnapshot, group: int) -> list[StoredTran
     items = items[is_transfer[snapshot.row_indexes[items]]]
     row_indexes = snapshot.row_indexes[items]
     transfers = stored_transfers(TransferColumns._make(field[row_indexes] for field in snapshot.columns), group)
-    for stored, row in zip(transfers, row_indexes.tolist(), strict=True) if snapshot.reservations else ():
+    for stored_transfer, row in zip(transfers, row_indexes.tolist(), strict=True) if snapshot.reservations else ():
         if row in snapshot.reservations:
             _add_reservation_amounts(
-                stored, snapshot.reservations[row], is_open=snapshot.columns.ended[row] == ReservationEnd.OPEN
+                stored_transfer, snapshot.reservations[row], is_open=snapshot.columns.ended[row] == ReservationEnd.OPEN
             )
-            stored.expired_everywhere = bool(
+            stored_transfer.expired_everywhere = bool(
                 snapshot.columns.ended[row] == ReservationEnd.EXPIRED and not snapshot.columns.states[row]
             )
     results: list[StoredTransfer | None] = [None] * len(snapshot.row_indexes)
-    for item, stored in zip(items.tolist(), transfers, strict=True):
-        results[item] = stored
+    for item, stored_transfer in zip(items.tolist(), transfers, strict=True):
+        results[item] = stored_transfer
     return results
 
 

@@ -245,8 +245,8 @@ class Outbox:
                 True,
                 min(2 * self._commands_max[reserves], REQUEST_COMMANDS_MAX),
             )
-            for pending, (state, blocker) in zip(batch, responses, strict=True):
-                pending.on_response(pending, state, blocker)
+            for pending_command, (state, blocker) in zip(batch, responses, strict=True):
+                pending_command.on_response(pending_command, state, blocker)
 
     def _retry_in_halves(self, batch: list[PendingCommand], queue: deque[PendingCommand]) -> None:
         self.is_responsive, self._commands_max[queue is self._reserving] = True, max(1, len(batch) // 2)
@@ -261,11 +261,11 @@ class Outbox:
         self._fail(batch, self._waiting, self._reserving)
 
     def _fail(self, batch: list[PendingCommand], *queues: deque[PendingCommand]) -> None:
-        failed_commands = [*batch, *(pending for queue in queues for pending in queue)]
+        failed_commands = [*batch, *(pending_command for queue in queues for pending_command in queue)]
         for queue in queues:
             queue.clear()
-        for pending in failed_commands:
-            pending.on_failure(pending)
+        for pending_command in failed_commands:
+            pending_command.on_failure(pending_command)
 
     def _next_request(self, queue: deque[PendingCommand]) -> list[PendingCommand]:
         commands_max = self._commands_max[queue is self._reserving] if self.is_responsive else PROBE_COMMANDS_MAX
@@ -281,9 +281,9 @@ class Outbox:
     async def _send_batch(
         self, batch: list[PendingCommand]
     ) -> list[tuple[TransactionState | None, RetryReason | None]]:
-        commands = [pending.command for pending in batch]
+        commands = [pending_command.command for pending_command in batch]
         failpoints.reach(Failpoint.COURIER_BEFORE_SENT)
-        responses = await self._send(build_steps(commands, [pending.time_ns for pending in batch]))
+        responses = await self._send(build_steps(commands, [pending_command.time_ns for pending_command in batch]))
         failpoints.reach(Failpoint.COURIER_AFTER_SENT)
         if len(responses.entries) != len(commands):
             raise StepResponsesDecodeError(
