@@ -51,8 +51,8 @@ async def _run(engine: Engine, options: argparse.Namespace) -> dict[str, object]
         ids, rng = account_ids(options.accounts, SEED), np.random.default_rng(SEED)
         await create_accounts(stub, ids, ledger=LEDGER)
         print_progress(f"posting {options.thousands},000 transfers")
-        for first in range(0, options.thousands * 1000, BATCH_TRANSFERS):
-            batch = uniform_batch(ids, BATCH_TRANSFERS, first, ledger=LEDGER, rng=rng)
+        for first_id in range(0, options.thousands * 1000, BATCH_TRANSFERS):
+            batch = uniform_batch(ids, BATCH_TRANSFERS, first_id, ledger=LEDGER, rng=rng)
             await post_batches(stub, [batch.tobytes()], in_flight=1)
     async with engine.async_client(timeout_s=CALL_S_MAX) as client:
         return await _measure_adding_group(client, engine.folder, options)
@@ -73,27 +73,27 @@ async def _measure_adding_group(client: AsyncClient, cluster: Path, options: arg
         await asyncio.sleep(options.for_s)
         posts.clear()
         await asyncio.sleep(options.for_s)
-        before, began_s = take_completed(posts), time.monotonic()
+        posts_before, began_s = take_completed(posts), time.monotonic()
         print_progress("adding a group")
         await run_command("groups", "add", "--folder", str(cluster))
         await run_command("up", "--folder", str(cluster), "--reload")
-        reloaded_s, reloading = time.monotonic() - began_s, take_completed(posts)
+        reloaded_s, reload_posts = time.monotonic() - began_s, take_completed(posts)
         async with asyncio.timeout(WAIT_S_MAX):
             while not all(group["slots"] for group in await _list_groups(cluster)):
                 await asyncio.sleep(POLL_INTERVAL_S)
-        moved_s, moving = time.monotonic() - began_s - reloaded_s, take_completed(posts)
+        moved_s, move_posts = time.monotonic() - began_s - reloaded_s, take_completed(posts)
         print_progress("measuring live posts after the change")
         await asyncio.sleep(options.for_s)
-        after = take_completed(posts)
+        posts_after = take_completed(posts)
     return {
         "accounts": options.accounts,
         "transfers_before": options.thousands * 1000,
         "live_posts_per_s": options.live,
-        **latency_metrics("ms_before", before),
-        **latency_metrics("ms_reloading", reloading),
-        **latency_metrics("ms_moving", moving),
-        **latency_metrics("ms_adding", reloading + moving),
-        **latency_metrics("ms_after", after),
+        **latency_metrics("ms_before", posts_before),
+        **latency_metrics("ms_reloading", reload_posts),
+        **latency_metrics("ms_moving", move_posts),
+        **latency_metrics("ms_adding", reload_posts + move_posts),
+        **latency_metrics("ms_after", posts_after),
         "reloaded_s": round(reloaded_s, 1),
         "moved_s": round(moved_s, 1),
     }

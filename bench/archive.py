@@ -33,11 +33,11 @@ def main() -> None:
         folder = Path(temporary)
         with running_cluster(folder, replicas=3) as cluster:
             report, load = asyncio.run(_back_up(cluster, folder, options))
-        archive, restored = folder / "archive", folder / "new" / "cluster"
-        restored.parent.mkdir()
+        archive, restore_folder = folder / "archive", folder / "new" / "cluster"
+        restore_folder.parent.mkdir()
         print_progress("restoring")
-        report["restore_s"] = time_command("restore", str(archive), "--to", str(restored), "--replicas", "1")
-        with running_cluster(restored.parent, replicas=1) as cluster:
+        report["restore_s"] = time_command("restore", str(archive), "--to", str(restore_folder), "--replicas", "1")
+        with running_cluster(restore_folder.parent, replicas=1) as cluster:
             report["differences"] = asyncio.run(_count_wrong_balances(cluster, load))
     print(json.dumps({**machine.figures(), **report}))
     if report["differences"]:

@@ -69,9 +69,9 @@ async def post_batches(stub: Stub, batches: Sequence[bytes], *, in_flight: int =
 
     async def caller() -> None:
         nonlocal posted_count
-        for packed in remaining_batches:
+        for packed_batch in remaining_batches:
             sent_s = time.perf_counter()
-            request = posting_service_pb2.PostTransfersRequest(packed=packed)
+            request = posting_service_pb2.PostTransfersRequest(packed=packed_batch)
             response = await stub.PostTransfers(request, timeout=CALL_S_MAX)
             latencies.append((time.perf_counter() - sent_s) * 1e3)
             posted_count += _count_posted(response)
@@ -117,8 +117,8 @@ class BulkLoad:
         """Return the next `count` packed batches, and add them to the expected balances."""
         rng = np.random.default_rng([self._seed, self.batches])
         batches = [
-            uniform_batch(self.ids, BATCH_TRANSFERS, 1 + number * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
-            for number in range(self.batches, self.batches + count)
+            uniform_batch(self.ids, BATCH_TRANSFERS, 1 + batch_index * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
+            for batch_index in range(self.batches, self.batches + count)
         ]
         self.batches += count
         self.expected += expected_balances(batches, self.ids)

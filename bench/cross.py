@@ -67,7 +67,7 @@ async def measure_cross_group(cluster: BenchCluster, options: CrossOptions) -> d
         cross = await bench.measure(crossing=True)
         await bench.wait_until_settled()
         actual_balances = await read_balances(stub, ids)
-    expected = (
+    predicted_balances = (
         expected_balances([*local.batches, *cross.batches], ids)
         + local.idle.balance_changes
         + cross.idle.balance_changes
@@ -85,7 +85,7 @@ async def measure_cross_group(cluster: BenchCluster, options: CrossOptions) -> d
         "cross_group_idle_post_ms_p50": round(idle_ms["cross"], 2),
         "cross_group_local_idle_post_ms_p50": round(idle_ms["local"], 2),
         "cross_group_idle_post_ratio": round(idle_ms["cross"] / idle_ms["local"], 2),
-        "cross_group_differences": int((actual_balances != expected).sum()),
+        "cross_group_differences": int((actual_balances != predicted_balances).sum()),
     }
 
 
@@ -103,13 +103,13 @@ class _CrossGroupBenchmark:
         options, warm_up = self._options, WARM_UP_BATCHES
         print_progress(f"bulk, then posts one at a time, {'between' if crossing else 'within'} groups")
         batches = [self._batch(crossing) for _ in range(warm_up + options.batches)]
-        packed = [batch.tobytes() for batch in batches]
+        packed_batches = [batch.tobytes() for batch in batches]
         channel, stub = open_stub(self._cluster.router, self._cluster.credentials)
         async with channel:
-            await post_batches(stub, packed[:warm_up])
+            await post_batches(stub, packed_batches[:warm_up])
             await self.wait_until_settled()
             cpu_before_s = self._cluster.node_cpu_s()
-            bulk_run = await post_batches(stub, packed[warm_up:])
+            bulk_run = await post_batches(stub, packed_batches[warm_up:])
             await self.wait_until_settled()
             cpu_us = (self._cluster.node_cpu_s() - cpu_before_s) / bulk_run.posted * 1e6
         pairs = draw_account_pairs(self._groups, WARM_UP_POSTS + options.idle_posts, crossing=crossing, rng=self._rng)

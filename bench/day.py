@@ -79,7 +79,7 @@ def _parse_options() -> argparse.Namespace:
 
 async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace) -> dict[str, object]:
     today = datetime.now(UTC)
-    days = [f"{today - timedelta(number):%Y-%m-%d}" for number in range(options.days, 0, -1)]
+    days = [f"{today - timedelta(days_ago):%Y-%m-%d}" for days_ago in range(options.days, 0, -1)]
     payroll = (
         _write_payroll_file(folder / "payroll.csv", options.employees),
         "--from",
@@ -131,7 +131,8 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
 async def _open_accounts(client: AsyncClient, employees: int, since: datetime) -> None:
     """Create the accounts, and give each employee an opening balance that is effective at `since`."""
     employee_accounts = [
-        Account(id_of_name(f"employee-{number}"), LEDGER, code=CUSTOMER_ACCOUNT_CODE) for number in range(employees)
+        Account(id_of_name(f"employee-{employee_index}"), LEDGER, code=CUSTOMER_ACCOUNT_CODE)
+        for employee_index in range(employees)
     ]
     accounts = [*(Account(id_of_name(name), LEDGER) for name in NAMED_ACCOUNTS), *employee_accounts]
     for start in range(0, len(accounts), BATCH_TRANSFERS):
@@ -139,8 +140,8 @@ async def _open_accounts(client: AsyncClient, employees: int, since: datetime) -
     employer = id_of_name(EMPLOYER_NAME)
     for start in range(0, employees, BATCH_TRANSFERS):
         batch = b"".join(
-            pack(Kind.POST, new_id(), employer, account.id, 100_000 + number, LEDGER, effective_at=since)
-            for number, account in enumerate(employee_accounts[start : start + BATCH_TRANSFERS])
+            pack(Kind.POST, new_id(), employer, account.id, 100_000 + employee_index, LEDGER, effective_at=since)
+            for employee_index, account in enumerate(employee_accounts[start : start + BATCH_TRANSFERS])
         )
         (await client.post_batch(batch)).results()
 
@@ -149,7 +150,10 @@ def _write_payroll_file(file: Path, employees: int) -> str:
     with file.open("w", newline="") as csv_file:
         table = csv.writer(csv_file)
         table.writerow(("account", "amount"))
-        table.writerows((f"name:employee-{number}", f"{2000 + number % 977}.50") for number in range(employees))
+        table.writerows(
+            (f"name:employee-{employee_index}", f"{2000 + employee_index % 977}.50")
+            for employee_index in range(employees)
+        )
     return str(file)
 
 
@@ -184,10 +188,12 @@ async def _post_bulk(address: str) -> None:
     ids = np.frombuffer(b"".join(id_of_name(name).bytes for name in NAMED_ACCOUNTS[-2:]), np.uint64).reshape(-1, 2)
     channel, stub = open_stub(address)
     async with channel:
-        for number in itertools.count():
-            first = 1 + number * BATCHES_PER_ROUND * BATCH_TRANSFERS
+        for round_index in itertools.count():
+            first_id = 1 + round_index * BATCHES_PER_ROUND * BATCH_TRANSFERS
             batches = [
-                uniform_batch(ids, BATCH_TRANSFERS, first + index * BATCH_TRANSFERS, ledger=LEDGER, rng=rng).tobytes()
+                uniform_batch(
+                    ids, BATCH_TRANSFERS, first_id + index * BATCH_TRANSFERS, ledger=LEDGER, rng=rng
+                ).tobytes()
                 for index in range(BATCHES_PER_ROUND)
             ]
             await post_batches(stub, batches)

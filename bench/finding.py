@@ -65,9 +65,16 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         index_bytes_before = _views_bytes(cluster)
         began_s, samples, busy_transfer_ids = time.monotonic(), list[tuple[bytes, bytes]](), list[bytes]()
         count = -(-options.millions * 1_000_000 // BATCH_TRANSFERS)
-        for first in range(0, count, BATCHES_PER_ROUND):
-            print_progress(f"{first * BATCH_TRANSFERS / 1e6:.0f} million transfers are posted")
-            await _post(stub, ids, range(first, min(first + BATCHES_PER_ROUND, count)), rng, samples, busy_transfer_ids)
+        for first_batch in range(0, count, BATCHES_PER_ROUND):
+            print_progress(f"{first_batch * BATCH_TRANSFERS / 1e6:.0f} million transfers are posted")
+            await _post(
+                stub,
+                ids,
+                range(first_batch, min(first_batch + BATCHES_PER_ROUND, count)),
+                rng,
+                samples,
+                busy_transfer_ids,
+            )
         posted_s = time.monotonic() - began_s
         print_progress("waiting for the indexes, then searching")
         await _find_newest(client, ids[0].tobytes())  # Returns after the indexes have caught up.
@@ -113,8 +120,8 @@ async def _post(
     Record one reference per batch to search for later, and the ids of the transfers that debit the busy account.
     """
     batches = []
-    for number in numbers:
-        batch = uniform_batch(ids[1:], BATCH_TRANSFERS, 1 + number * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
+    for batch_number in numbers:
+        batch = uniform_batch(ids[1:], BATCH_TRANSFERS, 1 + batch_number * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
         references = rng.integers(1, 1 << 63, (BATCH_TRANSFERS, 2), np.uint64)
         # Give the references the version bits of random UUIDs.
         references[:, 0] = references[:, 0] & ~VERSION_BITS | VERSION_4
@@ -140,9 +147,9 @@ async def _find_newest(client: AsyncClient, account: bytes) -> list[StoredTransf
 async def _time_searches(name: str, search: Callable[[int], Awaitable[None]], count: int) -> dict[str, float]:
     """Run `count` searches in sequence and return the p50 and p99 latency in milliseconds."""
     times_ms = []
-    for number in range(count):
+    for search_index in range(count):
         began_s = time.perf_counter()
-        await search(number)
+        await search(search_index)
         times_ms.append((time.perf_counter() - began_s) * 1e3)
     median, p99 = np.percentile(times_ms, (50, 99))
     return {f"{name}_p50": round(float(median), 2), f"{name}_p99": round(float(p99), 2)}

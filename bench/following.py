@@ -138,10 +138,10 @@ async def _measure_bulk(
     cluster: BenchCluster,
     stub: Stub,
     before: Sequence[bytes],
-    counted: Sequence[bytes],
+    measured_batches: Sequence[bytes],
     subscriber: int | None = None,
 ) -> BulkRound:
-    """Post the warm-up batches `before`, then measure throughput and CPU cost while posting the `counted` batches at
+    """Post the warm-up batches `before`, then measure throughput and CPU cost while posting the `measured_batches` at
     full speed.
 
     `subscriber` is the subscriber's pid, if one is running.
@@ -153,7 +153,7 @@ async def _measure_bulk(
 
     await post_batches(stub, before)
     before_s = cpu_s()
-    run = await post_batches(stub, counted)
+    run = await post_batches(stub, measured_batches)
     return BulkRound(run.posted / run.seconds, (cpu_s() - before_s) / run.posted * 1e6)
 
 
@@ -161,9 +161,9 @@ async def _post_at_rate(stub: Stub, batches: Sequence[bytes], rate: float) -> tu
     """Post `rate` transfers per second without waiting for responses. Return the p50 and p99 call latency in ms."""
     calls: list[asyncio.Task[BulkRun]] = []
     began_s = time.monotonic()
-    for number, packed in enumerate(batches):
-        await asyncio.sleep(max(0.0, began_s + number * BATCH_TRANSFERS / rate - time.monotonic()))
-        calls.append(asyncio.create_task(post_batches(stub, [packed], in_flight=1)))
+    for batch_index, packed_batch in enumerate(batches):
+        await asyncio.sleep(max(0.0, began_s + batch_index * BATCH_TRANSFERS / rate - time.monotonic()))
+        calls.append(asyncio.create_task(post_batches(stub, [packed_batch], in_flight=1)))
     runs = await asyncio.gather(*calls)
     return _percentiles([np.array(run.latencies_ms) for run in runs])
 

@@ -29,18 +29,18 @@ async def live_posts(pay: Callable[[], Awaitable[object]], rate: int) -> AsyncIt
 
     async def go_on(calls: asyncio.TaskGroup) -> None:
         due_s = time.monotonic()
-        while not stopped.is_set():
+        while not stop_event.is_set():
             calls.create_task(post(due_s))
             due_s += 1 / rate
             await asyncio.sleep(max(0.0, due_s - time.monotonic()))
 
-    stopped = asyncio.Event()
+    stop_event = asyncio.Event()
     async with asyncio.TaskGroup() as calls:
         calls.create_task(go_on(calls))
         try:
             yield posts
         finally:
-            stopped.set()
+            stop_event.set()
 
 
 def take_completed(posts: list[LivePost]) -> list[LivePost]:

@@ -69,7 +69,7 @@ def _post(client: Client, count: int) -> list[tuple[str, int]]:
     """
     nostro, customers = id_of_name("nostro"), id_of_name("customers")
     client.create_accounts([Account(nostro, 1), Account(customers, 1)]).results()
-    payments = [(new_id(), 100 + number % DISTINCT_AMOUNTS) for number in range(count)]
+    payments = [(new_id(), 100 + payment_index % DISTINCT_AMOUNTS) for payment_index in range(count)]
     for start in range(0, count, BATCH_TRANSFERS):
         batch = b"".join(
             pack(Kind.POST, new_id(), nostro, customers, amount, 1, bytes(16), reference, 0, Flag.NONE, 0, 0, "")
@@ -90,10 +90,13 @@ def _generate_statement(booked: list[tuple[str, int]]) -> Iterator[str]:
 
     yield '<Document xmlns="urn:iso:std:iso:20022:tech:xsd:camt.053.001.08"><BkToCstmrStmt><Stmt><Id>1</Id>'
     yield balance("OPBD", 0) + balance("CLBD", sum(amount for _, amount in booked))
-    for number, (reference, units) in enumerate(booked):
+    for payment_index, (reference, units) in enumerate(booked):
         yield f'<Ntry><Amt Ccy="EUR">{units // 100}.{units % 100:02}</Amt><CdtDbtInd>CRDT</CdtDbtInd>'
         yield f"<Sts><Cd>BOOK</Cd></Sts><BookgDt><Dt>{day}</Dt></BookgDt><NtryDtls><TxDtls><Refs>"
-        yield f"<EndToEndId>{reference}</EndToEndId></Refs><RmtInf><Ustrd>Order of customer {number}, thank you</Ustrd>"
+        yield (
+            f"<EndToEndId>{reference}</EndToEndId></Refs>"
+            f"<RmtInf><Ustrd>Order of customer {payment_index}, thank you</Ustrd>"
+        )
         yield "</RmtInf></TxDtls></NtryDtls></Ntry>\n"
     yield "</Stmt></BkToCstmrStmt></Document>"
 

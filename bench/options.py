@@ -48,13 +48,13 @@ def parse_non_negative(text: str) -> float:
     return _parse_bounded(sys.float_info.max, text, "a number from 0 on")
 
 
-def _parse_bounded(maximum: float, text: str, expected: str) -> float:
+def _parse_bounded(maximum: float, text: str, expected_text: str) -> float:
     try:
         value = float(text)
     except ValueError:
         value = -1.0
     if not 0 <= value <= maximum:
-        raise argparse.ArgumentTypeError(f"{text} is not {expected}")
+        raise argparse.ArgumentTypeError(f"{text} is not {expected_text}")
     return value
 
 

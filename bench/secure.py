@@ -48,10 +48,10 @@ def main() -> None:
         for side in (PLAIN, SECURE):
             (Path(name) / side).mkdir()
         with (
-            running_cluster(Path(name) / PLAIN, replicas=options.replicas) as plain,
+            running_cluster(Path(name) / PLAIN, replicas=options.replicas) as plain_cluster,
             running_cluster(Path(name) / SECURE, replicas=options.replicas, secure=True) as secure,
         ):
-            report = machine.figures() | asyncio.run(_run(plain, secure, options))
+            report = machine.figures() | asyncio.run(_run(plain_cluster, secure, options))
     print(json.dumps(report))
     if report["differences"]:
         sys.exit("the balances do not match the posted batches, so the results above are invalid")
@@ -84,7 +84,7 @@ async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Name
 
 async def _compare(sides: dict[str, ClusterUnderTest], options: argparse.Namespace) -> dict[str, object]:
     load = BulkLoad(options.seed, ACCOUNTS)
-    ids, packed = load.ids, load.take((options.turns + 1) * options.batches)
+    ids, packed_batches = load.ids, load.take((options.turns + 1) * options.batches)
     balance_changes = {name: np.zeros(ACCOUNTS, np.int64) for name in sides}
     for side in sides.values():
         await create_accounts(side.stub, ids, ledger=LEDGER)
@@ -92,7 +92,10 @@ async def _compare(sides: dict[str, ClusterUnderTest], options: argparse.Namespa
     cpu_us: dict[str, list[float]] = defaultdict(list)
 
     async def bulk(name: str, turn: int) -> float:
-        round_batches, before_s = packed[turn * options.batches : (turn + 1) * options.batches], _cpu_s(sides[name])
+        round_batches, before_s = (
+            packed_batches[turn * options.batches : (turn + 1) * options.batches],
+            _cpu_s(sides[name]),
+        )
         run = await post_batches(sides[name].stub, round_batches)
         cpu_us[f"bulk_cpu_us_{name}"].append((_cpu_s(sides[name]) - before_s) / run.posted * 1e6)
         return run.posted / run.seconds

@@ -66,10 +66,10 @@ def _list_threads(cluster: BenchCluster) -> list[tuple[str, Path]]:
     """Return the name and /proc folder of the calling thread and of every server thread."""
     threads = [(f"caller {LOOP}", Path("/proc/thread-self"))]
     for kind, pids in (("replica", cluster.node_pids), ("router", cluster.router_pids)):
-        for number, pid in enumerate(pids, 1):
+        for process_number, pid in enumerate(pids, 1):
             for task in Path(f"/proc/{pid}/task").iterdir():
                 name = LOOP if task.name == str(pid) else (task / "comm").read_text().strip()
-                threads.append((f"{kind} {number} {name}", task))
+                threads.append((f"{kind} {process_number} {name}", task))
     return threads
 
 
@@ -93,7 +93,7 @@ def trace_posts(cluster: BenchCluster, accounts: Sequence[bytes], posts: int, sl
             latencies_ms.append(post_ms(*pair))
             readings.append([_read_schedstat(file) for file in files])
     so_far_ns = np.maximum.accumulate(
-        [[list(map(int, schedstat.split()[:2])) for schedstat in reading] for reading in readings]
+        [[list(map(int, schedstat.split()[:2])) for schedstat in schedstats] for schedstats in readings]
     )
     ran_ms, waited_ms = np.diff(so_far_ns, axis=0).transpose(2, 0, 1) / 1e6
     each_us = {name: round(ms * 1e3) for name, ms in zip(names, ran_ms.mean(axis=0), strict=True) if ms >= 0.001}

@@ -96,18 +96,18 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
     ids = account_ids(ACCOUNTS, options.seed)
     count = WARM_UP_BATCHES + options.batches
     batches = [
-        uniform_batch(ids, BATCH_TRANSFERS, 1 + number * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
-        for number in range(count)
+        uniform_batch(ids, BATCH_TRANSFERS, 1 + batch_index * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
+        for batch_index in range(count)
     ]
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
         await create_accounts(stub, ids, ledger=LEDGER, debit_limits=GENEROUS_LIMITS if options.limits else None)
-        packed = [batch.tobytes() for batch in batches]
-        await post_batches(stub, packed[:WARM_UP_BATCHES], in_flight=CALLS_IN_FLIGHT)
+        packed_batches = [batch.tobytes() for batch in batches]
+        await post_batches(stub, packed_batches[:WARM_UP_BATCHES], in_flight=CALLS_IN_FLIGHT)
         nodes_before, client_before, disk_before = cluster.node_usage(), time.process_time(), cluster.data_bytes()
         router_before = cluster.router_usage()
         print_progress(f"bulk: {options.batches} batches of {BATCH_TRANSFERS} transfers")
-        bulk = await post_batches(stub, packed[WARM_UP_BATCHES:], in_flight=CALLS_IN_FLIGHT)
+        bulk = await post_batches(stub, packed_batches[WARM_UP_BATCHES:], in_flight=CALLS_IN_FLIGHT)
         nodes_after, client_after = cluster.node_usage(), time.process_time()
         router_after = cluster.router_usage()
         disk = cluster.data_bytes()
@@ -127,7 +127,7 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         idle_cpu_us = _cpu_us_per_post(cpu_before_idle_s, _cpu_s(cluster), idle.posted / 1e6)
         idle_stolen_share = read_cpu_ticks().stolen_share_since(processors_before)
         actual_balances = await read_balances(stub, ids)
-    expected = expected_balances(batches, ids) + singles.balance_changes + idle.balance_changes
+    predicted_balances = expected_balances(batches, ids) + singles.balance_changes + idle.balance_changes
     cpu = [(b.cpu_s - a.cpu_s) / bulk.posted * 1e6 for a, b in zip(nodes_before, nodes_after, strict=True)]
     router_cpu = sum(b.cpu_s - a.cpu_s for a, b in zip(router_before, router_after, strict=True))
     return {
@@ -144,7 +144,7 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         "bytes_on_disk_per_transfer": round(disk / len(cluster.node_pids) / (count * BATCH_TRANSFERS)),
         "bytes_on_disk_growth_per_transfer": round((disk - disk_before) / len(cluster.node_pids) / bulk.posted),
         "transfers": count * BATCH_TRANSFERS + singles.posted + idle.posted,
-        "differences": int((actual_balances != expected).sum()),
+        "differences": int((actual_balances != predicted_balances).sum()),
     }
 
 

@@ -94,5 +94,5 @@ def resident_mb(pid: int) -> tuple[float, float]:
     """Return a process's anonymous and file-backed resident memory in MB."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     status = {name: text for name, _, text in (line.partition(":") for line in lines)}
-    anonymous, mapped = (int(status[name].split()[0]) * 1024 / 1e6 for name in ("RssAnon", "RssFile"))
-    return anonymous, mapped
+    anonymous, file_backed_mb = (int(status[name].split()[0]) * 1024 / 1e6 for name in ("RssAnon", "RssFile"))
+    return anonymous, file_backed_mb

@@ -364,7 +364,7 @@ def read_history(path: Path) -> History:
         raise InvalidHistory(f"{path}, line 1: a field is missing or wrong: {error!r}") from error
     calls: dict[int, RecordedCall] = {}
     last_ns = highest_call = 0
-    for number, text, line in lines:
+    for line_number, text, line in lines:
         try:
             at_ns, call = int(line.get("at", last_ns)), int(line.get("n", 0))
             if "note" in line:
@@ -378,12 +378,16 @@ def read_history(path: Path) -> History:
             elif not call:
                 raise ValueError("it says of nothing")
         except (AttributeError, KeyError, TypeError, ValueError):
-            skipped_lines.append(_build_skipped_line(number, text))
+            skipped_lines.append(_build_skipped_line(line_number, text))
         else:
             last_ns, highest_call = at_ns, max(highest_call, call)
     history.calls += calls.values()
     numbers = [0, *sorted(calls), highest_call + 1]
-    history.missing_calls = [range(earlier + 1, later) for earlier, later in pairwise(numbers) if later > earlier + 1]
+    history.missing_calls = [
+        range(previous_call + 1, next_call)
+        for previous_call, next_call in pairwise(numbers)
+        if next_call > previous_call + 1
+    ]
     return history
 
 
@@ -395,7 +399,7 @@ def _encode_leg(leg: RecordedLeg) -> dict[str, Any]:
 def _iter_lines(path: Path, strays: list[SkippedLine]) -> Iterator[tuple[int, bytes, dict[str, Any]]]:
     """Yield (line number, bytes, JSON object) for each line, and add lines that are not objects to `strays`."""
     with path.open("rb") as file:
-        for number, line in enumerate(file, 1):
+        for line_number, line in enumerate(file, 1):
             if not line.endswith(b"\n"):
                 return
             try:
@@ -403,9 +407,9 @@ def _iter_lines(path: Path, strays: list[SkippedLine]) -> Iterator[tuple[int, by
             except ValueError:
                 parsed_line = None
             if isinstance(parsed_line, dict):
-                yield number, line, parsed_line
+                yield line_number, line, parsed_line
             else:
-                strays.append(_build_skipped_line(number, line))
+                strays.append(_build_skipped_line(line_number, line))
 
 
 def _build_skipped_line(number: int, line: bytes) -> SkippedLine:

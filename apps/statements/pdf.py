@@ -121,7 +121,7 @@ class Fonts:
         if not self.files:
             return
         self.family = "own"
-        self.fallback_families = [f"other{number}" for number in range(len(self.files) - len(DEJAVU_FILES))]
+        self.fallback_families = [f"other{font_index}" for font_index in range(len(self.files) - len(DEJAVU_FILES))]
         font_keys = [
             *((self.family, style) for style in DEJAVU_FILES),
             *((other_family, "") for other_family in self.fallback_families),
@@ -222,8 +222,8 @@ class _StatementPdf(FPDF):
             self.set_text_color(grey)
         top_mm = self.get_y() + GAP_MM
         self.set_y(top_mm)
-        for number, (cell, cell_column) in enumerate(zip(cells, COLUMNS, strict=True)):
-            if number != TEXT_COLUMN:
+        for column_index, (cell, cell_column) in enumerate(zip(cells, COLUMNS, strict=True)):
+            if column_index != TEXT_COLUMN:
                 self._draw_fitted_cell(cell, cell_column)
             elif lines is not None:
                 for line_index, line in enumerate(lines):

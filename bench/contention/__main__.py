@@ -142,7 +142,7 @@ async def _run(
     hot_mixes = tuple(name for name in HOT_MIXES if name in workloads)
     if hot_mixes and options.groups > 1:
         await split_accounts(
-            cluster.router, [accounts.ids[number].tobytes() for number in (FEES, PAYER)], options.groups
+            cluster.router, [accounts.ids[account_index].tobytes() for account_index in (FEES, PAYER)], options.groups
         )
         hot_options = _ratio_options(options)._replace(mixes=hot_mixes)
         split_ratios = await RatioBenchmark(sender, auditor, journals, mix, expected_balances, hot_options).run()

@@ -56,14 +56,14 @@ def payroll_metrics(payroll: PayrollResult) -> dict[str, object]:
     return figures
 
 
-def drain_metrics(drained: DrainResult, *, without: bool = True) -> dict[str, object]:
+def drain_metrics(drain_result: DrainResult, *, without: bool = True) -> dict[str, object]:
     """Return the JSON metrics of the drain workload, in which many callers spend one account down to zero."""
     suffix = UNSPLIT_SUFFIX if without else ""
     return {
-        f"drain_false_refusals{suffix}": drained.false_refusals,
-        f"drain_overdrafts{suffix}": drained.overdrafts,
-        f"drain_left{suffix}": drained.left,
-        f"drain_posted{suffix}": drained.posted,
-        f"drain_refused{suffix}": drained.refused,
-        f"drain_transfers_per_s{suffix}": round(drained.posted / drained.seconds),
+        f"drain_false_refusals{suffix}": drain_result.false_refusals,
+        f"drain_overdrafts{suffix}": drain_result.overdrafts,
+        f"drain_left{suffix}": drain_result.left,
+        f"drain_posted{suffix}": drain_result.posted,
+        f"drain_refused{suffix}": drain_result.refused,
+        f"drain_transfers_per_s{suffix}": round(drain_result.posted / drain_result.seconds),
     }

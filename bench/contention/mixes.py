@@ -115,27 +115,28 @@ class MixGenerator:
 
     def _choose_payees(self, debit: IntArray) -> IntArray:
         """Choose a payee for each payer, in the same or another group according to the configured share."""
-        crossing = self._draw_crossing(len(debit), self._shares.crossing)
+        crossing_modes = self._draw_crossing(len(debit), self._shares.crossing)
         credit = (debit + 1 + self._rng.integers(0, len(self._groups) - 1, len(debit))) % len(self._groups)
         for _ in self._bounded_attempts():
-            if not (is_unsuitable := self._is_wrong(debit, credit, crossing)).any():
+            if not (is_unsuitable := self._is_wrong(debit, credit, crossing_modes)).any():
                 break
             credit[is_unsuitable] = (credit[is_unsuitable] + 1) % len(self._groups)
         return np.stack((debit, credit), axis=1) + self._cast.ordinary.start
 
     def _is_wrong(self, debit: IntArray, credit: IntArray, crossing: IntArray) -> npt.NDArray[np.bool_]:
         crosses = self._groups[debit] != self._groups[credit]
-        wrong: npt.NDArray[np.bool_] = (debit == credit) | ((crossing != _ANY) & (crosses != crossing))
-        return wrong
+        is_wrong: npt.NDArray[np.bool_] = (debit == credit) | ((crossing != _ANY) & (crosses != crossing))
+        return is_wrong
 
     def _draw_counterparties(self, hot: int, count: int) -> IntArray:
         """Draw `count` ordinary accounts as counterparties of the hot account."""
         counterparties = self._rng.integers(0, len(self._groups), count)
-        crossing = self._draw_crossing(count, self._shares.hot_crossing)
+        crossing_modes = self._draw_crossing(count, self._shares.hot_crossing)
         hot_group = self._cast.groups[hot]
         for _ in self._bounded_attempts():
             if not (
-                is_unsuitable := (crossing != _ANY) & ((self._groups[counterparties] != hot_group) != crossing)
+                is_unsuitable := (crossing_modes != _ANY)
+                & ((self._groups[counterparties] != hot_group) != crossing_modes)
             ).any():
                 break
             counterparties[is_unsuitable] = (counterparties[is_unsuitable] + 1) % len(self._groups)

@@ -24,7 +24,7 @@ def render_page(
         if is_valid
         else "The balances do not match the posted transfers, so these results are invalid."
     )
-    parts = [
+    html_parts = [
         *(_render_ratios(ratios) if ratios else ()),
         *(_render_payroll(payroll) if payroll else ()),
         "<h2>Figures</h2>",
@@ -32,15 +32,16 @@ def render_page(
         "<h2>Options</h2>",
         render_key_value_table(options),
     ]
-    return render_document("What contention costs", summary, parts, sound=bool(is_valid))
+    return render_document("What contention costs", summary, html_parts, sound=bool(is_valid))
 
 
 def _render_ratios(ratios: MixRates) -> list[str]:
     rates = [
-        PlotSeries(mix, [(number, rate) for number, rate in enumerate(per_s, 1)]) for mix, per_s in ratios.per_s.items()
+        PlotSeries(mix, [(round_number, rate) for round_number, rate in enumerate(per_s, 1)])
+        for mix, per_s in ratios.per_s.items()
     ]
     quotients = [
-        PlotSeries(mix, [(number, ratio) for number, ratio in enumerate(ratios.ratios_per_round(mix), 1)])
+        PlotSeries(mix, [(round_number, ratio) for round_number, ratio in enumerate(ratios.ratios_per_round(mix), 1)])
         for mix in ratios.per_s
     ]
     return [
@@ -68,8 +69,11 @@ def _render_payroll(payroll: PayrollResult) -> list[str]:
 
 
 def _percentile_per_second(samples: Sequence[LatencySample], percent: float) -> list[tuple[float, float]]:
-    due, latency = np.array([sample.due_s for sample in samples]), np.array([sample.latency_ms for sample in samples])
-    seconds = np.floor(due)
+    due_times_s, latency = (
+        np.array([sample.due_s for sample in samples]),
+        np.array([sample.latency_ms for sample in samples]),
+    )
+    seconds = np.floor(due_times_s)
     return [
         (float(second), float(np.percentile(latency[seconds == second], percent, method="higher")))
         for second in np.unique(seconds)

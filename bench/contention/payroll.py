@@ -192,17 +192,22 @@ class PayrollRun:
         start_times_s = np.sort(self._rng.random(count) * length_s) - WARM_UP_S
         by_card = self._rng.random(count) < options.cards
         payments: list[_ScheduledPayment] = []
-        for number in range(count):
+        for payment_number in range(count):
             payment = _ScheduledPayment(
-                float(start_times_s[number]), self._build_payment(card=bool(by_card[number])), number, None
+                float(start_times_s[payment_number]),
+                self._build_payment(card=bool(by_card[payment_number])),
+                payment_number,
+                None,
             )
             payments.append(payment)
-            if by_card[number]:
+            if by_card[payment_number]:
                 captured_s = payment.at_s + options.capture_s
                 payments.append(
-                    _ScheduledPayment(captured_s, self._mix.build_commits(payment.row), count + number, number)
+                    _ScheduledPayment(
+                        captured_s, self._mix.build_commits(payment.row), count + payment_number, payment_number
+                    )
                 )
-        return sorted(payments, key=lambda scheduled: (scheduled.at_s, scheduled.number))
+        return sorted(payments, key=lambda scheduled_payment: (scheduled_payment.at_s, scheduled_payment.number))
 
     def _build_payment(self, *, card: bool) -> Words:
         """Build a payment to another employee, or a card reservation for a merchant."""
@@ -219,7 +224,7 @@ class PayrollRun:
         row = self._mix.build_posts(np.array([[payer, payee]]), self._rng.integers(1, AMOUNT_MAX + 1, 1))
         return build_reserves(row) if card else row
 
-    async def _send_live_payments(self, live: list[_ScheduledPayment], started: float) -> None:
+    async def _send_live_payments(self, live: list[_ScheduledPayment], started_s: float) -> None:
         """Start each payment at its scheduled time, and wait for all of them."""
         loop = asyncio.get_running_loop()
         self._completions = {payment.number: loop.create_future() for payment in live}
@@ -227,10 +232,10 @@ class PayrollRun:
         gc.freeze()
         payment_tasks: set[asyncio.Task[None]] = set()
         for payment in live:
-            wait_s = started + payment.at_s - time.perf_counter()
+            wait_s = started_s + payment.at_s - time.perf_counter()
             if wait_s > 0:
                 await asyncio.sleep(wait_s)
-            task = asyncio.create_task(self._send_payment(payment, started))
+            task = asyncio.create_task(self._send_payment(payment, started_s))
             payment_tasks.add(task)
             task.add_done_callback(partial(self._discard_if_successful, payment_tasks))
         await asyncio.gather(*payment_tasks)
@@ -241,8 +246,8 @@ class PayrollRun:
         if not task.cancelled() and task.exception() is None:
             running.discard(task)
 
-    async def _send_payment(self, payment: _ScheduledPayment, started: float) -> None:
-        due_s = started + payment.at_s
+    async def _send_payment(self, payment: _ScheduledPayment, started_s: float) -> None:
+        due_s = started_s + payment.at_s
         if payment.after is not None and not self._completions[payment.after].done():
             await self._completions[payment.after]
             due_s = max(due_s, time.perf_counter())

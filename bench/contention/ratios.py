@@ -117,22 +117,22 @@ class RatioBenchmark:
         if LIMITED_MIX in names:
             await self._post(self._batches(LIMITED_MIX, 1))  # Moves the funds to the buckets that will spend them.
         per_s: dict[str, list[float]] = {name: [] for name in names}
-        for number in range(self._options.rounds):
-            for name in (*names[number % len(names) :], *names[: number % len(names)]):
+        for round_index in range(self._options.rounds):
+            for name in (*names[round_index % len(names) :], *names[: round_index % len(names)]):
                 rows_before = await self._journals.rows()
-                per_s[name].append((await self._post(slices[name][number])).per_s)
+                per_s[name].append((await self._post(slices[name][round_index])).per_s)
                 rows[name] += await self._journals.rows() - rows_before
-                print(f"round {number + 1}: {name} at {per_s[name][-1]:,.0f} transfers a second", file=sys.stderr)
-        crossing = {name: mix_rows.crossing_share for name, mix_rows in rows.items()}
+                print(f"round {round_index + 1}: {name} at {per_s[name][-1]:,.0f} transfers a second", file=sys.stderr)
+        crossing_shares = {name: mix_rows.crossing_share for name, mix_rows in rows.items()}
         if LIMITED_MIX not in names:
-            return MixRates(per_s, crossing, None, None, 0, 0)
+            return MixRates(per_s, crossing_shares, None, None, 0, 0)
         baseline = await self._post(self._batches(UNIFORM, counts[UNIFORM]))
         last_batches = self._batches(LIMITED_MIX, counts[LIMITED_MIX])
         await self._empty_limited_account()
         await self._fund(last_batches[::LAST_STRETCH_PART])
         stretch = await self._post(last_batches, may_refuse=True)
         refused_count = sum(int((outcomes != Outcome.POSTED).sum()) for outcomes in stretch.outcomes)
-        return MixRates(per_s, crossing, stretch, baseline, refused_count, int(self._moved.change[PAYER]))
+        return MixRates(per_s, crossing_shares, stretch, baseline, refused_count, int(self._moved.change[PAYER]))
 
     async def _calibrate_slice(self, name: str) -> int:
         """Warm up a traffic mix, and return how many of its batches can be posted in about `slice_s` seconds."""

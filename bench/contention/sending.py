@@ -81,16 +81,16 @@ async def post_all(
     """Send batches with `in_flight` concurrent calls, at `rate` transfers per second or at full speed if `rate`
     is 0.
     """
-    packed = [batch.tobytes() for batch in batches]
+    packed_batches = [batch.tobytes() for batch in batches]
     outcomes: list[Outcomes] = [np.empty(0, np.uint16)] * len(batches)
     due_s = _schedule_batches(batches, rate)
     remaining_numbers = iter(range(len(batches)))
     started_s = time.perf_counter()
 
     async def caller() -> None:
-        for number in remaining_numbers:
-            await asyncio.sleep(max(0.0, due_s[number] - (time.perf_counter() - started_s)))
-            outcomes[number] = await sender.post(packed[number])
+        for batch_index in remaining_numbers:
+            await asyncio.sleep(max(0.0, due_s[batch_index] - (time.perf_counter() - started_s)))
+            outcomes[batch_index] = await sender.post(packed_batches[batch_index])
 
     await asyncio.gather(*(caller() for _ in range(in_flight)))
     return SliceResult(sum(map(len, batches)), time.perf_counter() - started_s, outcomes)

@@ -85,10 +85,10 @@ def run_blocking_callers(peer: Peer, mix: PeerWorkload, words: Words, pace: Pace
     """
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(list(PRELOADED_MODULES))
-    rows_by_caller = [words[number :: mix.callers] for number in range(mix.callers)]
+    rows_by_caller = [words[caller_index :: mix.callers] for caller_index in range(mix.callers)]
     callers = [
-        _CallerProcess(context, _CallerWork(peer, caller_rows, pace, number, mix.callers))
-        for number, caller_rows in enumerate(rows_by_caller)
+        _CallerProcess(context, _CallerWork(peer, caller_rows, pace, caller_index, mix.callers))
+        for caller_index, caller_rows in enumerate(rows_by_caller)
     ]
     try:
         for caller in callers:

@@ -58,15 +58,15 @@ def main() -> None:
     print(f"the plots are in {page_path} and are updated after each run", file=sys.stderr)
     runs: dict[str, dict[str, list[MeasurementResult]]] = {}
     line = ""
-    for number in range(options.rounds):
+    for round_index in range(options.rounds):
         for mix in options.mixes:
             for name, system in systems.items():
                 if name == STANDARD_GRPC and not MIXES[mix].blocking:
                     continue
-                is_last = number == options.rounds - 1
+                is_last = round_index == options.rounds - 1
                 run = _measure_system(system, mix, options, rung_s=options.rung_s if is_last else 0.0)
                 runs.setdefault(mix, {}).setdefault(name, []).append(run)
-                print(f"round {number + 1}, {mix}: {name} at {run.per_s:,.0f} transfers a second", file=sys.stderr)
+                print(f"round {round_index + 1}, {mix}: {name} at {run.per_s:,.0f} transfers a second", file=sys.stderr)
                 line = _write_report(runs, machine.figures(), options)
     if not runs:
         sys.exit(f"nothing was measured: {STANDARD_GRPC} needs --mixes callers or alone, and --server this engine")

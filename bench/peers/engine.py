@@ -147,8 +147,8 @@ class EngineServers:
     def usage(self) -> Mapping[str, ProcessTreeUsage]:
         """Return the resource usage of each replica and router."""
         cluster = self._cluster
-        pids_by_name = {f"replica {number}": pid for number, pid in enumerate(cluster.node_pids, 1)}
-        pids_by_name |= {f"router {number}": pid for number, pid in enumerate(cluster.router_pids, 1)}
+        pids_by_name = {f"replica {process_number}": pid for process_number, pid in enumerate(cluster.node_pids, 1)}
+        pids_by_name |= {f"router {process_number}": pid for process_number, pid in enumerate(cluster.router_pids, 1)}
         return {name: read_tree_usage(pid) for name, pid in pids_by_name.items()}
 
     def data_bytes(self) -> int:

@@ -147,7 +147,7 @@ class _Measurement:
             load_result = run_blocking_callers(self._servers.peer, mix, rows, pace)
         else:
             load_result = asyncio.run(run_async_callers(self._servers.peer, mix, rows, pace))
-        shares = [rows[number :: len(load_result.steps)] for number in range(len(load_result.steps))]
+        shares = [rows[caller_index :: len(load_result.steps)] for caller_index in range(len(load_result.steps))]
         posted_rows = [share[: steps * mix.rows] for share, steps in zip(shares, load_result.steps, strict=True)]
         self._expected += expected_balances(posted_rows, self._ids)
         return load_result

@@ -30,9 +30,14 @@ def render_page(runs: Runs, machine: Mapping[str, object], options: Mapping[str,
         if differences
         else "Every balance matches the posted transfers."
     )
-    parts = [part for mix, runs_by_system in runs.items() for part in _render_mix(mix, runs_by_system)]
-    parts += ["<h2>Machine</h2>", render_key_value_table(machine), "<h2>Options</h2>", render_key_value_table(options)]
-    return render_document("Side by side", summary, parts, sound=not differences)
+    html_parts = [html_part for mix, runs_by_system in runs.items() for html_part in _render_mix(mix, runs_by_system)]
+    html_parts += [
+        "<h2>Machine</h2>",
+        render_key_value_table(machine),
+        "<h2>Options</h2>",
+        render_key_value_table(options),
+    ]
+    return render_document("Side by side", summary, html_parts, sound=not differences)
 
 
 def _render_mix(mix: str, of_mix: Mapping[str, Sequence[MeasurementResult]]) -> Iterable[str]:
@@ -55,9 +60,9 @@ def _render_mix(mix: str, of_mix: Mapping[str, Sequence[MeasurementResult]]) -> 
 
 
 def _row(system: str, runs: Sequence[MeasurementResult]) -> tuple[object, ...]:
-    used: tuple[object, ...] = (UNKNOWN, UNKNOWN, UNKNOWN)
+    usage_cells: tuple[object, ...] = (UNKNOWN, UNKNOWN, UNKNOWN)
     if has_usage(runs):
-        used = (
+        usage_cells = (
             median(runs, lambda run: sum(run.cpu_us.values())),
             round(median(runs, lambda run: sum(run.memory_mb.values()))),
             round(median(runs, lambda run: run.disk_bytes or 0.0)),
@@ -67,6 +72,6 @@ def _row(system: str, runs: Sequence[MeasurementResult]) -> tuple[object, ...]:
         round(median(runs, lambda run: run.per_s)),
         latency_ms(runs, 50),
         latency_ms(runs, 99),
-        *used,
+        *usage_cells,
         round(sustained_per_s(runs[-1].ramp)) if runs[-1].ramp else "",
     )

@@ -111,7 +111,7 @@ class TigerBeetlePeer:
                 await stack.enter_async_context(tb.ClientAsync(CLUSTER, self._addresses))
                 for _ in range(count if count <= BATCH_CALLERS_MAX else 1)
             ]
-            yield [_create_poster(clients[number % len(clients)]) for number in range(count)]
+            yield [_create_poster(clients[caller_index % len(clients)]) for caller_index in range(count)]
 
     @contextmanager
     def blocking_caller(self) -> Iterator[BlockingPoster]:
@@ -154,8 +154,10 @@ def _create_poster(client: "tb.ClientAsync") -> Poster:
             return _require_posted(await client.create_transfers([call]))
         transfers = len(call) // RECORD_BYTES
         results = raw_bytes_type(transfers * RESULT.itemsize)
-        (packed,) = await client._submit(tb.Operation.CREATE_TRANSFERS, [call], raw_bytes_type(len(call)), results)
-        return require_created(packed)
+        (packed_results,) = await client._submit(
+            tb.Operation.CREATE_TRANSFERS, [call], raw_bytes_type(len(call)), results
+        )
+        return require_created(packed_results)
 
     return post
 
@@ -181,7 +183,7 @@ class TigerBeetleServers:
 
     def usage(self) -> Mapping[str, ProcessTreeUsage]:
         """Return the resource usage of each replica."""
-        return {f"replica {number}": read_tree_usage(pid) for number, pid in enumerate(self._pids, 1)}
+        return {f"replica {replica_number}": read_tree_usage(pid) for replica_number, pid in enumerate(self._pids, 1)}
 
     def data_bytes(self) -> int:
         """Return the disk space used by the data files."""
@@ -200,10 +202,10 @@ class TigerBeetle:
         addresses = ",".join(f"{LOOPBACK}:{port}" for port in find_free_ports(REPLICAS))
         with ExitStack() as stack:
             pids = []
-            for number in range(REPLICAS):
-                data = folder / f"{CLUSTER}_{number}.tigerbeetle"
-                self._format(data, number)
-                output = stack.enter_context((folder / f"{number}.txt").open("wb"))
+            for replica_index in range(REPLICAS):
+                data = folder / f"{CLUSTER}_{replica_index}.tigerbeetle"
+                self._format(data, replica_index)
+                output = stack.enter_context((folder / f"{replica_index}.txt").open("wb"))
                 process = subprocess.Popen(
                     [self._binary, "start", f"--addresses={addresses}", data],
                     stdin=subprocess.DEVNULL,

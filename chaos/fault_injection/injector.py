@@ -98,9 +98,9 @@ class FaultInjector:
                 while len(deck) < min(KINDS_PER_ROUND, len(kinds)):
                     deck += self._rng.sample(kinds, len(kinds))
                 mixture, deck = deck[:KINDS_PER_ROUND], deck[KINDS_PER_ROUND:]
-                for number in range(FAULTS_PER_ROUND):
+                for fault_index in range(FAULTS_PER_ROUND):
                     await self._pause(self._every_s * self._rng.uniform(0.5, 1.5))
-                    await self._start_fault(mixture[number % len(mixture)], note)
+                    await self._start_fault(mixture[fault_index % len(mixture)], note)
                 await self._wait_until(lambda: not self._active_faults)
                 await self._pause(self._every_s * QUIET_PERIOD_INTERVALS)
             await self._wait_until(lambda: not self._active_faults)

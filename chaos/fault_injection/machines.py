@@ -78,7 +78,9 @@ class VirtualNetwork:
             raise RuntimeError("network namespaces need root")
         if shutil.which("ip") is None:
             raise RuntimeError("network namespaces need the program ip, of iproute2")
-        self._mac_addresses = {name: f"02:00:00:00:01:{number:02x}" for number, name in enumerate(self.names, 1)}
+        self._mac_addresses = {
+            name: f"02:00:00:00:01:{machine_number:02x}" for machine_number, name in enumerate(self.names, 1)
+        }
         _run_ip("netns", "add", self._switch)
         _run_ip("-n", self._switch, "link", "add", "switch", "type", "bridge")
         _run_ip("-n", self._switch, "link", "set", "switch", "up")

@@ -30,7 +30,7 @@ def check_statements(facts: HistoryFacts, findings: CheckFindings) -> None:
     ]
     for payment, leg in posted_legs:
         _check_leg_is_booked(payment, leg, statements, findings)
-    late = [
+    late_legs = [
         leg
         for payment, leg in posted_legs
         if any(
@@ -38,8 +38,11 @@ def check_statements(facts: HistoryFacts, findings: CheckFindings) -> None:
             for name in statements.keys() & {leg.debit, leg.credit}
         )
     ]
-    if late:
-        message = f"{len(late)} transfers were answered after the statements had been read, {late[0].id} for example"
+    if late_legs:
+        message = (
+            f"{len(late_legs)} transfers were answered after the statements had been read, "
+            f"{late_legs[0].id} for example"
+        )
         findings.unverified.append(f"{message}: whether they were kept could not be checked")
     _check_historical_reads(facts, statements, findings)
 

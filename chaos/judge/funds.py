@@ -81,19 +81,24 @@ def _check_day_limits(facts: HistoryFacts, findings: CheckFindings) -> None:
     posted_payments = sorted(
         (candidate for candidate in facts.payments if candidate.took_effect), key=lambda candidate: candidate.booked_ns
     )
-    spent = Counter[str]()
+    debit_totals = Counter[str]()
     for payment in posted_payments:
         if payment.booked_ns // DAY_NS > posted_payments[0].booked_ns // DAY_NS:
             return
         for leg in filter(moves_money, payment.legs):
-            spent[leg.debit] += leg.amount
-            if 0 < (limit := facts.history.accounts[leg.debit].day_max) < spent[leg.debit]:
-                message = f"with {payment}, {spent[leg.debit]} has left {leg.debit} in a day, but the limit is {limit}"
+            debit_totals[leg.debit] += leg.amount
+            if 0 < (limit := facts.history.accounts[leg.debit].day_max) < debit_totals[leg.debit]:
+                message = (
+                    f"with {payment}, {debit_totals[leg.debit]} has left {leg.debit} in a day, but the limit is {limit}"
+                )
                 findings.add(Promise.LIMIT, message, payment.first_response_ns)
 
 
 def _check_reserved_upper_bound(
-    facts: HistoryFacts, reserved: dict[str, RunningTotal], released: dict[str, RunningTotal], findings: CheckFindings
+    facts: HistoryFacts,
+    reserved: dict[str, RunningTotal],
+    released_totals: dict[str, RunningTotal],
+    findings: CheckFindings,
 ) -> None:
     """Check that no balance read shows a larger reserved amount than the total of the reservations that could still
     have been open.
@@ -101,10 +106,11 @@ def _check_reserved_upper_bound(
     for call in facts.answered_calls(BALANCES):
         answered_ns = call.responded_ns or 0
         for name, balance in zip(call.names, call.result, strict=True):
-            bound = reserved[name].before(answered_ns) - released[name].before(call.sent_ns)
-            if balance.debits_reserved > bound and name not in facts.multi_group_accounts:
+            reserved_max = reserved[name].before(answered_ns) - released_totals[name].before(call.sent_ns)
+            if balance.debits_reserved > reserved_max and name not in facts.multi_group_accounts:
                 message = (
-                    f"{name} had {balance.debits_reserved} reserved, but its open reservations totalled at most {bound}"
+                    f"{name} had {balance.debits_reserved} reserved, "
+                    f"but its open reservations totalled at most {reserved_max}"
                 )
                 findings.add(Promise.HOLD, message, answered_ns)
 
@@ -123,8 +129,8 @@ def _check_reserved_lower_bound(facts: HistoryFacts, findings: CheckFindings) ->
     for call in facts.answered_calls(BALANCES):
         answered_ns = call.responded_ns or 0
         for name, balance in zip(call.names, call.result, strict=True):
-            since, until = sums[name]
-            reserved_min = since.before(call.sent_ns) - until.before(answered_ns + 1)
+            start_totals, end_totals = sums[name]
+            reserved_min = start_totals.before(call.sent_ns) - end_totals.before(answered_ns + 1)
             if balance.debits_reserved < reserved_min and name not in facts.multi_group_accounts:
                 message = (
                     f"{name} had {balance.debits_reserved} reserved, but {reserved_min} of its reservations was "

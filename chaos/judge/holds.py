@@ -115,13 +115,15 @@ def _check_read_is_current(
         for dependent, leg in facts.dependent_legs.get(id, ())
         if dependent.took_effect and dependent.first_response_ns < call.sent_ns
     ]
-    most = hold.amount - sum(leg.amount for leg in acknowledged_legs if leg.kind == "COMMIT")
+    remaining_max = hold.amount - sum(leg.amount for leg in acknowledged_legs if leg.kind == "COMMIT")
     is_past = 0 < hold.expires_s * NS_PER_S <= answered_ns - payment.first_sent_ns
     if any(would_end_reservation(hold, kind, acknowledged_legs) for kind in ("COMMIT", "RELEASE")):
         message = f"a read of hold {id} had it OPEN, although its end had already been acknowledged"
         findings.add(Promise.READ, message, answered_ns)
-    elif state.remaining > most and not is_past:
-        message = f"a read of hold {id} had {state.remaining} left, and all but {most} had been committed before"
+    elif state.remaining > remaining_max and not is_past:
+        message = (
+            f"a read of hold {id} had {state.remaining} left, and all but {remaining_max} had been committed before"
+        )
         findings.add(Promise.READ, message, answered_ns)
 
 

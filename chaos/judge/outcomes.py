@@ -161,7 +161,8 @@ def _report_external_changes(facts: HistoryFacts, findings: CheckFindings) -> No
 def _is_refusal_plausible(facts: HistoryFacts, payment: ObservedPayment, leg: RecordedLeg, outcome: str) -> bool:
     if outcome.startswith(ID_REUSED_PREFIX):
         return any(
-            other is not payment and other.first_sent_ns < payment.first_response_ns for other in facts.by_id[leg.id]
+            other_payment is not payment and other_payment.first_sent_ns < payment.first_response_ns
+            for other_payment in facts.by_id[leg.id]
         )
     if outcome == "INSUFFICIENT_FUNDS":
         # a commit uses reserved funds
@@ -169,7 +170,8 @@ def _is_refusal_plausible(facts: HistoryFacts, payment: ObservedPayment, leg: Re
     if outcome == "FOLLOWED_MISSING":
         holds = facts.by_id.get(leg.of, [])
         return bool(leg.of) and not any(
-            other.took_effect and other.first_response_ns < payment.first_sent_ns for other in holds
+            other_payment.took_effect and other_payment.first_response_ns < payment.first_sent_ns
+            for other_payment in holds
         )
     hold = facts.find_leg(leg.of)
     return (
@@ -196,8 +198,10 @@ Its arguments are the reservation, the refused transfer, and the other transfers
 def _find_competing_legs(facts: HistoryFacts, payment: ObservedPayment, leg: RecordedLeg) -> list[RecordedLeg]:
     return [
         other_leg
-        for other, other_leg in facts.dependent_legs.get(leg.of, ())
-        if other is not payment and other.may_have_posted and other.first_sent_ns < payment.first_response_ns
+        for other_payment, other_leg in facts.dependent_legs.get(leg.of, ())
+        if other_payment is not payment
+        and other_payment.may_have_posted
+        and other_payment.first_sent_ns < payment.first_response_ns
     ]
 
 
@@ -219,15 +223,18 @@ def check_journal_order(facts: HistoryFacts, findings: CheckFindings) -> None:
                 journals.setdefault(first_result.group, []).append((first_result.position, payment))
     for group, booked_payments in journals.items():
         booked_payments.sort(key=lambda entry: entry[0])
-        latest = booked_payments[0][1]
+        last_sent_payment = booked_payments[0][1]
         for (_, previous), (_, current) in pairwise(booked_payments):
             if current.booked_ns < previous.booked_ns:
                 message = (
                     f"{current} comes after {previous} in the journal of group {group}, but has an earlier timestamp"
                 )
                 findings.add(Promise.ORDER, message, current.first_response_ns)
-            if current.first_response_ns < latest.first_sent_ns:
-                message = f"{latest} was sent after {current} had been acknowledged, but group {group} booked it first"
-                findings.add(Promise.ORDER, message, latest.first_response_ns)
-            if current.first_sent_ns > latest.first_sent_ns:
-                latest = current
+            if current.first_response_ns < last_sent_payment.first_sent_ns:
+                message = (
+                    f"{last_sent_payment} was sent after {current} had been acknowledged, "
+                    f"but group {group} booked it first"
+                )
+                findings.add(Promise.ORDER, message, last_sent_payment.first_response_ns)
+            if current.first_sent_ns > last_sent_payment.first_sent_ns:
+                last_sent_payment = current

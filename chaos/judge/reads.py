@@ -56,15 +56,18 @@ def check_reads(facts: HistoryFacts, findings: CheckFindings) -> None:
                 findings.add(Promise.LIMIT, f"{name} had {balance.available} available", answered_ns)
             _check_available_amount(name, balance, answered_ns, findings)
             for side, total in zip(SIDES, balance[:2], strict=True):
-                least = sums[name, side].certain.before(call.sent_ns)
-                most = sums[name, side].possible.before(answered_ns)
-                if total < least:
+                total_min = sums[name, side].certain.before(call.sent_ns)
+                total_max = sums[name, side].possible.before(answered_ns)
+                if total < total_min:
                     message = (
-                        f"a read of {name} had {total} on its {side} side, but {least} had been acknowledged before it"
+                        f"a read of {name} had {total} on its {side} side, "
+                        f"but {total_min} had been acknowledged before it"
                     )
                     findings.add(Promise.READ, message, answered_ns)
-                elif total > most:
-                    message = f"a read of {name} had {total} on its {side} side, but no more than {most} was ever sent"
+                elif total > total_max:
+                    message = (
+                        f"a read of {name} had {total} on its {side} side, but no more than {total_max} was ever sent"
+                    )
                     findings.add(Promise.MONEY, message, answered_ns)
     for name, reads in reads_by_account.items():
         _check_monotonic_reads(name, reads, findings)
@@ -86,21 +89,21 @@ def _check_weaker_reads(
             if name in facts.multi_group_accounts:
                 continue
             for side, total in zip(SIDES, balance[:2], strict=True):
-                least = 0
+                total_min = 0
                 if call.operation == OWN:
-                    least = (
+                    total_min = (
                         own_totals[call.server_number, name, side].before(call.sent_ns)
                         if (call.server_number, name, side) in own_totals
                         else 0
                     )
                 elif side == "credit" and balance.stale_ms is not None:
                     since_ns = call.sent_ns - (balance.stale_ms + 1) * NS_PER_MS
-                    least = sums[name, side].certain.before(since_ns)
-                most = sums[name, side].possible.before(answered_ns)
-                if not least <= total <= most:
+                    total_min = sums[name, side].certain.before(since_ns)
+                total_max = sums[name, side].possible.before(answered_ns)
+                if not total_min <= total <= total_max:
                     message = (
                         f"a read ({call.operation}) of {name} had {total} on its {side} side, outside the possible "
-                        f"range {least} to {most}"
+                        f"range {total_min} to {total_max}"
                     )
                     findings.add(Promise.READ, message, answered_ns)
 
@@ -118,7 +121,7 @@ def _sum_own_writes(facts: HistoryFacts) -> dict[tuple[int, str, str], RunningTo
         for leg in filter(moves_money, legs):
             for name, side in ((leg.debit, "debit"), (leg.credit, "credit")):
                 amounts.setdefault((client_number, name, side), []).append((call.responded_ns or 0, leg.amount))
-    return {key: RunningTotal(dated) for key, dated in amounts.items()}
+    return {key: RunningTotal(dated_amounts) for key, dated_amounts in amounts.items()}
 
 
 def _check_available_amount(name: str, balance: ObservedBalance, answered_ns: int, findings: CheckFindings) -> None:
@@ -133,14 +136,17 @@ def _check_available_amount(name: str, balance: ObservedBalance, answered_ns: in
 
 def _check_monotonic_reads(name: str, reads: list[tuple[int, int, ObservedBalance]], findings: CheckFindings) -> None:
     """Check that no read has lower totals than a read that returned before it was sent."""
-    reads_by_end = sorted(reads, key=lambda read: read[1])
-    most, index = [0, 0], 0
-    for asked_ns, answered_ns, balance in sorted(reads, key=lambda read: read[0]):
+    reads_by_end = sorted(reads, key=lambda balance_read: balance_read[1])
+    highest_totals, index = [0, 0], 0
+    for asked_ns, answered_ns, balance in sorted(reads, key=lambda balance_read: balance_read[0]):
         while reads_by_end[index][1] < asked_ns:
             earlier_balance = reads_by_end[index][2]
-            most = [max(most[0], earlier_balance.debits), max(most[1], earlier_balance.credits)]
+            highest_totals = [
+                max(highest_totals[0], earlier_balance.debits),
+                max(highest_totals[1], earlier_balance.credits),
+            ]
             index += 1
-        for side, total, least in zip(SIDES, balance[:2], most, strict=True):
-            if total < least:
-                message = f"a read of {name} had {total} on its {side} side, but an earlier read had {least}"
+        for side, total, total_min in zip(SIDES, balance[:2], highest_totals, strict=True):
+            if total < total_min:
+                message = f"a read of {name} had {total} on its {side} side, but an earlier read had {total_min}"
                 findings.add(Promise.READ, message, answered_ns)

@@ -131,8 +131,8 @@ def _describe_missing_lines(history: History) -> Iterator[str]:
     """Describe the missing and corrupt lines of a history. They make the verdict unknown but are not violations."""
     calls = sum(numbers.stop - numbers.start for numbers in history.missing_calls)
     if calls:
-        first = f"call {history.missing_calls[0].start}"
-        yield f"the history lacks {first if calls == 1 else f'{calls} calls, {first} for example'}"
+        first_call = f"call {history.missing_calls[0].start}"
+        yield f"the history lacks {first_call if calls == 1 else f'{calls} calls, {first_call} for example'}"
     damaged_lines = [line.line for line in history.skipped_lines if line.is_of_run]
     if damaged_lines:
         yield f"the history is damaged in {len(damaged_lines)} lines, line {damaged_lines[0]} for example"

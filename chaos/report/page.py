@@ -83,7 +83,7 @@ def render_report_page(history: History, summary: RunSummary, judgement: CheckRe
         )
         for fault in summary.faults
     ]
-    parts = [
+    html_parts = [
         "<h2>Timeline</h2>",
         *_render_timeline(history, summary),
         "<h2>Faults</h2>" if faults else "",
@@ -93,7 +93,7 @@ def render_report_page(history: History, summary: RunSummary, judgement: CheckRe
         "<h2>Text report</h2>",
         f"<pre>{escape(text_report)}</pre>",
     ]
-    return render_document(f"Chaos run {history.run}", verdict, parts, sound=verdict is Verdict.PASSED)
+    return render_document(f"Chaos run {history.run}", verdict, html_parts, sound=verdict is Verdict.PASSED)
 
 
 def _render_timeline(history: History, summary: RunSummary) -> list[str]:

@@ -65,49 +65,49 @@ class _Scale:
 
     def y(self, value: float) -> float:
         """Return the vertical pixel coordinate of a y value."""
-        low, high, scaled = self.y_min, self.y_max, value
+        low, high, scaled_value = self.y_min, self.y_max, value
         if self.log:
-            low, high, scaled = math.log10(low), math.log10(high), math.log10(max(value, self.y_min))
-        return HEIGHT - MARGIN_BOTTOM - (HEIGHT - MARGIN_TOP - MARGIN_BOTTOM) * (scaled - low) / (high - low)
+            low, high, scaled_value = math.log10(low), math.log10(high), math.log10(max(value, self.y_min))
+        return HEIGHT - MARGIN_BOTTOM - (HEIGHT - MARGIN_TOP - MARGIN_BOTTOM) * (scaled_value - low) / (high - low)
 
     def y_ticks(self) -> list[float]:
         """Return the y values at which grid lines are drawn."""
         if self.log:
             decades = range(round(math.log10(self.y_min)), round(math.log10(self.y_max)) + 1)
             return [10.0**decade for decade in decades]
-        return [self.y_step * number for number in range(round(self.y_max / self.y_step) + 1)]
+        return [self.y_step * tick_index for tick_index in range(round(self.y_max / self.y_step) + 1)]
 
     def x_ticks(self) -> list[float]:
         """Return the x values that are labelled on the axis."""
         step = _round_up((self.x_max - self.x_min) / TICKS)
-        first = math.ceil(self.x_min / step)
-        return [step * number for number in range(first, math.floor(self.x_max / step) + 1)]
+        first_index = math.ceil(self.x_min / step)
+        return [step * tick_index for tick_index in range(first_index, math.floor(self.x_max / step) + 1)]
 
 
 def plot(lines: Sequence[PlotSeries], axes: Axes) -> str:
     """Draw the series as a line chart, and return the `<svg>` element."""
     scale = _Scale(lines, axes)
-    parts = [f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(axes.y)}">']
-    parts += [_render_band(scale, band) for band in axes.bands]
-    parts += [_render_grid_line(scale, value) for value in scale.y_ticks()]
-    parts += [_render_x_tick(scale, value) for value in scale.x_ticks()]
+    svg_parts = [f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(axes.y)}">']
+    svg_parts += [_render_band(scale, band) for band in axes.bands]
+    svg_parts += [_render_grid_line(scale, value) for value in scale.y_ticks()]
+    svg_parts += [_render_x_tick(scale, value) for value in scale.x_ticks()]
     middle = (MARGIN_LEFT + WIDTH - MARGIN_RIGHT) / 2
-    parts.append(f'<text x="{middle:.0f}" y="{HEIGHT - 6}" text-anchor="middle">{escape(axes.x)}</text>')
-    parts.append(
+    svg_parts.append(f'<text x="{middle:.0f}" y="{HEIGHT - 6}" text-anchor="middle">{escape(axes.x)}</text>')
+    svg_parts.append(
         f'<text x="14" y="{HEIGHT / 2:.0f}" text-anchor="middle" transform="rotate(-90 14 {HEIGHT / 2:.0f})">'
         f"{escape(axes.y)}</text>"
     )
-    for number, line in enumerate(lines):
-        parts.append(_render_series(scale, line, number))
-    return "".join((*parts, "</svg>"))
+    for series_index, line in enumerate(lines):
+        svg_parts.append(_render_series(scale, line, series_index))
+    return "".join((*svg_parts, "</svg>"))
 
 
 def _render_band(scale: _Scale, band: ShadedBand) -> str:
-    left, right = scale.x(max(band.first, scale.x_min)), scale.x(min(band.last, scale.x_max))
+    left_x, right_x = scale.x(max(band.first, scale.x_min)), scale.x(min(band.last, scale.x_max))
     return (
-        f'<rect x="{left:.1f}" y="{MARGIN_TOP}" width="{max(0.0, right - left):.1f}" '
+        f'<rect x="{left_x:.1f}" y="{MARGIN_TOP}" width="{max(0.0, right_x - left_x):.1f}" '
         f'height="{HEIGHT - MARGIN_TOP - MARGIN_BOTTOM}" class="band"/><text '
-        f'x="{(left + right) / 2:.1f}" y="{MARGIN_TOP + 12}" '
+        f'x="{(left_x + right_x) / 2:.1f}" y="{MARGIN_TOP + 12}" '
         f'text-anchor="middle">{escape(band.name)}</text>'
     )
 

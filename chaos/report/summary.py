@@ -93,7 +93,7 @@ class RunSummary:
         """The fault statistics per kind, most frequent kind first."""
         kind_counts = Counter(fault.kind for fault in self.faults)
         return [
-            _summarize_faults(kind, [noted for noted in self.faults if noted.kind == kind])
+            _summarize_faults(kind, [fault for fault in self.faults if fault.kind == kind])
             for kind, _ in kind_counts.most_common()
         ]
 

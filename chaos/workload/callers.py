@@ -46,11 +46,13 @@ def build_run_accounts(run: str, day_max: int = 0) -> dict[str, RunAccount]:
 
     On the command line, an account can be addressed as `name:chaos-RUN-NAME`.
     """
-    limited = [PAYROLL, *(f"wallet-{number}" for number in range(1, WALLET_COUNT + 1))]
-    unlimited = [BANK, FEES, *(f"shop-{number}" for number in range(1, SHOP_COUNT + 1))]
+    limited_names = [PAYROLL, *(f"wallet-{account_number}" for account_number in range(1, WALLET_COUNT + 1))]
+    unlimited_names = [BANK, FEES, *(f"shop-{account_number}" for account_number in range(1, SHOP_COUNT + 1))]
     return {
-        name: RunAccount(id_of_name(f"chaos-{run}-{name}").hex, name in limited, day_max * name.startswith("wallet"))
-        for name in [*unlimited, *limited]
+        name: RunAccount(
+            id_of_name(f"chaos-{run}-{name}").hex, name in limited_names, day_max * name.startswith("wallet")
+        )
+        for name in [*unlimited_names, *limited_names]
     }
 
 
@@ -167,7 +169,7 @@ class Scenarios:
     async def read_historical_balances(self) -> None:
         """Read historical balances at the timestamp of an earlier payment."""
         old_ns = self._recorder.now_ns() - int(HISTORICAL_READ_AGE_S_MIN * NS_PER_S)
-        times = [booked for answered_ns, _, booked in self._recent_payments if answered_ns < old_ns]
+        times = [booked_ns for answered_ns, _, booked_ns in self._recent_payments if answered_ns < old_ns]
         if times:
             names = self._rng.sample(self._names, 6)
             await self._recorder.read_historical_balances(

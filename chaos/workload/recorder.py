@@ -78,21 +78,21 @@ class CallRecorder:
         self._writer.write_load_end(self.now_ns())
 
     async def post(
-        self, by: str, legs: Sequence[RecordedLeg], through: int, timeout_s: float
+        self, by: str, legs: Sequence[RecordedLeg], client_number: int, timeout_s: float
     ) -> list[LegResult] | Fault:
-        """Post a transfer or chain through client number `through`, and return its results or its `Fault`."""
+        """Post a transfer or chain through client `client_number`, and return its results or its `Fault`."""
         transfers = [self._build_transfer(leg) for leg in legs]
-        number = self._writer.write_request(self.now_ns(), POST, by, through, legs=legs)
+        call_number = self._writer.write_request(self.now_ns(), POST, by, client_number, legs=legs)
         try:
-            results = await self.servers[through].post_chain(transfers, timeout_s=timeout_s)
+            results = await self.servers[client_number].post_chain(transfers, timeout_s=timeout_s)
         except Fault as fault:
-            self._fail(number, fault)
+            self._fail(call_number, fault)
             return fault
         leg_results = [
             LegResult(result.outcome.name, result.timestamp, result.group, result.position, result.replayed)
             for result in results
         ]
-        self._writer.write_response(number, self.now_ns(), leg_results)
+        self._writer.write_response(call_number, self.now_ns(), leg_results)
         self.track_positions(leg_results)
         return leg_results
 
@@ -103,38 +103,38 @@ class CallRecorder:
                 self.highest_positions[result.group] = max(result.position, self.highest_positions.get(result.group, 0))
 
     async def read_balances(
-        self, by: str, names: Sequence[str], through: int, timeout_s: float, do: str = BALANCES
+        self, by: str, names: Sequence[str], client_number: int, timeout_s: float, do: str = BALANCES
     ) -> list[ObservedBalance] | None:
         """Read account balances. `do` selects the consistency level: BALANCES, OWN or STALE."""
 
         async def read() -> list[ObservedBalance]:
             ids, consistency = [self._ids[name] for name in names], _CONSISTENCIES[do]
-            states = await self.servers[through].accounts(ids, consistency=consistency, timeout_s=timeout_s)
+            states = await self.servers[client_number].accounts(ids, consistency=consistency, timeout_s=timeout_s)
             return [_to_observed_balance(state) if state else ObservedBalance(0, 0, 0, 0, 0) for state in states]
 
-        return await self._read(do, by, through, names, read)
+        return await self._read(do, by, client_number, names, read)
 
     async def read_historical_balances(
-        self, by: str, names: Sequence[str], time: int, through: int, timeout_s: float
+        self, by: str, names: Sequence[str], time: int, client_number: int, timeout_s: float
     ) -> list[HistoricalBalance] | None:
         """Read the balances of accounts at a past time, with one concurrent request per account."""
 
         async def one(name: str) -> HistoricalBalance:
-            balance = await self.servers[through].balance_at(self._ids[name], time, timeout_s=timeout_s)
+            balance = await self.servers[client_number].balance_at(self._ids[name], time, timeout_s=timeout_s)
             return HistoricalBalance(balance.debits_posted, balance.credits_posted, balance.read_at.as_of)
 
         async def read() -> list[HistoricalBalance]:
             return list(await asyncio.gather(*map(one, names)))
 
-        return await self._read(PAST, by, through, names, read, time)
+        return await self._read(PAST, by, client_number, names, read, time)
 
     async def read_reservations(
-        self, by: str, ids: Sequence[str], through: int, timeout_s: float
+        self, by: str, ids: Sequence[str], client_number: int, timeout_s: float
     ) -> list[ObservedReservation] | None:
         """Read the state and remaining amount of reservations."""
 
         async def read() -> list[ObservedReservation]:
-            transfers = await self.servers[through].transfers(map(bytes.fromhex, ids), timeout_s=timeout_s)
+            transfers = await self.servers[client_number].transfers(map(bytes.fromhex, ids), timeout_s=timeout_s)
             return [
                 ObservedReservation(transfer.reservation_state.name, transfer.remaining)
                 if transfer
@@ -142,13 +142,15 @@ class CallRecorder:
                 for transfer in transfers
             ]
 
-        return await self._read(HOLDS, by, through, ids, read)
+        return await self._read(HOLDS, by, client_number, ids, read)
 
-    async def read_statement(self, by: str, name: str, through: int, timeout_s: float) -> int | None:
+    async def read_statement(self, by: str, name: str, client_number: int, timeout_s: float) -> int | None:
         """Read an account's complete statement, and return its number of lines."""
-        number = self._writer.write_request(self.now_ns(), STATEMENT, by, through, names=[name])
+        call_number = self._writer.write_request(self.now_ns(), STATEMENT, by, client_number, names=[name])
         count = 0
-        pages = self.servers[through].statement_pages(self._ids[name], page_entries=PAGE_LINES, timeout_s=timeout_s)
+        pages = self.servers[client_number].statement_pages(
+            self._ids[name], page_entries=PAGE_LINES, timeout_s=timeout_s
+        )
         try:
             async for page in pages:
                 lines = [
@@ -163,20 +165,20 @@ class CallRecorder:
                     )
                     for entry in page
                 ]
-                self._writer.write_page(number, lines)
+                self._writer.write_page(call_number, lines)
                 count += len(lines)
         except Fault as fault:
-            self._fail(number, fault)
+            self._fail(call_number, fault)
             return None
-        self._writer.write_response(number, self.now_ns(), count)
+        self._writer.write_response(call_number, self.now_ns(), count)
         return count
 
-    async def follow_events(self, by: str, begin_ns: int, over: asyncio.Event) -> int | None:
+    async def follow_events(self, by: str, begin_ns: int, stop_event: asyncio.Event) -> int | None:
         """Subscribe to the run's accounts from `begin_ns`, and return the number of events received.
 
-        The subscription ends after `over` is set and the stream has passed every acknowledged payment.
+        The subscription ends after `stop_event` is set and the stream has passed every acknowledged payment.
         """
-        number = self._writer.write_request(self.now_ns(), EVENTS, by, names=self._ids, time=begin_ns)
+        call_number = self._writer.write_request(self.now_ns(), EVENTS, by, names=self._ids, time=begin_ns)
         cursor: str | int = begin_ns
         count = 0
         for server, duration_s in zip(cycle(self.servers), cycle(SUBSCRIPTION_DURATIONS_S), strict=False):
@@ -188,17 +190,17 @@ class CallRecorder:
                     async for batch in batches:
                         cursor = batch.cursor
                         if batch:
-                            self._writer.write_page(number, [_to_recorded_event(event) for event in batch])
+                            self._writer.write_page(call_number, [_to_recorded_event(event) for event in batch])
                             count += len(batch)
-                        if over.is_set() and self._has_caught_up(batch.places):
-                            self._writer.write_response(number, self.now_ns(), count)
+                        if stop_event.is_set() and self._has_caught_up(batch.places):
+                            self._writer.write_response(call_number, self.now_ns(), count)
                             return count
                         if self._loop.time() > switch_at_s:
                             break
             except Fault as fault:
                 # a permanent error after the first batch means that a valid cursor was refused
                 if not fault.told.is_transient:
-                    self._writer.write_failure(number, self.now_ns(), str(fault), unknown=cursor == begin_ns)
+                    self._writer.write_failure(call_number, self.now_ns(), str(fault), unknown=cursor == begin_ns)
                     return None
                 await asyncio.sleep(PAUSE_S)
         return None
@@ -211,18 +213,18 @@ class CallRecorder:
         self,
         do: str,
         by: str,
-        through: int,
+        client_number: int,
         names: Sequence[str],
         read: Callable[[], Awaitable[list[ReadResult]]],
         time: int = 0,
     ) -> list[ReadResult] | None:
-        number = self._writer.write_request(self.now_ns(), do, by, through, names=names, time=time)
+        call_number = self._writer.write_request(self.now_ns(), do, by, client_number, names=names, time=time)
         try:
             results = await read()
         except Fault as fault:
-            self._fail(number, fault)
+            self._fail(call_number, fault)
             return None
-        self._writer.write_response(number, self.now_ns(), results)
+        self._writer.write_response(call_number, self.now_ns(), results)
         return results
 
     def _fail(self, number: int, fault: Fault) -> None:

@@ -253,12 +253,15 @@ async def _resolve_outstanding(recorder: CallRecorder, callers: Scenarios) -> No
 
     async def ended() -> bool | None:
         """Return True if no reservation is still open, and otherwise None."""
-        for first in range(0, len(remaining_ids), RESERVATIONS_PER_READ):
+        for start_index in range(0, len(remaining_ids), RESERVATIONS_PER_READ):
             states = await recorder.read_reservations(
-                FINAL_READ_SCENARIO, remaining_ids[first : first + RESERVATIONS_PER_READ], 0, DEFAULT_TIMEOUT_S
+                FINAL_READ_SCENARIO,
+                remaining_ids[start_index : start_index + RESERVATIONS_PER_READ],
+                0,
+                DEFAULT_TIMEOUT_S,
             )
             if states is None or any(state.state == "OPEN" for state in states):
-                del remaining_ids[:first]
+                del remaining_ids[:start_index]
                 return None
         return True
 

@@ -112,8 +112,8 @@ def _print_description(description: DescribeClusterResponse, cluster: ClusterRea
             "Account counts include the engine's own, which `audit` omits. Cross-group reservations count in "
             "each group."
         )
-    for missing in description.unreachable:
-        print_line(f"missing: {format_unreachable_group(missing)}")
+    for unreachable_group in description.unreachable:
+        print_line(f"missing: {format_unreachable_group(unreachable_group)}")
     for unknown_group in cluster.unknown_groups:
         print_line(f"note: {unknown_group.fault.message}")
     for group in description.groups:
@@ -163,8 +163,10 @@ def _describe_unreachable_replica(replica: ReplicaDescription) -> str:
     """Describe why a replica is unreachable, and its last known status."""
     if not replica.HasField("last"):
         return str(replica.fault.message)
-    last = replica.last
-    last_status = f"{_format_role(last)} in term {last.term}, with log index {last.applied_index} applied"
+    last_report = replica.last
+    last_status = (
+        f"{_format_role(last_report)} in term {last_report.term}, with log index {last_report.applied_index} applied"
+    )
     return f"{replica.fault.message} (last response {format_age(replica.last_heard_ms)}: {last_status})"
 
 
@@ -219,10 +221,10 @@ def _warn_non_voters(group: GroupDescription) -> list[str]:
 def _warn_unconfigured_voters(group: GroupDescription) -> list[str]:
     """Return a warning for each voter that is missing from cluster.yml. The quorum counts such a voter as down."""
     names = [replica.replica for replica in group.replicas]
-    others = " ".join(name for name in names if name in get_voters(group))
+    configured_voters = " ".join(name for name in names if name in get_voters(group))
     return [
         f"replica {voter} of group {group.group} has a vote and is not in cluster.yml: put it back, or run "
-        f"`posting-engine replicas {others} --group {group.group}`"
+        f"`posting-engine replicas {configured_voters} --group {group.group}`"
         for voter in get_voters(group)
         if voter not in names
     ]
@@ -308,8 +310,8 @@ def _standby_to_json(progress: StandbyPlace) -> dict[str, object]:
 
 
 def _last_status_to_json(replica: ReplicaDescription) -> dict[str, object]:
-    last = replica.last
-    status = {"role": _format_role(last), "term": last.term, "applied_index": last.applied_index}
+    last_report = replica.last
+    status = {"role": _format_role(last_report), "term": last_report.term, "applied_index": last_report.applied_index}
     return {"heard_ms_ago": replica.last_heard_ms, **status}
 
 
@@ -362,8 +364,8 @@ def build_scrape_targets(config: ClusterConfig) -> Iterator[ScrapeTarget]:
             yield from _build_process_target(
                 replica, common_labels | {"group": str(group.group), "replica": replica.id}
             )
-    for number, router in enumerate(config.routers):
-        yield from _build_process_target(router, common_labels | {"router": str(number)})
+    for router_number, router in enumerate(config.routers):
+        yield from _build_process_target(router, common_labels | {"router": str(router_number)})
 
 
 def _build_process_target(section: ReplicaConfig | RouterConfig, labels: dict[str, str]) -> Iterator[ScrapeTarget]:
@@ -392,8 +394,8 @@ def settings(cluster: ClusterReader, as_json: bool) -> None:
     print_table(["setting", "value"], [(setting.name, setting.value) for setting in response.settings])
     print_line("")
     changes = [change for change in response.history if change.changed_by]
-    for first in (change for change in response.history[:1] if not change.changed_by):
-        print_line(f"The first settings came from cluster.yml at {format_timestamp(first.timestamp)}.")
+    for initial_change in (change for change in response.history[:1] if not change.changed_by):
+        print_line(f"The first settings came from cluster.yml at {format_timestamp(initial_change.timestamp)}.")
     if changes:
         rows = [
             (format_timestamp(change.timestamp), change.name, change.before, change.after, change.changed_by)

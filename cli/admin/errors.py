@@ -31,11 +31,11 @@ def errors(what: str, as_json: bool) -> None:
         "faults": _build_fault_rows(),
         "exit-codes": _build_enum_rows(ExitCode),
     }
-    selected = {name: rows for name, rows in tables.items() if what in ("all", name)}
+    selected_tables = {name: rows for name, rows in tables.items() if what in ("all", name)}
     if as_json:
-        print_json(selected)
+        print_json(selected_tables)
         return
-    for name, rows in selected.items():
+    for name, rows in selected_tables.items():
         columns = list(rows[0])
         click.echo(f"{name}:")
         print_table(columns, [[str(row[column]) for column in columns] for row in rows], numbers=["number"])

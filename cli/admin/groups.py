@@ -92,20 +92,20 @@ def count_crossings(
     cross_group_counts = {
         pair: transfer_count for pair, transfer_count in pair_counts.items() if group_of(pair[0]) != group_of(pair[1])
     }
-    ranking, unattributed_counts, totals = (
+    ranked_accounts, unattributed_counts, totals = (
         list[AccountCrossingStats](),
         dict(cross_group_counts),
         _sum_by_account(pair_counts),
     )
-    while unattributed_counts and len(ranking) < accounts_max:
+    while unattributed_counts and len(ranked_accounts) < accounts_max:
         crossings = _sum_by_account(unattributed_counts)
-        account, crossing = max(crossings.items(), key=lambda entry: (entry[1], totals[entry[0]], entry[0]))
+        account, crossing_count = max(crossings.items(), key=lambda entry: (entry[1], totals[entry[0]], entry[0]))
         account_pairs = [pair for pair in unattributed_counts if account in pair]
         partners = {member for pair in account_pairs for member in pair} - {account}
-        ranking.append(AccountCrossingStats(account, totals[account], crossing, len(partners)))
+        ranked_accounts.append(AccountCrossingStats(account, totals[account], crossing_count, len(partners)))
         for pair in account_pairs:
             del unattributed_counts[pair]
-    return CrossingSummary(pair_counts.total(), sum(cross_group_counts.values()), ranking)
+    return CrossingSummary(pair_counts.total(), sum(cross_group_counts.values()), ranked_accounts)
 
 
 def _sum_by_account(pairs: Mapping[tuple[bytes, bytes], int]) -> Counter[bytes]:
@@ -141,7 +141,7 @@ def write_group(path: Path, group: int, replicas: int, splits: int | None = None
     """
     config, text = load_config(path), path.read_text()
     # A configured port is reserved even if no process listens on it now.
-    used_ports = {int(number) for number in _PORT_PATTERN.findall(text)}
+    used_ports = {int(port_text) for port_text in _PORT_PATTERN.findall(text)}
     last_port = split_address(config.groups[-1].replicas[-1].grpc)[1]
     while last_port + 1 in used_ports:
         last_port += 1
@@ -169,10 +169,10 @@ def _insert_group_section(text: str, section: str) -> str | None:
 def _adds_one_group(before: ClusterConfig, text: str, path: Path) -> bool:
     """Return whether `text` parses to the configuration `before` plus exactly one group."""
     try:
-        after = parse_config(text.encode(), folder=resolve_config_folder(path), name=str(path))
+        new_config = parse_config(text.encode(), folder=resolve_config_folder(path), name=str(path))
     except EngineStopped:
         return False
-    return msgspec.structs.replace(after, groups=after.groups[:-1]) == before
+    return msgspec.structs.replace(new_config, groups=new_config.groups[:-1]) == before
 
 
 HOUR_NS: Final = 3600 * NS_PER_S

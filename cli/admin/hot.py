@@ -68,9 +68,10 @@ def _format_group_summary(group: GroupHeat) -> str:
     if group.HasField("fault"):
         return f"group {group.group}: {format_fault(group.fault)}"
     seconds = group.window_ns / NS_PER_S
-    crossing = 100 * group.crossing // group.transfers if group.transfers else 0
+    crossing_percent = 100 * group.crossing // group.transfers if group.transfers else 0
     return (
-        f"group {group.group}: {group.transfers} transfers in {seconds:.1f} s, {crossing} % of them cross groups, "
+        f"group {group.group}: {group.transfers} transfers in {seconds:.1f} s, "
+        f"{crossing_percent} % of them cross groups, "
         f"counted by replica {group.replica}"
     )
 
@@ -156,10 +157,10 @@ def merge(server: Server, account: bytes, as_json: bool) -> None:
     remain in the buckets that receive them.
     """
     response = server.call(server.admin.MergeAccount, MergeAccountRequest(account=account))
-    moved = unsigned(response.moved)
+    moved_amount = unsigned(response.moved)
     if as_json:
-        print_json({"account": id_text(account), "home": response.home, "moved": moved, "moves": response.moves})
+        print_json({"account": id_text(account), "home": response.home, "moved": moved_amount, "moves": response.moves})
         return
     ledger = fetch_account_ledger(server, account)
-    text = f"{format_amount(moved, server.scale(ledger))} {server.code(ledger)}"
+    text = f"{format_amount(moved_amount, server.scale(ledger))} {server.code(ledger)}"
     click.echo(f"{id_text(account)}: {text} were moved to its home, group {response.home}, in {response.moves} moves")

@@ -154,18 +154,18 @@ def rename(cluster: ClusterReader, ledger: str, code: str, by: str, as_json: boo
     ledger by number.
     """
     all_ledgers = cluster.description.ledgers
-    number = next(
+    ledger_number = next(
         (candidate.ledger for candidate in all_ledgers if ledger in (candidate.code, str(candidate.ledger))), None
     )
-    if number is None:
+    if ledger_number is None:
         codes = ", ".join(candidate.code for candidate in all_ledgers)
         raise EngineStopped(ExitCode.USAGE, f"the cluster has no ledger {ledger}; it has {codes}")
-    response = cluster.call("RenameLedger", RenameLedgerRequest(ledger=number, code=code, changed_by=by))
+    response = cluster.call("RenameLedger", RenameLedgerRequest(ledger=ledger_number, code=code, changed_by=by))
     if as_json:
         print_json(_response_to_json(response))
     if response.unreachable:
         raise build_incomplete_error(
-            f"some groups may still have ledger {number} under its old code", response.unreachable
+            f"some groups may still have ledger {ledger_number} under its old code", response.unreachable
         )
     if not as_json:
         print_line(_describe_ledger(response.ledger))

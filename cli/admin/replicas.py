@@ -109,9 +109,11 @@ def _require_majority(server: Server, group: int) -> None:
     The leader performs all other checks.
     """
     description = server.call(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
-    for missing in description.unreachable:
-        if missing.group == group and group in groups_without_majority(description):
-            raise EngineStopped(ExitCode.UNREACHABLE, f"nothing is changed: {format_unreachable_group(missing)}")
+    for unreachable_group in description.unreachable:
+        if unreachable_group.group == group and group in groups_without_majority(description):
+            raise EngineStopped(
+                ExitCode.UNREACHABLE, f"nothing is changed: {format_unreachable_group(unreachable_group)}"
+            )
 
 
 UNRESPONSIVE_SUFFIXES: Final = (" to be up", " to answer")
@@ -240,7 +242,7 @@ def _require_electable_majority(group: int, replica: str, others: list[ReplicaDe
     """Raise `EngineStopped` if the group's other replicas could never elect a leader, because the replacement replica
     must copy its data from a leader.
     """
-    if any(other.role == ReplicaRole.REPLICA_ROLE_LEADER for other in others):
+    if any(other_replica.role == ReplicaRole.REPLICA_ROLE_LEADER for other_replica in others):
         return
     voters, empty_voters = assess_voters(others)
     intact_voters = [voter for voter in voters if voter not in {replica, *empty_voters}]

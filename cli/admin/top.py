@@ -202,9 +202,9 @@ def _summarize_reservation(reservation: MergedReservation, snapshot: ClusterSnap
     record = reservation.own
     ledger = next((candidate for candidate in snapshot.description.ledgers if candidate.ledger == record.ledger), None)
     code, scale = (ledger.code, ledger.scale) if ledger else (str(record.ledger), 0)
-    remaining = format_amount(unsigned(record.remaining), scale)
+    remaining_amount = format_amount(unsigned(record.remaining), scale)
     accounts = id_text(record.debit_account), id_text(record.credit_account)
-    return ReservationOverview(id_text(record.id), *accounts, code, remaining, record.age_ns // NS_PER_S)
+    return ReservationOverview(id_text(record.id), *accounts, code, remaining_amount, record.age_ns // NS_PER_S)
 
 
 def _round_seconds(seconds: float | None) -> float | None:
@@ -306,8 +306,8 @@ def _render_list(
     """Render a titled table of the first `ROWS_MAX` rows. `more_follow` means that `rows` is itself incomplete."""
     if not rows:
         return
-    more = f" ({'over ' if more_follow else ''}{len(rows) - ROWS_MAX} more)" if len(rows) > ROWS_MAX else ""
-    yield from (Text(), Text(f"{title}{more}", style="bold"), _render_table(columns, rows[:ROWS_MAX]))
+    overflow_note = f" ({'over ' if more_follow else ''}{len(rows) - ROWS_MAX} more)" if len(rows) > ROWS_MAX else ""
+    yield from (Text(), Text(f"{title}{overflow_note}", style="bold"), _render_table(columns, rows[:ROWS_MAX]))
 
 
 def _render_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
@@ -380,12 +380,12 @@ def top(target: ClusterTarget, once: bool, every: float, as_json: bool) -> None:
                     overview = _take_sample(watch, history)
                     live.update(render_overview(overview), refresh=True)
     if overview.silent:
-        parts = (
+        message_subject = (
             "a part of the cluster is"
             if len(overview.silent) == 1
             else f"{len(overview.silent)} parts of the cluster are"
         )
-        raise EngineStopped(ExitCode.INCOMPLETE, f"{parts} silent; the rest is shown")
+        raise EngineStopped(ExitCode.INCOMPLETE, f"{message_subject} silent; the rest is shown")
 
 
 def _take_sample(watch: ClusterPoller, history: MetricsHistory) -> ClusterOverview:

@@ -128,8 +128,8 @@ def backup(target: ClusterTarget, archive: Path, follow: bool, check: bool, keep
         return result
 
     def remove_expired() -> None:
-        for old in remove_expired_archives(folder, keep_ns, now_ns) if keep_days else ():
-            print_line(f"{old} was removed: it ended {keep_days} days ago.")
+        for expired_archive in remove_expired_archives(folder, keep_ns, now_ns) if keep_days else ():
+            print_line(f"{expired_archive} was removed: it ended {keep_days} days ago.")
 
     try:
         result = copy_into(archive)
@@ -169,7 +169,7 @@ async def _copy_continuously(
     the loop.
     """
     last_status, damage = "", ""
-    rereading: Iterator[int] = iter(())
+    scrub_steps: Iterator[int] = iter(())
     next_tls_check_s = 0.0
     while True:
         if time.monotonic() >= next_tls_check_s:
@@ -193,7 +193,7 @@ async def _copy_continuously(
             print_timestamped(status)
             last_status = status
         if not damage:
-            rereading, damage = await asyncio.to_thread(_recheck_next_chunk, archive, rereading)
+            scrub_steps, damage = await asyncio.to_thread(_recheck_next_chunk, archive, scrub_steps)
             if damage:
                 print_timestamped(damage)
         await asyncio.sleep(FOLLOW_INTERVAL_S)
@@ -208,7 +208,7 @@ def mark_secure_if_tls(archive: Path, describe: Callable[[], DescribeClusterResp
             mark_secure(archive)
 
 
-def _recheck_next_chunk(archive: "ArchiveWriter", rereading: Iterator[int]) -> tuple[Iterator[int], str]:
+def _recheck_next_chunk(archive: "ArchiveWriter", scrub_steps: Iterator[int]) -> tuple[Iterator[int], str]:
     """Recheck the next `REREAD_BYTES` of the archive, starting over at the end.
 
     Returns the iterator to continue with and a description of any damage.
@@ -218,17 +218,17 @@ def _recheck_next_chunk(archive: "ArchiveWriter", rereading: Iterator[int]) -> t
     remaining_bytes = REREAD_BYTES
     try:
         while remaining_bytes > 0:
-            if (size := next(rereading, None)) is None:
+            if (size := next(scrub_steps, None)) is None:
                 return scrub_archive(archive.folder, archive.manifest), ""
             remaining_bytes -= size
     except EngineStopped as error:
         return iter(()), f"{error}; what is new is still added"
-    return rereading, ""
+    return scrub_steps, ""
 
 
 def _summarize_backup(archive: Path, result: "BackupResult") -> str:
     manifest = result.manifest
-    size = sum(part.bytes for group in manifest.groups for part in group.parts)
+    size = sum(archive_part.bytes for group in manifest.groups for archive_part in group.parts)
     last_ns = manifest.last_consistent_time(manifest.last_ns)
     return f"The archive {archive} is complete up to {format_timestamp(last_ns)} ({decimal_size(size)})."
 
@@ -257,9 +257,9 @@ def choose_archive(folder: Path, keep_ns: int, now_ns: int) -> Path:
     """Return the newest archive, or the path for a new one if the newest was started at least `keep_ns` ago."""
     message = f"{folder} is one archive, and --keep needs a folder for several: name another one"
     require(not is_archive(folder), ExitCode.REFUSED, message)
-    newest, started_ns = next(reversed(list_archives(folder).items()), (None, 0))
-    if newest is not None and now_ns - started_ns < keep_ns:
-        return newest
+    newest_path, started_ns = next(reversed(list_archives(folder).items()), (None, 0))
+    if newest_path is not None and now_ns - started_ns < keep_ns:
+        return newest_path
     return folder / time.strftime(ARCHIVE_NAME_FORMAT, time.gmtime(now_ns // NS_PER_S))
 
 
@@ -285,13 +285,13 @@ def remove_expired_archives(folder: Path, keep_ns: int, now_ns: int) -> list[Pat
     with translate_archive_errors(folder):
         for leftover in folder.glob(f"*{DELETING_SUFFIX}"):
             shutil.rmtree(leftover)
-        newest, removed = newest_archive(folder), []
+        newest_path, removed_paths = newest_archive(folder), []
         for path in list_archives(folder):
-            if path < newest and _read_end_time_ns(path) <= now_ns - keep_ns:
+            if path < newest_path and _read_end_time_ns(path) <= now_ns - keep_ns:
                 shutil.rmtree(path.rename(path.with_name(path.name + DELETING_SUFFIX)))
-                removed.append(path)
+                removed_paths.append(path)
         sync_folder(folder)
-    return removed
+    return removed_paths
 
 
 def _read_end_time_ns(archive: Path) -> int:

@@ -269,15 +269,15 @@ class JournalCopier:
         await asyncio.gather(*calls, return_exceptions=True)
 
     async def _copy_group(
-        self, group: GroupDescription, writer: GroupArchiveWriter, until: int, stall_timeout_s: float
+        self, group: GroupDescription, writer: GroupArchiveWriter, until_index: int, stall_timeout_s: float
     ) -> None:
-        """Copy a group's journal up to log index `until`, or as far as any replica has it if `until` is 0.
+        """Copy a group's journal up to log index `until_index`, or as far as any replica has it if `until_index` is 0.
 
         Raises `EngineStopped` if the replicas send nothing new for `stall_timeout_s`.
         """
-        if 0 < until < writer.cursor.log_index:
+        if 0 < until_index < writer.cursor.log_index:
             raise build_diverged_error(
-                f"group {group.group} is at log index {until}, its archive at {writer.cursor.log_index}"
+                f"group {group.group} is at log index {until_index}, its archive at {writer.cursor.log_index}"
             )
         addresses, last_progress_s, detail = _rank_replica_addresses(group), time.monotonic(), ""
         errors_by_address: dict[str, EngineStopped] = {}
@@ -288,9 +288,9 @@ class JournalCopier:
         while True:
             previous_offset, is_complete = writer.cursor, False
             # Without a leader, any replica may be furthest.
-            for address in addresses[:1] if until else addresses:
+            for address in addresses[:1] if until_index else addresses:
                 try:
-                    is_complete |= await self._copy_from(address, group.group, writer, until)
+                    is_complete |= await self._copy_from(address, group.group, writer, until_index)
                 except grpc.aio.AioRpcError as error:
                     fault = fault_from_rpc_error(error)
                     detail = f" ({error.details() if fault is None else fault.message})"
@@ -310,30 +310,30 @@ class JournalCopier:
             addresses = [*addresses[1:], addresses[0]]
             await asyncio.sleep(RETRY_PAUSE_S)
 
-    async def _copy_from(self, address: str, group: int, writer: GroupArchiveWriter, until: int) -> bool:
-        """Copy a group's journal from one replica into the archive, and return whether log index `until` was reached.
+    async def _copy_from(self, address: str, group: int, writer: GroupArchiveWriter, until_index: int) -> bool:
+        """Copy a group's journal from one replica into the archive, and return whether `until_index` was reached.
 
         The next page is fetched while the current page is written.
         """
         writer.discard_partial_block()
-        page = await self._prefetch_page(address, group, writer, 0, until)
+        page = await self._prefetch_page(address, group, writer, 0, until_index)
         while page.blocks:
-            next_page = self._prefetch_page(address, group, writer, len(page.blocks), until)
+            next_page = self._prefetch_page(address, group, writer, len(page.blocks), until_index)
             try:
                 await asyncio.to_thread(writer.add, page.blocks)
                 page = await next_page
             finally:
                 next_page.cancel()
-            if until and writer.cursor.log_index >= until:
+            if until_index and writer.cursor.log_index >= until_index:
                 return True
-        if writer.cursor.log_index < until <= page.saved_log_index:  # Its later blocks lie at earlier positions.
+        if writer.cursor.log_index < until_index <= page.saved_log_index:  # Its later blocks lie at earlier positions.
             raise build_diverged_error(
-                f"group {group} has fewer journal rows at log index {until} than its archive has"
+                f"group {group} has fewer journal rows at log index {until_index} than its archive has"
             )
-        return writer.cursor.log_index >= until
+        return writer.cursor.log_index >= until_index
 
     def _prefetch_page(
-        self, address: str, group: int, writer: GroupArchiveWriter, pending_bytes: int, until: int
+        self, address: str, group: int, writer: GroupArchiveWriter, pending_bytes: int, until_index: int
     ) -> "asyncio.Future[_JournalPage]":
         """Start fetching the next journal page from a replica.
 
@@ -346,7 +346,7 @@ class JournalCopier:
             after_log_index=offset.log_index,
             position=offset.position,
             skip_bytes=offset.skip_bytes + pending_bytes,
-            until_log_index=until,
+            until_log_index=until_index,
         )
         return asyncio.ensure_future(self._fetch_page(address, group, request))
 

@@ -72,9 +72,11 @@ def restore(
     until_ns = _choose_restore_time(archive, extend_with_tails(manifest, tails), at_ns)
     manifest = manifest.with_groups_serving_at(until_ns)
     beyond = at_ns is None and any(group.group in tails for group in manifest.groups)
-    with staged_cluster(folder, archive) as staging:
+    with staged_cluster(folder, archive) as staging_folder:
         shape = ClusterShape(len(manifest.groups), replicas, routers, port)
-        secure = _build_cluster_folder(staging, archive, manifest, until_ns, shape, tails, beyond=beyond, plain=plain)
+        secure = _build_cluster_folder(
+            staging_folder, archive, manifest, until_ns, shape, tails, beyond=beyond, plain=plain
+        )
     print_line(f"Restored a new cluster in {folder}, with {describe_restored_data(until_ns, beyond=beyond)}.")
     print_line(
         "Later writes may be missing, even if they were acknowledged: callers must resend them with the same ids."
@@ -93,12 +95,15 @@ def _choose_restore_time(archive: Path, manifest: "ArchiveManifest", at_ns: int 
     )
     until_ns = manifest.last_consistent_time(last_ns if at_ns is None else at_ns)
     if not first_ns <= until_ns <= last_ns:
-        first = format_timestamp(
+        earliest_time = format_timestamp(
             -(-first_ns // NS_PER_US) * NS_PER_US
         )  # Round up, because times print in microseconds.
-        last = format_timestamp(manifest.last_consistent_time(last_ns))
-        requested = format_timestamp(last_ns if at_ns is None else at_ns)
-        message = f"{archive} cannot be restored to {requested}: choose a time from {first} to {last} with --at"
+        latest_time = format_timestamp(manifest.last_consistent_time(last_ns))
+        requested_time = format_timestamp(last_ns if at_ns is None else at_ns)
+        message = (
+            f"{archive} cannot be restored to {requested_time}: "
+            f"choose a time from {earliest_time} to {latest_time} with --at"
+        )
         raise EngineStopped(ExitCode.REFUSED, message)
     return until_ns
 

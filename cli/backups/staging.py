@@ -48,12 +48,12 @@ def staged_cluster(target: Path, archive: Path) -> Iterator[Path]:
         _require_empty(target)
         target_existed = target.exists()
         try:
-            with _locked_staging_folder(target) as staging:
+            with _locked_staging_folder(target) as staging_folder:
                 _require_empty(target)  # Another run may have finished before this one took the lock.
                 try:
                     _discard_uncommitted(target)
-                    (staging / CLUSTER_FOLDER).mkdir()
-                    yield staging / CLUSTER_FOLDER
+                    (staging_folder / CLUSTER_FOLDER).mkdir()
+                    yield staging_folder / CLUSTER_FOLDER
                     _commit(target)
                 finally:
                     _discard_uncommitted(target)
@@ -65,32 +65,32 @@ def staged_cluster(target: Path, archive: Path) -> Iterator[Path]:
 
 def _require_empty(target: Path) -> None:
     leftovers = {target / STAGING_FOLDER, *_list_uncommitted_entries(target)}
-    if others := [entry.name for entry in folder_contents(target) if entry not in leftovers]:
-        message = f"{target} is not empty (it holds {others[0]}), and nothing is overwritten: name a new folder"
+    if other_names := [entry.name for entry in folder_contents(target) if entry not in leftovers]:
+        message = f"{target} is not empty (it holds {other_names[0]}), and nothing is overwritten: name a new folder"
         raise EngineStopped(ExitCode.REFUSED, message)
 
 
 @contextmanager
 def _locked_staging_folder(target: Path) -> Iterator[Path]:
-    staging = target / STAGING_FOLDER
-    staging.mkdir(parents=True, exist_ok=True)
-    with (staging / LOCK_FILE).open("ab") as lock:
+    staging_folder = target / STAGING_FOLDER
+    staging_folder.mkdir(parents=True, exist_ok=True)
+    with (staging_folder / LOCK_FILE).open("ab") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             message = f"another restore makes {target}: let it end, or name another folder"
             raise EngineStopped(ExitCode.FOLDER_IN_USE, message) from error
         try:
-            yield staging
+            yield staging_folder
         finally:
-            shutil.rmtree(staging, ignore_errors=True)
+            shutil.rmtree(staging_folder, ignore_errors=True)
 
 
 def _commit(target: Path) -> None:
-    staging = target / STAGING_FOLDER
-    cluster = staging / CLUSTER_FOLDER
+    staging_folder = target / STAGING_FOLDER
+    cluster = staging_folder / CLUSTER_FOLDER
     names = [entry.name for entry in cluster.iterdir() if entry.name != FILE_NAME]
-    write_durably(staging / MOVED_NAMES_FILE, json.dumps(names).encode())
+    write_durably(staging_folder / MOVED_NAMES_FILE, json.dumps(names).encode())
     for name in names:
         (cluster / name).rename(target / name)
     sync_folder(target)
@@ -103,17 +103,21 @@ def _list_uncommitted_entries(target: Path) -> list[Path]:
     """Return the files and folders that an interrupted restore moved into the target folder before it could move
     cluster.yml there.
     """
-    staging = target / STAGING_FOLDER
-    is_uncommitted = (staging / CLUSTER_FOLDER / FILE_NAME).exists() and not (target / FILE_NAME).exists()
-    if not is_uncommitted or not (staging / MOVED_NAMES_FILE).exists():
+    staging_folder = target / STAGING_FOLDER
+    is_uncommitted = (staging_folder / CLUSTER_FOLDER / FILE_NAME).exists() and not (target / FILE_NAME).exists()
+    if not is_uncommitted or not (staging_folder / MOVED_NAMES_FILE).exists():
         return []
-    names = json.loads((staging / MOVED_NAMES_FILE).read_bytes())
+    names = json.loads((staging_folder / MOVED_NAMES_FILE).read_bytes())
     return [entry for entry in folder_contents(target) if entry.name in names]
 
 
 def _discard_uncommitted(target: Path) -> None:
-    staging = target / STAGING_FOLDER
-    for entry in (*_list_uncommitted_entries(target), staging / MOVED_NAMES_FILE, staging / CLUSTER_FOLDER):
+    staging_folder = target / STAGING_FOLDER
+    for entry in (
+        *_list_uncommitted_entries(target),
+        staging_folder / MOVED_NAMES_FILE,
+        staging_folder / CLUSTER_FOLDER,
+    ):
         if entry.is_dir():
             shutil.rmtree(entry)
         else:

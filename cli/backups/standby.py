@@ -95,15 +95,17 @@ def standby(archive: Path, folder: Path, replicas: int, routers: int, port: int 
         return
     groups = tuple(group.group for group in manifest.groups)
     shape = ClusterShape(len(groups), replicas, routers, port)
-    with staged_cluster(folder, archive) as staging:
-        layout = {group: _get_replica_folders(staging, group, replicas) for group in groups}
+    with staged_cluster(folder, archive) as staging_folder:
+        layout = {group: _get_replica_folders(staging_folder, group, replicas) for group in groups}
         settings = prepare_standby(archive, manifest, until_ns, layout, _print_progress)
         text = new_cluster_text(
             settings.ledgers, shape, ExistingCluster(manifest.cluster_id, settings.hash_seed, groups)
         )
         text += STANDBY_CONFIG_TEMPLATE.format(archive=json.dumps(str(archive_root)))
         secure = was_secure(archive, settings)
-        write_durably(staging / FILE_NAME, (append_security_section(text) if secure and not plain else text).encode())
+        write_durably(
+            staging_folder / FILE_NAME, (append_security_section(text) if secure and not plain else text).encode()
+        )
     print_line(f"{folder} follows {archive_root}, and has all up to {format_timestamp(until_ns)}.")
     print_start_instructions(folder, secure=secure)
 
@@ -406,8 +408,8 @@ def _build_promoted_config(path: Path, config: ClusterConfig, cluster_id: str, *
     """
     text = re.sub(r"^cluster_id:.*$", f"cluster_id: {json.dumps(cluster_id)}", path.read_text(), flags=re.MULTILINE)
     text = re.sub(r"^(#.*`posting-engine promote`.*\n)?standby:.*\n?", "", text, flags=re.MULTILINE)
-    expected = msgspec.structs.replace(config, cluster_id=cluster_id, standby=None)
-    if parse_config(text.encode(), folder=resolve_config_folder(path), name=str(path)) != expected:
+    expected_config = msgspec.structs.replace(config, cluster_id=cluster_id, standby=None)
+    if parse_config(text.encode(), folder=resolve_config_folder(path), name=str(path)) != expected_config:
         message = f"{path} cannot be edited automatically: write `cluster_id` and `standby` on lines of their own"
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}, then start this again")
     return append_security_section(text) if secure and not isinstance(config.security, SecurityConfig) else text

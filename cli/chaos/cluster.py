@@ -95,12 +95,12 @@ class SupervisedCluster:
 
     async def _wait_until_down(self, node: str) -> bool:
         """Wait until `up` stops restarting a node. If the node keeps running, delete its folder and kill it."""
-        for number in range(round(REPLACE_TIMEOUT_S / POLL_INTERVAL_S)):
+        for poll_index in range(round(REPLACE_TIMEOUT_S / POLL_INTERVAL_S)):
             if self._stays_down(node):
                 return True
             if (
-                number
-                and number % round(DAMAGE_DETECTION_S / POLL_INTERVAL_S) == 0
+                poll_index
+                and poll_index % round(DAMAGE_DETECTION_S / POLL_INTERVAL_S) == 0
                 and (process := self.processes().get(node))
             ):
                 await asyncio.to_thread(shutil.rmtree, self.folders[node], ignore_errors=True)
@@ -120,7 +120,9 @@ class SupervisedCluster:
 
         Returns an empty string if it is healthy.
         """
-        expected_names = {f"router {number}" for number in range(len(self._config.routers))} | self.folders.keys()
+        expected_names = {
+            f"router {router_number}" for router_number in range(len(self._config.routers))
+        } | self.folders.keys()
         missing_names = sorted(
             name for name in expected_names - self.processes().keys() if place in (CLUSTER_SCOPE, get_fault_scope(name))
         )

@@ -164,8 +164,8 @@ def chaos(
         injector = build_injector(target.folder if breaks or own else None, sandbox, commands, fault_every, seed)
         server = stack.enter_context(target.connect(AllGroupsServer))
         for address in also:  # otherwise a wrong address would go unnoticed for the whole run
-            with target._replace(server=address).connect(AllGroupsServer) as other:
-                _require_same_cluster(server, other)
+            with target._replace(server=address).connect(AllGroupsServer) as other_server:
+                _require_same_cluster(server, other_server)
         plan = RunPlan(_ensure_ledger(server, ledger), rate, seconds, settle_s, seed, day_max)
         announcement = f"The cluster is being broken, by seed {seed}" if injector else "Break the cluster now"
         print_line(
@@ -175,7 +175,7 @@ def chaos(
             server,
             [*also, *_list_routers(target)],
             path,
-            lambda clients, stopped: run(clients, path, plan, stopped, _print_progress, injector),
+            lambda clients, stop_event: run(clients, path, plan, stop_event, _print_progress, injector),
         )
     _check_and_report(path, as_json=False)
 
@@ -212,10 +212,10 @@ def judge_again(history: Path, as_json: bool) -> None:
 
 def _require_same_cluster(server: Server, other: Server) -> None:
     """Raise `EngineStopped` if `other` is unreachable or belongs to a different cluster than `server`."""
-    first, second = (
+    description, other_description = (
         connection.call(connection.admin.DescribeCluster, DescribeClusterRequest()) for connection in (server, other)
     )
-    if first.cluster_id != second.cluster_id:
+    if description.cluster_id != other_description.cluster_id:
         message = f"{other.address} serves another cluster than {server.address}: --also names routers of one"
         raise EngineStopped(ExitCode.USAGE, message)
 

@@ -177,8 +177,8 @@ class SupervisedProcess:
             return True
         self._signal(signal.SIGTERM)
         self._signal(signal.SIGCONT)  # A suspended process handles SIGTERM only after it resumes.
-        done, _ = await asyncio.wait({self._task}, timeout=deadline_s)
-        if not done:
+        done_tasks, _ = await asyncio.wait({self._task}, timeout=deadline_s)
+        if not done_tasks:
             self._signal(signal.SIGKILL)
             await self._task
         # A process that was still starting has no SIGTERM handler and no work to finish, so dying by the signal is

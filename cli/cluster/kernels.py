@@ -111,7 +111,7 @@ def _compile_all(announce: Announce) -> None:
         "Compiling the engine's kernels, once for this installation: no machine code for this Python, Numba and "
         "processor came with it. It takes a minute or two, more where processors are slow or busy."
     )
-    module_lists = [sum(_MODULES_BY_WORKER[first::workers], ()) for first in range(workers)]
+    module_lists = [sum(_MODULES_BY_WORKER[worker_index::workers], ()) for worker_index in range(workers)]
     # The workers are daemons, so stopping or killing this process does not wait for them.
     running_workers = [
         multiprocessing.get_context("spawn").Process(

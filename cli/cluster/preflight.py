@@ -58,12 +58,15 @@ def find_omitted_members(config: ClusterConfig, description: DescribeClusterResp
                 yield f"cluster.yml lacks group {group.group}, which has accounts: put its section back"
         elif missing_voters := [voter for voter in voters if voter not in configured_ids[group.group]]:
             eligible = {*voters, *(replica.replica for replica in group.replicas if replica.version)}
-            remaining = " ".join(
+            remaining_replicas = " ".join(
                 [replica_id for replica_id in configured_ids[group.group] if replica_id in eligible]
                 or configured_ids[group.group]
             )
             problem = f"cluster.yml lacks {' and '.join(missing_voters)} of group {group.group}, who can still vote"
-            yield f"{problem}: put that back, or first run `posting-engine replicas {remaining} --group {group.group}`"
+            yield (
+                f"{problem}: put that back, or first run "
+                f"`posting-engine replicas {remaining_replicas} --group {group.group}`"
+            )
 
 
 async def wait_until_spare(

@@ -473,10 +473,10 @@ class Supervisor:
     async def _validate_new_config(self, config: ClusterConfig) -> None:
         """Raise `EngineStopped` if the cluster could not keep serving with this configuration."""
         unchanged_groups = len(self.config.groups) if only_adds_groups(self.config, config) else 0
-        running = self._snapshot_processes()
-        obstacle = next(find_restart_problems(config, running, config.groups[unchanged_groups:]), "")
+        running_cluster = self._snapshot_processes()
+        obstacle = next(find_restart_problems(config, running_cluster, config.groups[unchanged_groups:]), "")
         omits_nodes = not {node.name for node in self.nodes} <= _map_replicas_by_name(config).keys()
-        if not obstacle and omits_nodes and running.processes:
+        if not obstacle and omits_nodes and running_cluster.processes:
             with contextlib.suppress(EngineStopped):  # The new file may be the fix for nodes that do not respond.
                 obstacle = "; ".join(find_omitted_members(config, await asyncio.to_thread(self._describe_cluster)))
         require(not obstacle, ExitCode.REFUSED, obstacle)
@@ -746,23 +746,27 @@ class Supervisor:
         if child.gave_up is None:
             self._announce(f"{child.name} {exit_text}{detail}; it is started again")
             return
-        until = (
+        restart_condition = (
             "the cause is fixed"
             if child.group is not None and child.gave_up in REPAIR_CHECKS
             else "you act and start again"
         )
         if child.group is not None and REPAIR_CHECKS.get(child.gave_up) is _FOLDER_REPLACED:
-            until += ": it starts once it is replaced, or, with its folder back, by `posting-engine up --reload`"
-        self._announce(f"{child.name} {exit_text}{detail}; it stays down until {until}")
-        peers = [other for other in self.children if other.group == child.group]
+            restart_condition += (
+                ": it starts once it is replaced, or, with its folder back, by `posting-engine up --reload`"
+            )
+        self._announce(f"{child.name} {exit_text}{detail}; it stays down until {restart_condition}")
+        peers = [other_child for other_child in self.children if other_child.group == child.group]
         # One group is unavailable, but the others keep serving.
         if self._publish is not None and child.group is not None:
             peers = self.nodes
         # The failure of a process that was just added, or that cannot use a new file, does not stop the cluster.
         is_essential = self._publish is None or (child.group is not None and not self._serving.isdisjoint(peers))
         # All replicas may share one disk, and they restart after it has space again.
-        awaits_disk_space = self._publish is not None and any(other.gave_up is ExitCode.DISK_FULL for other in peers)
-        if is_essential and not awaits_disk_space and all(other.gave_up is not None for other in peers):
+        awaits_disk_space = self._publish is not None and any(
+            other_child.gave_up is ExitCode.DISK_FULL for other_child in peers
+        )
+        if is_essential and not awaits_disk_space and all(other_child.gave_up is not None for other_child in peers):
             self._failure = EngineStopped(
                 child.gave_up,
                 f"all processes of the same kind are down; the last was {child.name}, which {exit_text}{detail}",
@@ -789,8 +793,8 @@ async def run_supervisor(supervisor: Supervisor, publish: Callable[[str], None],
     each change. The signal `RELOAD_SIGNAL` reloads cluster.yml.
     """
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, supervisor.request_stop)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, supervisor.request_stop)
     loop.add_signal_handler(RELOAD, supervisor.reload_soon)
     supervisor.init_reload_state()
     supervisor.start()
@@ -854,9 +858,9 @@ def _build_nodes(
 def _build_routers(
     config: ClusterConfig, config_path: Path, logs: Path, get_launcher: Callable[[str], ProcessLauncher]
 ) -> Iterator[SupervisedProcess]:
-    for number, router in enumerate(config.routers):
-        name = f"router-{number}"
-        command = ["router", "--config", str(config_path), "--number", str(number)]
+    for router_number, router in enumerate(config.routers):
+        name = f"router-{router_number}"
+        command = ["router", "--config", str(config_path), "--number", str(router_number)]
         log, metrics = logs / f"{name}.log", metrics_address(router)
         yield SupervisedProcess(
             name, command, group=None, address=router.grpc, log=log, metrics=metrics, launch=get_launcher(name)

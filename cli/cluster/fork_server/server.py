@@ -131,15 +131,15 @@ class _ForkLoop:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         self._selector.close()
-        for inherited in (self._wakeup_reader, self._wakeup_writer, *self._channels.values()):
-            inherited.close()
+        for inherited_socket in (self._wakeup_reader, self._wakeup_writer, *self._channels.values()):
+            inherited_socket.close()
         os.setsid()
         # Descriptor 0 is about to be replaced, so the control socket's object must not close it.
         self._control.detach()
         log_file.rename_if_full(Path(request.output))
-        for number, path in enumerate((os.devnull, request.output, request.errors or request.output)):
+        for standard_fd, path in enumerate((os.devnull, request.output, request.errors or request.output)):
             descriptor = log_file.open_log(Path(path))
-            os.dup2(descriptor, number)
+            os.dup2(descriptor, standard_fd)
             os.close(descriptor)
         if request.errors is None:
             log_file.PROCESS_LOG_FILE.enable_rotation(Path(request.output))
