@@ -107,9 +107,9 @@ class BalanceReader:
     async def read_balances(self) -> dict[tuple[str, str], Decimal]:
         """Return the current balance of every account in the import, keyed by (Beancount account name, commodity)."""
         balances: dict[tuple[str, str], Decimal] = {}
-        for first in range(0, len(self._accounts), ACCOUNTS_PER_READ_MAX):
-            batch = self._accounts[first : first + ACCOUNTS_PER_READ_MAX]
-            request = GetAccountsRequest(ids=[planned.id for planned in batch])
+        for start_index in range(0, len(self._accounts), ACCOUNTS_PER_READ_MAX):
+            batch = self._accounts[start_index : start_index + ACCOUNTS_PER_READ_MAX]
+            request = GetAccountsRequest(ids=[planned_account.id for planned_account in batch])
             response = await call_with_retries(self._stub.GetAccounts, request, lambda reply: reply.accounts)
             for account, result in zip(batch, response.accounts, strict=True):
                 balances[account.key] = self._to_beancount_amount(
@@ -121,9 +121,10 @@ class BalanceReader:
         """Return the total of the asserted account and its subaccounts at the start of the assertion's date."""
         name_prefix = assertion.account + ":"
         ids = [
-            planned.id
-            for planned in self._accounts
-            if planned.key.commodity == assertion.commodity and (planned.key.account + ":").startswith(name_prefix)
+            planned_account.id
+            for planned_account in self._accounts
+            if planned_account.key.commodity == assertion.commodity
+            and (planned_account.key.account + ":").startswith(name_prefix)
         ]
         time_ns = min(day_start_ns(assertion.date) - 1, TIME_NS_MAX)
         sums = await asyncio.gather(*(self._balance_at(account_id, time_ns) for account_id in ids))

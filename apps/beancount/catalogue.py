@@ -87,8 +87,8 @@ class ImportCatalogue:
         transactions.
         """
         while True:
-            first = len(self._starts)
-            ids = [self._start_id(number) for number in range(first, first + RECORDS_PER_READ)]
+            first_index = len(self._starts)
+            ids = [self._start_id(record_index) for record_index in range(first_index, first_index + RECORDS_PER_READ)]
             response = await call_with_retries(
                 self._stub.GetAccounts, GetAccountsRequest(ids=ids), lambda references: references.accounts
             )

@@ -91,17 +91,17 @@ class ImportComparison:
         ):
             spent_references |= newly_spent
             plan = make_plan(source, scales, self._book.name, spent_references)
-        late = self._book.late
+        is_late = self._book.late
         plan = plan._replace(
             chains=tuple(
-                previous.align_with_posted(planned_chain[0].reference, planned_chain, late=late)
+                previous.align_with_posted(planned_chain[0].reference, planned_chain, late=is_late)
                 for planned_chain in plan.chains
             )
         )
         opened_keys = (
             AccountKey(directive.account, code) for directive in source.opened_accounts for code in self._ledgers
         )
-        seeds = {planned.id for planned in plan.accounts} | {
+        seeds = {planned_account.id for planned_account in plan.accounts} | {
             plan_account(key, self._book.name).id for key in opened_keys
         }
         reachable_imports = await previous.explore(await self._filter_existing(sorted(seeds)))
@@ -136,7 +136,7 @@ class ImportComparison:
         )
 
     async def _require_same_book(
-        self, live: Mapping[bytes, ImportedLegs], removed: Mapping[bytes, ImportedLegs]
+        self, live: Mapping[bytes, ImportedLegs], removed_legs: Mapping[bytes, ImportedLegs]
     ) -> None:
         """Raise `EngineStopped` if the file may not be the Beancount ledger that was imported before, because its
         missing transactions would be reversed.
@@ -147,22 +147,23 @@ class ImportComparison:
         from_here, from_several = await self.catalogue.load_origins()
         first_ns = min(legs[0].effective_at_ns for legs in live.values())
         has_earliest = any(
-            legs[0].effective_at_ns == first_ns for reference, legs in live.items() if reference not in removed
+            legs[0].effective_at_ns == first_ns for reference, legs in live.items() if reference not in removed_legs
         )
-        if from_several or not (from_here or (has_earliest and 2 * len(removed) <= len(live))):
+        if from_several or not (from_here or (has_earliest and 2 * len(removed_legs) <= len(live))):
             message = (
-                f"{self._path} lacks {len(removed)} of the {len(live)} transactions that were imported to its accounts"
+                f"{self._path} lacks {len(removed_legs)} of the {len(live)} transactions that were imported to its "
+                "accounts"
             )
             raise EngineStopped(ExitCode.USAGE, f"{message}: {BOOK_MISMATCH_ADVICE}")
 
     async def _plan_reversals(
-        self, previous: PreviousImports, removed: Mapping[bytes, ImportedLegs]
+        self, previous: PreviousImports, removed_legs: Mapping[bytes, ImportedLegs]
     ) -> tuple[tuple[PlannedTransfer, ...], ...]:
         """Plan the transfers that reverse the transactions removed from the file, using ids that have not been refused
         before.
         """
-        commodities = {number: code for code, number in self._ledgers.items()}
-        parents = {reference: hash_values("reversal", reference.hex(), 0) for reference in removed}
+        commodities = {ledger_number: code for code, ledger_number in self._ledgers.items()}
+        parents = {reference: hash_values("reversal", reference.hex(), 0) for reference in removed_legs}
         attempt = 0
         while refused_parents := await previous.find_spent_references(set(parents.values())):
             attempt += 1
@@ -170,15 +171,15 @@ class ImportComparison:
             parents |= {reference: hash_values("reversal", reference.hex(), attempt) for reference in to_retry}
         chains = (
             (parents[original], build_reversal_chain(original, legs, parents[original], commodities))
-            for original, legs in removed.items()
+            for original, legs in removed_legs.items()
         )
         return tuple(previous.align_with_posted(parent, chain, late=self._book.late) for parent, chain in chains)
 
     async def _filter_existing(self, accounts: Sequence[bytes]) -> set[bytes]:
         """Return the ids of those accounts that exist."""
         stub, existing_ids = PostingServiceStub(self._channel), set[bytes]()
-        for first in range(0, len(accounts), BATCH_TRANSFERS_MAX):
-            request = GetAccountsRequest(ids=accounts[first : first + BATCH_TRANSFERS_MAX])
+        for start_index in range(0, len(accounts), BATCH_TRANSFERS_MAX):
+            request = GetAccountsRequest(ids=accounts[start_index : start_index + BATCH_TRANSFERS_MAX])
             response = await call_with_retries(stub.GetAccounts, request, lambda reply: reply.accounts)
             existing_ids |= {result.state.account.id for result in response.accounts if result.HasField("state")}
         return existing_ids

@@ -97,8 +97,13 @@ def _net_accounts(amounts: AccountAmounts) -> AccountAmounts:
     for account, units in amounts:
         if account not in on_both_sides:
             netted_amounts.append((account, units))
-        elif all(account != earlier for earlier, _ in netted_amounts):
-            netted_amounts.append((account, sum(posted for other, posted in amounts if other == account)))
+        elif all(account != netted_account for netted_account, _ in netted_amounts):
+            netted_amounts.append(
+                (
+                    account,
+                    sum(posting_amount for posting_account, posting_amount in amounts if posting_account == account),
+                )
+            )
     return [(account, units) for account, units in netted_amounts if units]
 
 

@@ -78,8 +78,8 @@ class ImportReport(NamedTuple):
             )
             raise EngineStopped(ExitCode.CHECK_FAILED, message + others_note)
         if self.balances_differing:
-            differing = len(self.balances_differing)
-            message = f"{differing} balances are not what Beancount computes: {self.balances_differing[0]}"
+            mismatch_count = len(self.balances_differing)
+            message = f"{mismatch_count} balances are not what Beancount computes: {self.balances_differing[0]}"
             raise EngineStopped(ExitCode.CHECK_FAILED, f"{message}; was something else posted to that account?")
 
 
@@ -155,7 +155,7 @@ class BeancountImport:
         stay posted from other files.
         """
         expected_balances = dict(self.source.balances)
-        keys = {planned.id: planned.key for planned in changes.plan.accounts}
+        keys = {planned_account.id: planned_account.key for planned_account in changes.plan.accounts}
         for leg in (leg for legs in changes.kept for leg in legs):
             for account, units in ((leg.debit, leg.remaining), (leg.credit, -leg.remaining)):
                 if account in keys:
@@ -168,11 +168,16 @@ class BeancountImport:
     async def _create_accounts(self, accounts: Sequence[PlannedAccount], numbers: Mapping[str, int]) -> int:
         """Create the accounts that do not exist yet, and return how many were created."""
         stub, created_count = PostingServiceStub(self._channel), 0
-        for first in range(0, len(accounts), BATCH_TRANSFERS_MAX):
-            batch = accounts[first : first + BATCH_TRANSFERS_MAX]
+        for start_index in range(0, len(accounts), BATCH_TRANSFERS_MAX):
+            batch = accounts[start_index : start_index + BATCH_TRANSFERS_MAX]
             messages = [
-                Account(id=planned.id, ledger=numbers[planned.key.commodity], code=planned.code, name=planned.key.name)
-                for planned in batch
+                Account(
+                    id=planned_account.id,
+                    ledger=numbers[planned_account.key.commodity],
+                    code=planned_account.code,
+                    name=planned_account.key.name,
+                )
+                for planned_account in batch
             ]
             response = await call_with_retries(
                 stub.CreateAccounts, CreateAccountsRequest(accounts=messages), lambda reply: reply.results
@@ -199,16 +204,21 @@ def resolve_ledgers(source: BeancountFile, ledgers: Sequence[LedgerInfo]) -> dic
     by_code = {ledger_info.code: ledger_info for ledger_info in ledgers}
     required_scales = compute_required_scales(source)
     for transaction in source.transactions:
-        for number, commodity in ((posting.number, posting.commodity) for posting in transaction.postings):
+        for amount, commodity in ((posting.number, posting.commodity) for posting in transaction.postings):
             ledger = by_code.get(commodity)
             if ledger is None:
-                missing = " ".join(f"{code}:{scale}" for code, scale in find_missing_ledgers(source, ledgers).items())
+                missing_ledgers = " ".join(
+                    f"{code}:{scale}" for code, scale in find_missing_ledgers(source, ledgers).items()
+                )
                 message = f"{transaction.location}: the cluster has no ledger for {commodity}"
-                remedy = f"`posting-engine ledgers add {missing}` adds the missing ledgers, as does --add-ledgers here"
+                remedy = (
+                    f"`posting-engine ledgers add {missing_ledgers}` adds the missing ledgers, "
+                    "as does --add-ledgers here"
+                )
                 raise EngineStopped(ExitCode.USAGE, f"{message}: {remedy}; decimal places cannot be changed later")
-            if decimal_places(number) > ledger.scale:
+            if decimal_places(amount) > ledger.scale:
                 message = (
-                    f"{transaction.location}: {number} {commodity} is finer than its ledger, which has {ledger.scale}"
+                    f"{transaction.location}: {amount} {commodity} is finer than its ledger, which has {ledger.scale}"
                 )
                 raise EngineStopped(ExitCode.USAGE, f"{message} decimal places: import into a cluster with a finer one")
     return {code: by_code[code] for code in required_scales}

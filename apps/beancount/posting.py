@@ -207,20 +207,23 @@ class ChainPoster:
         if not is_known_not_logged(fault):
             self.tally.unknown += transfers
 
-    def _build_message(self, planned: PlannedTransfer) -> Transfer:
-        flags = {TransferFlag.TRANSFER_FLAG_LINKED: planned.linked, TransferFlag.TRANSFER_FLAG_LATE: planned.late}
+    def _build_message(self, planned_transfer: PlannedTransfer) -> Transfer:
+        flags = {
+            TransferFlag.TRANSFER_FLAG_LINKED: planned_transfer.linked,
+            TransferFlag.TRANSFER_FLAG_LATE: planned_transfer.late,
+        }
         return Transfer(
-            id=planned.id,
-            debit_account=planned.debit,
-            credit_account=planned.credit,
-            amount=uint128(planned.amount),
-            ledger=self._ledgers[planned.commodity],
-            kind=TransferKind.TRANSFER_KIND_REVERSE if planned.reverses else TransferKind.TRANSFER_KIND_POST,
-            followed=planned.reverses,
+            id=planned_transfer.id,
+            debit_account=planned_transfer.debit,
+            credit_account=planned_transfer.credit,
+            amount=uint128(planned_transfer.amount),
+            ledger=self._ledgers[planned_transfer.commodity],
+            kind=TransferKind.TRANSFER_KIND_REVERSE if planned_transfer.reverses else TransferKind.TRANSFER_KIND_POST,
+            followed=planned_transfer.reverses,
             flags=[flag for flag, is_set in flags.items() if is_set],
-            reference=planned.reference,
-            effective_at=planned.effective_at_ns,
-            description=planned.description,
+            reference=planned_transfer.reference,
+            effective_at=planned_transfer.effective_at_ns,
+            description=planned_transfer.description,
         )
 
 

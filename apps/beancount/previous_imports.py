@@ -149,10 +149,12 @@ class PreviousImports:
         legs: dict[bytes, list[ImportedLeg]] = {
             reference: [] for reference in references if reference not in self._legs_by_reference
         }
-        pending_references, first, count = list(legs), 0, 1
+        pending_references, first_index, count = list(legs), 0, 1
         while pending_references:
             ids = {
-                reference: [derive_child_id(reference, number) for number in range(first, first + count)]
+                reference: [
+                    derive_child_id(reference, leg_index) for leg_index in range(first_index, first_index + count)
+                ]
                 for reference in pending_references
             }
             legs_by_id = await self._read_transfers([leg_id for members in ids.values() for leg_id in members])
@@ -161,14 +163,16 @@ class PreviousImports:
             pending_references = [
                 reference
                 for reference in pending_references
-                if len(legs[reference]) == first + count and legs[reference][-1].linked
+                if len(legs[reference]) == first_index + count and legs[reference][-1].linked
             ]
-            first, count = first + count, 2 * count
+            first_index, count = first_index + count, 2 * count
         self._legs_by_reference |= {reference: tuple(members) for reference, members in legs.items()}
 
     async def _read_transfers(self, ids: list[bytes]) -> dict[bytes, ImportedLeg]:
         """Read the transfers with these ids, omitting those that do not exist."""
-        batches = [ids[first : first + IDS_PER_READ_MAX] for first in range(0, len(ids), IDS_PER_READ_MAX)]
+        batches = [
+            ids[start_index : start_index + IDS_PER_READ_MAX] for start_index in range(0, len(ids), IDS_PER_READ_MAX)
+        ]
         results = await asyncio.gather(*map(self._read_transfer_batch, batches))
         return {leg.id: leg for batch in results for leg in batch}
 
@@ -189,13 +193,13 @@ def to_imported_leg(stored: StoredTransfer) -> ImportedLeg:
     if unavailable_reason := explain_unknown_reversed_amount(stored):
         message = f"how much of transfer {id_text(transfer.id)} was reversed is {unavailable_reason}"
         raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: start the import again once it does")
-    remaining = 0 if is_refused else unsigned(moved_amount) - unsigned(stored.reversed)
+    remaining_amount = 0 if is_refused else unsigned(moved_amount) - unsigned(stored.reversed)
     return ImportedLeg(
         transfer.id,
         transfer.debit_account,
         transfer.credit_account,
         transfer.ledger,
-        remaining,
+        remaining_amount,
         transfer.effective_at,
         TransferFlag.TRANSFER_FLAG_LINKED in transfer.flags,
         transfer.description,
@@ -214,15 +218,15 @@ def build_reversal_chain(
     unreversed_legs = [leg for leg in legs if leg.remaining]
     return tuple(
         PlannedTransfer(
-            id=derive_child_id(parent, number),
+            id=derive_child_id(parent, leg_index),
             debit=leg.debit,
             credit=leg.credit,
             commodity=commodities[leg.ledger],
             amount=leg.remaining,
             effective_at_ns=leg.effective_at_ns,
             reference=reference,
-            linked=number + 1 < len(unreversed_legs),
+            linked=leg_index + 1 < len(unreversed_legs),
             reverses=leg.id,
         )
-        for number, leg in enumerate(unreversed_legs)
+        for leg_index, leg in enumerate(unreversed_legs)
     )

@@ -65,20 +65,25 @@ class MetricsHistory:
 
     def add(self, now: ClusterSnapshot) -> PlotPoint:
         """Record a new snapshot of the cluster, and return the throughput and latency to plot for it."""
-        before = self._snapshots[-1] if self._snapshots else None
-        routers = list(_router_metric_pairs(before, now))
+        previous_snapshot = self._snapshots[-1] if self._snapshots else None
+        routers = list(_router_metric_pairs(previous_snapshot, now))
         self._outcomes.append((now.at_s, _count_outcomes(routers)))
-        self.outcome_window_s = min(OUTCOME_WINDOW_S, self.outcome_window_s + (now.at_s - before.at_s if before else 0))
+        self.outcome_window_s = min(
+            OUTCOME_WINDOW_S, self.outcome_window_s + (now.at_s - previous_snapshot.at_s if previous_snapshot else 0)
+        )
         while self._outcomes[0][0] < now.at_s - OUTCOME_WINDOW_S:
             self._outcomes.popleft()
         latencies = [
-            histogram_counts(earlier, metrics, "router_request_seconds", method=method)
-            for earlier, metrics in _router_metric_pairs(self._snapshots[0] if self._snapshots else None, now)
+            histogram_counts(earlier_metrics, metrics, "router_request_seconds", method=method)
+            for earlier_metrics, metrics in _router_metric_pairs(self._snapshots[0] if self._snapshots else None, now)
             for method in POSTING_METHODS
         ]
         point = PlotPoint(
             now.at_s,
-            [_decided_per_s(before, now, number) for number in range(min(PLOT_LINES_MAX, len(now.groups)))],
+            [
+                _decided_per_s(previous_snapshot, now, group_index)
+                for group_index in range(min(PLOT_LINES_MAX, len(now.groups)))
+            ],
             [_refused_per_s(routers)],
             [_to_ms(combined_quantile(latencies, share)) for share in (0.5, 0.99)],
         )
@@ -91,10 +96,10 @@ class MetricsHistory:
         """The recent 99th percentile of disk sync latency for each replica, in milliseconds."""
         if not self._snapshots:
             return {}
-        earlier = {process.name: process.figures for process in self._snapshots[0].processes}
+        earlier_metrics = {process.name: process.figures for process in self._snapshots[0].processes}
         replicas = (replica for group in self._snapshots[-1].groups for replica in group.replicas)
         return {
-            replica.name: _to_ms(quantile(earlier.get(replica.name), replica.figures, "sync_seconds", 0.99))
+            replica.name: _to_ms(quantile(earlier_metrics.get(replica.name), replica.figures, "sync_seconds", 0.99))
             for replica in replicas
         }
 
@@ -113,14 +118,14 @@ def _decided_per_s(before: ClusterSnapshot | None, now: ClusterSnapshot, number:
     group = now.groups[number]
     if before is None or group.figures is None or number >= len(before.groups):
         return None
-    earlier = next(
+    earlier_metrics = next(
         (replica.figures for replica in before.groups[number].replicas if replica.name == group.leader_name), None
     )
-    if not are_comparable(earlier, group.figures):
+    if not are_comparable(earlier_metrics, group.figures):
         return None
     label_pairs = [(kind, step) for kind in TRANSFER_KINDS for step in DECIDING_STEPS]
     return sum(
-        counter_rate(earlier, group.figures, "journal_rows_total", kind=kind, step=step) or 0.0
+        counter_rate(earlier_metrics, group.figures, "journal_rows_total", kind=kind, step=step) or 0.0
         for kind, step in label_pairs
     )
 
@@ -129,23 +134,28 @@ def _router_metric_pairs(before: ClusterSnapshot | None, now: ClusterSnapshot) -
     """Yield the earlier and current metrics of each router that responded to both polls."""
     previous = {} if before is None else {router.name: router.figures for router in before.routers}
     for router in now.routers:
-        if (earlier := previous.get(router.name)) is not None and router.figures is not None:
-            yield earlier, router.figures
+        if (earlier_metrics := previous.get(router.name)) is not None and router.figures is not None:
+            yield earlier_metrics, router.figures
 
 
 def _count_outcomes(routers: Iterable[MetricsPair]) -> Counter[str]:
     counts: Counter[str] = Counter()
-    for before, now in routers:
-        for outcome, rate in counter_rates_by_label(before, now, "router_transfers_total", "outcome").items():
-            counts[outcome] += round(rate * (now.at_s - before.at_s))
-        for reason, rate in counter_rates_by_label(before, now, "router_transfers_unanswered_total", "reason").items():
-            counts[f"unanswered: {reason}"] += round(rate * (now.at_s - before.at_s))
+    for earlier_metrics, now in routers:
+        for outcome, rate in counter_rates_by_label(earlier_metrics, now, "router_transfers_total", "outcome").items():
+            counts[outcome] += round(rate * (now.at_s - earlier_metrics.at_s))
+        for reason, rate in counter_rates_by_label(
+            earlier_metrics, now, "router_transfers_unanswered_total", "reason"
+        ).items():
+            counts[f"unanswered: {reason}"] += round(rate * (now.at_s - earlier_metrics.at_s))
     return counts
 
 
 def _refused_per_s(routers: Sequence[MetricsPair]) -> float | None:
     """Return the transfers refused per second, or None if no router responded to both polls."""
-    rates = [counter_rates_by_label(before, now, "router_transfers_total", "outcome") for before, now in routers]
+    rates = [
+        counter_rates_by_label(earlier_metrics, now, "router_transfers_total", "outcome")
+        for earlier_metrics, now in routers
+    ]
     return (
         sum(rate for router_rates in rates for outcome, rate in router_rates.items() if outcome != "posted")
         if rates

@@ -62,10 +62,10 @@ def counter_rate(
     """Return a counter's increase per second between two scrapes, or None if it is unknown."""
     if before is None or now is None or not are_comparable(before, now):
         return None
-    after = now.total(counter, **labels)
+    new_total = now.total(counter, **labels)
     # A labelled counter does not exist until its first event.
-    earlier = before.total(counter, **labels) or 0.0
-    return None if after is None or after < earlier else (after - earlier) / (now.at_s - before.at_s)
+    old_total = before.total(counter, **labels) or 0.0
+    return None if new_total is None or new_total < old_total else (new_total - old_total) / (now.at_s - before.at_s)
 
 
 def counter_rates_by_label(
@@ -74,9 +74,10 @@ def counter_rates_by_label(
     """Return a counter's increase per second for each value of `label`, omitting values that did not increase."""
     if before is None or now is None or not are_comparable(before, now):
         return {}
-    earlier, seconds = before.totals_by_label(counter, label, **labels), now.at_s - before.at_s
+    earlier_totals, seconds = before.totals_by_label(counter, label, **labels), now.at_s - before.at_s
     increases = {
-        value: count - earlier.get(value, 0.0) for value, count in now.totals_by_label(counter, label, **labels).items()
+        value: count - earlier_totals.get(value, 0.0)
+        for value, count in now.totals_by_label(counter, label, **labels).items()
     }
     return {value: count / seconds for value, count in increases.items() if count > 0}
 
@@ -97,17 +98,17 @@ def histogram_counts(
     """Return a histogram's cumulative count of observations between two scrapes, by upper bound."""
     if before is None or now is None or not are_comparable(before, now):
         return {}
-    earlier = before.totals_by_label(f"{histogram}_bucket", "le", **labels)
+    earlier_counts = before.totals_by_label(f"{histogram}_bucket", "le", **labels)
     counts = now.totals_by_label(f"{histogram}_bucket", "le", **labels)
-    return {float(bound): count - earlier.get(bound, 0.0) for bound, count in counts.items()}
+    return {float(upper_bound): count - earlier_counts.get(upper_bound, 0.0) for upper_bound, count in counts.items()}
 
 
 def combined_quantile(observations: Iterable[Mapping[float, float]], share: float) -> float | None:
     """Estimate a quantile across several histograms that have the same bounds. Returns None if they are empty."""
     counts: dict[float, float] = {}
     for histogram in observations:
-        for bound, count in histogram.items():
-            counts[bound] = counts.get(bound, 0.0) + count
+        for upper_bound, count in histogram.items():
+            counts[upper_bound] = counts.get(upper_bound, 0.0) + count
     buckets = sorted(counts.items())
     if not buckets or buckets[-1][1] <= 0:
         return None

@@ -97,7 +97,9 @@ class LastKnownState:
 
         `missing` lists the groups without a leader. `scrapes` holds this poll's metrics by address.
         """
-        unreachable = next((other for other in missing if other.group == description.group), None)
+        unreachable = next(
+            (missing_group for missing_group in missing if missing_group.group == description.group), None
+        )
         now_s = time.monotonic()
         if any(replica.version for replica in description.replicas):
             self._group_counts[description.group] = GroupCounts(
@@ -118,8 +120,8 @@ class LastKnownState:
         self, name: str, address: str, metrics: str | None, fault: str, scrapes: Mapping[str, ScrapedMetrics]
     ) -> ProcessStatus:
         """Update and return a process's status. `fault` is the reason that it did not respond, or "" if it did."""
-        now_s, scraped = time.monotonic(), scrapes.get(metrics or "")
-        if scraped is not None:
+        now_s, scraped_metrics = time.monotonic(), scrapes.get(metrics or "")
+        if scraped_metrics is not None:
             fault = ""  # A process that serves metrics is alive, even if the other request failed.
         if fault:
             since_s = self._unresponsive_since_s.setdefault(address, self._last_contact_s.get(address, now_s))
@@ -134,7 +136,7 @@ class LastKnownState:
             now_s - since_s,
             None if last_contact_s is None else now_s - last_contact_s,
             self._descriptions.get(address),
-            scraped,
+            scraped_metrics,
         )
 
     def _update_replica(
@@ -202,13 +204,13 @@ async def _scrape_address(address: str, tls: ssl.SSLContext | None) -> ScrapedMe
 async def _dial(request: "_MetricsRequest", address: str, tls: ssl.SSLContext | None) -> None:
     """Connect to the first of the host's IP addresses that accepts the connection. Raises `OSError`."""
     host, port = split_address(address)
-    *others, last = await _resolve_host(host, port)
-    for ip in others:
+    *other_ips, last_ip = await _resolve_host(host, port)
+    for ip in other_ips:
         try:
             return await sockets.dial(request, ip, port, tls, name=host)
         except OSError:
             continue
-    return await sockets.dial(request, last, port, tls, name=host)
+    return await sockets.dial(request, last_ip, port, tls, name=host)
 
 
 async def _resolve_host(host: str, port: int) -> list[str]:
@@ -355,7 +357,7 @@ class ClusterPoller:
         scrape_future = self._pool.submit(scrape, addresses, self._routers.tls, self._failed_scrapes)
         heat_future = self._pool.submit(self._read_hot_accounts, hot_accounts_max) if hot_accounts_max else None
         open_future = self._pool.submit(self._read_open_items, open_items_max) if open_items_max else None
-        (description, missing), scrapes, is_serving = (
+        (description, missing_groups), scrapes, is_serving = (
             description_future.result(),
             scrape_future.result(),
             health_future.result(),
@@ -363,24 +365,24 @@ class ClusterPoller:
         self._is_first_poll = False
         self._last_known.import_description(description)
         has_unresponsive = any(replica.HasField("fault") for group in description.groups for replica in group.replicas)
-        if has_unresponsive and (earlier := _result_or_none(history_future, deadline_s)) is not None:
-            self._last_known.import_description(earlier)
+        if has_unresponsive and (router_description := _result_or_none(history_future, deadline_s)) is not None:
+            self._last_known.import_description(router_description)
         self._failed_scrapes = {
             endpoint for endpoint in addresses if endpoint not in scrapes and endpoint not in self._failed_scrapes
         }
         routers = (
             (
-                f"router {number}",
+                f"router {router_number}",
                 address,
                 metrics,
                 "" if is_serving[address] else f"the router at {address} does not serve",
             )
-            for number, (address, metrics) in enumerate(self._routers.metrics.items())
+            for router_number, (address, metrics) in enumerate(self._routers.metrics.items())
         )
         return ClusterSnapshot(
             time.time(),
             description,
-            tuple(self._last_known.update_group(group, missing, scrapes) for group in description.groups),
+            tuple(self._last_known.update_group(group, missing_groups, scrapes) for group in description.groups),
             tuple(self._last_known.update_process(*router, scrapes) for router in routers),
             _result_or_none(heat_future, deadline_s),
             _result_or_none(open_future, deadline_s),
@@ -411,10 +413,13 @@ class ClusterPoller:
 
     def _add_names(self, description: DescribeClusterResponse) -> None:
         """Fill in the names and metrics addresses of replicas whose group has never responded."""
-        for reported in (replica for group in description.groups for replica in group.replicas):
-            remembered = self._replicas_by_address.setdefault(reported.address, reported)
-            if not reported.replica:
-                reported.replica, reported.metrics_address = remembered.replica, remembered.metrics_address
+        for reported_replica in (replica for group in description.groups for replica in group.replicas):
+            known_replica = self._replicas_by_address.setdefault(reported_replica.address, reported_replica)
+            if not reported_replica.replica:
+                reported_replica.replica, reported_replica.metrics_address = (
+                    known_replica.replica,
+                    known_replica.metrics_address,
+                )
 
     def _read_hot_accounts(self, accounts: int) -> list[GroupHeat]:
         return ClusterReader(self._call_admin, REQUEST_TIMEOUT_S).read_hot_accounts(accounts)
@@ -422,9 +427,9 @@ class ClusterPoller:
     def _read_open_items(self, limit: int) -> OpenList:
         reader = ClusterReader(self._call_admin, REQUEST_TIMEOUT_S)
         items = reader.list_open(limit, [group.group for group in self._description.groups if group.replicas])
-        missing = tuple(group.group for group in reader.missing)
+        missing_groups = tuple(group.group for group in reader.missing)
         return OpenList(
-            merge_transactions(items.chains), merge_reservations(items.reservations), missing, items.more_follow
+            merge_transactions(items.chains), merge_reservations(items.reservations), missing_groups, items.more_follow
         )
 
     def _metrics_addresses(self) -> list[str]:
@@ -452,15 +457,15 @@ def open_poller(target: ClusterTarget) -> Iterator[ClusterPoller]:
         if (current_version := _config_file_version(target.folder)) in (version, None):
             return None
         try:
-            newer, is_secure = load_folder_config(target.folder), target.load_identity() is not None
+            new_config, is_secure = load_folder_config(target.folder), target.load_identity() is not None
         except EngineStopped:  # The file is probably being edited.
             return None
         if is_secure != (identity is not None):
             change = "is secure by now" if is_secure else "is not secure any more"
             raise EngineStopped(ExitCode.REFUSED, f"the cluster of {target.folder} {change}: start this again")
         version = current_version
-        nodes.use_config(newer)
-        return _build_topology(newer, identity)
+        nodes.use_config(new_config)
+        return _build_topology(new_config, identity)
 
     with DirectNodeClient(config, REQUEST_TIMEOUT_S, identity) as nodes:
         yield from _yield_and_close(ClusterPoller(nodes.call, _build_topology(config, identity), rewritten))

@@ -28,16 +28,16 @@ FindAccountsByName = Callable[[str], Sequence[bytes]]
 """Returns the ids of a few accounts that have the given name."""
 
 
-def build_rename_hint(typed: str, find: FindAccountsByName) -> str:
+def build_rename_hint(typed_id: str, find: FindAccountsByName) -> str:
     """Return a hint for an id typed as `name:TEXT`, listing the accounts that are named TEXT but have a different id.
     Returns "" if there are none.
 
     `name:TEXT` always means the id derived from the text, because otherwise renaming an account would redirect
     payments.
     """
-    name, other_ids = typed.removeprefix(NAME_PREFIX), list[str]()
+    name, other_ids = typed_id.removeprefix(NAME_PREFIX), list[str]()
     with suppress(EngineStopped):
-        if name != typed:
+        if name != typed_id:
             other_ids = [
                 id_text(account_id)
                 for account_id in find(normalize_account_name(name))
@@ -50,7 +50,9 @@ def add_rename_hint(stopped: EngineStopped, find: FindAccountsByName) -> None:
     """Append a hint to an "unknown account" error, naming the accounts that the user may have meant."""
     ctx = click.get_current_context(silent=True)
     if ctx is not None and UNKNOWN_ACCOUNT_PATTERN.search(str(stopped)):
-        hints = dict.fromkeys(build_rename_hint(typed, find) for typed in ctx.meta.pop(TYPED_IDS_KEY, {}).values())
+        hints = dict.fromkeys(
+            build_rename_hint(typed_id, find) for typed_id in ctx.meta.pop(TYPED_IDS_KEY, {}).values()
+        )
         stopped.args = (str(stopped) + "".join(hints),)
 
 
@@ -75,8 +77,8 @@ def read_names(accounts: Iterable[bytes], read: ReadNames) -> dict[bytes, str]:
     """Return account names by id, omitting names that cannot be read now."""
     ids, names = list(dict.fromkeys(accounts)), dict[bytes, str]()
     with suppress(EngineStopped):
-        for first in range(0, len(ids), IDS_PER_CALL_MAX):
-            names |= read(ids[first : first + IDS_PER_CALL_MAX])
+        for start_index in range(0, len(ids), IDS_PER_CALL_MAX):
+            names |= read(ids[start_index : start_index + IDS_PER_CALL_MAX])
     return names
 
 
@@ -86,7 +88,7 @@ def with_names(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[li
     In a two-column table, a row's first cell may label its second cell as an account.
     """
     cells = [list(row) for row in rows]
-    account_columns = [number for number, column in enumerate(columns) if column in ACCOUNT_COLUMNS]
+    account_columns = [column_index for column_index, column in enumerate(columns) if column in ACCOUNT_COLUMNS]
     id_cells = [
         (row, index)
         for row in cells
@@ -94,8 +96,8 @@ def with_names(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[li
         if UUID.fullmatch(row[index])
     ]
     ids = {row[index]: uuid.UUID(row[index]).bytes for row, index in id_cells}
-    read = _current_name_reader() if ids else None
-    names = {} if read is None else read_names(ids.values(), read)
+    name_reader = _current_name_reader() if ids else None
+    names = {} if name_reader is None else read_names(ids.values(), name_reader)
     for row, index in id_cells:
         account = ids[row[index]]
         row[index] = format_account(account, names.get(account, ""))

@@ -90,9 +90,13 @@ class ExistingCluster(NamedTuple):
     """The group numbers."""
 
 
-def new_cluster_text(ledgers: Sequence[Ledger], shape: ClusterShape, existing: ExistingCluster | None = None) -> str:
+def new_cluster_text(
+    ledgers: Sequence[Ledger], shape: ClusterShape, existing_cluster: ExistingCluster | None = None
+) -> str:
     """Return the text of a cluster.yml that uses free ports on this machine."""
-    existing = existing or ExistingCluster(secrets.token_hex(16), secrets.randbits(64), tuple(range(shape.groups)))
+    existing_cluster = existing_cluster or ExistingCluster(
+        secrets.token_hex(16), secrets.randbits(64), tuple(range(shape.groups))
+    )
     keys = REPLICA_PORT_KEYS if shape.groups > 1 else (*REPLICA_PORT_KEYS, "callers")
     count = len(keys) * shape.groups * shape.replicas + 3 * shape.routers
     addresses = map(
@@ -100,11 +104,11 @@ def new_cluster_text(ledgers: Sequence[Ledger], shape: ClusterShape, existing: E
     )
     requested_addresses = iter([] if shape.port is None else [loopback_address(shape.port)])
     return _FILE_TEMPLATE.format(
-        cluster_id=existing.cluster_id,
-        hash_seed=existing.hash_seed,
+        cluster_id=existing_cluster.cluster_id,
+        hash_seed=existing_cluster.hash_seed,
         ledgers="\n".join(f"  - {format_ledger_entry(ledger)}" for ledger in ledgers),
         groups="\n".join(
-            format_group_section(group, shape.replicas, addresses, keys=keys) for group in existing.groups
+            format_group_section(group, shape.replicas, addresses, keys=keys) for group in existing_cluster.groups
         ),
         routers="\n".join(_router_line(next(requested_addresses, None), addresses) for _ in range(shape.routers)),
     )
@@ -141,11 +145,11 @@ def load_or_create_config(folder: Path, ledgers: Sequence[Ledger], shape: Cluste
 def parse_ledgers(texts: Sequence[str]) -> tuple[Ledger, ...]:
     """Parse `CODE:SCALE` arguments into ledgers numbered from 1. Raises ValueError for an invalid argument."""
     ledgers = []
-    for number, text in enumerate(texts, 1):
+    for ledger_number, text in enumerate(texts, 1):
         ledger_match = LEDGER_PATTERN.fullmatch(text)
         if ledger_match is None:
             raise ValueError(f"{text!r} is not CODE:SCALE, such as EUR:2")
-        ledgers.append(Ledger(number, ledger_match[1], int(ledger_match[2])))
+        ledgers.append(Ledger(ledger_number, ledger_match[1], int(ledger_match[2])))
     return tuple(ledgers)
 
 
@@ -155,27 +159,27 @@ the rest of the cluster.
 """
 
 
-def find_free_ports(count: int, taken: Collection[int] = (), after: int | None = None) -> list[int]:
-    """Return `count` consecutive ports that are currently free and not in `taken`.
+def find_free_ports(count: int, taken_ports: Collection[int] = (), after: int | None = None) -> list[int]:
+    """Return `count` consecutive ports that are currently free and not in `taken_ports`.
 
     The ports are consecutive so that a cluster created while one process of this cluster is down does not fit into that
     process's ports. Ranges just above the port `after` are tried first, which makes the ports predictable. Raises
     `EngineStopped` if no range is free.
     """
-    for first in () if after is None else range(after + 1, min(after + PORT_OFFSET_MAX, 65536 - count) + 1):
-        if _are_free(ports := range(first, first + count), taken):
+    for first_port in () if after is None else range(after + 1, min(after + PORT_OFFSET_MAX, 65536 - count) + 1):
+        if _are_free(ports := range(first_port, first_port + count), taken_ports):
             return list(ports)
     # A random start keeps clusters that are created at the same time from trying the same ports.
     generator = random.SystemRandom()
     for _ in range(PORT_TRIES_MAX if count <= PORT_LAST - PORT_FIRST else 0):
-        first = generator.randint(PORT_FIRST, PORT_LAST - count)
-        if _are_free(ports := range(first, first + count), taken):
+        first_port = generator.randint(PORT_FIRST, PORT_LAST - count)
+        if _are_free(ports := range(first_port, first_port + count), taken_ports):
             return list(ports)
     raise EngineStopped(ExitCode.ADDRESS_IN_USE, f"no {count} ports in a row from {PORT_FIRST} to {PORT_LAST} are free")
 
 
-def _are_free(ports: range, taken: Collection[int]) -> bool:
-    return not any(port in ports for port in taken) and all(map(is_port_free, ports))
+def _are_free(ports: range, taken_ports: Collection[int]) -> bool:
+    return not any(port in ports for port in taken_ports) and all(map(is_port_free, ports))
 
 
 def is_port_free(port: int, host: str = LOOPBACK) -> bool:

@@ -71,12 +71,12 @@ class MergedReservation(NamedTuple):
 
         If that report is missing, the first group's report is used.
         """
-        return next((part for part in self.parts if part.group == part.decider), self.parts[0])
+        return next((entry for entry in self.parts if entry.group == entry.decider), self.parts[0])
 
     @property
     def groups(self) -> list[int]:
         """The groups that participate in the reservation, in ascending order."""
-        return sorted({self.own.decider, *(part.group for part in self.parts)})
+        return sorted({self.own.decider, *(entry.group for entry in self.parts)})
 
 
 class MergedTransaction(NamedTuple):
@@ -97,37 +97,37 @@ class MergedTransaction(NamedTuple):
     @property
     def state(self) -> ChainState:
         """The most advanced state that any group reported for the transaction."""
-        return max(part.state for part in self.parts)
+        return max(entry.state for entry in self.parts)
 
     @property
     def open_in(self) -> list[int]:
         """The groups in which the transaction is still open, in ascending order."""
-        return sorted({part.group for part in self.parts})
+        return sorted({entry.group for entry in self.parts})
 
     @property
     def waits_for(self) -> list[int]:
         """The groups that did not respond to the last attempt to finish the transaction, in ascending order."""
-        return sorted({group for part in self.parts for group in part.waits_for})
+        return sorted({group for entry in self.parts for group in entry.waits_for})
 
 
 def merge_reservations(entries: Iterable[OpenReservation]) -> list[MergedReservation]:
     """Merge the entries that different groups reported for the same reservation, and return the reservations oldest
     first.
     """
-    return [MergedReservation(parts) for parts in _group_by_id(entries)]
+    return [MergedReservation(item_entries) for item_entries in _group_by_id(entries)]
 
 
 def merge_transactions(entries: Iterable[OpenChain]) -> list[MergedTransaction]:
     """Merge the entries that different groups reported for the same cross-group transaction, and return the
     transactions oldest first.
     """
-    return [MergedTransaction(parts) for parts in _group_by_id(entries)]
+    return [MergedTransaction(item_entries) for item_entries in _group_by_id(entries)]
 
 
 def take_oldest(limit: int, entries: Iterable[Entry]) -> tuple[list[Entry], bool]:
     """Return every group's entries for the oldest `limit` reservations or transactions, and whether more exist."""
-    merged = _group_by_id(entries)
-    return [part for parts in merged[:limit] for part in parts], len(merged) > limit
+    entries_per_item = _group_by_id(entries)
+    return [entry for item_entries in entries_per_item[:limit] for entry in item_entries], len(entries_per_item) > limit
 
 
 def committed_amount(reservation: OpenReservation) -> int:
@@ -147,10 +147,10 @@ def is_past_deadline(reservation: OpenReservation) -> bool:
 
 
 def _group_by_id(entries: Iterable[Entry]) -> list[list[Entry]]:
-    parts: dict[bytes, list[Entry]] = {}
+    entries_by_id: dict[bytes, list[Entry]] = {}
     for entry in sorted(entries, key=lambda entry: entry.timestamp):
-        parts.setdefault(entry.id, []).append(entry)
-    return list(parts.values())
+        entries_by_id.setdefault(entry.id, []).append(entry)
+    return list(entries_by_id.values())
 
 
 CONCURRENT_GROUPS_MAX: Final = 64
@@ -231,9 +231,9 @@ class ClusterReader:
     def unknown_groups(self) -> list[UnreachableGroup]:
         """The groups that the server cannot reach, because it is a node of another group or has an old cluster.yml."""
         message = "a node of another group was asked, which knows nothing of group {}: ask a router"
-        reported = {group.group: group for group in self.description.unreachable}
+        unreachable_groups = {group.group: group for group in self.description.unreachable}
         return [
-            reported.get(group.group)
+            unreachable_groups.get(group.group)
             or UnreachableGroup(group=group.group, fault=Status(code=UNAVAILABLE, message=message.format(group.group)))
             for group in self.description.groups
             if not group.replicas
@@ -281,20 +281,20 @@ class ClusterReader:
         transactions come first, followed by reservations if `with_reservations` is set.
         """
         # The extra item shows if more follow.
-        read = partial(self._list_open_in_group, limit=limit + 1, with_reservations=with_reservations)
+        read_group = partial(self._list_open_in_group, limit=limit + 1, with_reservations=with_reservations)
         for _ in range(LIST_ATTEMPTS_MAX):
             with ThreadPoolExecutor(CONCURRENT_GROUPS_MAX) as pool:
-                results = list(pool.map(read, groups or self.groups))
+                results = list(pool.map(read_group, groups or self.groups))
             epochs = set() if groups else {self.description.placement_epoch}
             if len(epochs.union(*(group_items.epochs for group_items, _ in results)) - {0}) < 2:
                 break
             vars(self).pop("description", None)  # Resharding may have added a group.
-        unavailable = [missing for _, group_missing in results for missing in group_missing]
+        unavailable = [missing_group for _, group_missing in results for missing_group in group_missing]
         self._record_missing({}, [*unavailable, *([] if groups else self.unknown_groups)])
         chains, more_chains = take_oldest(limit, (chain for group_items, _ in results for chain in group_items.chains))
-        remaining = limit - len({entry.id for entry in chains})
+        reservation_limit = limit - len({entry.id for entry in chains})
         reservations, more_reservations = take_oldest(
-            remaining, (entry for group_items, _ in results for entry in group_items.reservations)
+            reservation_limit, (entry for group_items, _ in results for entry in group_items.reservations)
         )
         return OpenItems(chains, reservations, more_chains or more_reservations)
 
@@ -520,15 +520,15 @@ class ReadOnlyServer(Server):
     ) -> Response:
         if self._missing or getattr(request, "return_partial_success", False):
             return super()._call_once(method, request, timeout_s)
-        pending = method.future(request, timeout=timeout_s, wait_for_ready=self._leader is None)
+        pending_call = method.future(request, timeout=timeout_s, wait_for_ready=self._leader is None)
         try:
-            return pending.result(AVAILABILITY_CHECK_DELAY_S)
+            return pending_call.result(AVAILABILITY_CHECK_DELAY_S)
         except grpc.FutureTimeoutError:
-            self._missing = self._find_unavailable_groups(pending, timeout_s)
-        if self._missing and not pending.done():
-            pending.cancel()
+            self._missing = self._find_unavailable_groups(pending_call, timeout_s)
+        if self._missing and not pending_call.done():
+            pending_call.cancel()
             raise _GroupUnavailable
-        return pending.result()
+        return pending_call.result()
 
     def _find_unavailable_groups(self, pending: "grpc.Future[Any]", timeout_s: float) -> tuple[UnreachableGroup, ...]:
         """Return the groups that have lost their majority, checking while the `pending` request is in progress.
@@ -565,10 +565,11 @@ class ReadOnlyServer(Server):
         if (
             engine_fault is not None
             and engine_fault.reason == Reason.TRANSFER_NOT_FOUND
-            and (others := build_cluster_reader(self).unknown_groups)
+            and (unknown_groups := build_cluster_reader(self).unknown_groups)
         ):
             return EngineStopped(
-                self.without_group, f"{subject}: not found, which proves nothing: {_format_unreachable_groups(others)}"
+                self.without_group,
+                f"{subject}: not found, which proves nothing: {_format_unreachable_groups(unknown_groups)}",
             )
         return super().build_item_error(subject, fault)
 

@@ -447,15 +447,15 @@ def read_pages(server: Server, method: Any, request: Any, limit: int | None = No
 
 def limit_entries(limit: int, entries: Iterable[T]) -> Iterator[tuple[T, bool]]:
     """Yield the first `limit` entries, each with a flag that is True if the list is truncated after that entry."""
-    remaining = iter(entries)
-    for number, entry in enumerate(itertools.islice(remaining, limit), 1):
-        yield entry, number == limit and any(True for _ in remaining)
+    remaining_entries = iter(entries)
+    for entry_count, entry in enumerate(itertools.islice(remaining_entries, limit), 1):
+        yield entry, entry_count == limit and any(True for _ in remaining_entries)
 
 
 def take_first(limit: int, entries: Iterable[T]) -> tuple[list[T], bool]:
     """Return the first `limit` entries, and whether more follow."""
-    flagged = list(limit_entries(limit, entries))
-    return [entry for entry, _ in flagged], any(is_cut_off for _, is_cut_off in flagged)
+    flagged_entries = list(limit_entries(limit, entries))
+    return [entry for entry, _ in flagged_entries], any(is_cut_off for _, is_cut_off in flagged_entries)
 
 
 PRINT_CHUNK_ENTRIES: Final = 1000
@@ -478,10 +478,10 @@ class LimitedListing(Generic[T]):
 
     def chunks(self) -> Iterator[list[T]]:
         """Yield the entries in chunks of `PRINT_CHUNK_ENTRIES`. An empty list yields one empty chunk."""
-        remaining = iter(self)
-        chunk = list(itertools.islice(remaining, PRINT_CHUNK_ENTRIES))
+        remaining_entries = iter(self)
+        chunk = list(itertools.islice(remaining_entries, PRINT_CHUNK_ENTRIES))
         yield chunk
-        while chunk := list(itertools.islice(remaining, PRINT_CHUNK_ENTRIES)):
+        while chunk := list(itertools.islice(remaining_entries, PRINT_CHUNK_ENTRIES)):
             yield chunk
 
     def json_entries(
@@ -492,12 +492,14 @@ class LimitedListing(Generic[T]):
 
         `read_at` is used only after all entries have been read, so the caller may fill it during iteration.
         """
-        pending: dict[str, object] | None = None
+        pending_entry: dict[str, object] | None = None
         for entry in self:
-            if pending is not None:
-                yield pending
-            pending = to_json(entry)
-        yield from mark_last_entry([] if pending is None else [pending], more_follow=self.more_follow, read_at=read_at)
+            if pending_entry is not None:
+                yield pending_entry
+            pending_entry = to_json(entry)
+        yield from mark_last_entry(
+            [] if pending_entry is None else [pending_entry], more_follow=self.more_follow, read_at=read_at
+        )
 
 
 def record_stalest_read(points: dict[int, ReadPoint], point: ReadPoint) -> None:
@@ -568,7 +570,7 @@ def format_unreachable_group(group: UnreachableGroup) -> str:
 
 def unreachable_group_json(group: UnreachableGroup) -> dict[str, object]:
     """Describe an unavailable group as JSON. `last` is null if the group has never responded."""
-    last = {
+    last_status = {
         "heard_ms_ago": group.last_heard_ms,
         "accounts": group.last_accounts,
         "open_reservations": group.last_open_reservations,
@@ -577,7 +579,7 @@ def unreachable_group_json(group: UnreachableGroup) -> dict[str, object]:
     return {
         "group": group.group,
         "fault": format_fault(group.fault),
-        "last": last if group.HasField("last_heard_ms") else None,
+        "last": last_status if group.HasField("last_heard_ms") else None,
     }
 
 

@@ -85,8 +85,8 @@ def speaks_tls(address: str) -> bool:
     context.verify_mode = ssl.CERT_NONE  # Safe, because the probe sends no data.
     try:
         with (
-            socket.create_connection(split_address(address), TLS_PROBE_TIMEOUT_S) as raw,
-            context.wrap_socket(raw, do_handshake_on_connect=True),
+            socket.create_connection(split_address(address), TLS_PROBE_TIMEOUT_S) as tcp_socket,
+            context.wrap_socket(tcp_socket, do_handshake_on_connect=True),
         ):
             return True
     except (OSError, ValueError):

@@ -190,7 +190,7 @@ def events_until_now(
     cursors, timeout_s = ends(), cluster.deadline_s
     for group in [group for group, cursor in cursors.items() if cursor.was_away]:
         if all(
-            missing.group != group for missing in cluster.undescribed_groups
+            missing_group.group != group for missing_group in cluster.undescribed_groups
         ):  # The group is only slow, so wait for it alone.
             with suppress(Fault):
                 cursors |= ends(group)

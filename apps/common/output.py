@@ -99,8 +99,8 @@ def print_table(
         _print_lines(columns, cells, numbers, {} if previous_widths is None else previous_widths)
         return
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for number, column in enumerate(columns):
-        is_prose = any(" " in row[number] for row in cells)
+    for column_index, column in enumerate(columns):
+        is_prose = any(" " in row[column_index] for row in cells)
         table.add_column(
             column, justify="right" if column in numbers else "left", overflow="fold", no_wrap=not is_prose
         )
@@ -135,8 +135,8 @@ def _print_lines(
 def _print_vertically(console: Console, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print each non-empty cell on its own line, labelled with its column name."""
     width = max(map(len, columns))
-    for number, row in enumerate(rows):
-        if number:
+    for row_index, row in enumerate(rows):
+        if row_index:
             console.out("")
         for column, cell in zip(columns, row, strict=True):
             if cell:

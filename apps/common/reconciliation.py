@@ -117,13 +117,13 @@ def _reconcile_pair(
     if lower is None or higher is None:
         # Transactions that are open only in the unresponsive group are unknown.
         return GroupPairBalance((low, high), ledger, lower, higher, None, None, None, totals.unknown, None)
-    unexplained: int | None = records.to_signed(lower + higher + totals.on_its_way)
+    unexplained_amount: int | None = records.to_signed(lower + higher + totals.on_its_way)
     in_flight: int | None = totals.on_its_way
-    undecided: int | None = totals.undecided
+    undecided_count: int | None = totals.undecided
     if totals.unknown:
-        in_flight, undecided, unexplained = None, None, None if unexplained else 0
+        in_flight, undecided_count, unexplained_amount = None, None, None if unexplained_amount else 0
     return GroupPairBalance(
-        (low, high), ledger, lower, higher, in_flight, undecided, totals.moves, totals.unknown, unexplained
+        (low, high), ledger, lower, higher, in_flight, undecided_count, totals.moves, totals.unknown, unexplained_amount
     )
 
 
@@ -142,10 +142,16 @@ def _transit_changes(transaction: OpenChain) -> Mapping[GroupPairKey, int]:
     """
     changes: dict[GroupPairKey, int] = defaultdict(int)
     for leg in transaction.legs:
-        debited, credited = _direction(leg)
-        if debited != credited and transaction.group in (debited, credited) and leg.kind in MONEY_MOVING_KINDS:
+        debit_group, credit_group = _direction(leg)
+        if (
+            debit_group != credit_group
+            and transaction.group in (debit_group, credit_group)
+            and leg.kind in MONEY_MOVING_KINDS
+        ):
             amount = unsigned(leg.amount)
-            changes[_pair_key(debited, credited, leg.ledger)] += amount if transaction.group == debited else -amount
+            changes[_pair_key(debit_group, credit_group, leg.ledger)] += (
+                amount if transaction.group == debit_group else -amount
+            )
     return changes
 
 
@@ -170,16 +176,21 @@ ReusedIdPair = tuple[StoredTransfer, StoredTransfer]
 def reused_ids(audits: Iterable[GroupAudit]) -> list[ReusedIdPair]:
     """Return the pairs of transfers that share an id, without duplicates, because both groups may report a pair."""
     pairs = [_sort_by_group(pair) for audit in audits for pair in audit.reused_ids]
-    return list({(first.transfer.id, first.group, second.group): (first, second) for first, second in pairs}.values())
+    return list(
+        {
+            (first_use.transfer.id, first_use.group, second_use.group): (first_use, second_use)
+            for first_use, second_use in pairs
+        }.values()
+    )
 
 
 def format_reused_ids(pairs: list[ReusedIdPair]) -> str:
     """Return the error message for reused ids, including the steps to correct them."""
-    first, second = pairs[0]
+    first_use, second_use = pairs[0]
     count_note = f", one of {len(pairs)} such ids," if len(pairs) > 1 else ""
     return (
-        f"id {id_text(first.transfer.id)}{count_note} was used for two transfers, "
-        f"in groups {first.group} and {second.group}: reverse the wrong one, and have callers use an id once"
+        f"id {id_text(first_use.transfer.id)}{count_note} was used for two transfers, "
+        f"in groups {first_use.group} and {second_use.group}: reverse the wrong one, and have callers use an id once"
     )
 
 
@@ -245,12 +256,12 @@ def read_consistent_audit(cluster: ClusterReader) -> AuditSnapshot:
     After the deadline or `AUDIT_ATTEMPTS_MAX` attempts, the last snapshot is returned as it is.
     """
     deadline_s = time.monotonic() + cluster.deadline_s
-    missing = {group.group: group for group in (*cluster.description.unreachable, *cluster.unknown_groups)}
+    missing_groups = {group.group: group for group in (*cluster.description.unreachable, *cluster.unknown_groups)}
     for _ in range(AUDIT_ATTEMPTS_MAX):
-        snapshot = _read_audit_snapshot(cluster, missing)
+        snapshot = _read_audit_snapshot(cluster, missing_groups)
         if snapshot.at_rest or time.monotonic() > deadline_s or not any(pair.unexplained for pair in snapshot.pairs):
             break
-        missing = snapshot.missing
+        missing_groups = snapshot.missing
         time.sleep(AUDIT_RETRY_PAUSE_S)
     return snapshot
 
@@ -265,8 +276,8 @@ def _read_audit_snapshot(cluster: ClusterReader, missing: dict[int, UnreachableG
     open_items = cluster.list_open(OPEN_TRANSACTIONS_MAX, groups, with_reservations=False)
     unresponsive = [*unresponsive, *cluster.missing]
     positions_before, positions_after = (
-        {audit.read_at.group: audit.next_position for audit in reading}
-        for reading in (audits, cluster.read_audits(groups))
+        {audit.read_at.group: audit.next_position for audit in audit_round}
+        for audit_round in (audits, cluster.read_audits(groups))
     )
     unresponsive = [*unresponsive, *cluster.missing]
     at_rest = positions_before == positions_after and not open_items.more_follow

@@ -17,13 +17,13 @@ class Reference(NamedTuple):
     reference_text: str = ""
 
 
-def candidate_references(parsed: Reference, typed: str) -> tuple[Reference, ...]:
+def candidate_references(parsed_reference: Reference, typed_text: str) -> tuple[Reference, ...]:
     """Return the references (business keys) to search for.
 
     Input that parses as an id is also searched as text, if it is valid reference text.
     """
-    is_text = not parsed.reference or fault_in(typed, "the reference", REFERENCE_BYTES_MAX)
-    return (parsed,) if is_text else (parsed, Reference(reference_text=typed))
+    is_text = not parsed_reference.reference or fault_in(typed_text, "the reference", REFERENCE_BYTES_MAX)
+    return (parsed_reference,) if is_text else (parsed_reference, Reference(reference_text=typed_text))
 
 
 def format_reference(record: MessageWithTexts) -> str:

@@ -83,6 +83,8 @@ def funds_at_refusal(
         response: GetBalanceAtResponse = server.call(server.posting.GetBalanceAt, request)
     except EngineStopped:  # The payer's group is unavailable.
         return None
-    balance, reserved = signed(response.balance.balance), unsigned(response.balance.debits_reserved)
-    explains_refusal = response.balance.HasField("debits_reserved") and balance - reserved < unsigned(transfer.amount)
-    return PayerFunds(balance, reserved) if explains_refusal else None
+    balance, reserved_amount = signed(response.balance.balance), unsigned(response.balance.debits_reserved)
+    explains_refusal = response.balance.HasField("debits_reserved") and balance - reserved_amount < unsigned(
+        transfer.amount
+    )
+    return PayerFunds(balance, reserved_amount) if explains_refusal else None

@@ -146,14 +146,14 @@ def parse_time(text: str) -> int:
     A date means its midnight, and a time without an offset is UTC.
     """
     try:
-        parsed = datetime.fromisoformat(text)
+        parsed_time = datetime.fromisoformat(text)
     except ValueError as error:
         raise ValueError(f"{text!r} is not a time: write 2026-01-31 or 2026-01-31T12:00:00") from error
-    if parsed.tzinfo is None:
-        if parsed.time() == time.min and parsed.toordinal() <= EARLY_DATE_ORDINAL_MAX:
-            return day_start_ns(parsed.date())
-        parsed = parsed.replace(tzinfo=UTC)
-    time_ns = (parsed - EPOCH) // timedelta(microseconds=1) * NS_PER_US
+    if parsed_time.tzinfo is None:
+        if parsed_time.time() == time.min and parsed_time.toordinal() <= EARLY_DATE_ORDINAL_MAX:
+            return day_start_ns(parsed_time.date())
+        parsed_time = parsed_time.replace(tzinfo=UTC)
+    time_ns = (parsed_time - EPOCH) // timedelta(microseconds=1) * NS_PER_US
     if not 0 < time_ns <= TIME_NS_MAX:
         raise ValueError(f"the time {text} is not between 1970 and 2262")
     return time_ns
@@ -165,5 +165,5 @@ def describe_restored_data(until_ns: int, *, beyond: bool) -> str:
 
     `beyond` means that later records were also restored if they depend on no lost record (see `archive.beyond`).
     """
-    later = ", plus each group's later records that depend on no lost record" if beyond else ""
-    return f"all data up to {format_timestamp(until_ns)}{later}"
+    later_records_note = ", plus each group's later records that depend on no lost record" if beyond else ""
+    return f"all data up to {format_timestamp(until_ns)}{later_records_note}"

@@ -126,8 +126,8 @@ class Console:
         async def page(request: Request) -> Response:
             try:
                 _visitor(request).require_any_role()
-            except EngineStopped as denied:  # A visitor without a role must learn nothing about the cluster.
-                return PlainTextResponse(f"{denied}\n", HTTP_STATUS_BY_EXIT_CODE[denied.code])
+            except EngineStopped as access_error:  # A visitor without a role must learn nothing about the cluster.
+                return PlainTextResponse(f"{access_error}\n", HTTP_STATUS_BY_EXIT_CODE[access_error.code])
             try:
                 return await handler(request)
             except NothingFound as not_found:
@@ -138,10 +138,10 @@ class Console:
                 return await self._render_page(
                     request, "said", heading="Invalid request", sentence=str(error), status=400
                 )
-            except EngineStopped as stopped:
-                status = HTTP_STATUS_BY_EXIT_CODE.get(stopped.code, 500)
+            except EngineStopped as stop_error:
+                status = HTTP_STATUS_BY_EXIT_CODE.get(stop_error.code, 500)
                 return await self._render_page(
-                    request, "said", heading="No answer", sentence=str(stopped), status=status
+                    request, "said", heading="No answer", sentence=str(stop_error), status=status
                 )
 
         return page
@@ -192,9 +192,9 @@ class Console:
             async for result in self._live.stream_results():
                 visitor.require_any_role()  # End the stream if the visitor has lost all roles.
                 fragments = self._render_fragments(result, visitor)
-                changed = {name: markup for name, markup in fragments.items() if previous.get(name) != markup}
+                changed_fragments = {name: markup for name, markup in fragments.items() if previous.get(name) != markup}
                 previous = fragments
-                yield f"data: {json.dumps({'parts': changed, 'point': result.point._asdict()})}\n\n"
+                yield f"data: {json.dumps({'parts': changed_fragments, 'point': result.point._asdict()})}\n\n"
         finally:
             self._stream_count -= 1
 
@@ -247,8 +247,8 @@ class Console:
         # An empty file would wrongly imply that there are no entries.
         if not details.answer or not details.are_lines_told:
             raise EngineStopped(ExitCode.INCOMPLETE, "the group of this account did not answer in time: try again")
-        number = details.answer.state.account.ledger
-        ledger = self._renderer.ledgers.get(number, Ledger(ledger=number, code=str(number)))
+        ledger_number = details.answer.state.account.ledger
+        ledger = self._renderer.ledgers.get(ledger_number, Ledger(ledger=ledger_number, code=str(ledger_number)))
         name = f'attachment; filename="statement-{id_text(requested_id)}.csv"'
         return Response(
             render_entries_csv(details.lines, ledger), headers={"Content-Disposition": name}, media_type="text/csv"
@@ -257,11 +257,15 @@ class Console:
     async def _read_requested_account(self, request: Request) -> tuple[bytes, int, AccountDetails]:
         """Return the account id from the path, the statement's end time (0 means now) and the account's details."""
         requested_id, server, consistency = await self._resolve_request(request)
-        until = request.query_params.get("until", "0")
-        if not until.isdecimal() or int(until) > TIME_NS_MAX:
-            raise ValueError(f"{until!r} is not a time in nanoseconds since 1970")
+        until_text = request.query_params.get("until", "0")
+        if not until_text.isdecimal() or int(until_text) > TIME_NS_MAX:
+            raise ValueError(f"{until_text!r} is not a time in nanoseconds since 1970")
         read_account = partial(self._queries.read_account, _visitor(request), server)
-        return requested_id, int(until), await asyncio.to_thread(read_account, requested_id, int(until), consistency)
+        return (
+            requested_id,
+            int(until_text),
+            await asyncio.to_thread(read_account, requested_id, int(until_text), consistency),
+        )
 
     async def _resolve_request(self, request: Request) -> tuple[bytes, Any, Consistency | None]:
         """Return the id from the request's path, the server to query and the read consistency to use."""

@@ -71,8 +71,8 @@ class LiveFeed:
             next_s = time.monotonic() + POLL_INTERVAL_S
             self._details_requested.clear()
             await self._poll(not self._only_health and time.monotonic() < self._detailed_until_s)
-            polled, self._polled = self._polled, asyncio.Event()
-            polled.set()
+            poll_event, self._polled = self._polled, asyncio.Event()
+            poll_event.set()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._details_requested.wait(), max(PAUSE_S_MIN, next_s - time.monotonic()))
 
@@ -189,11 +189,11 @@ class ServerPool:
         """Return a connection to a serving router. Raises `EngineStopped` if no router is serving."""
         if self._fixed_address is not None:
             return self._connect(self._fixed_address)
-        serving = [router.address for router in snapshot.routers if not router.fault] if snapshot else []
-        if not serving:
+        serving_addresses = [router.address for router in snapshot.routers if not router.fault] if snapshot else []
+        if not serving_addresses:
             message = "no router serves: start one to read accounts and transfers; the health of the cluster needs none"
             raise EngineStopped(ExitCode.UNREACHABLE, message)
-        return self._connect(serving[0])
+        return self._connect(serving_addresses[0])
 
     def leaders(self, snapshot: ClusterSnapshot | None) -> list[Server]:
         """Return connections to the leaders of all groups that have one."""

@@ -193,7 +193,7 @@ class SearchResults(NamedTuple):
         """The path of the result's page if the search has exactly one result, and otherwise ""."""
         if self.is_partial or self.with_reference or self.accounts_with_reference:
             return ""
-        pages = [f"/transfer/{id_text(stored.transfer.id)}" for stored in self.transfers[:1]]
+        pages = [f"/transfer/{id_text(stored_transfer.transfer.id)}" for stored_transfer in self.transfers[:1]]
         pages += [f"/account/{id_text(account.state.account.id)}" for account in self.accounts]
         return pages[0] if len(pages) == 1 else ""
 
@@ -273,15 +273,15 @@ class PageQueries:
         if calls.is_partial:
             leader_calls = [_ConcurrentCalls(self._pool, leader, visitor) for leader in leaders]
             by_reference = _find_by_reference(leader_calls, search.references, STALE)
-        stored = [record for wait in transfers for record in calls.extract_transfers(wait())]
+        stored_transfers = [record for wait in transfers for record in calls.extract_transfers(wait())]
         matches = [account for wait in accounts for account in calls.extract_accounts(wait())]
         # A group that runs a version without account names ignores the name filter.
         matches += [account for account in calls.extract_accounts(name_response()) if account.state.account.name]
         accounts_by_id = {account.state.account.id: account for account in matches}
-        transfers_shown = [record.transfer for record in (*stored, *by_reference[0])]
+        transfers_shown = [record.transfer for record in (*stored_transfers, *by_reference[0])]
         sides = {side for transfer in transfers_shown for side in (transfer.debit_account, transfer.credit_account)}
         parties = readable_by(visitor, self.read_accounts(server, sides, is_partial=calls.is_partial))
-        return SearchResults(stored, list(accounts_by_id.values()), *by_reference, parties, calls.is_partial)
+        return SearchResults(stored_transfers, list(accounts_by_id.values()), *by_reference, parties, calls.is_partial)
 
     def read_accounts(self, server: Server, ids: Iterable[bytes], *, is_partial: bool) -> dict[bytes, AccountMessage]:
         """Return accounts by id, for their names. Pass the result through `readable_by` before showing it.
@@ -308,14 +308,20 @@ class PageQueries:
         request = GetTransferHistoryRequest(id=transfer_id, consistency=consistency)
         wait_for_history = calls("GetTransferHistory", request, GetTransferHistoryResponse())
         transfer_request = GetTransfersRequest(ids=[transfer_id], consistency=consistency)
-        stored = calls.extract_transfers(calls("GetTransfers", transfer_request, GetTransfersResponse())())
-        if not stored and not calls.is_partial:
+        stored_transfers = calls.extract_transfers(calls("GetTransfers", transfer_request, GetTransfersResponse())())
+        if not stored_transfers and not calls.is_partial:
             raise NothingFound("nothing is stored under this id: the transfer never arrived")
-        sides = {side for record in stored for side in (record.transfer.debit_account, record.transfer.credit_account)}
+        sides = {
+            side
+            for record in stored_transfers
+            for side in (record.transfer.debit_account, record.transfer.credit_account)
+        }
         history = wait_for_history()
         calls.is_partial |= bool(history.missing)
-        funds = [funds_at_refusal(server, record, history, consistency) for record in stored]
-        return TransferDetails(stored, history, funds, calls.read_accounts([side] for side in sides), calls.is_partial)
+        funds = [funds_at_refusal(server, record, history, consistency) for record in stored_transfers]
+        return TransferDetails(
+            stored_transfers, history, funds, calls.read_accounts([side] for side in sides), calls.is_partial
+        )
 
     def read_account(
         self, visitor: Visitor, server: Server, account_id: bytes, until_ns: int, consistency: Consistency | None
@@ -334,11 +340,15 @@ class PageQueries:
         lines, is_complete = read_latest_entries(calls, account_id, until_ns, consistency) if matches else ([], False)
         # Entries with the same timestamp stay on one page, because the next page would skip the remaining ones.
         first_ns = lines[-DISPLAYED_ENTRIES].timestamp if len(lines) > DISPLAYED_ENTRIES else 0
-        displayed = [entry for entry in lines if entry.timestamp >= first_ns]
-        earlier_ns = 0 if not displayed or (is_complete and len(displayed) == len(lines)) else displayed[0].timestamp
+        displayed_lines = [entry for entry in lines if entry.timestamp >= first_ns]
+        earlier_ns = (
+            0
+            if not displayed_lines or (is_complete and len(displayed_lines) == len(lines))
+            else displayed_lines[0].timestamp
+        )
         account, counterparty_ids = (
             matches[0] if matches else None,
-            sorted({entry.counter_account for entry in displayed}),
+            sorted({entry.counter_account for entry in displayed_lines}),
         )
         counterparties = calls.read_accounts([counterparty_ids] if counterparty_ids else [])
         response = wait_for_reservations()
@@ -348,7 +358,7 @@ class PageQueries:
             account,
             lines,
             has_entries_response,
-            displayed,
+            displayed_lines,
             earlier_ns,
             reservations,
             more_reservations,
@@ -401,7 +411,7 @@ class _ConcurrentCalls:
         """Return the transfers in a response, including duplicates, and record any unavailable group."""
         self.is_partial |= any(is_group_unavailable(result.fault) for result in response.transfers)
         results = (result for result in response.transfers if result.HasField("stored"))
-        return [stored for result in results for stored in (result.stored, *result.duplicates)]
+        return [stored_transfer for result in results for stored_transfer in (result.stored, *result.duplicates)]
 
     def read_accounts(self, batches: Iterable[Sequence[bytes]]) -> dict[bytes, AccountMessage]:
         """Read accounts by id for their names. Each batch of ids succeeds or fails independently."""
@@ -427,7 +437,7 @@ def _find_by_reference(
 
     The transfers are ordered newest first and deduplicated, because several servers may report the same transfer.
     """
-    pending = []
+    pending_calls = []
     for start_call, reference in itertools.product(servers, references):
         transfers = ListTransfersRequest(
             **reference._asdict(),
@@ -438,12 +448,12 @@ def _find_by_reference(
         )
         accounts = ListAccountsRequest(**reference._asdict(), page_size=SEARCH_RESULTS_MAX, consistency=consistency)
         listing = start_call("ListTransfers", transfers, ListTransfersResponse())
-        pending.append((listing, start_call("ListAccounts", accounts, ListAccountsResponse())))
-    matches = [result for wait, _ in pending for result in wait().transfers]
+        pending_calls.append((listing, start_call("ListAccounts", accounts, ListAccountsResponse())))
+    matches = [result for wait, _ in pending_calls for result in wait().transfers]
     matches.sort(key=lambda result: (result.outcome != 0, result.timestamp))  # Decided records win the deduplication.
     unique = sorted({result.transfer.id: result for result in matches}.values(), key=lambda result: -result.timestamp)
     return unique[:SEARCH_RESULTS_MAX], [
-        result for _, wait in pending for result in wait().accounts if result.HasField("state")
+        result for _, wait in pending_calls for result in wait().accounts if result.HasField("state")
     ]
 
 

@@ -50,8 +50,8 @@ class Visitor(NamedTuple):
 
     def ledgers(self, *roles: Role) -> Collection[int] | None:
         """Return the ledgers in which the visitor has any of the given roles, or None for all ledgers."""
-        granted = frozenset({ALL_LEDGERS}) if self._is_unrestricted else self._granted_ledgers(*roles)
-        return None if ALL_LEDGERS in granted else granted
+        granted_ledgers = frozenset({ALL_LEDGERS}) if self._is_unrestricted else self._granted_ledgers(*roles)
+        return None if ALL_LEDGERS in granted_ledgers else granted_ledgers
 
     def require_read_access(self, rpc: str, response: Message) -> None:
         """Raise `EngineStopped` unless the visitor may read this response of a PostingService RPC."""

@@ -198,15 +198,16 @@ class _BulkPoster:
         self._outcomes[indexes], self._is_replayed[indexes] = outcomes, is_replayed
 
     def _pack_with_texts(self, rows: Words) -> bytes:
-        packed = rows.tobytes()
+        packed_rows = rows.tobytes()
         if not self._texts:
-            return packed
+            return packed_rows
         references = rows[:, REFERENCE : REFERENCE + 2].tobytes()
         distinct_references = dict.fromkeys(
             references[offset : offset + ID_BYTES] for offset in range(0, len(references), ID_BYTES)
         )
         return Record(
-            packed, b"".join(self._texts[reference] for reference in distinct_references if reference in self._texts)
+            packed_rows,
+            b"".join(self._texts[reference] for reference in distinct_references if reference in self._texts),
         )
 
     async def _prepare_retries(self, indexes: RowIndexes) -> RowIndexes:

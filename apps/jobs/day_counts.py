@@ -54,12 +54,12 @@ def _count_30_360_us(start: date, end: date) -> int:
     This differs from 30E/360 in two ways. A start on the last day of February counts as the 30th, and an end on the
     31st counts as the 30th only if the start does.
     """
-    first, last = start.day, end.day
+    start_day, end_day = start.day, end.day
     if _is_end_of_february(start):
-        first = 30
-        last = 30 if _is_end_of_february(end) else last
-    first = min(first, 30)
-    return _count_30_day_months(start, end, first, 30 if last == _31ST and first == 30 else last)
+        start_day = 30
+        end_day = 30 if _is_end_of_february(end) else end_day
+    start_day = min(start_day, 30)
+    return _count_30_day_months(start, end, start_day, 30 if end_day == _31ST and start_day == 30 else end_day)
 
 
 def _count_30_day_months(start: date, end: date, first: int, last: int) -> int:

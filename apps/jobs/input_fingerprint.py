@@ -48,8 +48,8 @@ DATE_DISTANCE_DAYS_MAX: Final = 31
 def compute_fingerprint(parts: Iterable[bytes]) -> str:
     """Return the hexadecimal fingerprint of the byte strings that make up a job's input."""
     digest = hashlib.sha256()
-    for part in parts:
-        digest.update(len(part).to_bytes(8, "big") + part)
+    for input_part in parts:
+        digest.update(len(input_part).to_bytes(8, "big") + input_part)
     return digest.hexdigest()[:FINGERPRINT_DIGITS]
 
 

@@ -69,13 +69,13 @@ def compute_weights(terms: Sequence[InterestTerms], last: date) -> list[int]:
         end = min(next_since, last + _DAY)
         basis = CONVENTIONS[period.basis]
         factor = int(period.percent.scaleb(PERCENT_DECIMALS)) * (_COMMON_YEAR_DAYS // basis.days_per_year)
-        since = (period.since - terms[0].since).days
+        start_index = (period.since - terms[0].since).days
         if period.since > last:
             break
         held_weight = factor * basis.count_days_held(period.since, end)
-        for index in range(since):
+        for index in range(start_index):
             date_weights[index] += held_weight
-        for index in range(since, (end - terms[0].since).days):
+        for index in range(start_index, (end - terms[0].since).days):
             date_weights[index] += factor * basis.count_days_since_arrival(terms[0].since + timedelta(days=index), end)
     return date_weights
 

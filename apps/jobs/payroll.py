@@ -198,7 +198,7 @@ def _find_header(text: FileText, account_currency: AccountCurrency) -> tuple[Hea
     missing_title = REQUIRED_TITLES[0]
     for header in list_header_candidates(text):
         titles = _canonicalize_titles(header)
-        missing_titles = [required for required in REQUIRED_TITLES if required not in titles]
+        missing_titles = [required_title for required_title in REQUIRED_TITLES if required_title not in titles]
         if not missing_titles:
             if duplicate_title := next((title for title in TITLES if titles.count(title) > 1), None):
                 duplicate_cells = " and ".join(
@@ -231,7 +231,11 @@ def _canonicalize_titles(header: HeaderRow) -> list[str]:
     that was started by an earlier version keeps its fingerprint.
     """
     titles = [cell.lower() for cell in header.cells]
-    translatable = {CURRENCY} if all(required in titles for required in REQUIRED_TITLES) else {*TITLE_SYNONYMS.values()}
+    translatable = (
+        {CURRENCY}
+        if all(required_title in titles for required_title in REQUIRED_TITLES)
+        else {*TITLE_SYNONYMS.values()}
+    )
     translatable.difference_update(titles)
     for index, title in enumerate(titles):
         canonical = _parse_title(title)[0]
@@ -252,20 +256,22 @@ def _canonicalize_titles(header: HeaderRow) -> list[str]:
 
 def _parse_title(title: str) -> tuple[str, str]:
     """Return the canonical form of a lower-case title, and the currency that the title names, if any."""
-    parts = TITLE_PATTERN.fullmatch(" ".join(title[:TITLE_CHARACTERS_MAX].translate(FULL_WIDTH_TO_ASCII).split()))
-    unit = (parts and parts["unit"]) or ""
+    title_match = TITLE_PATTERN.fullmatch(" ".join(title[:TITLE_CHARACTERS_MAX].translate(FULL_WIDTH_TO_ASCII).split()))
+    unit = (title_match and title_match["unit"]) or ""
     if (
-        parts is None
+        title_match is None
         or title in TITLE_SYNONYMS
         or (unit and unit not in CURRENCIES_BY_SYMBOL and unit.upper() not in CURRENCIES)
     ):
         return TITLE_SYNONYMS.get(title, title), ""
-    return TITLE_SYNONYMS.get(parts["word"], parts["word"]), unit
+    return TITLE_SYNONYMS.get(title_match["word"], title_match["word"]), unit
 
 
 def _strip_title_currency(title: str) -> str:
-    parts = TITLE_PATTERN.fullmatch(title[:TITLE_CHARACTERS_MAX])
-    return title if title in NET_PAY_TITLES or parts is None or not _parse_title(title)[1] else parts["word"]
+    title_match = TITLE_PATTERN.fullmatch(title[:TITLE_CHARACTERS_MAX])
+    return (
+        title if title in NET_PAY_TITLES or title_match is None or not _parse_title(title)[1] else title_match["word"]
+    )
 
 
 def _is_currency(currency_text: str, account_currency: AccountCurrency) -> bool:
@@ -293,7 +299,10 @@ def _read_lines(text: FileText, header: HeaderRow, titles: Sequence[str]) -> Ite
         if row.line_number > LINES_MAX:
             raise MatchingError(f"it has more than {LINES_MAX} lines: divide it, and give each part a --name")
         cells = {title: cell for title in TITLES if (cell := _clean_cell(title, row.cell(title)))}
-        if any(cells.get(required) != header.cells[titles.index(required)] for required in REQUIRED_TITLES):
+        if any(
+            cells.get(required_title) != header.cells[titles.index(required_title)]
+            for required_title in REQUIRED_TITLES
+        ):
             if split_detector:
                 split_detector.observe(row)
             for key, title in ignored_titles.items():
@@ -339,15 +348,15 @@ def _require_no_sum(lines: Sequence[PayrollLine], amounts: Sequence[int]) -> Non
     A line is suspect if it is labelled as a total. The last line is also suspect if its account equals the number of
     other lines.
     """
-    sums, others = [0, *accumulate(amounts)], len(lines) - 1
+    sums, other_count = [0, *accumulate(amounts)], len(lines) - 1
     for index, line in enumerate(lines):
         account = line.cells["account"]
-        is_counted = account == str(others)
-        if line.is_labelled_total or (is_counted and index == others > 1):
+        is_counted = account == str(other_count)
+        if line.is_labelled_total or (is_counted and index == other_count > 1):
             count = int(account) if len(account) <= len(str(LINES_MAX)) else 0
-            is_of_all = 2 * amounts[index] == sums[-1] and (is_counted or others > 1)
+            is_of_all = 2 * amounts[index] == sums[-1] and (is_counted or other_count > 1)
             is_of_some = 0 < count <= index and amounts[index] == sums[index] - sums[index - count]
-            if is_of_all or is_of_some or (line.is_labelled_total and is_counted and index == others > 1):
+            if is_of_all or is_of_some or (line.is_labelled_total and is_counted and index == other_count > 1):
                 message = f"line {line.number} may be the sum of others, not a payment to account {account}"
                 advice = "remove it, or if it is a payment, put it first and without a word such as Total"
                 raise MatchingError(f"{message}: {advice}")
@@ -389,10 +398,12 @@ def _require_no_duplicates(lines: Sequence[PayrollLine], accounts: IdArray, amou
             duplicates.append((line.number, first_line))
     if duplicates:
         duplicates_text = ", ".join(
-            f"line {number} as line {first_line}" for number, first_line in duplicates[:DUPLICATES_SHOWN_MAX]
+            f"line {line_number} as line {first_line}" for line_number, first_line in duplicates[:DUPLICATES_SHOWN_MAX]
         )
-        more = f", and {len(duplicates) - DUPLICATES_SHOWN_MAX} more" if len(duplicates) > DUPLICATES_SHOWN_MAX else ""
-        message = f"the same account, amount and reference appear twice: {duplicates_text}{more}"
+        overflow_note = (
+            f", and {len(duplicates) - DUPLICATES_SHOWN_MAX} more" if len(duplicates) > DUPLICATES_SHOWN_MAX else ""
+        )
+        message = f"the same account, amount and reference appear twice: {duplicates_text}{overflow_note}"
         raise MatchingError(f"{message}; remove the copies, or pass --repeated if each is to be paid")
 
 

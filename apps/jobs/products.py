@@ -125,10 +125,10 @@ def resolve_new_terms(
             raise MatchingError(f"--since {request.since} is after --day {day}")
         accounts = request.expense.hex(), request.accrued.hex()
         return TermsNote(request.since or day, request.percent, request.basis or BASIS_DEFAULT, *accounts)
-    first = product.terms_notes[0]
-    if request.since not in (None, first.since):
+    first_terms = product.terms_notes[0]
+    if request.since not in (None, first_terms.since):
         raise MatchingError(
-            f"these accounts earn interest since {first.since}, which cannot be changed: leave --since out"
+            f"these accounts earn interest since {first_terms.since}, which cannot be changed: leave --since out"
         )
     if request.expense not in (None, product.expense) or request.accrued not in (None, product.accrued):
         text = f"--from {IdBytes(product.expense)} --to {IdBytes(product.accrued)}"
@@ -137,7 +137,7 @@ def resolve_new_terms(
         )
     current = next((note for note in reversed(product.terms_notes) if note.since <= day), None)
     if current is None:
-        raise MatchingError(f"these accounts earn interest since {first.since}, and not yet on {day}")
+        raise MatchingError(f"these accounts earn interest since {first_terms.since}, and not yet on {day}")
     percent = current.percent if request.percent is None else request.percent
     basis = request.basis or current.basis
     if (percent, basis) == (current.percent, current.basis):
@@ -147,10 +147,10 @@ def resolve_new_terms(
         raise MatchingError(f"{text}: add --change if it is {percent} % {CONVENTION_NAMES[basis]} from {day} on")
     if booked is not None and day <= booked:
         raise MatchingError(f"interest is in the books until {booked}: it can change from a later day on")
-    if day < (last := product.terms_notes[-1]).since:
-        text = f"{last.percent} % {CONVENTION_NAMES[last.basis]} was agreed from {last.since} on"
+    if day < (last_terms := product.terms_notes[-1]).since:
+        text = f"{last_terms.percent} % {CONVENTION_NAMES[last_terms.basis]} was agreed from {last_terms.since} on"
         raise MatchingError(f"{text}: it can change from that day on, and not before")
-    return TermsNote(day, percent, basis, first.expense, first.accrued)
+    return TermsNote(day, percent, basis, first_terms.expense, first_terms.accrued)
 
 
 def derive_note_id(product: InterestProduct, index: int) -> bytes:

@@ -86,7 +86,7 @@ class Job(NamedTuple):
         If an account appears several times, each occurrence has its own mask. The same list always gives the same ids.
         """
         nth = _count_occurrences(accounts)
-        masks = as_ids(self.derive_mask(number) for number in range(int(nth.max(initial=0)) + 1))
+        masks = as_ids(self.derive_mask(occurrence) for occurrence in range(int(nth.max(initial=0)) + 1))
         return accounts ^ masks[nth]
 
 

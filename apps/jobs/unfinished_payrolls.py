@@ -95,13 +95,13 @@ async def find_unfinished_payrolls(
     client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]
 ) -> AsyncGenerator[tuple[StartedPayroll, PayrollResults], None]:
     """Yield the payer's other unfinished payrolls that have made or still owe some of the payments in `lines`."""
-    others = (payroll for payroll, has_ended in await _list_other_payrolls(client, job) if not has_ended)
-    async for other, record in _load_related_results(client, others, payer, lines):
-        if _is_finished(other, record, job.day):
+    open_payrolls = (payroll for payroll, has_ended in await _list_other_payrolls(client, job) if not has_ended)
+    async for other_payroll, record in _load_related_results(client, open_payrolls, payer, lines):
+        if _is_finished(other_payroll, record, job.day):
             if not record.refused:
-                await mark_ended(client, other.job)
-        elif _has_paid(other, record, lines):
-            yield other, record
+                await mark_ended(client, other_payroll.job)
+        elif _has_paid(other_payroll, record, lines):
+            yield other_payroll, record
 
 
 async def find_same_day_payroll(
@@ -112,12 +112,14 @@ async def find_same_day_payroll(
 
     More than half of the shorter payroll must be shared, because a few payments can be equal by chance.
     """
-    others = (payroll for payroll, _ in await _list_other_payrolls(client, job) if payroll.job.day == job.day)
-    async with aclosing(_load_related_results(client, others, payer, lines)) as records:
-        async for other, record in records:
+    same_day_payrolls = (
+        payroll for payroll, _ in await _list_other_payrolls(client, job) if payroll.job.day == job.day
+    )
+    async with aclosing(_load_related_results(client, same_day_payrolls, payer, lines)) as records:
+        async for other_payroll, record in records:
             shared_count = (Counter(lines) & Counter(record.paid.values())).total()
-            if 2 * shared_count > min(len(lines), other.payments):
-                return other.job, shared_count
+            if 2 * shared_count > min(len(lines), other_payroll.payments):
+                return other_payroll.job, shared_count
     return None
 
 
@@ -136,18 +138,20 @@ async def find_follow_up_payroll(
     later_payrolls = (
         payroll for payroll, _ in await _list_other_payrolls(client, job) if payroll.started_ns > own_payroll.started_ns
     )
-    others = (payroll for payroll in later_payrolls if abs((payroll.job.day - job.day).days) <= DATE_DISTANCE_DAYS_MAX)
+    nearby_payrolls = (
+        payroll for payroll in later_payrolls if abs((payroll.job.day - job.day).days) <= DATE_DISTANCE_DAYS_MAX
+    )
     unpaid_payments = None
-    async with aclosing(_load_related_results(client, others, payer, lines)) as records:
-        async for other, record in records:
+    async with aclosing(_load_related_results(client, nearby_payrolls, payer, lines)) as records:
+        async for other_payroll, record in records:
             if unpaid_payments is None:
                 paid_payments = (await load_payroll_results(client, job, payer, own_payroll.payments + len(lines))).paid
                 unpaid_payments = Counter(lines) - Counter(paid_payments.values())
             if not unpaid_payments:
                 break
             shared_count = (unpaid_payments & Counter(record.paid.values())).total()
-            if 2 * shared_count > other.payments:
-                return other.job, shared_count
+            if 2 * shared_count > other_payroll.payments:
+                return other_payroll.job, shared_count
     return None
 
 
@@ -156,15 +160,17 @@ async def _load_related_results(
 ) -> AsyncGenerator[tuple[StartedPayroll, PayrollResults], None]:
     """Yield each of the payer's other payrolls that has a transfer to any payee in `lines`, with its results."""
     accounts = as_ids(account for account, _ in lines)
-    for other in others:
-        is_far_shorter = len(lines) > max(IDS_PER_READ_MAX, 2 * other.payments)
-        if not other.may_have_payer(payer) or (is_far_shorter and not other.payer):
+    for payroll in others:
+        is_far_shorter = len(lines) > max(IDS_PER_READ_MAX, 2 * payroll.payments)
+        if not payroll.may_have_payer(payer) or (is_far_shorter and not payroll.payer):
             continue
-        transfers = await read_all(client.transfers, [id.tobytes() for id in other.job.derive_transfer_ids(accounts)])
+        transfers = await read_all(client.transfers, [id.tobytes() for id in payroll.job.derive_transfer_ids(accounts)])
         if known_transfers := [
-            stored for stored in transfers if stored is not None and as_id(stored.transfer.debit) == payer
+            stored_transfer
+            for stored_transfer in transfers
+            if stored_transfer is not None and as_id(stored_transfer.transfer.debit) == payer
         ]:
-            yield other, await load_payroll_results(client, other.job, payer, other.payments, known_transfers)
+            yield payroll, await load_payroll_results(client, payroll.job, payer, payroll.payments, known_transfers)
 
 
 async def has_posted(client: AsyncClient, job: Job, lines: Sequence[Payment]) -> bool:
@@ -182,9 +188,9 @@ async def abandon_replaced_payrolls(client: AsyncClient, job: Job, payer: bytes,
 
     A payroll with at least twice as many payments as `lines` is not replaced.
     """
-    async for other, _ in find_unfinished_payrolls(client, job, payer, lines):
-        if 2 * len(lines) > other.payments:
-            await mark_ended(client, other.job)
+    async for other_payroll, _ in find_unfinished_payrolls(client, job, payer, lines):
+        if 2 * len(lines) > other_payroll.payments:
+            await mark_ended(client, other_payroll.job)
 
 
 async def _list_other_payrolls(client: AsyncClient, job: Job) -> list[tuple[StartedPayroll, bool]]:
@@ -221,42 +227,44 @@ async def load_payroll_results(
     `payments` is an upper bound on its number of lines. If `known` gives some of its transfers, the search stops after
     `payments` are found.
     """
-    first_attempts = {as_id(stored.transfer.id): stored for stored in known or ()}
+    first_attempts = {as_id(attempt.transfer.id): attempt for attempt in known or ()}
     if known is None or len(first_attempts) < payments:
         masks = {int.from_bytes(job.derive_mask(nth)) for nth in range(payments)}
         since_ns = (await client.account(job.derive_key(INPUT_NOTE))).created_at - CLOCK_SKEW_NS_MAX
         pages = client.transfer_pages(account=payer, side=Side.DEBIT, from_time=since_ns, refusals=True)
         async with aclosing(pages):
             async for page in pages:
-                for stored in page:
-                    id = as_id(stored.transfer.id)
-                    if int.from_bytes(id) ^ int.from_bytes(as_id(stored.transfer.credit)) in masks:
-                        first_attempts[id] = stored
+                for attempt in page:
+                    id = as_id(attempt.transfer.id)
+                    if int.from_bytes(id) ^ int.from_bytes(as_id(attempt.transfer.credit)) in masks:
+                        first_attempts[id] = attempt
                 if known is not None and len(first_attempts) >= payments:
                     break
     last_attempts, to_follow = (
         dict(first_attempts),
-        [id for id, stored in first_attempts.items() if _is_refused(stored)],
+        [id for id, attempt in first_attempts.items() if _is_refused(attempt)],
     )
     was_refused = bool(to_follow)
     while to_follow:
         retries = await read_all(
             client.transfers, [derive_retry_id(as_id(last_attempts[id].transfer.id)) for id in to_follow]
         )
-        later_attempts = {id: stored for id, stored in zip(to_follow, retries, strict=True) if stored is not None}
+        later_attempts = {id: attempt for id, attempt in zip(to_follow, retries, strict=True) if attempt is not None}
         last_attempts |= later_attempts
-        to_follow = [id for id, stored in later_attempts.items() if _is_refused(stored)]
-    refusals = {id: stored.outcome for id, stored in last_attempts.items() if _is_refused(stored)}
-    payment = {id: (as_id(stored.transfer.credit), int(stored.transfer.amount)) for id, stored in last_attempts.items()}
-    paid, owed = (
+        to_follow = [id for id, attempt in later_attempts.items() if _is_refused(attempt)]
+    refusals = {id: attempt.outcome for id, attempt in last_attempts.items() if _is_refused(attempt)}
+    payment = {
+        id: (as_id(attempt.transfer.credit), int(attempt.transfer.amount)) for id, attempt in last_attempts.items()
+    }
+    paid_payments, owed_payments = (
         {id: line_payment for id, line_payment in payment.items() if (id in refusals) == is_owed}
         for is_owed in (False, True)
     )
-    unreversed = {
+    unreversed_payments = {
         id: (as_id(last_attempts[id].transfer.id), amount - (last_attempts[id].reversed or 0))
-        for id, (_, amount) in paid.items()
+        for id, (_, amount) in paid_payments.items()
     }
-    return PayrollResults(paid, refusals, was_refused, owed, unreversed)
+    return PayrollResults(paid_payments, refusals, was_refused, owed_payments, unreversed_payments)
 
 
 def _is_refused(stored: StoredTransfer) -> bool:

@@ -66,14 +66,14 @@ def parse_units(text: str, scale: int, decimal: str = ".") -> int:
 
     With a scale of 2, 18.150 is accepted because the extra digit is zero, and 18.155 is refused.
     """
-    plain = "" if decimal != "." and "." in text else text.strip().replace(decimal, ".")
-    if not _PLAIN.fullmatch(plain):
+    plain_text = "" if decimal != "." and "." in text else text.strip().replace(decimal, ".")
+    if not _PLAIN.fullmatch(plain_text):
         raise ValueError(f"{text!r} is not an amount")
-    integer_part, _, fraction = plain.partition(".")
+    integer_part, _, fraction = plain_text.partition(".")
     # The fast path, taken by nearly all rows.
     if len(fraction) <= scale and len(integer_part) + scale <= _FAST_PATH_DIGITS_MAX:
         return int(integer_part + fraction.ljust(scale, "0") or "0")
-    return minor_units(Decimal(plain), scale)
+    return minor_units(Decimal(plain_text), scale)
 
 
 def parse_signed_units(text: str, scale: int, decimal: str) -> int:
@@ -86,7 +86,7 @@ def parse_signed_units(text: str, scale: int, decimal: str) -> int:
         return 0
     negative = _NEGATIVE.fullmatch(bare)
     if negative:
-        bare = next(part for part in negative.groups() if part is not None)
+        bare = next(capture for capture in negative.groups() if capture is not None)
     thousands = DECIMAL_SEPARATORS[decimal == "."]
     integer_part, _, fraction = bare.removeprefix("+").partition(decimal)
     groups = [integer_part.replace(thousands, "")] if _LAKHS.fullmatch(integer_part) else integer_part.split(thousands)
@@ -145,20 +145,22 @@ class AmountParser:
             marks = [character for character in bare if character in DECIMAL_SEPARATORS]
             if not marks:
                 continue
-            last = marks[-1]
-            digits_after = len(bare) - 1 - bare.rindex(last)
+            last_mark = marks[-1]
+            digits_after = len(bare) - 1 - bare.rindex(last_mark)
             if len(set(marks)) > 1:
-                example_by_separator.setdefault(last, (line_number, text))
+                example_by_separator.setdefault(last_mark, (line_number, text))
             elif len(marks) > 1:
-                example_by_separator.setdefault(DECIMAL_SEPARATORS[last == "."], (line_number, text))
+                example_by_separator.setdefault(DECIMAL_SEPARATORS[last_mark == "."], (line_number, text))
             elif (
-                digits_after != THOUSAND_DIGITS or not 1 <= bare.index(last) <= THOUSAND_DIGITS or bare.startswith("0")
+                digits_after != THOUSAND_DIGITS
+                or not 1 <= bare.index(last_mark) <= THOUSAND_DIGITS
+                or bare.startswith("0")
             ):
-                example_by_separator.setdefault(last, (line_number, text))
+                example_by_separator.setdefault(last_mark, (line_number, text))
                 if digits_after >= THOUSAND_DIGITS:
-                    decimals.add(last)
+                    decimals.add(last_mark)
             else:
-                ambiguous.setdefault(last, (line_number, text))
+                ambiguous.setdefault(last_mark, (line_number, text))
         if len(example_by_separator) > 1:
             (line_number, text), (other_line, other_text) = example_by_separator["."], example_by_separator[","]
             reason = f"{text!r} and {other_text!r} (line {other_line}) cannot both be amounts of one file"

@@ -161,10 +161,10 @@ def _read_records(text: FileText) -> Iterator[_Record]:
     """Yield records with their continuations joined. The text of a detail record may contain commas and slashes."""
     pending_record: _Record | None = None
     for line_number, record in _read_physical_records(text):
-        code, _, rest = record.partition(",")
+        code, _, fields_text = record.partition(",")
         code = code.removesuffix("/")
         if code == CONTINUATION and pending_record is not None:
-            pending_record.fields.extend(_split_fields(rest))
+            pending_record.fields.extend(_split_fields(fields_text))
             pending_record = pending_record._replace(records=pending_record.records + 1)
             continue
         if pending_record is not None:
@@ -174,7 +174,7 @@ def _read_records(text: FileText) -> Iterator[_Record]:
         # Several files may have been concatenated.
         if code == FILE_HEADER and pending_record is not None and pending_record.code != FILE_TRAILER:
             raise MatchingError(f"line {line_number}: the file before it has no trailer: it is truncated")
-        pending_record = _Record(code, _split_fields(rest), line_number, 1)
+        pending_record = _Record(code, _split_fields(fields_text), line_number, 1)
     if pending_record is not None:
         yield pending_record
 
@@ -189,7 +189,7 @@ def _read_physical_records(text: FileText) -> Iterator[tuple[int, str]]:
     separator_pattern = (
         _RECORD_SEPARATOR if len(list(islice(split_into_lines(text), 2))) > 1 else _SINGLE_LINE_SEPARATOR
     )
-    for number, line in enumerate(split_into_lines(text), 1):
+    for current_line_number, line in enumerate(split_into_lines(text), 1):
         if not line.strip():
             continue
         if pending_record and not pending_record.endswith("/") and not _RECORD_START.match(line):
@@ -198,7 +198,7 @@ def _read_physical_records(text: FileText) -> Iterator[tuple[int, str]]:
         if pending_record:
             yield line_number, pending_record
         *complete_records, pending_record = (record.strip() for record in separator_pattern.split(line))
-        line_number = number
+        line_number = current_line_number
         yield from ((line_number, record) for record in complete_records)
     if pending_record:
         yield line_number, pending_record
@@ -207,20 +207,24 @@ def _read_physical_records(text: FileText) -> Iterator[tuple[int, str]]:
 def _parse_group(fields: list[str], location: str) -> _Group:
     if (reason := REFUSED_GROUP_STATUSES.get(_get_field(fields, 2))) is not None:
         raise MatchingError(f"{location}: the group {reason}")
-    rest = [field.strip() for field in fields[4:]]  # Time, currency and modifier, with too many or too few commas.
-    currency = next((field for field in rest if field.isalpha()), "")
+    trailing_fields = [
+        field.strip() for field in fields[4:]
+    ]  # Time, currency and modifier, with too many or too few commas.
+    currency = next((field for field in trailing_fields if field.isalpha()), "")
     return _Group(
         _parse_day(_get_field(fields, 3), location),
         currency,
         ""
-        if INTERIM_MODIFIERS.isdisjoint(field.lstrip("0") for field in rest if len(field) <= MODIFIER_DIGITS_MAX)
+        if INTERIM_MODIFIERS.isdisjoint(
+            field.lstrip("0") for field in trailing_fields if len(field) <= MODIFIER_DIGITS_MAX
+        )
         else location,
     )
 
 
-def _split_fields(rest: str) -> list[str]:
+def _split_fields(fields_text: str) -> list[str]:
     """Return a record's fields without the terminating slash."""
-    return rest.rstrip().removesuffix("/").split(",")
+    return fields_text.rstrip().removesuffix("/").split(",")
 
 
 def _get_field(fields: list[str], index: int) -> str:
@@ -328,12 +332,12 @@ def _skip_funds_fields(fields: list[str], index: int, location: str) -> int:
 def _require_total(record: _Record, total: int, records: int, location: str) -> None:
     """Check a trailer's control total and record count, which reveal a truncated file."""
     section = TRAILER_NAMES[record.code]
-    control_total, *rest = record.fields
+    control_total, *count_fields = record.fields
     if control_total.strip() and _parse_units(control_total, location) != total:
         raise MatchingError(
             f"{location}: the {section} adds up to {total}, and its control total says {int(control_total)}"
         )
-    counts = [field.strip() for field in rest if field.strip()]  # There may be an extra comma.
+    counts = [field.strip() for field in count_fields if field.strip()]  # There may be an extra comma.
     is_counted = len(counts) > (record.code != ACCOUNT_TRAILER)  # Otherwise it only counts accounts or groups.
     if is_counted and _COUNT.fullmatch(counts[-1]) and int(counts[-1]) != records:
         raise MatchingError(
@@ -350,13 +354,13 @@ def _parse_units(text: str, location: str) -> int:
 def _to_ledger_scale(units: int, account_currency: AccountCurrency, location: str) -> int:
     """Convert an amount from the currency's minor units to the scale of our ledger."""
     digits = get_currency_decimals(account_currency.currency.upper(), account_currency.scale)
-    scaled, remainder = divmod(units * int(10**account_currency.scale), int(10**digits))
+    ledger_units, remainder = divmod(units * int(10**account_currency.scale), int(10**digits))
     if remainder:
         raise MatchingError(
             f"{location}: {whole_units(units, digits)} is not exact: its ledger has "
             f"{account_currency.scale} decimal places"
         )
-    return scaled
+    return ledger_units
 
 
 def _parse_day(text: str, location: str) -> date:

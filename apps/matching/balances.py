@@ -46,12 +46,12 @@ def derive_day_balances(steps: Sequence[BalanceStep], *, is_bank_balance: bool) 
     """
     directions = Counter[bool]()
     forward_fits = backward_fits = inverted_fits = 0
-    for step, other in pairwise(steps):
-        rise = other.balance - step.balance
-        directions[step.day < other.day] += step.day != other.day
-        forward_fits, backward_fits = forward_fits + (rise == other.amount), backward_fits + (rise == -step.amount)
+    for step, next_step in pairwise(steps):
+        rise = next_step.balance - step.balance
+        directions[step.day < next_step.day] += step.day != next_step.day
+        forward_fits, backward_fits = forward_fits + (rise == next_step.amount), backward_fits + (rise == -step.amount)
         # A credit card's balance is the amount owed, so it moves the other way.
-        inverted_fits += rise in (-other.amount, step.amount)
+        inverted_fits += rise in (-next_step.amount, step.amount)
     is_oldest_first = directions[True] > 0 if +directions else forward_fits >= backward_fits
     fits = forward_fits if is_oldest_first else backward_fits
     if len(+directions) > 1 or (inverted_fits and not fits) or len(steps) - 1 > max(2 * fits, STEPS_MIN - 1):
@@ -65,7 +65,9 @@ def derive_day_balances(steps: Sequence[BalanceStep], *, is_bank_balance: bool) 
 
 def count_consistent_steps(steps: Iterable[BalanceStep]) -> int:
     """Count the pairs of adjacent statement rows in which the change in balance equals a row's amount."""
-    return sum(other.balance - step.balance in (other.amount, -step.amount) for step, other in pairwise(steps))
+    return sum(
+        next_step.balance - step.balance in (next_step.amount, -step.amount) for step, next_step in pairwise(steps)
+    )
 
 
 def _summarize_day(steps: Sequence[BalanceStep], *, is_bank_balance: bool) -> DayBalances:
@@ -77,11 +79,13 @@ def _summarize_day(steps: Sequence[BalanceStep], *, is_bank_balance: bool) -> Da
         Counter(step.balance - step.amount for step in steps),
         Counter(step.balance for step in steps),
     )
-    closing = next(reversed(balances_after - balances_before), steps[-1].balance)
-    opening = next(iter(balances_before - balances_after), closing)
+    closing_balance = next(reversed(balances_after - balances_before), steps[-1].balance)
+    opening_balance = next(iter(balances_before - balances_after), closing_balance)
     if len(balances_after) == 1:
-        opening = closing - sum(step.amount for step in steps)
-    return DayBalances(steps[0].day, opening, closing, is_bank_balance, all(step.is_line for step in steps))
+        opening_balance = closing_balance - sum(step.amount for step in steps)
+    return DayBalances(
+        steps[0].day, opening_balance, closing_balance, is_bank_balance, all(step.is_line for step in steps)
+    )
 
 
 def collect_day_balances(statements: Sequence[ParsedStatement]) -> list[DayBalances]:
@@ -99,9 +103,9 @@ def collect_day_balances(statements: Sequence[ParsedStatement]) -> list[DayBalan
             if statement.opening is None and statement.closing is None
             else sum(line.amount for line in statement.lines)
         )
-        closing = statement.closing if statement.opening is None else statement.opening + line_total
-        if closing is not None and statement.first_day:
-            balances.append(DayBalances(statement.first_day, closing - line_total, closing))
+        closing_balance = statement.closing if statement.opening is None else statement.opening + line_total
+        if closing_balance is not None and statement.first_day:
+            balances.append(DayBalances(statement.first_day, closing_balance - line_total, closing_balance))
     return balances
 
 
@@ -142,12 +146,12 @@ def _derive_statement_balance(bank_lines: Sequence[StoredLine], since: date | No
 
     If those statements start later, return their opening balance.
     """
-    opening = next((line for line in bank_lines if line.kind == LineKind.OPENING), None)
-    if (begin := opening.day if opening else since) is None:
+    opening_line = next((line for line in bank_lines if line.kind == LineKind.OPENING), None)
+    if (begin := opening_line.day if opening_line else since) is None:
         return []
     day = max((line.day for line in bank_lines if line.day < first), default=begin - timedelta(days=1))
-    balance = sum(line.amount for line in bank_lines if line is opening or line.day <= day)
-    day_total = sum(line.amount for line in bank_lines if line is not opening and line.day == day)
+    balance = sum(line.amount for line in bank_lines if line is opening_line or line.day <= day)
+    day_total = sum(line.amount for line in bank_lines if line is not opening_line and line.day == day)
     return [DayBalances(day, balance - day_total, balance, is_moved_by_lines_only=False)]
 
 
@@ -165,7 +169,7 @@ def _scan_for_gaps(day_balances: Iterable[DayBalances], lines: Iterable[StoredLi
         by_day[balances.day].append(balances)
     days = sorted(day_totals)
     sums = list(accumulate((day_totals[day] for day in days), initial=0))
-    last, previous_ends = date.min, list[int]()
+    previous_day, previous_ends = date.min, list[int]()
     for day, stated_on_day in sorted(by_day.items()):
         earlier_total = sums[bisect_left(days, day)]
         opening_offsets, closing_offsets = (
@@ -176,8 +180,8 @@ def _scan_for_gaps(day_balances: Iterable[DayBalances], lines: Iterable[StoredLi
         continuing_offsets = [offset for offset in opening_offsets if offset in previous_ends]
         begin = (continuing_offsets or consistent_offsets or opening_offsets)[0]
         if previous_ends and not continuing_offsets:
-            yield BalanceGap(last, day, begin - previous_ends[-1])
-        last, previous_ends = day, sorted(closing_offsets, key=lambda offset: offset in consistent_offsets)
+            yield BalanceGap(previous_day, day, begin - previous_ends[-1])
+        previous_day, previous_ends = day, sorted(closing_offsets, key=lambda offset: offset in consistent_offsets)
         if not consistent_offsets and all(balances.is_moved_by_lines_only for balances in stated_on_day):
             end = next(
                 (

@@ -112,12 +112,12 @@ def read_camt(data: InputFile, account_currency: AccountCurrency) -> Iterator[Pa
                 if name == "Ntry":
                     entries += 1
                     if account_currency.currency.upper() in currencies or not currencies:
-                        first = len(lines)
+                        start_index = len(lines)
                         lines.extend(
                             _parse_entry(element, entries, statement_count + 1, account_currency, statement_day)
                         )
                         if _get_text(element, "RvslInd") in TRUE_VALUES:
-                            reversals.update(range(first, len(lines)))
+                            reversals.update(range(start_index, len(lines)))
                     element.clear()
                 elif name == "Bal":
                     amount = element.find("Amt")
@@ -145,8 +145,8 @@ def _read_blocks(data: InputFile) -> Iterator[bytes]:
     for block in (
         chunk[offset : offset + BLOCK_BYTES] for chunk in chunks for offset in range(0, len(chunk), BLOCK_BYTES)
     ):
-        others = sum(map(block.count, (b"/>", b"<?", b"<!")))
-        depth += block.count(b"<") - 2 * block.count(b"</") - others
+        non_nesting_count = sum(map(block.count, (b"/>", b"<?", b"<!")))
+        depth += block.count(b"<") - 2 * block.count(b"</") - non_nesting_count
         if depth > DEPTH_MAX:
             raise MatchingError(f"its elements are nested more than {DEPTH_MAX} deep")
         yield block
@@ -226,12 +226,12 @@ def _parse_statement(
     )
     if opening_element is None or closing_element is None:
         raise MatchingError(f"{location} has no {'opening' if opening_element is None else 'closing'} balance")
-    number = _get_text(statement_element, "Acct/Id/IBAN") or _get_text(statement_element, "Acct/Id/Othr/Id")
+    account_number = _get_text(statement_element, "Acct/Id/IBAN") or _get_text(statement_element, "Acct/Id/Othr/Id")
     try:
-        opening = _parse_amount(opening_element, f"{location}, opening balance", account_currency)
+        opening_balance = _parse_amount(opening_element, f"{location}, opening balance", account_currency)
     except CurrencyMismatch as mismatch:
-        return build_skipped_statement(location, number, mismatch)
-    closing = _parse_amount(closing_element, f"{location}, closing balance", account_currency)
+        return build_skipped_statement(location, account_number, mismatch)
+    closing_balance = _parse_amount(closing_element, f"{location}, closing balance", account_currency)
     number_texts = (_get_text(statement_element, tag) for tag in SEQUENCE_NUMBER_TAGS)
     sequence = next((int(text) for text in number_texts if text.isdecimal() and len(text) <= NUMBER_DIGITS_MAX), None)
     day, last_day = (
@@ -241,7 +241,9 @@ def _parse_statement(
     is_over = _get_text(opening_element, "Tp/CdOrPrtry/Cd") == PREVIOUS_CLOSING_CODE and all(
         line.day > day for line in lines
     )
-    return ParsedStatement(location, number, opening, closing, lines, day, last_day, sequence, is_over)
+    return ParsedStatement(
+        location, account_number, opening_balance, closing_balance, lines, day, last_day, sequence, is_over
+    )
 
 
 def _fix_reversal_signs(statement: ParsedStatement, reversals: Collection[int]) -> ParsedStatement:

@@ -69,8 +69,10 @@ def list_header_candidates(text: FileText) -> Iterator[HeaderRow]:
     for separator in SEPARATORS:
         rows = list(_read_csv_rows(csv.reader(io.StringIO(head), delimiter=separator)))
         cells = [[cell.strip() for cell in row] for _, row in rows]
-        for number, row in enumerate(cells):
-            yield HeaderRow(separator, number, row, [later_row for later_row in cells[number + 1 :] if any(later_row)])
+        for row_index, row in enumerate(cells):
+            yield HeaderRow(
+                separator, row_index, row, [later_row for later_row in cells[row_index + 1 :] if any(later_row)]
+            )
 
 
 def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -> None:
@@ -107,8 +109,8 @@ def read_data_rows(
     tidy = lru_cache(CELL_CACHE_SIZE)(tidy)
     is_complete = allow_short_last_row or get_last_character(text) in ("\n", "\r")
     line_number, cells = 0, list[str]()
-    for number, (line_number, cells) in enumerate(_read_csv_rows(reader)):
-        if number <= header.number or not any(map(str.strip, cells)):
+    for row_index, (line_number, cells) in enumerate(_read_csv_rows(reader)):
+        if row_index <= header.number or not any(map(str.strip, cells)):
             continue
         if len(cells) > len(titles) and any(cells[len(titles) :]):
             raise MatchingError(f"line {line_number} has more cells than there are titles: is a text without quotes?")

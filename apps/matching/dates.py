@@ -33,12 +33,12 @@ def parse_day(text: str, order: str = "dmy") -> date:
     if iso := _ISO.fullmatch(bare):
         year, month, day = int(iso[1]), int(iso[3]), int(iso[4])
     elif year_last := _YEAR_LAST.fullmatch(bare):
-        first, second, year = int(year_last[1]), int(year_last[3]), _parse_year(year_last[4])
+        first_field, second_field, year = int(year_last[1]), int(year_last[3]), _parse_year(year_last[4])
         is_month_first = order == "mdy" and year_last[2] != "."
-        month, day = (first, second) if is_month_first else (second, first)
+        month, day = (first_field, second_field) if is_month_first else (second_field, first_field)
     elif month_name := _DAY_THEN_MONTH_NAME.fullmatch(bare) or _MONTH_FIRST.fullmatch(bare):
-        number, name = (month_name[1], month_name[2]) if month_name[1].isdigit() else (month_name[2], month_name[1])
-        month, day, year = _parse_month(name, text), int(number), _parse_year(month_name[3])
+        day_text, name = (month_name[1], month_name[2]) if month_name[1].isdigit() else (month_name[2], month_name[1])
+        month, day, year = _parse_month(name, text), int(day_text), _parse_year(month_name[3])
     else:
         raise ValueError(f"{text!r} is not a date")
     try:
@@ -48,8 +48,8 @@ def parse_day(text: str, order: str = "dmy") -> date:
 
 
 def _normalize_dotted(text: str) -> str:
-    dotted = _DOTTED.match(text := text.strip())
-    return ".".join(dotted.groups()) + text[dotted.end() :] if dotted else text
+    dotted_match = _DOTTED.match(text := text.strip())
+    return ".".join(dotted_match.groups()) + text[dotted_match.end() :] if dotted_match else text
 
 
 def _parse_year(text: str) -> int:
@@ -73,13 +73,13 @@ def detect_date_order(texts: Iterable[str]) -> str | None:
         year_last = _YEAR_LAST.fullmatch(_normalize_dotted(text))
         if year_last is None or year_last[2] == ".":
             continue
-        first, second = int(year_last[1]), int(year_last[3])
-        if first > _MONTHS:
+        first_field, second_field = int(year_last[1]), int(year_last[3])
+        if first_field > _MONTHS:
             example_by_order.setdefault("dmy", text)
-        elif second > _MONTHS:
+        elif second_field > _MONTHS:
             example_by_order.setdefault("mdy", text)
         else:
-            is_ambiguous |= first != second
+            is_ambiguous |= first_field != second_field
     if len(example_by_order) > 1:
         raise ValueError(
             f"{example_by_order['dmy']!r} and {example_by_order['mdy']!r} cannot both be dates of one file"

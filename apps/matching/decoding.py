@@ -86,10 +86,10 @@ class DecodedText:
 
     def __iter__(self) -> Iterator[str]:
         """Yield the text in chunks, which may end in the middle of a line."""
-        remaining = self.length
+        remaining_length = self.length
         for chunk in self._decode_chunks():
-            yield chunk[:remaining]
-            remaining -= min(remaining, len(chunk))
+            yield chunk[:remaining_length]
+            remaining_length -= min(remaining_length, len(chunk))
 
     def _decode_chunks(self) -> Iterator[str]:
         b"a".decode(self._encoding, "ignore")  # Rejects codecs that are not text encodings.
@@ -98,8 +98,8 @@ class DecodedText:
             try:
                 text = decoder.decode(chunk or b"", chunk is None)
             except UnicodeError as error:
-                before = error.object[: error.start] if isinstance(error, UnicodeDecodeError) else b""
-                raise UnicodeError(line + before.count(b"\n")) from error
+                valid_prefix = error.object[: error.start] if isinstance(error, UnicodeDecodeError) else b""
+                raise UnicodeError(line + valid_prefix.count(b"\n")) from error
             line += text.count("\n")
             yield text
 

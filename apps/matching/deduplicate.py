@@ -33,7 +33,7 @@ from postingengine.ids import ID_BYTES, custom
 def find_new_lines(
     account: bytes,
     statements: Sequence[ParsedStatement],
-    imported: Sequence[StoredLine],
+    imported_lines: Sequence[StoredLine],
     account_currency: AccountCurrency,
     withdrawn: Collection[bytes] = (),
     numbers: Collection[StatementNumber] = (),
@@ -46,14 +46,14 @@ def find_new_lines(
 
     Raise `MatchingError` if a statement is missing between the imported lines and the file.
     """
-    opening, closing = statements[0].opening, statements[-1].closing
-    ids = {stored_line.id for stored_line in imported}
-    if opening is None or closing is None:
+    opening_balance, closing_balance = statements[0].opening, statements[-1].closing
+    ids = {stored_line.id for stored_line in imported_lines}
+    if opening_balance is None or closing_balance is None:
         lines = list_lines(statements)
-        new_lines = _drop_imported(account, lines, imported)
-        _require_same_batches(account, lines, new_lines, imported)
+        new_lines = _drop_imported(account, lines, imported_lines)
+        _require_same_batches(account, lines, new_lines, imported_lines)
         return assign_line_ids(account, new_lines, ids, withdrawn)
-    bank_lines = [stored_line for stored_line in imported if is_bank_line(stored_line)]
+    bank_lines = [stored_line for stored_line in imported_lines if is_bank_line(stored_line)]
     if not bank_lines:
         return assign_line_ids(
             account, chain(build_opening_lines(statements[0]), iterate_lines(statements)), ids, withdrawn
@@ -74,24 +74,24 @@ def find_new_lines(
             return new_lines
     lines = list_lines(statements)
     # The lines may have been posted in a different order.
-    for index in (*find_start_indexes(lines, bank_lines, running_balances, opening), 0):
+    for index in (*find_start_indexes(lines, bank_lines, running_balances, opening_balance), 0):
         new_lines = _drop_imported(account, lines, bank_lines[index:])
         fits = (
-            running_balances[-1] + sum(stored_line.amount for stored_line in new_lines) == closing
+            running_balances[-1] + sum(stored_line.amount for stored_line in new_lines) == closing_balance
             if new_lines
-            else _had_balances(running_balances, opening, closing)
+            else _had_balances(running_balances, opening_balance, closing_balance)
         )
-        is_late = opening == closing and len(new_lines) == len(lines)
-        if fits or (is_late and _fits_between_lines(new_lines, bank_lines, running_balances, opening)):
+        is_late = opening_balance == closing_balance and len(new_lines) == len(lines)
+        if fits or (is_late and _fits_between_lines(new_lines, bank_lines, running_balances, opening_balance)):
             return assign_line_ids(account, new_lines, ids, withdrawn)
     reason = (
-        f"{statements[0].name} opens with {account_currency.format_amount(opening)}, and the last one "
+        f"{statements[0].name} opens with {account_currency.format_amount(opening_balance)}, and the last one "
         "that was matched closed with"
     )
     advice = "a statement is missing in between, or this one is older than the first"
     if lines and any(
         index < len(bank_lines) and bank_lines[index].day == lines[0].day
-        for index in find_start_indexes(lines, bank_lines, running_balances, opening)
+        for index in find_start_indexes(lines, bank_lines, running_balances, opening_balance)
     ):
         advice = (
             f"other lines of {lines[0].day} were imported from that balance on: --forget their file, or "
@@ -204,10 +204,14 @@ def find_start_indexes(
             yield index
 
 
-def _drop_imported(account: bytes, lines: Sequence[StoredLine], imported: Iterable[StoredLine]) -> list[StoredLine]:
+def _drop_imported(
+    account: bytes, lines: Sequence[StoredLine], imported_lines: Iterable[StoredLine]
+) -> list[StoredLine]:
     """Return the statement lines that are not imported yet. Of several identical lines, the last ones count as new."""
     days = {stored_line.day for stored_line in lines}
-    unmatched_counts = Counter(hash_line(account, stored_line) for stored_line in imported if stored_line.day in days)
+    unmatched_counts = Counter(
+        hash_line(account, stored_line) for stored_line in imported_lines if stored_line.day in days
+    )
     if not unmatched_counts:
         return list(lines)
     new_lines = []
@@ -221,14 +225,14 @@ def _drop_imported(account: bytes, lines: Sequence[StoredLine], imported: Iterab
 
 
 def _require_same_batches(
-    account: bytes, lines: Sequence[StoredLine], new: Sequence[StoredLine], imported: Iterable[StoredLine]
+    account: bytes, lines: Sequence[StoredLine], new_lines: Sequence[StoredLine], imported_lines: Iterable[StoredLine]
 ) -> None:
     """Raise `MatchingError` if a payment provider's payout batch was already imported with different rows than this
     file has.
 
     Saving a file in a spreadsheet can change its texts, and every payment would then be imported twice.
     """
-    batches = {normalize_counter(stored_line.batch) for stored_line in new if stored_line.batch}
+    batches = {normalize_counter(stored_line.batch) for stored_line in new_lines if stored_line.batch}
     if not batches:
         return
     digests = {hash_line(account, stored_line) for stored_line in lines}
@@ -239,7 +243,7 @@ def _require_same_batches(
     }
     imported_batch_lines = [
         (normalize_counter(stored_line.batch), stored_line)
-        for stored_line in imported
+        for stored_line in imported_lines
         if stored_line.batch and not is_bank_line(stored_line)
     ]
     changed_batches = {
@@ -259,7 +263,7 @@ def _require_same_batches(
         for batch, stored_line in imported_batch_lines
         if batch in changed_batches and hash_line(account, stored_line) in digests
     }
-    for stored_line in new:
+    for stored_line in new_lines:
         if stored_line.kind == LineKind.PAYOUT and normalize_counter(stored_line.batch) in shared_batches:
             reason = (
                 f"batch {stored_line.batch} was imported with some of these rows and another sum, and would be paid "
@@ -278,14 +282,14 @@ def _had_balances(running_balances: Sequence[int], opening: int, closing: int) -
 
 
 def _fits_between_lines(
-    new: Sequence[StoredLine], bank_lines: Sequence[StoredLine], running_balances: Sequence[int], opening: int
+    new_lines: Sequence[StoredLine], bank_lines: Sequence[StoredLine], running_balances: Sequence[int], opening: int
 ) -> bool:
     """Return whether the new statement lines fit by date between two imported lines, at a point where the balance was
     `opening`.
 
     A statement that adds up to zero can arrive late, because later statements fit without it.
     """
-    days = [stored_line.day for stored_line in new]
+    days = [stored_line.day for stored_line in new_lines]
     if not days:
         return False
     indexes = (index for index in range(1, len(bank_lines)) if running_balances[index] == opening)
@@ -296,12 +300,12 @@ def _fits_between_lines(
 
 
 def find_complete_file(
-    account: bytes, statements: Sequence[ParsedStatement], imported: Sequence[StoredLine]
+    account: bytes, statements: Sequence[ParsedStatement], imported_lines: Sequence[StoredLine]
 ) -> list[StoredLine] | None:
     """Return the stored statement lines that correspond to a file, or None if some of the file's lines are not
     imported.
     """
-    searches = _search_each_start(account, statements, imported, set())
+    searches = _search_each_start(account, statements, imported_lines, set())
     return next((search.lines for search in searches if search.is_complete), None)
 
 
@@ -319,7 +323,7 @@ class _FileSearch(NamedTuple):
 def find_file_lines(
     account: bytes,
     statements: Sequence[ParsedStatement],
-    imported: Sequence[StoredLine],
+    imported_lines: Sequence[StoredLine],
     withdrawn: Mapping[bytes, StoredLine],
 ) -> list[StoredLine]:
     """Return the imported lines of a file, found by their contents, so that they can be withdrawn.
@@ -329,10 +333,10 @@ def find_file_lines(
     """
     lines = list_lines(statements)
     withdrawn_digests = {hash_line(account, stored_line) for stored_line in withdrawn.values()}
-    searches = list(_search_each_start(account, statements, imported, withdrawn_digests))
+    searches = list(_search_each_start(account, statements, imported_lines, withdrawn_digests))
     if statements[0].opening is None:
         return _require_imported(searches[0]).lines
-    bank_lines = [stored_line for stored_line in imported if is_bank_line(stored_line)]
+    bank_lines = [stored_line for stored_line in imported_lines if is_bank_line(stored_line)]
     search = next((candidate for candidate in searches if candidate.is_complete), None)
     if search is None:  # The file was already withdrawn, completely or in part.
         partial_searches = (
@@ -361,18 +365,23 @@ def find_file_lines(
 
 
 def _search_each_start(
-    account: bytes, statements: Sequence[ParsedStatement], imported: Sequence[StoredLine], withdrawn_digests: set[bytes]
+    account: bytes,
+    statements: Sequence[ParsedStatement],
+    imported_lines: Sequence[StoredLine],
+    withdrawn_digests: set[bytes],
 ) -> Iterator[_FileSearch]:
     """Search the imported statement lines for a file's lines, once from each index at which the file could start,
     latest index first.
     """
-    lines, opening = list_lines(statements), statements[0].opening
+    lines, opening_balance = list_lines(statements), statements[0].opening
     digests = _count_digests(account, lines)
-    if opening is None:
-        yield _search_lines(account, digests, withdrawn_digests, imported)
+    if opening_balance is None:
+        yield _search_lines(account, digests, withdrawn_digests, imported_lines)
         return
-    bank_lines = [stored_line for stored_line in imported if is_bank_line(stored_line)]
-    for index in reversed(list(find_start_indexes(lines, bank_lines, compute_running_balances(bank_lines), opening))):
+    bank_lines = [stored_line for stored_line in imported_lines if is_bank_line(stored_line)]
+    for index in reversed(
+        list(find_start_indexes(lines, bank_lines, compute_running_balances(bank_lines), opening_balance))
+    ):
         yield _search_lines(account, digests, withdrawn_digests, bank_lines[index:])
 
 
@@ -381,17 +390,17 @@ def _count_digests(account: bytes, lines: Iterable[StoredLine]) -> Counter[bytes
 
 
 def _search_lines(
-    account: bytes, digests: Counter[bytes], withdrawn_digests: set[bytes], imported: Sequence[StoredLine]
+    account: bytes, digests: Counter[bytes], withdrawn_digests: set[bytes], imported_lines: Sequence[StoredLine]
 ) -> _FileSearch:
     """Search the imported lines for a file's lines, which are given as counts of their hashes."""
     unmatched_counts = digests.copy()
-    lines, others = list[StoredLine](), list[StoredLine]()
-    for stored_line in imported:
+    lines, other_lines = list[StoredLine](), list[StoredLine]()
+    for stored_line in imported_lines:
         digest = hash_line(account, stored_line)
-        (lines if unmatched_counts[digest] > 0 else others).append(stored_line)
+        (lines if unmatched_counts[digest] > 0 else other_lines).append(stored_line)
         unmatched_counts[digest] -= 1
-    missing = +unmatched_counts
-    return _FileSearch(lines, others, not missing, missing.keys() <= withdrawn_digests)
+    missing_counts = +unmatched_counts
+    return _FileSearch(lines, other_lines, not missing_counts, missing_counts.keys() <= withdrawn_digests)
 
 
 def _require_imported(search: _FileSearch) -> _FileSearch:
@@ -405,14 +414,14 @@ def _find_later_line(search: _FileSearch, lines: Iterable[StoredLine]) -> Stored
 
     An older statement that adds up to zero and arrived late does not count.
     """
-    first = min((stored_line.day for stored_line in lines), default=None)
-    others = [stored_line for stored_line in search.others if stored_line.kind != LineKind.OPENING]
+    first_day = min((stored_line.day for stored_line in lines), default=None)
+    other_lines = [stored_line for stored_line in search.others if stored_line.kind != LineKind.OPENING]
     is_late = (
-        first is not None
-        and all(stored_line.day < first for stored_line in others)
-        and not sum(stored_line.amount for stored_line in others)
+        first_day is not None
+        and all(stored_line.day < first_day for stored_line in other_lines)
+        and not sum(stored_line.amount for stored_line in other_lines)
     )
-    return None if is_late else next(iter(others), None)
+    return None if is_late else next(iter(other_lines), None)
 
 
 # The lines of each file are recorded, because files overlap and a withdrawal must keep the lines that another file
@@ -442,12 +451,15 @@ def derive_file_id(account: bytes, statements: Sequence[ParsedStatement]) -> byt
 
 
 def collect_file_line_ids(
-    account: bytes, statements: Sequence[ParsedStatement], imported: Sequence[StoredLine], new: Sequence[StoredLine]
+    account: bytes,
+    statements: Sequence[ParsedStatement],
+    imported_lines: Sequence[StoredLine],
+    new_lines: Sequence[StoredLine],
 ) -> frozenset[bytes]:
-    """Return the ids of all lines of a file that was just imported. `new` holds the lines that this import added."""
-    line_ids = [stored_line.id for stored_line in new if stored_line.kind != LineKind.OPENING]
+    """Return the ids of all lines of a file that was just imported. `new_lines` are those that this import added."""
+    line_ids = [stored_line.id for stored_line in new_lines if stored_line.kind != LineKind.OPENING]
     if len(line_ids) < sum(1 for statement in statements for line in statement.lines if line.amount):
-        file_lines = find_complete_file(account, statements, imported)
+        file_lines = find_complete_file(account, statements, imported_lines)
         line_ids = line_ids if file_lines is None else [stored_line.id for stored_line in file_lines]
     return frozenset(line_ids)
 
@@ -456,7 +468,7 @@ def is_file_record_valid(
     account: bytes,
     statements: Sequence[ParsedStatement],
     recorded_ids: Collection[bytes],
-    imported: Iterable[StoredLine],
+    imported_lines: Iterable[StoredLine],
     withdrawn: Mapping[bytes, StoredLine],
 ) -> bool:
     """Return whether the line ids recorded for a statement file match the file's contents. Some of the lines may have
@@ -469,7 +481,7 @@ def is_file_record_valid(
         return next(iterate_lines(statements), None) is None
     file_digests = Counter(hash_line(account, stored_line) for stored_line in iterate_lines(statements))
     imported_digests = Counter(
-        hash_line(account, stored_line) for stored_line in imported if stored_line.id in recorded_ids
+        hash_line(account, stored_line) for stored_line in imported_lines if stored_line.id in recorded_ids
     )
     return (
         imported_digests
@@ -481,7 +493,7 @@ def is_file_record_valid(
 def plan_withdrawal(
     account: bytes,
     statements: Sequence[ParsedStatement],
-    imported: Sequence[StoredLine],
+    imported_lines: Sequence[StoredLine],
     withdrawn: Mapping[bytes, StoredLine],
     files: LineIdsByFile,
 ) -> Withdrawal:
@@ -493,22 +505,22 @@ def plan_withdrawal(
     file_id = derive_file_id(account, statements)
     line_ids = files.get(file_id, frozenset())
     numbered_ids = frozenset(stored_line.id for stored_line in list_numbered_lines(account, statements, withdrawn))
-    if numbered_ids and numbered_ids <= {stored_line.id for stored_line in imported}:
+    if numbered_ids and numbered_ids <= {stored_line.id for stored_line in imported_lines}:
         line_ids = numbered_ids  # Another statement may have identical lines.
-    elif file_id not in files or not is_file_record_valid(account, statements, line_ids, imported, withdrawn):
+    elif file_id not in files or not is_file_record_valid(account, statements, line_ids, imported_lines, withdrawn):
         line_ids = frozenset(
             stored_line.id
-            for stored_line in find_file_lines(account, statements, imported, withdrawn)
+            for stored_line in find_file_lines(account, statements, imported_lines, withdrawn)
             if stored_line.kind != LineKind.OPENING
         )
     other_file_line_ids = frozenset[bytes]().union(*(lines for id, lines in files.items() if id != file_id))
-    own_lines = [stored_line for stored_line in imported if stored_line.id in line_ids - other_file_line_ids]
+    own_lines = [stored_line for stored_line in imported_lines if stored_line.id in line_ids - other_file_line_ids]
     shared_statements = _find_contained_statements(
         account,
         statements,
-        [stored_line for stored_line in imported if stored_line.id in line_ids & other_file_line_ids],
+        [stored_line for stored_line in imported_lines if stored_line.id in line_ids & other_file_line_ids],
     )
-    remaining_lines = _list_remaining_bank_lines(own_lines, imported)
+    remaining_lines = _list_remaining_bank_lines(own_lines, imported_lines)
     if is_opening_balance(account, statements[0], remaining_lines):
         own_lines += remaining_lines
     return Withdrawal(own_lines, shared_statements)
@@ -530,14 +542,16 @@ def _find_contained_statements(
     return contained_statements
 
 
-def _list_remaining_bank_lines(file_lines: Sequence[StoredLine], imported: Sequence[StoredLine]) -> list[StoredLine]:
+def _list_remaining_bank_lines(
+    file_lines: Sequence[StoredLine], imported_lines: Sequence[StoredLine]
+) -> list[StoredLine]:
     """Return the bank statement lines that stay imported after `file_lines` are withdrawn.
 
     Raise `MatchingError` if the running balance at any of them would change.
     """
     ids, removed_amount = {stored_line.id for stored_line in file_lines}, 0
     remaining_lines = list[StoredLine]()
-    for stored_line in filter(is_bank_line, imported):
+    for stored_line in filter(is_bank_line, imported_lines):
         if stored_line.id in ids:
             removed_amount += stored_line.amount
         elif removed_amount:
@@ -554,25 +568,25 @@ def encode_spans(lines: Collection[bytes], order: Iterable[bytes]) -> Iterator[s
 
     Each range holds the first and last id of lines that were posted consecutively.
     """
-    first = last = b""
+    first_id = last_id = b""
     for id in order:
         if id in lines:
-            first, last = first or id, id
-        elif first:
-            yield _encode_span(first, last)
-            first = b""
-    if first:
-        yield _encode_span(first, last)
+            first_id, last_id = first_id or id, id
+        elif first_id:
+            yield _encode_span(first_id, last_id)
+            first_id = b""
+    if first_id:
+        yield _encode_span(first_id, last_id)
 
 
 def decode_spans(spans: Sequence[str], index_by_id: Mapping[bytes, int], order: Sequence[bytes]) -> Iterator[bytes]:
     """Decode the ranges written by `encode_spans` into line ids. Raise `ValueError` for any other text."""
     for span in spans:
         ids = base64.urlsafe_b64decode(span + "=")
-        first, last = ids[:ID_BYTES], ids[ID_BYTES:]
-        if first not in index_by_id or last not in index_by_id:
+        first_id, last_id = ids[:ID_BYTES], ids[ID_BYTES:]
+        if first_id not in index_by_id or last_id not in index_by_id:
             raise ValueError(f"{span} names no lines")
-        yield from order[index_by_id[first] : index_by_id[last] + 1]
+        yield from order[index_by_id[first_id] : index_by_id[last_id] + 1]
 
 
 def _encode_span(first: bytes, last: bytes) -> str:

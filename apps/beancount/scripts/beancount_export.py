@@ -101,8 +101,8 @@ def build_balance_records(entries: Any) -> Iterator[JsonRecord]:
     """Yield a record for each non-zero final balance, by account and commodity."""
     for account in realization.iter_children(realization.realize(entries)):
         for position in account.balance.reduce(convert.get_units):
-            number, commodity = position.units
-            yield {"type": "balance", "account": account.account, "number": str(number), "commodity": commodity}
+            amount, commodity = position.units
+            yield {"type": "balance", "account": account.account, "number": str(amount), "commodity": commodity}
 
 
 if __name__ == "__main__":
