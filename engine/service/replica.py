@@ -427,16 +427,16 @@ class Replica:
 
         Raises `CallFailed`.
         """
-        done: asyncio.Future[int | None] = self._loop.create_future()
+        barrier_future: asyncio.Future[int | None] = self._loop.create_future()
         if self.batcher.refusal is not None and self.batcher.refusal.reason == Reason.STANDBY:
             raise CallFailed(self.batcher.refusal)
         try:
-            self.log.barrier(lambda index: None if done.done() else done.set_result(index))
+            self.log.barrier(lambda index: None if barrier_future.done() else barrier_future.set_result(index))
         except NotProposed as error:
             leader = self.members.address_of(error.leader)
             fault = unavailable(Reason.NOT_LEADER, str(error), leader=leader)
             raise CallFailed(overloaded(str(error)) if error.full else fault) from error
-        if await done is None:
+        if await barrier_future is None:
             raise CallFailed(unavailable(Reason.NOT_LEADER, "this replica stopped leading; ask its group's leader"))
 
     def _not_ready(self) -> Fault:
@@ -472,9 +472,9 @@ class Replica:
 
     def _may_have_unapplied_change(self) -> bool:
         """Return whether the unapplied log may contain a settings change, which could move accounts."""
-        unapplied = self.log.records_after(self.machine.applied_index, UNAPPLIED_BYTES_MAX)
-        has_more = unapplied and self.log.records_after(unapplied[-1].log_index, 0)
-        return bool(has_more) or any(read_record_kind(entry.record) == RecordKind.CHANGE for entry in unapplied)
+        unapplied_records = self.log.records_after(self.machine.applied_index, UNAPPLIED_BYTES_MAX)
+        has_more = unapplied_records and self.log.records_after(unapplied_records[-1].log_index, 0)
+        return bool(has_more) or any(read_record_kind(entry.record) == RecordKind.CHANGE for entry in unapplied_records)
 
     async def _catch_up(self) -> None:
         """Catch up as a new leader: apply earlier leaders' records and expire due reservations, then admit writes."""

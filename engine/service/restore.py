@@ -247,7 +247,9 @@ def _tail_until(records: Sequence[TailRecord], until_ns: int) -> list[TailRecord
 def _store_limits(group: ArchivedGroup) -> StoreLimits:
     """Return store limits large enough for a group's archived journal. They reserve address space, not disk."""
     return StoreLimits(
-        map_bytes_max=max(MAP_BYTES_MAX, MAP_BYTES_PER_JOURNAL_BYTE * sum(part.bytes for part in group.parts))
+        map_bytes_max=max(
+            MAP_BYTES_MAX, MAP_BYTES_PER_JOURNAL_BYTE * sum(block_file.bytes for block_file in group.parts)
+        )
     )
 
 

@@ -158,9 +158,9 @@ def _require_announced_index(info: SnapshotInfo, index: int, term: int) -> None:
 
 
 async def apply_journal_blocks(
-    replica: Replica, blocks: Sequence[bytes], until: Callable[[], bool] = lambda: False, *, saves: bool = True
+    replica: Replica, blocks: Sequence[bytes], should_stop: Callable[[], bool] = lambda: False, *, saves: bool = True
 ) -> None:
-    """Apply the next journal blocks on the apply thread, stopping early if `until` returns True.
+    """Apply the next journal blocks on the apply thread, stopping early if `should_stop` returns True.
 
     The work completes even if the caller is cancelled. If `saves` is False, the blocks are saved later and may have to
     be fetched again after a crash. Raises `EngineStopped`. With DATA_DAMAGED, a block did not follow its predecessor
@@ -171,7 +171,7 @@ async def apply_journal_blocks(
     def take() -> EngineStopped | None:
         damage_error = None
         try:
-            machine.replay_blocks(blocks, until)
+            machine.replay_blocks(blocks, should_stop)
         except EngineStopped as error:
             if error.code is not ExitCode.DATA_DAMAGED:
                 raise

@@ -65,11 +65,11 @@ class ArchiveLog:
     async def stop(self) -> None:
         """Do nothing, because this log holds no resources."""
 
-    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
+    def propose(self, record: bytes, callback: ProposalCallback) -> tuple[int, int]:
         """Raise `NotProposed`, because a standby accepts no writes."""
         raise NotProposed(STANDBY_FAULT.message)
 
-    def barrier(self, done: ProposalCallback) -> None:
+    def barrier(self, callback: ProposalCallback) -> None:
         """Raise `NotProposed`, because a standby cannot serve linearizable reads."""
         raise NotProposed(STANDBY_FAULT.message)
 
@@ -93,7 +93,7 @@ class ArchiveLog:
         index = self.log_index
         return LogStatus(self._replica, Role.FOLLOWER, "", 1, index + 1, index, index, index, index, 0, ())
 
-    def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
+    def on_role_change(self, listener: Callable[[Role, int], None]) -> None:
         """Ignore the callback, because a standby's role never changes."""
 
     def pause_applying(self) -> None:
@@ -140,9 +140,12 @@ class ArchiveFollower:
         archive, journal = self._archive, ArchivedJournalReader(self._archive, group, machine.applied_index)
         while True:
             try:
-                newest = await asyncio.to_thread(newest_archive, self._archive)
-                if newest != archive:  # archives in the folder are rotated
-                    archive, journal = newest, ArchivedJournalReader(newest, group, machine.applied_index)
+                latest_archive = await asyncio.to_thread(newest_archive, self._archive)
+                if latest_archive != archive:  # archives in the folder are rotated
+                    archive, journal = (
+                        latest_archive,
+                        ArchivedJournalReader(latest_archive, group, machine.applied_index),
+                    )
                 manifest = await asyncio.to_thread(read_manifest, archive)
                 stall_reason = await self._follow(manifest, journal)
             except (EngineStopped, OSError) as error:  # the archive may return, or be copied here again
@@ -161,20 +164,20 @@ class ArchiveFollower:
         """
         until_ns = manifest.last_consistent_time(manifest.last_ns)
         known_groups = {section.group for section in self._replica.identity.config.groups}
-        added = manifest.first_unknown_group(known_groups)
-        if added is not None:
+        added_group = manifest.first_unknown_group(known_groups)
+        if added_group is not None:
             # After that time, some accounts live in a group that this standby does not have.
-            until_ns = min(until_ns, added.own_ns - 1)
-        archived = next(
+            until_ns = min(until_ns, added_group.own_ns - 1)
+        archived_group = next(
             (candidate for candidate in manifest.groups if candidate.group == self._replica.identity.group), None
         )
-        if archived is None:
+        if archived_group is None:
             return ""
         machine = self._replica.machine
-        if archived.path and not machine.applied_index:  # the store is empty, so its disk was lost
-            await self._replica.applier.run(lambda: machine.set_origin(archived.path, is_live_copy=False))
+        if archived_group.path and not machine.applied_index:  # the store is empty, so its disk was lost
+            await self._replica.applier.run(lambda: machine.set_origin(archived_group.path, is_live_copy=False))
         while not self._replica.space_warning:  # a full disk would end the process and stop reads
-            if not (blocks := await asyncio.to_thread(journal.next_blocks, archived, until_ns)):
+            if not (blocks := await asyncio.to_thread(journal.next_blocks, archived_group, until_ns)):
                 break
             await apply_journal_blocks(self._replica, blocks)
             self._log.log_index = self._replica.machine.applied_index
@@ -182,9 +185,9 @@ class ArchiveFollower:
         if self._replica.space_warning:
             return self._replica.space_warning
         self._log.complete_until_ns = until_ns
-        if added is None:
+        if added_group is None:
             return ""
         file = self._replica.identity.config_path
         return GROUP_ADDED_MESSAGE.format(
-            group=added.group, archive=self._archive, folder="FOLDER" if file is None else file.parent
+            group=added_group.group, archive=self._archive, folder="FOLDER" if file is None else file.parent
         )

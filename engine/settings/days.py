@@ -134,9 +134,9 @@ def day_ends(calendar: Calendar, year: int) -> DayEnds:
     def seconds(day: int) -> int:
         return (compute_cutoff(calendar, day).cut_ns + 1 - (day - EPOCH.toordinal()) * DAY_NS) // 10**9
 
-    first = max(FIRST_DAY, date(year - 1, 1, 1).toordinal())
-    shifts = [(first, seconds(first))]
-    for week in range(first, date(year + YEARS_AHEAD, 1, 1).toordinal(), DAYS_OF_WEEK):
+    first_day = max(FIRST_DAY, date(year - 1, 1, 1).toordinal())
+    shifts = [(first_day, seconds(first_day))]
+    for week in range(first_day, date(year + YEARS_AHEAD, 1, 1).toordinal(), DAYS_OF_WEEK):
         # No time zone changes its offset and changes it back within one week.
         if seconds(week + DAYS_OF_WEEK) != shifts[-1][1]:
             days = range(week + 1, week + DAYS_OF_WEEK + 1)
@@ -232,12 +232,12 @@ class DayChanges(SettingsCoordinator):
         """Return the calendar and the closed days, and list the groups that are unavailable or not up to date."""
         days_by_group = await self._read_all_groups()
         days = self._merge_days(days_by_group)
-        lagging = {
+        lagging_groups = {
             group: group_days if isinstance(group_days, Fault) else _GROUP_OUT_OF_DATE
             for group, group_days in days_by_group.items()
             if group_days != days
         }
-        return self._build_response(days, lagging)
+        return self._build_response(days, lagging_groups)
 
     async def close(self, request: CloseDayRequest) -> BusinessDays:
         """Close a day, or finish an interrupted close. Raises `CallFailed` if the day cannot be closed now."""
@@ -318,15 +318,15 @@ class DayChanges(SettingsCoordinator):
             raise CallFailed(
                 _day_not_next_fault(f"first close {format_day_ordinal(next_day)}: days must be closed in order")
             )
-        closed = compute_cutoff(calendar, day)
-        if closed.cut_ns >= self._now_ns():
+        closed_day = compute_cutoff(calendar, day)
+        if closed_day.cut_ns >= self._now_ns():
             raise CallFailed(
-                _day_not_next_fault(f"{text} is open until {format_timestamp(closed.cut_ns + 1)}: close it then")
+                _day_not_next_fault(f"{text} is open until {format_timestamp(closed_day.cut_ns + 1)}: close it then")
             )
-        if closed.cut_ns <= days.last_closed.cut_ns:
+        if closed_day.cut_ns <= days.last_closed.cut_ns:
             message = f"with the current calendar {text} would end before the last closed day: change the calendar"
             raise CallFailed(_day_not_next_fault(message))
-        return closed
+        return closed_day
 
     async def _propagate(self, days: CalendarState, days_by_group: Mapping[int, CalendarState | Fault]) -> BusinessDays:
         """Apply the calendar and closed days in `days` to the coordinating group, then copy its result to all others.
@@ -385,13 +385,13 @@ class DayChanges(SettingsCoordinator):
         Other groups may still have changes that the coordinating group lost in a restore. Raises `CallFailed` if the
         coordinating group did not respond.
         """
-        first = days_by_group[self._first_group]
-        if isinstance(first, Fault):
-            raise CallFailed(first)
+        coordinator_days = days_by_group[self._first_group]
+        if isinstance(coordinator_days, Fault):
+            raise CallFailed(coordinator_days)
         all_days = [days for days in days_by_group.values() if isinstance(days, CalendarState)]
         longest = max(all_days, key=lambda days: len(days.closed))
-        closed = (*first.closed, *longest.closed[len(first.closed) :])
-        return CalendarState(max((days.calendar for days in all_days), key=lambda days: days.version), closed)
+        closed_days = (*coordinator_days.closed, *longest.closed[len(coordinator_days.closed) :])
+        return CalendarState(max((days.calendar for days in all_days), key=lambda days: days.version), closed_days)
 
     async def _change_group(self, group: int, change: CloseDay | SetCalendar | None) -> CalendarState | Fault:
         response = await self._send_change(group, change)
@@ -422,8 +422,10 @@ class DayChanges(SettingsCoordinator):
         in_utc = msgspec.structs.replace(days, calendar=msgspec.structs.replace(days.calendar, zone="UTC"))
         return BusinessDay(date=format_day_ordinal(self._next_day_to_close(in_utc).day))
 
-    def _build_response(self, days: CalendarState, lagging: Mapping[int, CalendarState | Fault]) -> BusinessDays:
-        faults = {group: state if isinstance(state, Fault) else _GROUP_OUT_OF_DATE for group, state in lagging.items()}
+    def _build_response(self, days: CalendarState, lagging_groups: Mapping[int, CalendarState | Fault]) -> BusinessDays:
+        faults = {
+            group: state if isinstance(state, Fault) else _GROUP_OUT_OF_DATE for group, state in lagging_groups.items()
+        }
         return BusinessDays(
             calendar=calendar_message(days.calendar),
             closed=[day_message(closed_day) for closed_day in days.closed],

@@ -231,10 +231,10 @@ def _resolve_ledger(request: AddLedgerRequest, ledgers_by_group: dict[int, Group
     if len(numbers) >= LEDGERS_MAX:
         message = f"the cluster has {LEDGERS_MAX} ledgers, which is the maximum"
         raise CallFailed(refused(Reason.LEDGER_DIFFERS, message))
-    number = request.ledger or max(numbers, default=0) + 1
-    if number > LEDGER_NUMBER_MAX:
-        number = min(set(range(1, LEDGERS_MAX + 1)) - numbers)
-    return Ledger(ledger=number, code=request.code, scale=request.scale)
+    ledger_number = request.ledger or max(numbers, default=0) + 1
+    if ledger_number > LEDGER_NUMBER_MAX:
+        ledger_number = min(set(range(1, LEDGERS_MAX + 1)) - numbers)
+    return Ledger(ledger=ledger_number, code=request.code, scale=request.scale)
 
 
 def _describe_ledger(ledger: Ledger) -> str:

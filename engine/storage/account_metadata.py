@@ -117,15 +117,15 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
                 cursor = key
         return accounts, b""
 
-    def matches_exactly(self, expected: Mapping[bytes, AccountMetadata]) -> bool:
-        """Return whether the saved metadata and the index of current names match `expected` exactly."""
+    def matches_exactly(self, expected_metadata: Mapping[bytes, AccountMetadata]) -> bool:
+        """Return whether the saved metadata and the index of current names match `expected_metadata` exactly."""
         if self._database is None:
-            return not expected
+            return not expected_metadata
         with self._environment.begin(db=self._database) as transaction:
             saved_metadata = {key[1:]: self._decode(value) for key, value in _items(transaction, _BY_ID)}
             names = [key for key, _ in _items(transaction, _BY_NAME)]
-        expected_names = sorted(_name_key(account, value) for account, value in expected.items() if value.name)
-        return saved_metadata == expected and names == expected_names
+        expected_names = sorted(_name_key(account, value) for account, value in expected_metadata.items() if value.name)
+        return saved_metadata == expected_metadata and names == expected_names
 
     def _put(self, transaction: lmdb.Transaction, change: SetAccountMetadata, log_index: int) -> None:
         database = self._database
@@ -140,9 +140,11 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
                 continue
             if previous_metadata is not None and previous_metadata.name:
                 key = _name_key(account, previous_metadata)
-                since = transaction.pop(key, db=database) or b""
-                if since != encoded_log_index:  # No search can see a name that one log record both gave and took.
-                    transaction.put(_BY_FORMER_NAME + key[1:] + encoded_log_index, since, db=database)
+                since_log_index = transaction.pop(key, db=database) or b""
+                if (
+                    since_log_index != encoded_log_index
+                ):  # No search can see a name that one log record both gave and took.
+                    transaction.put(_BY_FORMER_NAME + key[1:] + encoded_log_index, since_log_index, db=database)
             if value.name:
                 transaction.put(
                     _name_key(account, value), b"" if previous_metadata is None else encoded_log_index, db=database
@@ -173,18 +175,18 @@ def _current_names(
     transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
 ) -> Iterator[tuple[bytes, bool]]:
     """Yield the index keys of current account names after a cursor, each with whether it was valid at `log_index`."""
-    for key, since in _items(transaction, _BY_NAME + prefix, cursor):
-        yield key, int.from_bytes(since, "big") <= log_index
+    for key, since_log_index in _items(transaction, _BY_NAME + prefix, cursor):
+        yield key, int.from_bytes(since_log_index, "big") <= log_index
 
 
 def _former_names(
     transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
 ) -> Iterator[tuple[bytes, bool]]:
     """Yield the former index keys of renamed accounts after a cursor, each with whether it was valid at `log_index`."""
-    after = _BY_FORMER_NAME + cursor[1:] + b"\xff" * _LOG_INDEX_BYTES if cursor else b""
-    for key, since in _items(transaction, _BY_FORMER_NAME + prefix, after):
-        until = int.from_bytes(key[-_LOG_INDEX_BYTES:], "big")
-        yield _BY_NAME + key[1:-_LOG_INDEX_BYTES], int.from_bytes(since, "big") <= log_index < until
+    after_key = _BY_FORMER_NAME + cursor[1:] + b"\xff" * _LOG_INDEX_BYTES if cursor else b""
+    for key, since_index in _items(transaction, _BY_FORMER_NAME + prefix, after_key):
+        until_index = int.from_bytes(key[-_LOG_INDEX_BYTES:], "big")
+        yield _BY_NAME + key[1:-_LOG_INDEX_BYTES], int.from_bytes(since_index, "big") <= log_index < until_index
 
 
 def _items(transaction: lmdb.Transaction, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:

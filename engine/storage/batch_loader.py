@@ -87,10 +87,12 @@ class BatchLoader:
             original_keys = lookup.original_keys.copy()
             original_keys[dependent_rows] = 0
             from_journal = self._load_matches(batch, lookup._replace(original_keys=original_keys), _NO_INDEXES)
-        positions, first, index = _unique_with_indexes(
+        positions, first_indexes, index = _unique_with_indexes(
             self._book.tables.reservations[reservations[dependent_rows], POSITION]
         )
-        rows = self._book.tables.reservations[reservations[dependent_rows if first is None else dependent_rows[first]]]
+        rows = self._book.tables.reservations[
+            reservations[dependent_rows if first_indexes is None else dependent_rows[first_indexes]]
+        ]
         original_row = from_journal.original_row.copy()
         original_row[dependent_rows] = len(from_journal.rows) + index
         stored_fields = _reservations_as_stored_rows(rows, positions, self._book.group)

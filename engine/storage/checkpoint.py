@@ -159,10 +159,10 @@ def _dirty_reservation_chunks(book: LedgerState) -> list[int]:
     return np.flatnonzero(marks).tolist()
 
 
-def _ensure_chunk_buffer(copied: dict[int, Words], chunk: int) -> Words:
-    if chunk not in copied:
-        copied[chunk] = np.empty((CHUNK_ROWS, RECORD_WORDS), np.uint64)
-    return copied[chunk]
+def _ensure_chunk_buffer(chunk_buffers: dict[int, Words], chunk: int) -> Words:
+    if chunk not in chunk_buffers:
+        chunk_buffers[chunk] = np.empty((CHUNK_ROWS, RECORD_WORDS), np.uint64)
+    return chunk_buffers[chunk]
 
 
 DATABASE: Final = b"checkpoint"
@@ -249,20 +249,20 @@ class Checkpoints:
         manifest = self.manifest
         role = self._store.resolve_role(manifest.settings, group)
         chunks = [
-            self._read_chunk(ACCOUNTS_SECTION, number, generation)
-            for number, generation in enumerate(manifest.account_chunks)
+            self._read_chunk(ACCOUNTS_SECTION, chunk_index, generation)
+            for chunk_index, generation in enumerate(manifest.account_chunks)
         ]
         velocity_rows = np.zeros((manifest.allowance_count, RECORD_WORDS), np.uint64)
-        for number, chunk in enumerate(chunks if len(velocity_rows) else ()):
-            count = min(CHUNK_ROWS, manifest.account_count - number * CHUNK_ROWS)
-            chunks[number], velocity_rows[find_velocity_rows(chunk[:count])] = chunk[:count], chunk[count:]
+        for chunk_index, chunk in enumerate(chunks if len(velocity_rows) else ()):
+            count = min(CHUNK_ROWS, manifest.account_count - chunk_index * CHUNK_ROWS)
+            chunks[chunk_index], velocity_rows[find_velocity_rows(chunk[:count])] = chunk[:count], chunk[count:]
         reservation_chunks = [
-            self._read_chunk(RESERVATIONS_SECTION, number, manifest.generation)
-            for number in range(manifest.reservation_chunks)
+            self._read_chunk(RESERVATIONS_SECTION, chunk_index, manifest.generation)
+            for chunk_index in range(manifest.reservation_chunks)
         ]
         transaction_chunks = [
-            self._read_chunk(TRANSACTIONS_SECTION, number, manifest.generation)
-            for number in range(manifest.chain_chunks)
+            self._read_chunk(TRANSACTIONS_SECTION, chunk_index, manifest.generation)
+            for chunk_index in range(manifest.chain_chunks)
         ]
         scalars = LedgerScalars(manifest.account_count, manifest.last_timestamp_ns, manifest.next_position)
         tables = chunks, _concatenate_chunks(reservation_chunks), _concatenate_chunks(transaction_chunks)
@@ -337,14 +337,16 @@ class Checkpoints:
             chunk_generations[chunk] = generation
         transaction_chunks = _split_into_chunks(book.open_transactions())
         chunks = [
-            _Chunk(ACCOUNTS_SECTION, number, chunk_rows, rows.velocity_limits.get(number))
-            for number, chunk_rows in rows.accounts.items()
+            _Chunk(ACCOUNTS_SECTION, chunk_index, chunk_rows, rows.velocity_limits.get(chunk_index))
+            for chunk_index, chunk_rows in rows.accounts.items()
         ]
         chunks += [
-            _Chunk(RESERVATIONS_SECTION, number, chunk_rows) for number, chunk_rows in enumerate(rows.reservations)
+            _Chunk(RESERVATIONS_SECTION, chunk_index, chunk_rows)
+            for chunk_index, chunk_rows in enumerate(rows.reservations)
         ]
         chunks += [
-            _Chunk(TRANSACTIONS_SECTION, number, chunk_rows) for number, chunk_rows in enumerate(transaction_chunks)
+            _Chunk(TRANSACTIONS_SECTION, chunk_index, chunk_rows)
+            for chunk_index, chunk_rows in enumerate(transaction_chunks)
         ]
         manifest = CheckpointManifest(
             generation,
@@ -387,12 +389,13 @@ class Checkpoints:
 
     def _list_chunk_keys(self, manifest: CheckpointManifest) -> list[bytes]:
         accounts = [
-            KEY.pack(ACCOUNTS_SECTION, number, generation) for number, generation in enumerate(manifest.account_chunks)
+            KEY.pack(ACCOUNTS_SECTION, chunk_index, generation)
+            for chunk_index, generation in enumerate(manifest.account_chunks)
         ]
         generation = manifest.generation
         sections = ((RESERVATIONS_SECTION, manifest.reservation_chunks), (TRANSACTIONS_SECTION, manifest.chain_chunks))
         return accounts + [
-            KEY.pack(section, number, generation) for section, count in sections for number in range(count)
+            KEY.pack(section, chunk_index, generation) for section, count in sections for chunk_index in range(count)
         ]
 
     def _read_manifest(self) -> CheckpointManifest:
@@ -427,4 +430,4 @@ def _concatenate_chunks(chunks: list[Words]) -> Words:
 
 
 def _split_into_chunks(rows: Words) -> list[Words]:
-    return [rows[first : first + CHUNK_ROWS] for first in range(0, len(rows), CHUNK_ROWS)]
+    return [rows[start_row : start_row + CHUNK_ROWS] for start_row in range(0, len(rows), CHUNK_ROWS)]

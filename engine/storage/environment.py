@@ -243,14 +243,14 @@ def seal(manifest: msgspec.Struct) -> bytes:
     return _digest(data) + data
 
 
-def unseal(sealed: bytes, struct_type: type[Manifest], folder: Path) -> Manifest:
+def unseal(sealed_value: bytes, struct_type: type[Manifest], folder: Path) -> Manifest:
     """Verify the leading digest of a stored value and decode the msgpack struct after it.
 
     Raises `DerivedDataDamaged`.
     """
-    data = sealed[DIGEST_BYTES:]
+    data = sealed_value[DIGEST_BYTES:]
     try:
-        if sealed[:DIGEST_BYTES] != _digest(data):
+        if sealed_value[:DIGEST_BYTES] != _digest(data):
             raise ValueError("its digest does not match")
         return msgspec.msgpack.decode(data, type=struct_type)
     except ValueError as error:  # msgspec's errors are subclasses of ValueError.

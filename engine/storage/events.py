@@ -281,22 +281,22 @@ class _EventCollector:
         self._requested: list[tuple[int, int, int]] = []
         self._limit_commands: list[tuple[int, Event]] = []
 
-    def add(self, block: Block, last_words: npt.NDArray[np.uint64], selected: npt.NDArray[np.int64]) -> bool:
+    def add(self, block: Block, last_words: npt.NDArray[np.uint64], row_indexes: npt.NDArray[np.int64]) -> bool:
         """Add the selected rows of a journal block to the response as events.
 
         Return False if they do not all fit, and leave the cursor where reading stopped.
         """
         header, free_slots = block.header, EVENTS_MAX - self._count
-        if len(selected) > free_slots:
+        if len(row_indexes) > free_slots:
             if self._count:
                 return False
-            first_omitted = int(selected[free_slots])
+            first_omitted = int(row_indexes[free_slots])
             self._cursor = JournalEventCursor(
                 header.first_position + first_omitted, before_ns=int(block.rows[first_omitted - 1, 13])
             )
-            self._append_rows(block, last_words, selected[:free_slots])
+            self._append_rows(block, last_words, row_indexes[:free_slots])
             return False
-        self._append_rows(block, last_words, selected)
+        self._append_rows(block, last_words, row_indexes)
         if header.end_position >= self._cursor.position:  # Otherwise the cursor's position is in a later block.
             before_ns = int(block.rows[-1, 13]) if len(block.rows) else self._cursor.before_ns
             self._cursor = JournalEventCursor(header.end_position, header.log_index, before_ns)
@@ -318,11 +318,13 @@ class _EventCollector:
             limit_commands=tuple(self._limit_commands),
         )
 
-    def _append_rows(self, block: Block, last_words: npt.NDArray[np.uint64], selected: npt.NDArray[np.int64]) -> None:
-        if not len(selected):
+    def _append_rows(
+        self, block: Block, last_words: npt.NDArray[np.uint64], row_indexes: npt.NDArray[np.int64]
+    ) -> None:
+        if not len(row_indexes):
             return
         self._kinds.update(np.flatnonzero(np.bincount(extract_kinds(last_words).astype(np.int64))).tolist())
-        rows = block.rows if len(selected) == len(block.rows) else block.rows[selected]
+        rows = block.rows if len(row_indexes) == len(block.rows) else block.rows[row_indexes]
         if (last_words >> STEP_SHIFT).any():
             rows = rows.copy()
             rows[:, 15] &= _WITHOUT_STEP_MASK
@@ -333,13 +335,13 @@ class _EventCollector:
             )
             rows = without_limits(rows)
         self._rows.append(rows.tobytes())
-        self._positions.append(selected.astype(np.uint64) + np.uint64(block.header.first_position))
-        self._caller_numbers.append(self._renumber_callers(*read_row_callers(block))[selected])
+        self._positions.append(row_indexes.astype(np.uint64) + np.uint64(block.header.first_position))
+        self._caller_numbers.append(self._renumber_callers(*read_row_callers(block))[row_indexes])
         for index, (low, high) in zip(block.requested_index.tolist(), block.requested_amount.tolist(), strict=True):
-            event_index = int(np.searchsorted(selected, index))
-            if event_index < len(selected) and selected[event_index] == index:
+            event_index = int(np.searchsorted(row_indexes, index))
+            if event_index < len(row_indexes) and row_indexes[event_index] == index:
                 self._requested.append((self._count + event_index, low, high))
-        self._count += len(selected)
+        self._count += len(row_indexes)
 
     def _renumber_callers(self, names: list[str], block_numbers: npt.NDArray[np.int64]) -> npt.NDArray[np.uint16]:
         """Convert indexes into a journal block's list of callers to indexes into this response's list of callers."""
@@ -362,8 +364,8 @@ def read_row_callers(block: Block) -> tuple[list[str], npt.NDArray[np.int64]]:
     record_callers = np.zeros(int(HEADER.unpack_from(block.preamble)[3]), np.int64)
     for caller in callers:
         if caller.identity:
-            number = names.setdefault(caller.identity, len(names) + 1)
-            record_callers[caller.first_row : caller.first_row + caller.rows] = number
+            caller_number = names.setdefault(caller.identity, len(names) + 1)
+            record_callers[caller.first_row : caller.first_row + caller.rows] = caller_number
     missing_row_count = len(record_callers) - len(requested_rows)
     # A settings change has no rows in its log record, and at most one caller.
     if missing_row_count < 0 or len(callers) == 1:

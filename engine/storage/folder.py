@@ -122,18 +122,18 @@ def read_identity(path: Path) -> FolderIdentity | None:
 
 def _claim_folder(path: Path, identity: FolderIdentity) -> None:
     """Write `identity` to a new folder, or check that an existing folder has that identity."""
-    stored = read_identity(path)
-    if stored is None:
+    stored_identity = read_identity(path)
+    if stored_identity is None:
         if (path / STORE_FOLDER).exists():
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED, f"{path} holds a store but no {IDENTITY_FILE} file: restore the complete folder"
             )
         write_durably(path / IDENTITY_FILE, msgspec.json.encode(identity))
         return
-    if stored != identity:
+    if stored_identity != identity:
         raise EngineStopped(
             ExitCode.CLUSTER_MISMATCH,
-            f"{path} belongs to {_format_identity(stored)}, not to {_format_identity(identity)}: give "
+            f"{path} belongs to {_format_identity(stored_identity)}, not to {_format_identity(identity)}: give "
             "this replica its own folder",
         )
 

@@ -40,10 +40,10 @@ LAST_EFFECTIVE_OUTCOME: Final = np.uint64(EFFECTIVE_OUTCOME_MAX)
 
 
 @helper
-def copy_row(into: Words, target_row: int, source: Words, source_row: int) -> None:
-    """Copy one row of `source` to one row of `into`, word by word, because a slice assignment needs Numba's runtime."""
-    for word in range(into.shape[1]):
-        into[target_row, word] = source[source_row, word]
+def copy_row(target: Words, target_row: int, source: Words, source_row: int) -> None:
+    """Copy one row of `source` to one row of `target`, word by word, because slice assignment needs Numba's runtime."""
+    for word in range(target.shape[1]):
+        target[target_row, word] = source[source_row, word]
 
 
 # Arrays of u64 words held by address, so that a compiled loop can search many LMDB values in one call.

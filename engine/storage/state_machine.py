@@ -640,8 +640,10 @@ class StateMachine:
         self._append_block(PendingBlock(log_index, term, record, result))
         return result.results
 
-    def _apply_events(self, log_index: int, term: int, loaded: LoadedEvents, *, was_preloaded: bool = False) -> Results:
-        record, buffer, lookup, kernel_input = loaded
+    def _apply_events(
+        self, log_index: int, term: int, loaded_events: LoadedEvents, *, was_preloaded: bool = False
+    ) -> Results:
+        record, buffer, lookup, kernel_input = loaded_events
         result = apply_staged_batch(self.book, kernel_input, record.timestamp_ns, record.version)
         self._pending_block = PendingBlock(log_index, term, record, result, buffer, None, lookup, was_preloaded)
         is_retry = result.results["flags"] & _REPLAYED
@@ -650,15 +652,15 @@ class StateMachine:
         return result.results
 
     def _apply_steps(
-        self, log_index: int, term: int, loaded: LoadedSteps, *, was_preloaded: bool = False
+        self, log_index: int, term: int, loaded_steps: LoadedSteps, *, was_preloaded: bool = False
     ) -> StepResponses:
-        record, buffer, lookup, kinds, kernel_input = loaded
+        record, buffer, lookup, kinds, kernel_input = loaded_steps
         result, steps = (
             apply_staged_steps(self.book, kernel_input, record.timestamp_ns, record.version),
             kernel_input.steps.steps,
         )
         later_steps = None
-        if loaded.has_later_steps and (lookup is None or not is_entire_batch(result.rows, lookup)):
+        if loaded_steps.has_later_steps and (lookup is None or not is_entire_batch(result.rows, lookup)):
             later_steps = select_later_steps(steps[result.changed], self.book.next_position)
         record = record._replace(extra=result.extra)
         pending_block = PendingBlock(log_index, term, record, result, buffer, later_steps, lookup, was_preloaded)

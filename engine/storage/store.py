@@ -229,9 +229,9 @@ class Store:
                 self._last_map_bytes_used = (self.environment.info()["last_pgno"] + 1) * self._page_bytes
             return self._last_map_bytes_used
 
-    def _describe_shortage(self, used: int, free: int, disk_bytes_spare: int) -> str | None:
-        if self.map_bytes_max - used < self._map_bytes_spare:
+    def _describe_shortage(self, map_bytes_used: int, disk_bytes_free: int, disk_bytes_spare: int) -> str | None:
+        if self.map_bytes_max - map_bytes_used < self._map_bytes_spare:
             return f"the map of {self.folder} is nearly full: raise `store_map_bytes_max` and restart"
-        if free < disk_bytes_spare:
+        if disk_bytes_free < disk_bytes_spare:
             return f"the disk of {self.folder} is nearly full: free some space"
         return None

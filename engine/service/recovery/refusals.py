@@ -118,17 +118,19 @@ class RefusalReporter:
     async def _check_coordinator(self, coordinator: int, indexes: RefusalSlots, entries: Words) -> bool:
         is_known, run = np.zeros(len(indexes), np.bool_), self._replica.applier.run
         try:
-            for first in range(0, len(indexes) if coordinator != self._replica.identity.group else 0, LOOKUP_IDS_MAX):
-                ids = np.ascontiguousarray(entries[first : first + LOOKUP_IDS_MAX, :2])
-                is_known[[first + index for index in await self._groups.find_ids(coordinator, ids)]] = True
+            for start_index in range(
+                0, len(indexes) if coordinator != self._replica.identity.group else 0, LOOKUP_IDS_MAX
+            ):
+                ids = np.ascontiguousarray(entries[start_index : start_index + LOOKUP_IDS_MAX, :2])
+                is_known[[start_index + index for index in await self._groups.find_ids(coordinator, ids)]] = True
             if is_known.any():
                 await run(partial(self._refused.remove, indexes[is_known], entries[is_known]))
             indexes, entries = (
                 indexes[~is_known][:DELIVERIES_PER_CHECK_MAX],
                 entries[~is_known][:DELIVERIES_PER_CHECK_MAX],
             )
-            for first in range(0, len(indexes), TRANSACTIONS_PER_JOB_MAX):
-                index_slice = slice(first, first + TRANSACTIONS_PER_JOB_MAX)
+            for start_index in range(0, len(indexes), TRANSACTIONS_PER_JOB_MAX):
+                index_slice = slice(start_index, start_index + TRANSACTIONS_PER_JOB_MAX)
                 transactions = await run(
                     partial(self._load_refused, coordinator, indexes[index_slice], entries[index_slice])
                 )

@@ -100,9 +100,9 @@ class _RecoveryAttempt:
 
     __slots__ = ("begun_ns", "facts", "opened", "outstanding", "sent", "states", "unheard", "waits_for")
 
-    def __init__(self, opened: RecoverableTransaction, facts: DriverContext, group: int, started_ns: int) -> None:
-        self.opened, self.facts, self.begun_ns = opened, facts, started_ns
-        self.states: dict[int, TransactionState] = {group: opened.logged}
+    def __init__(self, transaction: RecoverableTransaction, facts: DriverContext, group: int, started_ns: int) -> None:
+        self.opened, self.facts, self.begun_ns = transaction, facts, started_ns
+        self.states: dict[int, TransactionState] = {group: transaction.logged}
         self.sent: set[_CommandKey] = set()
         self.outstanding = 0
         self.waits_for: set[int] = set()
@@ -209,14 +209,14 @@ class RecoveryWorker:
             del self._shortfalls[chain_id]
 
     async def _scan_pages(self, read_page: ReadPage, open_ids: set[bytes]) -> None:
-        after = FIRST_PAGE_CURSOR
+        page_cursor = FIRST_PAGE_CURSOR
         while self._is_leader():
-            page = await read_page(after, PAGE_TRANSACTIONS_MAX, self._unresponsive_groups)
+            page = await read_page(page_cursor, PAGE_TRANSACTIONS_MAX, self._unresponsive_groups)
             await self._recover_page(page)
             open_ids.update(transaction.logged.transaction.transaction_id for transaction in page)
             if not page or not self._is_past_grace(page[-1]):
                 return
-            after = max(transaction.position for transaction in page)
+            page_cursor = max(transaction.position for transaction in page)
 
     @property
     def _unresponsive_groups(self) -> set[int]:
@@ -262,14 +262,14 @@ class RecoveryWorker:
         return transaction.logged.timestamp_ns + self._grace_ns <= self._clock_ns()
 
     async def _recover_page(self, page: Sequence[RecoverableTransaction]) -> None:
-        for number, transaction in enumerate(page):
+        for index, transaction in enumerate(page):
             while len(self._active) >= ACTIVE_TRANSACTIONS_MAX:
                 self._attempt_ended.clear()
                 await self._attempt_ended.wait()
             chain_id = transaction.logged.transaction.transaction_id
             if chain_id not in self._active and self._is_past_grace(transaction) and not self._is_backing_off(chain_id):
                 self._start_attempt(transaction)
-            if number % TRANSACTIONS_PER_YIELD_MAX == TRANSACTIONS_PER_YIELD_MAX - 1:
+            if index % TRANSACTIONS_PER_YIELD_MAX == TRANSACTIONS_PER_YIELD_MAX - 1:
                 await asyncio.sleep(0)
 
     def _is_backing_off(self, chain_id: bytes) -> bool:
@@ -307,8 +307,10 @@ class RecoveryWorker:
                 PendingCommand(
                     command,
                     attempt.command_timestamp(command),
-                    lambda pending, logged, blocker: self._on_response(attempt, pending, logged, blocker),
-                    lambda pending: self._on_failure(attempt, pending),
+                    lambda pending_command, logged_state, blocker: self._on_response(
+                        attempt, pending_command, logged_state, blocker
+                    ),
+                    lambda pending_command: self._on_failure(attempt, pending_command),
                 )
             )
         self._end_if_idle(attempt)
@@ -459,10 +461,10 @@ class GracePeriod:
     def _is_stalled(self, rows: Words, now_ns: int) -> bool:
         """Return whether the same transaction has been the oldest one past the minimum grace period for `STALL_NS`."""
         overdue = rows[rows[:, TIMESTAMP_COLUMN].astype(np.int64) <= now_ns - self._grace_ns_min]
-        oldest = int(overdue[:, POSITION_COLUMN].min()) if len(overdue) else -1
-        if oldest != self._oldest:
-            self._oldest, self._oldest_since_ns = oldest, now_ns
-        return oldest >= 0 and now_ns - self._oldest_since_ns >= STALL_NS
+        oldest_position = int(overdue[:, POSITION_COLUMN].min()) if len(overdue) else -1
+        if oldest_position != self._oldest:
+            self._oldest, self._oldest_since_ns = oldest_position, now_ns
+        return oldest_position >= 0 and now_ns - self._oldest_since_ns >= STALL_NS
 
     def _record_duration(self, age_ns: int, now_ns: int) -> None:
         if age_ns >= self._slowest_ns or now_ns - self._slowest_seen_ns > SLOWEST_DURATION_TTL_NS:
@@ -475,8 +477,8 @@ class GracePeriod:
         within_grace = rows[rows[:, TIMESTAMP_COLUMN].astype(np.int64) > now_ns - self.grace_ns]
         if not len(within_grace):
             return None
-        oldest = within_grace[within_grace[:, POSITION_COLUMN].argmin()]
-        return int(oldest[POSITION_COLUMN]), int(oldest[TIMESTAMP_COLUMN])
+        oldest_row = within_grace[within_grace[:, POSITION_COLUMN].argmin()]
+        return int(oldest_row[POSITION_COLUMN]), int(oldest_row[TIMESTAMP_COLUMN])
 
 
 # Paged reads of the group's open transactions, which run on the apply thread.
@@ -543,14 +545,18 @@ class OpenTransactionPager:
         return machine.find_waiting(now_ns - self._grace.grace_ns)
 
     async def _load_page(
-        self, opened: OpenReferences, after: int, count: int, unresponsive: Set[int]
+        self, open_references: OpenReferences, after: int, count: int, unresponsive: Set[int]
     ) -> Sequence[RecoverableTransaction]:
-        remaining = opened[np.searchsorted(opened[:, OPEN_POSITION], after, "right") :]
+        remaining_references = open_references[np.searchsorted(open_references[:, OPEN_POSITION], after, "right") :]
         if after != FIRST_PAGE_CURSOR and unresponsive:
-            remaining = remaining[~np.isin(remaining[:, COORDINATOR_COLUMN], list(unresponsive))]
+            remaining_references = remaining_references[
+                ~np.isin(remaining_references[:, COORDINATOR_COLUMN], list(unresponsive))
+            ]
         transactions: list[Found] = []
-        while len(transactions) < count and len(remaining):
-            chunk, remaining = np.split(remaining, [min(TRANSACTIONS_PER_JOB_MAX, count - len(transactions))])
+        while len(transactions) < count and len(remaining_references):
+            chunk, remaining_references = np.split(
+                remaining_references, [min(TRANSACTIONS_PER_JOB_MAX, count - len(transactions))]
+            )
             transactions += await self._replica.applier.run(partial(self._replica.machine.describe_open, chunk))
         return [
             RecoverableTransaction(transaction.position, transaction.deadline_ns, transaction.stored_state)
@@ -558,14 +564,18 @@ class OpenTransactionPager:
         ]
 
 
-def _limit_to_probes(opened: OpenReferences, unresponsive: Set[int]) -> OpenReferences:
+def _limit_to_probes(open_references: OpenReferences, unresponsive: Set[int]) -> OpenReferences:
     """Keep only a few transactions per unresponsive coordinator, as probes that detect its return.
 
     There may be a hundred thousand such transactions, and none can finish until the coordinator responds.
     """
     for group in unresponsive:
-        opened = np.delete(opened, np.flatnonzero(opened[:, COORDINATOR_COLUMN] == group)[PROBE_COMMANDS_MAX:], axis=0)
-    return opened
+        open_references = np.delete(
+            open_references,
+            np.flatnonzero(open_references[:, COORDINATOR_COLUMN] == group)[PROBE_COMMANDS_MAX:],
+            axis=0,
+        )
+    return open_references
 
 
 def build_page_readers(replica: Replica) -> tuple[ReadPage, ReadPage]:

@@ -212,4 +212,4 @@ def find_own_cutover(settings: Settings, group: int) -> SlotCutover | None:
 def _mask_to_ranges(slots: "np.typing.NDArray[np.bool_]") -> tuple[tuple[int, int], ...]:
     """Convert a boolean mask of slots to inclusive (first, last) ranges."""
     edges: Sequence[int] = np.flatnonzero(np.diff(slots, prepend=False, append=False)).tolist()
-    return tuple((first, end - 1) for first, end in zip(edges[::2], edges[1::2], strict=True))
+    return tuple((first_slot, end - 1) for first_slot, end in zip(edges[::2], edges[1::2], strict=True))

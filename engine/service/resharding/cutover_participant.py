@@ -38,16 +38,16 @@ async def log_cutover_announcement(
         if not is_source:
             await pause.pause_and_drain(new_group)
         await replica.batcher.log_change(encode_change(AwaitCutover(new_group, source=source)), identity)
-        awaited = replica.machine.book.pending_cutover
+        pending_cutover = replica.machine.book.pending_cutover
         if not is_source:
             await pause.pause_and_drain(new_group)  # a transaction whose caller has given up may have been logged first
-    if awaited is None or awaited.group != new_group:
+    if pending_cutover is None or pending_cutover.group != new_group:
         raise CallFailed(
             overloaded(
                 f"group {new_group} already has its accounts, or the attempt has ended; refresh the placement and retry"
             )
         )
-    return awaited.since_ns
+    return pending_cutover.since_ns
 
 
 async def log_attempt_abandoned(replica: Replica, awaited: PendingCutover, identity: str) -> None:
@@ -70,9 +70,9 @@ async def end_attempt(replica: Replica, new_group: int, identity: str) -> None:
     """
     if replica.cross_group_pause.is_logging_cutover:
         raise CallFailed(overloaded("accounts are moving to a new group; retry shortly"))
-    awaited = replica.machine.book.pending_cutover
-    if awaited is not None and awaited.group == new_group:
-        await log_attempt_abandoned(replica, awaited, identity)
+    pending_cutover = replica.machine.book.pending_cutover
+    if pending_cutover is not None and pending_cutover.group == new_group:
+        await log_attempt_abandoned(replica, pending_cutover, identity)
     if replica.machine.book.group_has_slots(new_group):
         raise CallFailed(overloaded("accounts have moved: refresh the placement"))
 
@@ -151,8 +151,8 @@ async def _drain_and_log_cutover(
 
 def _require_attempt(replica: Replica, new_group: int, attempt_ns: int) -> None:
     """Raise `CallFailed` unless the source group is still waiting for this cutover attempt."""
-    awaited = replica.machine.book.pending_cutover
-    if awaited is None or awaited.group != new_group or attempt_ns not in (0, awaited.since_ns):
+    pending_cutover = replica.machine.book.pending_cutover
+    if pending_cutover is None or pending_cutover.group != new_group or attempt_ns not in (0, pending_cutover.since_ns):
         raise CallFailed(overloaded("this cutover attempt has ended; announce a new attempt to all groups"))
 
 
@@ -188,8 +188,8 @@ class StalledCutoverMonitor:
         pause = self._replica.cross_group_pause
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            if self._replica.is_leader and (awaited := pause.overdue_attempt()) is not None:
-                await self.resolve_attempt(awaited)
+            if self._replica.is_leader and (overdue_attempt := pause.overdue_attempt()) is not None:
+                await self.resolve_attempt(overdue_attempt)
 
     async def resolve_attempt(self, awaited: PendingCutover) -> None:
         """End this group's wait for a cutover if the source group confirms that no accounts have moved."""

@@ -177,13 +177,13 @@ class JournalCopier:
         if not self.is_done and not self.is_urgent:
             await asyncio.sleep(READ_INTERVAL_S)
 
-    def _update_duty_cycle(self, copied: int, saved: int, *, is_far: bool) -> float:
+    def _update_duty_cycle(self, copy_size: int, source_size: int, *, is_far: bool) -> float:
         """Return the fraction of time to spend copying, and raise it if the source journal grows too fast for the copy.
 
-        `copied` and `saved` are the sizes of the copy and of the source journal, as estimated by `_estimate_work`.
+        `copy_size` and `source_size` are the `_estimate_work` estimates for the copy and the source journal.
         """
-        previous_work, self._previous_work = self._previous_work, (copied, saved) if is_far else None
-        if previous_work is not None and 2 * (saved - previous_work[1]) > copied - previous_work[0] > 0:
+        previous_work, self._previous_work = self._previous_work, (copy_size, source_size) if is_far else None
+        if previous_work is not None and 2 * (source_size - previous_work[1]) > copy_size - previous_work[0] > 0:
             self._duty_cycle = min(1.0, 2 * self._duty_cycle)
         return self._duty_cycle if is_far else 1.0
 
@@ -212,8 +212,8 @@ class JournalCopier:
         """
         log_index = self._replica.machine.head.log_index
         self._copied_records += log_index - previous_index
-        self._log.copy_progress = self._format_progress(remaining := max(0, source_index - log_index))
-        return remaining
+        self._log.copy_progress = self._format_progress(remaining_records := max(0, source_index - log_index))
+        return remaining_records
 
     def _format_progress(self, lag_records: int | None = None) -> str:
         """Format the copy's status for operators, with the remaining records and time if they are known."""

@@ -144,13 +144,13 @@ def _build_change_sender(replica: Replica, group_clients: PeerGroupClients) -> S
         An unreachable old replica is not detected. It stops at the first such record until it is upgraded.
         """
         client, data = group_clients.client(group), message(group, AwaitCutover(change.group, True, change.source))
-        others = [address for address in client.addresses if address != client.leader]
-        calls = (client.call_replica(address, CHANGE_LEDGERS, data, VERSION_CHECK_TIMEOUT_S) for address in others)
+        followers = [address for address in client.addresses if address != client.leader]
+        calls = (client.call_replica(address, CHANGE_LEDGERS, data, VERSION_CHECK_TIMEOUT_S) for address in followers)
         responses = await asyncio.gather(*calls, return_exceptions=True)
-        outdated = (
-            address for address, response in zip(others, responses, strict=True) if _is_undecodable_error(response)
+        outdated_addresses = (
+            address for address, response in zip(followers, responses, strict=True) if _is_undecodable_error(response)
         )
-        return next(outdated, "")
+        return next(outdated_addresses, "")
 
     async def tell(group: int, change: SettingsChange, timeout_s: float) -> Fault | None:
         nonlocal cutover_ns

@@ -86,7 +86,7 @@ class ReusedIdFindings:
         """Return how many journal rows have yet to be checked for reused ids, for the group in `others` that is
         furthest behind.
         """
-        return max((max(0, next_position - self.get_cursor(other).position) for other in others), default=0)
+        return max((max(0, next_position - self.get_cursor(other_group).position) for other_group in others), default=0)
 
 
 def is_in_effect(stored: StoredTransfer) -> bool:

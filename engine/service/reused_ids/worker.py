@@ -90,8 +90,8 @@ def read_batch(store: Store, other: int, after: ComparisonCursor, since: int = 0
     count, cursor = 0, after
     is_before = after.position < since
     with closing(store.journal.blocks_from(since) if is_before else store.journal.blocks_after(*after)) as blocks:
-        for number, block in enumerate(blocks):
-            if number >= BLOCKS_PER_READ_MAX or (count and count + len(block.rows) > LOOKUP_IDS_MAX):
+        for block_index, block in enumerate(blocks):
+            if block_index >= BLOCKS_PER_READ_MAX or (count and count + len(block.rows) > LOOKUP_IDS_MAX):
                 return PostedIdBatch(_concatenate_ids(id_chunks), cursor, is_last=False)
             id_chunks.append(block.rows[:, 0:2][_needs_lookup(block, other)])
             count += len(id_chunks[-1])
@@ -217,7 +217,7 @@ class ReusedIdDetector:
         Return whether more ids are waiting.
         """
         now_s = asyncio.get_running_loop().time()
-        responsive = [other for other in self._others() if self._retry_at_s.get(other, 0.0) <= now_s]
+        responsive = [group for group in self._others() if self._retry_at_s.get(group, 0.0) <= now_s]
         return await self._turns.run_round(responsive, self._compare_with)
 
     async def _recheck_pairs(self, other: int) -> None:
@@ -266,12 +266,12 @@ class ReusedIdDetector:
         return has_more
 
     async def _save(self) -> None:
-        serialized = self._findings.report.SerializeToString()
-        if serialized == self._saved:
+        report_bytes = self._findings.report.SerializeToString()
+        if report_bytes == self._saved:
             return
         try:
-            await self._groups.save(serialized)
-            self._saved = serialized
+            await self._groups.save(report_bytes)
+            self._saved = report_bytes
         except (OSError, EngineStopped) as error:  # resuming from an older file only repeats comparisons
             LOG.warning("could not save the progress of the search for reused ids: %s", error)
 
@@ -283,8 +283,8 @@ class ReusedIdDetector:
                 batch = await self._groups.read_batch(other, self._findings.get_cursor(other))
             if batch is None:
                 return False
-            for first in range(0, len(batch.ids), LOOKUP_IDS_MAX):
-                await self._look_up_ids(other, batch.ids[first : first + LOOKUP_IDS_MAX])
+            for start_index in range(0, len(batch.ids), LOOKUP_IDS_MAX):
+                await self._look_up_ids(other, batch.ids[start_index : start_index + LOOKUP_IDS_MAX])
         except CallFailed as error:  # the group is unavailable or runs an earlier release; retry later
             LOG.debug("could not look up ids in group %d: %s", other, error)
             self._retry_at_s[other] = asyncio.get_running_loop().time() + REFRESH_INTERVAL_S
@@ -297,10 +297,10 @@ class ReusedIdDetector:
         """Look up ids in another group, and record those that it posted differently. Usually it has none of them."""
         async with _throttled():
             candidate_ids = [ids[index].tobytes() for index in await self._groups.find_ids(other, ids)]
-        for first in range(0, len(candidate_ids), TRANSFERS_PER_READ_MAX):
+        for start_index in range(0, len(candidate_ids), TRANSFERS_PER_READ_MAX):
             async with _throttled():
                 for pair in self._findings.add_pairs(
-                    await self._find_pairs(other, candidate_ids[first : first + TRANSFERS_PER_READ_MAX])
+                    await self._find_pairs(other, candidate_ids[start_index : start_index + TRANSFERS_PER_READ_MAX])
                 ):
                     LOG.warning(format_reused_id_warning(pair))
 
@@ -309,16 +309,16 @@ class ReusedIdDetector:
         in effect.
         """
         remote_transfers = {
-            transfer_id: stored
-            for transfer_id, stored in (await self._groups.fetch_transfers(other, ids)).items()
-            if is_in_effect(stored)
+            transfer_id: stored_transfer
+            for transfer_id, stored_transfer in (await self._groups.fetch_transfers(other, ids)).items()
+            if is_in_effect(stored_transfer)
         }
         local_transfers = (
             await self._groups.fetch_transfers(self._group, list(remote_transfers)) if remote_transfers else {}
         )
         return [
-            ReusedId(own=local_transfers[transfer_id], other=stored)
-            for transfer_id, stored in remote_transfers.items()
+            ReusedId(own=local_transfers[transfer_id], other=stored_transfer)
+            for transfer_id, stored_transfer in remote_transfers.items()
             if transfer_id in local_transfers and is_in_effect(local_transfers[transfer_id])
         ]
 
@@ -381,8 +381,8 @@ class RpcGroupLookup:
 
     async def read_batch(self, other: int, after: ComparisonCursor) -> PostedIdBatch | None:
         """Read the next batch of ids from the journal in a worker thread."""
-        read = partial(read_batch, other=other, after=after, since=self._first_compared_position(other))
-        return await asyncio.to_thread(self._statements.read_store, read)
+        batch_reader = partial(read_batch, other=other, after=after, since=self._first_compared_position(other))
+        return await asyncio.to_thread(self._statements.read_store, batch_reader)
 
     def _first_compared_position(self, other: int) -> int:
         """Return the first journal position to compare with the group `other`.

@@ -329,8 +329,8 @@ class EventPublisher:
         if not events.packed:
             return other_fields
         positions = events.positions.astype("<u8").tobytes()
-        packed = (_PACKED_TAG, encode_varint(len(events.packed)), events.packed)
-        return b"".join((*packed, _POSITIONS_TAG, encode_varint(len(positions)), positions, other_fields))
+        packed_field = (_PACKED_TAG, encode_varint(len(events.packed)), events.packed)
+        return b"".join((*packed_field, _POSITIONS_TAG, encode_varint(len(positions)), positions, other_fields))
 
     def _to_group_position(self, cursor: JournalEventCursor) -> GroupPosition:
         return GroupPosition(group=self._replica.identity.group, position=cursor.position, time=cursor.before_ns)

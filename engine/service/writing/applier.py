@@ -120,17 +120,17 @@ class DeliveryTracker:
     async def wait_for(self, log_index: int) -> None:
         """Wait until all records up to `log_index` have been delivered."""
         if log_index > self.log_index:
-            done: asyncio.Future[None] = self._loop.create_future()
-            self._waiting.append((log_index, done))
-            await done
+            future: asyncio.Future[None] = self._loop.create_future()
+            self._waiting.append((log_index, future))
+            await future
 
     def _wake(self) -> None:
-        waiting, self._waiting = self._waiting, []
-        for log_index, done in waiting:
-            if log_index > self.log_index and not done.done():
-                self._waiting.append((log_index, done))
-            elif not done.done():
-                done.set_result(None)
+        waiters, self._waiting = self._waiting, []
+        for log_index, future in waiters:
+            if log_index > self.log_index and not future.done():
+                self._waiting.append((log_index, future))
+            elif not future.done():
+                future.set_result(None)
 
 
 # Committed records, and the state machine that they are applied to.
@@ -328,19 +328,19 @@ class InlineApplier:
             self._pack_timer = None
         if self._unpacked is None:
             return
-        (committed, results, judging_s), self._unpacked = self._unpacked, None
+        (committed_record, results, judging_s), self._unpacked = self._unpacked, None
         started_s = time.perf_counter()
         try:
             self._machine.finish_apply()
             duration_s = judging_s + time.perf_counter() - started_s
-            self._count(committed, results, duration_s)
+            self._count(committed_record, results, duration_s)
         except Exception as error:
             self._loop.call_soon(self._on_failure, error)
             return
         finally:
             self._turn_lock.release()
         self._note_slowness(duration_s)
-        self._on_applied(committed)
+        self._on_applied(committed_record)
 
     def _note_slowness(self, duration_s: float) -> None:
         if duration_s > INLINE_DURATION_S_MAX:
@@ -485,11 +485,11 @@ class Applier:
         if self._machine.applied_index >= self._delivery.log_index:
             self._applied_before = log_index - 1
         self._queued_bytes += len(record)
-        committed = CommittedRecord(log_index, term, record)
+        committed_record = CommittedRecord(log_index, term, record)
         if not self._is_leader:
-            self._delayed.add(committed, has_subscribers=self.has_subscribers or self._saves_soon())
-        elif not self._inline.apply(committed):
-            self._enqueue(committed)
+            self._delayed.add(committed_record, has_subscribers=self.has_subscribers or self._saves_soon())
+        elif not self._inline.apply(committed_record):
+            self._enqueue(committed_record)
         self._delivery.advance_to(log_index)
         if self._queued_bytes > QUEUE_BYTES_MAX and not self._paused:
             self._paused = True
@@ -615,15 +615,15 @@ class Applier:
         self._done += done_count
         return item is not None
 
-    def _yield_cpu(self, pieces: threads.TimeSlicer, done: int) -> None:
-        """Let other threads run while a follower applies log records. `done` counts the queued items finished so far.
+    def _yield_cpu(self, pieces: threads.TimeSlicer, finished_count: int) -> None:
+        """Let other threads run while a follower applies log records. `finished_count` counts finished queue items.
 
         Sleep only between single-transfer records, because sleeping after other records costs a busy machine a tenth of
         its throughput.
         """
-        if done <= self._urgent_through or self._queued - done > SINGLE_POST_BACKLOG_MAX:
+        if finished_count <= self._urgent_through or self._queued - finished_count > SINGLE_POST_BACKLOG_MAX:
             _let_others_run()
-        elif done < self._queued:
+        elif finished_count < self._queued:
             pieces.pause_if_due()
 
     def _notify_saved(self) -> None:

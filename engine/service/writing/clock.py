@@ -111,14 +111,14 @@ class GroupClock:
         """Return this replica's wall clock and group time for a peer. Group time is 0 until it is established."""
         return ClockReading(self._wall_ns(), self.stamp_ns() if self._is_established else 0)
 
-    def record_peer_reading(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
+    def record_peer_reading(self, peer: str, clock_reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
         """Record a peer's clock reading. If the peer is the leader, adopt its group time."""
         now_ns = self.steady_ns()
         if not 0 <= now_ns - asked_ns <= ROUND_TRIP_NS_MAX:
             return
         read_ns = (asked_ns + now_ns) // 2
-        group_ns = reading.group_ns - read_ns if reading.group_ns else None
-        self._peer_samples[peer] = _PeerClockSample(now_ns, reading.wall_ns - read_ns, group_ns)
+        group_ns = clock_reading.group_ns - read_ns if clock_reading.group_ns else None
+        self._peer_samples[peer] = _PeerClockSample(now_ns, clock_reading.wall_ns - read_ns, group_ns)
         if leads and group_ns is not None:
             self._is_established = True
             self._set_time(now_ns + group_ns, NORMAL_RATE)

@@ -79,11 +79,11 @@ class InDoubtResolver:
         machine: StateMachine,
         applier: Applier,
         batcher: Batcher,
-        ended: TransactionWaiter,
+        waiter: TransactionWaiter,
         now_ns: Callable[[], int],
     ) -> None:
         """Set up the resolver. `now_ns` returns the timestamp that a new record would get."""
-        self._machine, self._applier, self._batcher, self._waiter = machine, applier, batcher, ended
+        self._machine, self._applier, self._batcher, self._waiter = machine, applier, batcher, waiter
         self._now_ns = now_ns
 
     def needs_ordered_record(self, status: Callable[[], LogStatus], steps_in_flight: bool) -> bool:
@@ -272,7 +272,7 @@ class InDoubtStepCache:
             self._entries.clear()
         keys, responses = _cache_keys(record), answers.copy()
         first_seen_times_s = [
-            entry[0].since_s for number in in_doubt_indexes.tolist() if (entry := self._entries.pop(keys[number], None))
+            entry[0].since_s for index in in_doubt_indexes.tolist() if (entry := self._entries.pop(keys[index], None))
         ]
         if len(open_transactions):
             since_s = min(first_seen_times_s, default=now_s)
@@ -280,7 +280,7 @@ class InDoubtStepCache:
                 open_transactions, since_s, now_s + min(max(CACHE_TTL_S_MIN, now_s - since_s), CACHE_TTL_S_MAX)
             )
             self._until_s = max(self._until_s, blockers.until_s)
-            self._entries.update({keys[number]: (blockers, responses[number]) for number in in_doubt_indexes.tolist()})
+            self._entries.update({keys[index]: (blockers, responses[index]) for index in in_doubt_indexes.tolist()})
 
 
 def accounts_in_doubt(record: StepRecord, answers: npt.NDArray[np.void], doubts: npt.NDArray[np.int64]) -> Words:

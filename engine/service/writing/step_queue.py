@@ -114,11 +114,11 @@ def parse_single_step(row: bytes, payload: bytes, group: int) -> SingleStep | No
         legs,
         step,
         zero,
-        reserved,
+        reserved_field,
         debit,
         credit,
     ) = _WIRE_LAYOUT.unpack(payload)
-    if tuple(header) != _HEADER or (first_row, rows, reason, leg, legs, zero, reserved) != (0, 1, 0, 0, 1, 0, 0):
+    if tuple(header) != _HEADER or (first_row, rows, reason, leg, legs, zero, reserved_field) != (0, 1, 0, 0, 1, 0, 0):
         return None
     if step != (_DECIDE if coordinator == group else _SINGLE_RESERVE) or group not in (coordinator, debit, credit):
         return None
@@ -286,21 +286,21 @@ class StepSubmission:
 
         Return their half-open index range.
         """
-        first = self.next_step
+        first_step = self.next_step
         self.records += 1
-        if not first and self.queued_bytes <= bytes_max:
+        if not first_step and self.queued_bytes <= bytes_max:
             self.next_step, self.queued_bytes = self.count, 0
             return 0, self.count
-        fitting_count = int(np.searchsorted(self._ends, self._bytes_before(first) + bytes_max, "right"))
-        self.next_step = min(max(fitting_count, first + 1), self.count)
-        self.queued_bytes -= self._bytes_before(self.next_step) - self._bytes_before(first)
-        return first, self.next_step
+        fitting_count = int(np.searchsorted(self._ends, self._bytes_before(first_step) + bytes_max, "right"))
+        self.next_step = min(max(fitting_count, first_step + 1), self.count)
+        self.queued_bytes -= self._bytes_before(self.next_step) - self._bytes_before(first_step)
+        return first_step, self.next_step
 
     def joined_responses(self) -> StepResponses:
         """Return the responses to all of this call's two-phase commit steps, in request order."""
         if len(self.answers) == 1:
             return next(iter(self.answers.values()))
-        return join_step_responses([self.answers[first] for first in sorted(self.answers)])
+        return join_step_responses([self.answers[first_step] for first_step in sorted(self.answers)])
 
     def store_responses(self, first: int, answers: StepResponses, log_index: int) -> None:
         """Store the responses to this call's two-phase commit steps from index `first` on, and resolve `done` after the
@@ -474,7 +474,7 @@ class StepQueue:
             )
             row += len(record.rows)
         rows = np.ascontiguousarray(joined_record.rows).data.cast("B")
-        extra = encode_steps(joined_record._replace(compact=True))
+        encoded_steps = encode_steps(joined_record._replace(compact=True))
         timestamp_ns = self._stamp(read_remote_times(joined_record))
         duplicate_summary = self._duplicates.take()
         version = (
@@ -487,7 +487,7 @@ class StepQueue:
             rows,
             timestamp_ns=timestamp_ns,
             callers=callers,
-            extra=extra,
+            extra=encoded_steps,
             version=version,
             duplicates=duplicate_summary,
         )

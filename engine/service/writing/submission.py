@@ -99,7 +99,7 @@ class Submission:
         self,
         rows: Words,
         caller: Caller,
-        done: "asyncio.Future[Submission]",
+        result_future: "asyncio.Future[Submission]",
         *,
         first_seen_ns: int,
         arrived_s: float,
@@ -109,7 +109,7 @@ class Submission:
         self._split_points: npt.NDArray[np.int64] | None = None
         self.count = len(rows)
         self.caller = caller
-        self.done = done
+        self.done = result_future
         self.first_seen_ns = first_seen_ns
         self.arrived_s = arrived_s
         self.deadline_s = deadline_s
@@ -158,9 +158,9 @@ class Submission:
 
         Returns (first index, count). The count is 0 if the next chain does not fit.
         """
-        first, last = self.next_row, self.next_row + rows_max
-        self.next_row = self.count if last >= self.count else self._last_split_point(last)
-        return first, self.next_row - first
+        start_row, end_row = self.next_row, self.next_row + rows_max
+        self.next_row = self.count if end_row >= self.count else self._last_split_point(end_row)
+        return start_row, self.next_row - start_row
 
     def first_chain_rows(self) -> int:
         """Return the number of transfers in this call's next unlogged chain of linked transfers, or 1 for a single
@@ -225,8 +225,8 @@ class Submission:
             meta, self._split_points = self._rows[:, 15], np.arange(1, self.count + 1)
             if np.bitwise_or.reduce(meta) & LINKED_BIT:
                 # In an account command, the same bit is a balance limit flag.
-                linked = (meta & LINKED_BIT) * (meta & _KIND_MASK < _ACCOUNT_KINDS)
-                self._split_points = self._split_points[linked == 0]
+                linked_bits = (meta & LINKED_BIT) * (meta & _KIND_MASK < _ACCOUNT_KINDS)
+                self._split_points = self._split_points[linked_bits == 0]
         return self._split_points
 
 
@@ -259,12 +259,12 @@ two-phase commit step.
 """
 
 
-def should_propose_now(in_flight: int, waiting: int, target: int) -> bool:
+def should_propose_now(in_flight: int, queued_size: int, target: int) -> bool:
     """Return whether a queue should propose a record now: if it is idle, or if the record would be at least half full.
 
-    `in_flight` counts the queue's records. `waiting` and `target` must use the same unit.
+    `in_flight` counts the queue's records. `queued_size` and `target` must use the same unit.
     """
-    return in_flight < SMALL_RECORDS_IN_FLIGHT_MAX or waiting * 2 >= target
+    return in_flight < SMALL_RECORDS_IN_FLIGHT_MAX or queued_size * 2 >= target
 
 
 NOT_LOGGED: Final = (0, 0)

@@ -85,13 +85,13 @@ class TextQueue:
         """Empty the queue, and yield log records that hold its descriptions and text references."""
         texts, waiters = list(self._waiting.items()), self._waiters
         self._waiting, self._waiting_bytes, self._waiters = Texts(), 0, []
-        first, size = 0, 0
+        start_index, size = 0, 0
         for end, (_, value) in enumerate(texts, 1):
             size += len(value) + _TEXT_HEADER_BYTES
             if size >= RECORD_BYTES_TARGET and end < len(texts):
-                yield self._build_proposal(texts[first:end], [])
-                first, size = end, 0
-        yield self._build_proposal(texts[first:], waiters)
+                yield self._build_proposal(texts[start_index:end], [])
+                start_index, size = end, 0
+        yield self._build_proposal(texts[start_index:], waiters)
 
     def fail_queued(self, fault: Fault) -> None:
         """Drop the queued descriptions and text references, and fail the callers that wait for them with `fault`.
@@ -109,8 +109,10 @@ class TextQueue:
         self._recently_logged.update(dict.fromkeys(references))
         while len(self._recently_logged) > RECENT_TEXTS_MAX:
             self._recently_logged.popitem(last=False)
-        extra = encode_texts(texts)
-        record = encode_log_record(RecordKind.TEXTS, b"", timestamp_ns=self._clock_ns(), callers=[], extra=extra)
+        encoded_texts = encode_texts(texts)
+        record = encode_log_record(
+            RecordKind.TEXTS, b"", timestamp_ns=self._clock_ns(), callers=[], extra=encoded_texts
+        )
         return Proposal(
             record, partial(self._on_applied, references, waiters), partial(self._on_lost, references, waiters)
         )

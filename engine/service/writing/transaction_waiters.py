@@ -49,7 +49,7 @@ class RecoveryBackoff:
         `waited_for` and the result have one row per transaction, shape (n, 4).
         """
         previous_schedule, self._schedule, due_indexes = self._schedule, {}, list[int]()
-        for number, (row, position, _, reserved_ns) in enumerate(waited_for.tolist()):
+        for index, (row, position, _, reserved_ns) in enumerate(waited_for.tolist()):
             key = position if row >= 0 else -1 - position
             if key in self._schedule:
                 continue  # another waiter listed the same transaction
@@ -57,7 +57,7 @@ class RecoveryBackoff:
                 (reserved_ns, reserved_ns + FIRST_RECOVERY_AGE_NS) if row >= 0 else (now_ns, now_ns)
             )
             if next_ns <= now_ns:
-                due_indexes.append(number)
+                due_indexes.append(index)
                 next_ns = now_ns + max(now_ns - since_ns, RECOVERY_INTERVAL_NS_MIN)
             self._schedule[key] = since_ns, next_ns
         return waited_for[due_indexes]
@@ -153,11 +153,11 @@ class TransactionWaiter:
                         waiter.done.set_exception(error)
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _poll_once(self, waiting: list[_WaitingRequest]) -> None:
-        if not waiting:
+    async def _poll_once(self, waiters: list[_WaitingRequest]) -> None:
+        if not waiters:
             return
         awaited_transactions, now_s = (
-            np.concatenate([waiter.transactions for waiter in waiting]),
+            np.concatenate([waiter.transactions for waiter in waiters]),
             asyncio.get_running_loop().time(),
         )
         due_transactions = awaited_transactions[:0]
@@ -167,8 +167,8 @@ class TransactionWaiter:
         open_mask, transactions_to_recover = await self._applier.run(
             partial(self._check_open, awaited_transactions, due_transactions)
         )
-        ends = np.cumsum([len(waiter.transactions) for waiter in waiting])[:-1]
-        for waiter, is_open in zip(waiting, np.split(open_mask, ends), strict=True):
+        ends = np.cumsum([len(waiter.transactions) for waiter in waiters])[:-1]
+        for waiter, is_open in zip(waiters, np.split(open_mask, ends), strict=True):
             waiter.transactions = waiter.transactions[is_open]
             if not len(waiter.transactions) and not waiter.done.done():
                 waiter.done.set_result(None)
@@ -176,15 +176,15 @@ class TransactionWaiter:
             self.drive(transactions_to_recover)
 
     def _check_open(
-        self, chains: OpenReferences, due: OpenReferences
+        self, chains: OpenReferences, due_references: OpenReferences
     ) -> tuple[npt.NDArray[np.bool_], list[OpenTransaction]]:
-        """Return a mask of the transactions that are still open, and load the `due` ones for recovery.
+        """Return a mask of the transactions that are still open, and load `due_references` for recovery.
 
         Runs on the apply thread.
         """
         return self._machine.check_still_open(chains), self._machine.describe_oldest_open(
-            due, RECOVERIES_PER_CHECK_MAX
-        ) if len(due) else []
+            due_references, RECOVERIES_PER_CHECK_MAX
+        ) if len(due_references) else []
 
 
 def _skip_recovery(_: list[OpenTransaction]) -> None:

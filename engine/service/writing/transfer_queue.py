@@ -291,10 +291,10 @@ class TransferQueue:
 
         Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full or its oldest call has waited too long.
         """
-        done: asyncio.Future[Submission] = self._loop.create_future()
+        result_future: asyncio.Future[Submission] = self._loop.create_future()
         now_s = self._loop.time()
         submission = Submission(
-            rows, caller, done, first_seen_ns=self._clock_ns(), arrived_s=now_s, deadline_s=deadline_s
+            rows, caller, result_future, first_seen_ns=self._clock_ns(), arrived_s=now_s, deadline_s=deadline_s
         )
         self._queue.admit(submission, now_s)
         self._returning.record_arrival(submission.count)
@@ -370,12 +370,12 @@ class TransferQueue:
             room, is_in_order = min(target, rows_max) - rows, self._must_keep_order(submission)
             if is_in_order and (room := submission.waiting_rows) > min(target, rows_max - rows) and rows:
                 return target  # start a new record, or the rows in this one would wait for the whole call
-            first, taken_count = submission.take(room)
+            first_row, taken_count = submission.take(room)
             if not taken_count:  # the next chain does not fit in the remaining room
                 if rows and rows + submission.first_chain_rows() > rows_max:
                     return target
-                first, taken_count = submission.take(submission.first_chain_rows())
-            parts.append(SubmissionSlice(submission, first, rows, taken_count, is_in_order))
+                first_row, taken_count = submission.take(submission.first_chain_rows())
+            parts.append(SubmissionSlice(submission, first_row, rows, taken_count, is_in_order))
             submission.in_flight += 1
             self._queue.waiting_rows -= taken_count
             rows += taken_count

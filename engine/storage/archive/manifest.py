@@ -110,7 +110,7 @@ class ArchiveManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         while True:
             spans = (span for group in self.groups for span in group.ahead)
-            first_ns = min((first for first, end in spans if first <= time_ns < end), default=None)
+            first_ns = min((start_ns for start_ns, end in spans if start_ns <= time_ns < end), default=None)
             if first_ns is None:
                 return time_ns
             time_ns = first_ns - 1

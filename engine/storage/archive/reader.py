@@ -135,21 +135,21 @@ class ArchivedJournalReader:
         self._folder, self._log_index = group_folder(archive, group), log_index
         self._file_index = self._offset = 0
 
-    def next_blocks(self, archived: ArchivedGroup, until_ns: int) -> list[bytes]:
+    def next_blocks(self, archived_group: ArchivedGroup, until_ns: int) -> list[bytes]:
         """Return the next few megabytes of blocks up to `until_ns`, or an empty list at the end.
 
         Raises `EngineStopped`.
         """
         blocks: list[bytes] = []
         size = 0
-        while size < READ_BATCH_BYTES and self._file_index < len(archived.parts):
-            block_file = archived.parts[self._file_index]
+        while size < READ_BATCH_BYTES and self._file_index < len(archived_group.parts):
+            block_file = archived_group.parts[self._file_index]
             if self._offset >= block_file.bytes:
-                if self._file_index + 1 == len(archived.parts):
+                if self._file_index + 1 == len(archived_group.parts):
                     break
                 self._file_index, self._offset = self._file_index + 1, 0
                 continue
-            if not self._offset and self._can_skip_file(archived, self._file_index):
+            if not self._offset and self._can_skip_file(archived_group, self._file_index):
                 self._file_index += 1
                 continue
             data = self._read_unread_block(block_file, until_ns)
@@ -160,13 +160,13 @@ class ArchivedJournalReader:
                 size += len(data)
         return blocks
 
-    def _can_skip_file(self, archived: ArchivedGroup, file_index: int) -> bool:
+    def _can_skip_file(self, archived_group: ArchivedGroup, file_index: int) -> bool:
         """Return whether a whole file can be skipped, because the next file starts with a block that was
         already read.
         """
-        if file_index + 1 == len(archived.parts) or not archived.parts[file_index + 1].bytes:
+        if file_index + 1 == len(archived_group.parts) or not archived_group.parts[file_index + 1].bytes:
             return False
-        with self._open_file(archived.parts[file_index + 1]) as file:
+        with self._open_file(archived_group.parts[file_index + 1]) as file:
             return peek_header(file.read(HEADER_BYTES)).log_index <= self._log_index
 
     def _read_unread_block(self, part: BlockFile, until_ns: int) -> bytes | None:
@@ -251,8 +251,10 @@ def compute_restore_limits(archive: Path, manifest: ArchiveManifest, tails: Tail
     `moment_ns` is the last time that all groups have. Raises `EngineStopped(DATA_DAMAGED)`.
     """
     dependencies_by_group = {
-        archived.group: _collect_group_dependencies(archive, archived, tails.get(archived.group, ()), moment_ns)
-        for archived in manifest.groups
+        archived_group.group: _collect_group_dependencies(
+            archive, archived_group, tails.get(archived_group.group, ()), moment_ns
+        )
+        for archived_group in manifest.groups
     }
     # Also covers groups that are not archived. The last element is for `UNSATISFIABLE_SOURCE`.
     end_times_ns = np.full(GROUPS_MAX + 1, moment_ns)

@@ -119,20 +119,23 @@ def read_store_progress(folder: DataFolder, group: int, limits: StoreLimits = DE
 
 
 def apply_tail(
-    folder: DataFolder, archived: ArchivedGroup, records: Sequence[TailRecord], limits: StoreLimits = DEFAULT_LIMITS
+    folder: DataFolder,
+    archived_group: ArchivedGroup,
+    records: Sequence[TailRecord],
+    limits: StoreLimits = DEFAULT_LIMITS,
 ) -> Settings:
     """Apply the log records that a backup rescued from a group without a majority, and return the resulting settings.
 
     The records are applied as the surviving replica would have applied them. Nothing is applied unless the whole
     archived journal was restored. Raises `EngineStopped`.
     """
-    machine = _open_machine(folder, archived.group, limits)
-    if machine.head.hash.hex() == archived.hash:
+    machine = _open_machine(folder, archived_group.group, limits)
+    if machine.head.hash.hex() == archived_group.hash:
         for tail_record in records:
             machine.apply(*tail_record)
     settings = machine.book.settings
     machine.close()
-    return _require_settings(settings, archived.group)
+    return _require_settings(settings, archived_group.group)
 
 
 def append_settings_changes(
@@ -180,11 +183,13 @@ def plan_settings_changes(
         if ledger.ledger not in settings.announced
     }
     known_ledgers = {ledger.ledger for ledger in group_settings.ledgers}
-    for number, ledger in sorted(ledgers.items()):
-        if number not in known_ledgers:
-            changes.append(AnnounceLedger(number, ledger.code, ledger.scale))
-        if number in open_ledgers and (number not in known_ledgers or number in group_settings.announced):
-            changes.append(OpenLedger(number))
+    for ledger_number, ledger in sorted(ledgers.items()):
+        if ledger_number not in known_ledgers:
+            changes.append(AnnounceLedger(ledger_number, ledger.code, ledger.scale))
+        if ledger_number in open_ledgers and (
+            ledger_number not in known_ledgers or ledger_number in group_settings.announced
+        ):
+            changes.append(OpenLedger(ledger_number))
     newest_roles = max((settings.roles for settings in all_settings), key=lambda roles: roles.version)
     if newest_roles.version > group_settings.roles.version:
         changes.append(SetRoles(newest_roles))

@@ -85,7 +85,7 @@ def read_tail(
     records = _read_tail_file(archive, group)
     if not records:
         return records
-    archived_groups = {archived.group for archived in (manifest or read_manifest(archive)).groups}
+    archived_groups = {archived_group.group for archived_group in (manifest or read_manifest(archive)).groups}
     return tuple(
         record
         if (cutover := _find_cutover(record)) is None or cutover.group in archived_groups

@@ -49,11 +49,11 @@ def verify_archive(archive: Path, *, outcomes: bool = True) -> list[ArchivedGrou
     return reports
 
 
-def _verify_group(archive: Path, archived: ArchivedGroup, outcomes: bool) -> ArchivedGroupReport:
-    lineage = archived.path or (archived.group,)
+def _verify_group(archive: Path, archived_group: ArchivedGroup, outcomes: bool) -> ArchivedGroupReport:
+    lineage = archived_group.path or (archived_group.group,)
     role = StoreRole(lineage[0], lineage[1:])
     ledger_state, outcome_checker = LedgerState(role.group, future_groups=role.becomes), OutcomeChecker(*role)
-    for _, data in read_blocks(archive, archived):
+    for _, data in read_blocks(archive, archived_group):
         block = decode_block(data)
         if outcomes:
             outcome_checker.check_block(block)
@@ -61,7 +61,12 @@ def _verify_group(archive: Path, archived: ArchivedGroup, outcomes: bool) -> Arc
     if outcomes:
         outcome_checker.compare_final_state(ledger_state)
     for balance in trial_balances(ledger_state):
-        expect(balance.is_even, f"ledger {balance.ledger} of group {archived.group} does not balance: {balance}")
+        expect(balance.is_even, f"ledger {balance.ledger} of group {archived_group.group} does not balance: {balance}")
     return ArchivedGroupReport(
-        archived.group, archived.log_index, archived.position, archived.hash, ledger_state.local_account_count, outcomes
+        archived_group.group,
+        archived_group.log_index,
+        archived_group.position,
+        archived_group.hash,
+        ledger_state.local_account_count,
+        outcomes,
     )

@@ -236,10 +236,12 @@ class GroupArchiveWriter:
         return self._file
 
 
-def _verify_received_block(data: memoryview, archived: ArchivedGroup) -> BlockHeader:
+def _verify_received_block(data: memoryview, archived_group: ArchivedGroup) -> BlockHeader:
     """Verify that a received block is intact and continues the archived journal. Raises `EngineStopped`."""
-    group, log_index = archived.group, archived.log_index
-    previous_head = JournalHead(log_index, archived.term, archived.position, bytes.fromhex(archived.hash))
+    group, log_index = archived_group.group, archived_group.log_index
+    previous_head = JournalHead(
+        log_index, archived_group.term, archived_group.position, bytes.fromhex(archived_group.hash)
+    )
     try:
         return verify_next_block(data, previous_head, f"the data that group {group} sent")
     except EngineStopped as error:
@@ -287,7 +289,8 @@ class ArchiveWriter:
         self.folder, self.manifest = folder, manifest
         self._lock, self._part_bytes = lock, part_bytes
         self._groups = {
-            archived.group: GroupArchiveWriter(folder, archived, part_bytes) for archived in manifest.groups
+            archived_group.group: GroupArchiveWriter(folder, archived_group, part_bytes)
+            for archived_group in manifest.groups
         }
 
     def group_writer(self, number: int) -> GroupArchiveWriter:
@@ -303,7 +306,7 @@ class ArchiveWriter:
 
     def has_group(self, group: int) -> bool:
         """Return whether the archive has a group's journal up to a time at which the group already owned accounts."""
-        committed_groups = {archived.group for archived in self.manifest.groups}
+        committed_groups = {archived_group.group for archived_group in self.manifest.groups}
         return group in committed_groups or (group in self._groups and self._groups[group].archived.own_ns > 0)
 
     def seed_new_groups(self) -> Iterator[int]:
@@ -356,7 +359,7 @@ class ArchiveWriter:
 
         `tails` holds, for each leaderless group, the log records that follow its journal.
         """
-        groups = tuple(self._groups[number].archived for number in sorted(self._groups))
+        groups = tuple(self._groups[group_number].archived for group_number in sorted(self._groups))
         with translate_archive_errors(self.folder):
             for writer in self._groups.values():
                 writer.sync()

@@ -35,13 +35,13 @@ _NO_POSITION: Final = np.uint64(NO_POSITION)
 Entries: TypeAlias = npt.NDArray[Any]
 
 
-def are_responses_complete(changed: npt.NDArray[np.bool_], kinds: frozenset[int]) -> bool:
+def are_responses_complete(has_changed: npt.NDArray[np.bool_], kinds: frozenset[int]) -> bool:
     """Return whether the kernel's responses to a batch of two-phase commit steps are final without reading the store.
 
-    They are final if each of the `s` steps changed its transaction's state (`changed`, shape (s,)) and `kinds` has no
-    EXPIRE. The response to an EXPIRE reports what remains of a reservation.
+    They are final if each of the `s` steps changed its transaction's state (`has_changed`, shape (s,)) and `kinds`
+    has no EXPIRE. The response to an EXPIRE reports what remains of a reservation.
     """
-    return Step.EXPIRE not in kinds and bool(changed.all())
+    return Step.EXPIRE not in kinds and bool(has_changed.all())
 
 
 class StoredStateResponder:
@@ -69,19 +69,19 @@ class StoredStateResponder:
         self,
         steps: npt.NDArray[np.void],
         responses: StepResponses,
-        changed: npt.NDArray[np.bool_],
+        has_changed: npt.NDArray[np.bool_],
         kinds: frozenset[int],
     ) -> StepResponses:
         """Fill in, from stored state, the responses to two-phase commit steps that changed nothing or that are EXPIREs.
 
-        `changed` has one element per step, and `kinds` is the set of step kinds in the log record. The kernel's
+        `has_changed` has one element per step, and `kinds` is the set of step kinds in the log record. The kernel's
         response to such a step holds the journal position of the transaction to report.
         """
-        if are_responses_complete(changed, kinds):
+        if are_responses_complete(has_changed, kinds):
             return responses
         # These responses are final, whatever is stored.
         is_final = (responses.entries["flags"] & (SHORT | IN_DOUBT)) != 0
-        incomplete_indexes = np.flatnonzero(~(changed | is_final) | (steps["step"] == Step.EXPIRE))
+        incomplete_indexes = np.flatnonzero(~(has_changed | is_final) | (steps["step"] == Step.EXPIRE))
         if not len(incomplete_indexes):
             return responses
         positions = responses.entries["position"][incomplete_indexes].copy()
@@ -90,7 +90,9 @@ class StoredStateResponder:
         if len(unlocated_indexes):
             positions[unlocated_indexes] = self._find_first_positions(steps[incomplete_indexes[unlocated_indexes]])
         stored_responses = self.respond_by_position(steps[incomplete_indexes], positions)
-        stored_responses.entries["flags"] &= ~np.where(changed[incomplete_indexes], np.uint8(ON_RECORD), np.uint8(0))
+        stored_responses.entries["flags"] &= ~np.where(
+            has_changed[incomplete_indexes], np.uint8(ON_RECORD), np.uint8(0)
+        )
         return merge_responses(responses, incomplete_indexes, stored_responses)
 
     def respond_by_position(self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64]) -> StepResponses:
@@ -174,16 +176,16 @@ class StoredStateResponder:
         return StepResponses(responses, amounts, reservations, b"")
 
     def _overlay_decided_amounts(
-        self, transaction_ids: Words, committed: npt.NDArray[np.int64], moved: Words, released: Words
+        self, transaction_ids: Words, committed: npt.NDArray[np.int64], moved: Words, released_amounts: Words
     ) -> None:
-        """Overwrite the prepared amounts in `moved` and `released` with the amounts that the coordinator decided."""
+        """Overwrite the prepared amounts in `moved` and `released_amounts` with the coordinator's decided amounts."""
         if not len(committed):
             return
         decision_positions = self._state_reader.find_later_step_positions(transaction_ids[committed])
         distinct_positions, index = np.unique(decision_positions.astype(np.uint64), return_inverse=True)
         rows = self._journal.stored_rows_at(distinct_positions).rows
         step_details = self._state_reader.read_step_details(rows, distinct_positions)
-        moved[committed], released[committed] = rows[index, 6:8], step_details.released_amount[index]
+        moved[committed], released_amounts[committed] = rows[index, 6:8], step_details.released_amount[index]
 
 
 def merge_responses(

@@ -388,12 +388,12 @@ class TransactionStateReader:
         return reservations
 
     def _local_state(self, block: Block, row_index: int) -> TransactionState:
-        first = row_index - int((block.rows[row_index, 15] >> LEG_SHIFT) & LEG_MASK)
-        end = first + 1
+        first_row = row_index - int((block.rows[row_index, 15] >> LEG_SHIFT) & LEG_MASK)
+        end = first_row + 1
         while end < len(block.rows) and has_next_leg(block.rows[end - 1 : end, 15], block.rows[end : end + 1, 15])[0]:
             end += 1
-        rows, requested_amounts = block.rows[first:end], _read_requested_amounts(block, first, end)
-        position = block.header.first_position + first
+        rows, requested_amounts = block.rows[first_row:end], _read_requested_amounts(block, first_row, end)
+        position = block.header.first_position + first_row
         # These are the new legs of a chain that reused a stored id. Its other legs were not stored.
         is_partial_chain = bool(rows[-1, 15] & LINKED_BIT)
         group = self._group if is_partial_chain else self._book.group_at(position)
@@ -444,33 +444,33 @@ def _extract_step(block: Block, record: StepRecord, row_index: int) -> _StoredSt
     local_row_count = len(block.rows) - len(record.rows)
     steps = record.steps
     step_index = int(np.searchsorted(steps["first_row"], row_index - local_row_count, side="right")) - 1
-    first = int(steps[step_index]["first_row"])
-    end = first + int(steps[step_index]["rows"])
-    rows, released_amounts = record.rows[first:end], np.zeros((end - first, 2), np.uint64)
+    first_row = int(steps[step_index]["first_row"])
+    end = first_row + int(steps[step_index]["rows"])
+    rows, released_amounts = record.rows[first_row:end], np.zeros((end - first_row, 2), np.uint64)
     if len(record.amounts):
-        low, high = np.searchsorted(record.amounts["row"], (first, end))
+        low, high = np.searchsorted(record.amounts["row"], (first_row, end))
         for amount in record.amounts[low:high]:
-            released_amounts[int(amount["row"]) - first] = amount["given_back_low"], amount["given_back_high"]
+            released_amounts[int(amount["row"]) - first_row] = amount["given_back_low"], amount["given_back_high"]
     return _StoredStep(
-        block.header.first_position + local_row_count + first,
+        block.header.first_position + local_row_count + first_row,
         rows,
-        _read_requested_amounts(block, local_row_count + first, local_row_count + end),
+        _read_requested_amounts(block, local_row_count + first_row, local_row_count + end),
         released_amounts,
-        record.sides[first:end],
+        record.sides[first_row:end],
         int(steps[step_index]["decider"]),
         ids_to_words(steps["chain_id"][step_index : step_index + 1]),
         steps[step_index]["digest"].tobytes(),
     )
 
 
-def _overlay_decided_amounts(later_step: _StoredStep, amounts: list[int], released: list[int]) -> None:
+def _overlay_decided_amounts(later_step: _StoredStep, amounts: list[int], released_amounts: list[int]) -> None:
     """Overwrite the prepared amounts of this group's legs with the amounts that the coordinator decided."""
     legs = ((later_step.rows[:, 15] >> LEG_SHIFT) & LEG_MASK).tolist()
     decided_amounts = zip(
         legs, _words_to_amounts(later_step.rows[:, 6:8]), _words_to_amounts(later_step.released_amount), strict=True
     )
     for leg, amount, released_amount in decided_amounts:
-        amounts[leg], released[leg] = amount, released_amount
+        amounts[leg], released_amounts[leg] = amount, released_amount
 
 
 def _read_requested_amounts(block: Block, first: int, end: int) -> Words:

@@ -466,16 +466,16 @@ def _list_later_steps(
 
 @entry("i8(i8[::1], u8[:, ::1], u8, b1[::1])")
 def _clear_found_keys(
-    key_indexes: npt.NDArray[np.int64], entries: Words, end_position: np.uint64, missed: npt.NDArray[np.bool_]
+    key_indexes: npt.NDArray[np.int64], entries: Words, end_position: np.uint64, is_missed: npt.NDArray[np.bool_]
 ) -> int:
-    """Clear the `missed` flag of each search key that matched an index entry whose position lies within the journal.
+    """Clear the `is_missed` flag of each search key that matched an index entry whose position lies within the journal.
 
     Return the number of keys that are still missed.
     """
-    missed_count = len(missed)
+    missed_count = len(is_missed)
     for match in range(len(key_indexes)):
-        if missed[key_indexes[match]] and entries[match, 1] < end_position:
-            missed[key_indexes[match]] = False
+        if is_missed[key_indexes[match]] and entries[match, 1] < end_position:
+            is_missed[key_indexes[match]] = False
             missed_count -= 1
     return missed_count
 

@@ -27,17 +27,17 @@ _ENDED_MASK: Final = np.uint64(0xFF)
 
 
 @outlined
-def combine_entries(into: npt.NDArray[np.uint64], entry: npt.NDArray[np.uint64]) -> None:
+def combine_entries(target_entry: npt.NDArray[np.uint64], entry: npt.NDArray[np.uint64]) -> None:
     """Merge two index entries that record commits, releases or reversals of the same original transfer.
 
-    `into` receives the sum of the amounts and the greater `ReservationEnd` value. The two amounts always mean the same
-    thing, because a reservation is never reversed and a POST can only be reversed.
+    `target_entry` receives the sum of the amounts and the greater `ReservationEnd` value. The two amounts always
+    mean the same thing, because a reservation is never reversed and a POST can only be reversed.
     """
-    low = into[3] + entry[3]
+    low = target_entry[3] + entry[3]
     carry = ONE if low < entry[3] else ZERO
-    into[3], into[4] = low, into[4] + entry[4] + carry
-    end_state = max(into[5] & _ENDED_MASK, entry[5] & _ENDED_MASK)
-    into[5] = max(into[5] & ~_ENDED_MASK, entry[5] & ~_ENDED_MASK) | end_state
+    target_entry[3], target_entry[4] = low, target_entry[4] + entry[4] + carry
+    end_state = max(target_entry[5] & _ENDED_MASK, entry[5] & _ENDED_MASK)
+    target_entry[5] = max(target_entry[5] & ~_ENDED_MASK, entry[5] & ~_ENDED_MASK) | end_state
 
 
 @outlined

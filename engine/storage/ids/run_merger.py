@@ -39,36 +39,36 @@ _ENTRY_BYTES: Final = np.uint64(16)
 
 
 @outlined
-def _find_same_id(out: Words, count: int, entry: npt.NDArray[np.uint64]) -> int:
-    """Return the index of the already merged entry in `out` that has the same transfer id as `entry`, or -1.
+def _find_same_id(output: Words, count: int, entry: npt.NDArray[np.uint64]) -> int:
+    """Return the index of the already merged entry in `output` that has the same transfer id as `entry`, or -1.
 
     Only the trailing entries with the same id hash are searched.
     """
     index = count - 1
-    while index >= 0 and out[index, 0] == entry[0]:
-        if is_same_original(out[index], entry):
+    while index >= 0 and output[index, 0] == entry[0]:
+        if is_same_original(output[index], entry):
             return index
         index -= 1
     return -1
 
 
 @helper
-def _append_entry(address: np.uint64, offset: int, entry: npt.NDArray[np.uint64], out: Words, count: int) -> int:
-    """Append an id index entry to the merge output `out`, or combine it with the output entry for the same id.
+def _append_entry(address: np.uint64, offset: int, entry: npt.NDArray[np.uint64], output: Words, count: int) -> int:
+    """Append an id index entry to `output`, or combine it with the output entry for the same id.
 
-    The entry is read `offset` 64-bit words after `address`. Returns the new entry count, or -1 if `out` is full.
+    The entry is read `offset` 64-bit words after `address`. Returns the new entry count, or -1 if `output` is full.
     """
-    width = out.shape[1]
+    width = output.shape[1]
     for word in range(width):
         entry[word] = load_word(address, offset + word)
-    same_id_index = _find_same_id(out, count, entry)
+    same_id_index = _find_same_id(output, count, entry)
     if same_id_index >= 0:
-        combine_entries(out[same_id_index], entry)
+        combine_entries(output[same_id_index], entry)
         return count
-    if count == len(out):
+    if count == len(output):
         return -1
     for word in range(width):
-        out[count, word] = entry[word]
+        output[count, word] = entry[word]
     return count + 1
 
 
@@ -100,14 +100,14 @@ def _merge(
     entry_cursors: npt.NDArray[np.int64],
     heads: Words,
     scratch_entry: npt.NDArray[np.uint64],
-    out: Words,
+    output: Words,
 ) -> int:
-    """Merge entries from the runs into `out` until it is full, and return the number written.
+    """Merge entries from the runs into `output` until it is full, and return the number written.
 
     `part_cursors` and `entry_cursors` hold each run's read position and are advanced. `heads`, shape (runs, 2), is
     scratch space for each run's next key and a flag that is 1 once the run is exhausted.
     """
-    width, count, runs = out.shape[1], 0, len(part_cursors)
+    width, count, runs = output.shape[1], 0, len(part_cursors)
     for run in range(runs):
         _load_next_key(run, run_starts, addresses, entries, part_cursors, entry_cursors, heads, width)
     while True:
@@ -120,7 +120,7 @@ def _merge(
         if is_exhausted != _ZERO:
             return count
         address, offset = addresses[part_cursors[smallest_run]], entry_cursors[smallest_run] * width
-        end = _append_entry(address, offset, scratch_entry, out, count)
+        end = _append_entry(address, offset, scratch_entry, output, count)
         if end < 0:
             return count
         count = end
@@ -139,9 +139,9 @@ def _merge_ids(
     part_cursors: npt.NDArray[np.int64],
     entry_cursors: npt.NDArray[np.int64],
     heads: Words,
-    out: Words,
+    output: Words,
 ) -> int:
-    """Merge the (id hash, journal position) entries of several sorted runs into `out`, and return the number written.
+    """Merge the (id hash, journal position) entries of the sorted runs into `output`, and return the number written.
 
     This is a faster `_merge` for entries that never need combining. `heads`, shape (4, runs), is scratch space. For
     each unfinished run it holds the next key, that key's address, the end address of the current part and the run's
@@ -156,13 +156,13 @@ def _merge_ids(
             ends[active_runs] = part_address + np.uint64(entries[part_cursors[run]]) * _ENTRY_BYTES
             keys[active_runs], runs[active_runs] = load_word(read_addresses[active_runs], 0), np.uint64(run)
             active_runs += 1
-    while active_runs > 0 and count < len(out):
+    while active_runs > 0 and count < len(output):
         smallest, key = 0, keys[0]
         for index in range(1, active_runs):
             is_less = keys[index] < key
             smallest = index if is_less else smallest
             key = keys[index] if is_less else key
-        out[count, 0], out[count, 1] = key, load_word(read_addresses[smallest], 1)
+        output[count, 0], output[count, 1] = key, load_word(read_addresses[smallest], 1)
         count += 1
         read_addresses[smallest] += _ENTRY_BYTES
         if read_addresses[smallest] == ends[smallest]:
@@ -220,24 +220,24 @@ class RunMerge:
         """
         if not wait and not self._pending_parts[0].done():
             return None
-        part = self._pending_parts.popleft().result()
-        if len(part):
+        part_entries = self._pending_parts.popleft().result()
+        if len(part_entries):
             self._pending_parts.append(self._executor.submit(self._compute_part))
-        return part
+        return part_entries
 
     def _compute_part(self) -> Words:
         width, runs = ENTRY_WORDS[self.family], len(self._part_cursors)
-        out = np.empty((self._part_entries, width), np.uint64)
+        output = np.empty((self._part_entries, width), np.uint64)
         starts, _, addresses, entries, _ = self._directory
-        for run, part in enumerate(self._part_cursors.tolist()):
-            upcoming_parts = range(part, min(part + 2, int(starts[run + 1])))
+        for run, next_part_index in enumerate(self._part_cursors.tolist()):
+            upcoming_parts = range(next_part_index, min(next_part_index + 2, int(starts[run + 1])))
             for part_index in upcoming_parts:
                 read_ahead(int(addresses[part_index]), int(entries[part_index]) * width * 8)
             self._verify_parts(run, upcoming_parts)
         merge_arguments = starts, addresses, entries, self._part_cursors, self._entry_cursors
         if self.family == EntryFamily.IDS:
-            return out[: _merge_ids(*merge_arguments, np.empty((4, runs), np.uint64), out)]
-        return out[: _merge(*merge_arguments, np.zeros((runs, 2), np.uint64), np.empty(width, np.uint64), out)]
+            return output[: _merge_ids(*merge_arguments, np.empty((4, runs), np.uint64), output)]
+        return output[: _merge(*merge_arguments, np.zeros((runs, 2), np.uint64), np.empty(width, np.uint64), output)]
 
     def _verify_parts(self, run: int, upcoming_parts: range) -> None:
         """Verify the checksums of the parts of a sorted input run that the merge reads next.
@@ -247,10 +247,10 @@ class RunMerge:
         """
         first_part = int(self._directory.run_starts[run])
         for part_index in range(self._first_unchecked_parts[run], upcoming_parts.stop):
-            part = self.runs[run].parts[part_index - first_part]
-            if part.owner is None:
-                size = part.entries * ENTRY_WORDS[self.family] * 8 + CHECKSUM_BYTES
-                value = memoryview((ctypes.c_char * size).from_address(part.address)).cast("B")
+            run_part = self.runs[run].parts[part_index - first_part]
+            if run_part.owner is None:
+                size = run_part.entries * ENTRY_WORDS[self.family] * 8 + CHECKSUM_BYTES
+                value = memoryview((ctypes.c_char * size).from_address(run_part.address)).cast("B")
                 require(
                     has_valid_checksum(value),
                     ExitCode.DATA_DAMAGED,

@@ -127,9 +127,9 @@ class IdRunStore:
         """
         written_parts, self._unmapped_parts = self._unmapped_parts, []
         with self._environment.begin(db=self._database, buffers=True) as transaction:
-            for (family, number), part_index in written_parts:
-                value = transaction.get(KEY.pack(family, number, part_index))
-                self._pending_run_parts.setdefault((family, number), []).append(_map_part(value or b"", family))
+            for (family, run_number), part_index in written_parts:
+                value = transaction.get(KEY.pack(family, run_number, part_index))
+                self._pending_run_parts.setdefault((family, run_number), []).append(_map_part(value or b"", family))
 
     def delete(self, transaction: lmdb.Transaction, entry: RunEntry) -> None:
         """Delete a sorted run of the id index from LMDB. Its memory-mapped parts must not be used after the commit."""
@@ -142,11 +142,11 @@ class IdRunStore:
         If an earlier process wrote the run, each part's checksum is verified and the part is passed to `on_part` at
         once, because later parts may evict it from the page cache.
         """
-        parts = self._pending_run_parts.pop((entry.family, entry.number), None)
-        if parts is None:
+        run_parts = self._pending_run_parts.pop((entry.family, entry.number), None)
+        if run_parts is None:
             with self._environment.begin(db=self._database, buffers=True) as transaction:
-                parts = list(self._read_verified_parts(transaction, entry, on_part))
-        return IdRun(entry.number, entry.level, tuple(parts))
+                run_parts = list(self._read_verified_parts(transaction, entry, on_part))
+        return IdRun(entry.number, entry.level, tuple(run_parts))
 
     def _read_verified_parts(
         self, transaction: lmdb.Transaction, entry: RunEntry, on_part: PartCallback

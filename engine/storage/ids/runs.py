@@ -56,13 +56,13 @@ def find_start_block(sparse_index: np.uint64, blocks: int, key: np.uint64) -> in
 
     That is the last block whose first key is smaller than `key`, or block 0.
     """
-    first, last = load_word(sparse_index, 0), load_word(sparse_index, 2 * (blocks - 1))
-    if key <= first:
+    first_key, last_key = load_word(sparse_index, 0), load_word(sparse_index, 2 * (blocks - 1))
+    if key <= first_key:
         return 0
-    if key > last:
+    if key > last_key:
         return blocks - 1
     # Keys are uniform, so this guess is at most a block or so off.
-    block = int(np.int64(scale_span(blocks - 1, key - first, last - first)))
+    block = int(np.int64(scale_span(blocks - 1, key - first_key, last_key - first_key)))
     while load_word(sparse_index, 2 * block) >= key:
         block -= 1
     while load_word(sparse_index, 2 * (block + 1)) < key:
@@ -114,7 +114,7 @@ class IdRun(NamedTuple):
     @property
     def entry_count(self) -> int:
         """The total number of id index entries in this sorted run."""
-        return sum(part.entries for part in self.parts)
+        return sum(run_part.entries for run_part in self.parts)
 
 
 class RunDirectory(NamedTuple):
@@ -134,13 +134,16 @@ class RunDirectory(NamedTuple):
 
 def build_directory(runs: Sequence[IdRun]) -> RunDirectory:
     """Build flat arrays with the memory addresses and first keys of all parts of the sorted `runs`, in order."""
-    parts = [part for run in runs for part in run.parts]
+    run_parts = [run_part for run in runs for run_part in run.parts]
     return RunDirectory(
         np.cumsum([0, *(len(run.parts) for run in runs)], dtype=np.int64),
-        np.array([part.first_key for part in parts], np.uint64),
-        np.array([part.address for part in parts], np.uint64),
-        np.array([part.entries for part in parts], np.int64),
-        np.array([0 if part.sparse_index is None else part.sparse_index.ctypes.data for part in parts], np.uint64),
+        np.array([run_part.first_key for run_part in run_parts], np.uint64),
+        np.array([run_part.address for run_part in run_parts], np.uint64),
+        np.array([run_part.entries for run_part in run_parts], np.int64),
+        np.array(
+            [0 if run_part.sparse_index is None else run_part.sparse_index.ctypes.data for run_part in run_parts],
+            np.uint64,
+        ),
     )
 
 
@@ -165,12 +168,12 @@ def _lower_bound(address: np.uint64, width: int, low: int, high: int, key: np.ui
     """Return the index of the first entry between `low` and `high` whose key is at least `key`, or `high`."""
     guesses = 0
     while high - low > _INTERPOLATION_SPAN_MIN and guesses < _INTERPOLATION_STEPS_MAX:
-        first, last = load_word(address, low * width), load_word(address, (high - 1) * width)
-        if key <= first:
+        first_key, last_key = load_word(address, low * width), load_word(address, (high - 1) * width)
+        if key <= first_key:
             return low
-        if key > last:
+        if key > last_key:
             return high
-        guess = low + scale_span(high - 1 - low, key - first, last - first)
+        guess = low + scale_span(high - 1 - low, key - first_key, last_key - first_key)
         # The guess is off by about the square root of the span, so probe that far to each side of it.
         margin = 1
         while margin * margin < high - low:

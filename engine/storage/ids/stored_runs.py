@@ -217,15 +217,15 @@ class StoredRuns:
         After its last part, add the run to the id index's manifest.
         """
         new_run = self._unsaved_runs[0]
-        parts = [
+        part_keys = [
             (family, part_index)
             for family in new_run.entries
             for part_index in range(self._count_parts(new_run, family))
         ]
-        if self._written_parts < len(parts):
-            self._put_new_part(new_run, *parts[self._written_parts])
+        if self._written_parts < len(part_keys):
+            self._put_new_part(new_run, *part_keys[self._written_parts])
             self._written_parts += 1
-        if self._written_parts >= len(parts):
+        if self._written_parts >= len(part_keys):
             self._committing_runs.append(self._unsaved_runs.pop(0))
             self._written_parts = 0
             added_runs = (
@@ -241,8 +241,8 @@ class StoredRuns:
         self._put_part(family, new_run.run_numbers[family], part, entries)
 
     def _put_part(self, family: EntryFamily, number: int, part: int, entries: Words) -> None:
-        put = partial(self._store.put_part, family=family, number=number, part=part, entries=entries)
-        self._writes.append(put)
+        part_write = partial(self._store.put_part, family=family, number=number, part=part, entries=entries)
+        self._writes.append(part_write)
 
     def _count_parts(self, new_run: UnsavedRun, family: EntryFamily) -> int:
         return -(-len(new_run.entries[family]) // entries_per_part(family, self._part_bytes))
@@ -269,15 +269,15 @@ class StoredRuns:
         Return False if no part is ready or the merge is done.
         """
         try:
-            part = merge.next_part(wait=len(self._runs[merge.family]) > self._unmerged_runs_max)
+            part_entries = merge.next_part(wait=len(self._runs[merge.family]) > self._unmerged_runs_max)
         except EngineStopped as error:
             raise build_index_damaged_error() from error
-        if part is None:
+        if part_entries is None:
             return False
-        if not len(part):
+        if not len(part_entries):
             self._end_merge(merge)
             return False
-        self._put_part(merge.family, merge.number, merge.written_parts, part)
+        self._put_part(merge.family, merge.number, merge.written_parts, part_entries)
         merge.written_parts += 1
         return True
 

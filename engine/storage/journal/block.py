@@ -290,9 +290,9 @@ def peek_header(data: bytes | memoryview) -> BlockHeader:
     """Decode the header at the start of `data`, which need not be exactly one block. Raises `BlockDamaged`."""
     if len(data) < HEADER_BYTES:
         raise BlockDamaged(f"a journal block of {len(data)} bytes is shorter than its header of {HEADER_BYTES}")
-    magic, version, reserved, *fields = HEADER.unpack_from(data)
+    magic, version, reserved_field, *fields = HEADER.unpack_from(data)
     fields.append(origins := fields.pop(-3))
-    if magic != MAGIC or reserved or (origins and version == FORMAT_VERSION):
+    if magic != MAGIC or reserved_field or (origins and version == FORMAT_VERSION):
         raise BlockDamaged("a journal block has an invalid header")
     if version not in (FORMAT_VERSION, FORMAT_VERSION_WITH_ORIGINS):
         raise BlockDamaged(

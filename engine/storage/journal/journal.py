@@ -145,8 +145,8 @@ def pages_covering(offsets: npt.NDArray[np.int64], size: int, end: int) -> list[
 
     `offsets` has shape (n,). `size` must be less than a page, and bytes from `end` on are ignored.
     """
-    last = np.minimum(offsets + (size - 1), end - 1)
-    pages: list[int] = np.unique((np.concatenate((offsets, last)) + PAGE_HEADER_BYTES) // PAGE_BYTES).tolist()
+    last_offsets = np.minimum(offsets + (size - 1), end - 1)
+    pages: list[int] = np.unique((np.concatenate((offsets, last_offsets)) + PAGE_HEADER_BYTES) // PAGE_BYTES).tolist()
     return pages
 
 
@@ -389,8 +389,8 @@ class Journal:
             cursor = transaction.cursor()
             return self._decode_header(cursor.value()) if cursor.last() else None
 
-    def read(self, positions: npt.NDArray[np.uint64], into: StoredRows, targets: npt.NDArray[np.int64]) -> None:
-        """Copy the journal rows at `positions` into the arrays of `into`, at the indexes `targets`. Both have shape
+    def read(self, positions: npt.NDArray[np.uint64], output: StoredRows, targets: npt.NDArray[np.int64]) -> None:
+        """Copy the journal rows at `positions` into the arrays of `output`, at the indexes `targets`. Both have shape
         (m,).
 
         Rows that are not saved yet are also found. Raises `EngineStopped(DATA_DAMAGED)` if no block holds a position.
@@ -405,22 +405,22 @@ class Journal:
         self._visit(
             sorted_positions,
             lambda locator, position_slice: read_rows(
-                locator, sorted_positions[position_slice], sorted_targets[position_slice], into
+                locator, sorted_positions[position_slice], sorted_targets[position_slice], output
             ),
             locate_block,
         )
 
-    def fill_steps(self, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], into: StepRows) -> None:
+    def fill_steps(self, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], output: StepRows) -> None:
         """Read the two-phase commit details, such as transaction id and coordinator, of the journal rows at
         `positions`.
 
-        They are written into `into` at the indexes `targets`. Both arrays have shape (k,), and `positions` must be
+        They are written into `output` at the indexes `targets`. Both arrays have shape (k,), and `positions` must be
         ascending.
         """
         self._visit(
             positions,
             lambda locate_block, position_slice: fill_steps(
-                locate_block, positions[position_slice], targets[position_slice], into
+                locate_block, positions[position_slice], targets[position_slice], output
             ),
         )
 
@@ -459,7 +459,7 @@ class Journal:
 
     def _visit(
         self,
-        ascending: npt.NDArray[np.uint64],
+        sorted_positions: npt.NDArray[np.uint64],
         visit: Callable[[BlockLocator, slice], None],
         locate_block: Callable[["lmdb.Cursor", int, npt.NDArray[np.uint64]], tuple[BlockLayout, memoryview]]
         | None = None,
@@ -471,16 +471,19 @@ class Journal:
         """
         locate_block = locate_block or self._locate_block
         cached_blocks = self.recent.cached
-        uncached_count, count = int(np.searchsorted(ascending, np.uint64(cached_blocks.start))), len(ascending)
+        uncached_count, count = (
+            int(np.searchsorted(sorted_positions, np.uint64(cached_blocks.start))),
+            len(sorted_positions),
+        )
         if uncached_count:
             with self._environment.begin(db=self._database, buffers=True) as transaction:
                 cursor = transaction.cursor()
                 visit(
-                    lambda position: locate_block(cursor, position, ascending[:uncached_count]),
+                    lambda position: locate_block(cursor, position, sorted_positions[:uncached_count]),
                     slice(0, uncached_count),
                 )
         if uncached_count < count:
-            self._require_position_exists(int(ascending[-1]), self.recent.end)
+            self._require_position_exists(int(sorted_positions[-1]), self.recent.end)
             visit(cached_blocks.locate_block, slice(uncached_count, count))
 
     def rows_at(self, positions: npt.NDArray[np.uint64]) -> Words:
@@ -496,23 +499,23 @@ class Journal:
 
         Each comes with its requested amount and with whether it is the last leg of its chain of linked transfers.
         """
-        into = allocate_stored_rows(len(positions))
-        self.read(positions, into, np.arange(len(positions)))
-        return into
+        stored_rows = allocate_stored_rows(len(positions))
+        self.read(positions, stored_rows, np.arange(len(positions)))
+        return stored_rows
 
     def _locate_block(
-        self, cursor: lmdb.Cursor, position: int, ascending: npt.NDArray[np.uint64]
+        self, cursor: lmdb.Cursor, position: int, sorted_positions: npt.NDArray[np.uint64]
     ) -> tuple[BlockLayout, memoryview]:
         if not _seek(cursor, position):
             self._require_position_exists(position, 0)
         data = self._read_block_bytes(cursor)
         layout = read_block_layout(data)
         self._require_position_exists(position, layout.end_position)
-        self._verify_pages(bytes(cursor.key()), data, layout, ascending, len(data))
+        self._verify_pages(bytes(cursor.key()), data, layout, sorted_positions, len(data))
         return layout, data
 
     def _locate_block_sparse(
-        self, cursor: lmdb.Cursor, position: int, ascending: npt.NDArray[np.uint64]
+        self, cursor: lmdb.Cursor, position: int, sorted_positions: npt.NDArray[np.uint64]
     ) -> tuple[BlockLayout, memoryview]:
         """Locate and verify the journal block that holds `position`, reading as few of its pages from disk as possible.
 
@@ -525,7 +528,7 @@ class Journal:
         self._require_position_exists(position, layout.end_position)
         used_bytes = len(data) if layout.requested_count else layout.requested_offset
         if len(data) > COPIED_BYTES_MAX:
-            for wanted_position in ascending.tolist():
+            for wanted_position in sorted_positions.tolist():
                 if position <= wanted_position < layout.end_position:
                     row = wanted_position - layout.first_position
                     load_pages(
@@ -533,7 +536,7 @@ class Journal:
                     )
             if used_bytes > layout.requested_offset:
                 load_pages(address + layout.requested_offset, used_bytes - layout.requested_offset)
-        self._verify_pages(bytes(cursor.key()), data, layout, ascending, used_bytes)
+        self._verify_pages(bytes(cursor.key()), data, layout, sorted_positions, used_bytes)
         return layout, data
 
     def _read_block_bytes(self, cursor: lmdb.Cursor) -> memoryview:
@@ -567,9 +570,9 @@ class Journal:
         return view_and_address
 
     def _verify_pages(
-        self, key: bytes, data: memoryview, layout: BlockLayout, ascending: npt.NDArray[np.uint64], end: int
+        self, key: bytes, data: memoryview, layout: BlockLayout, sorted_positions: npt.NDArray[np.uint64], end: int
     ) -> None:
-        """Verify the bytes of a journal block that are needed to read the rows at the positions in `ascending`.
+        """Verify the bytes of a journal block that are needed to read the rows at the positions in `sorted_positions`.
 
         Those are the header, each row and its successor, and the sections after the rows up to byte `end`. One flipped
         bit could otherwise change an amount or a payment's id. Raises `JournalDamaged`.
@@ -577,8 +580,10 @@ class Journal:
         if len(data) <= COPIED_BYTES_MAX:
             self._verify_hash(data)
             return
-        first, last = ascending.searchsorted(np.array([layout.first_position, layout.end_position], np.uint64))
-        rows = (ascending[first:last] - np.uint64(layout.first_position)).astype(np.int64)
+        start_index, end_index = sorted_positions.searchsorted(
+            np.array([layout.first_position, layout.end_position], np.uint64)
+        )
+        rows = (sorted_positions[start_index:end_index] - np.uint64(layout.first_position)).astype(np.int64)
         pages = pages_covering(layout.rows_offset + rows * RECORD_BYTES, 2 * RECORD_BYTES, layout.requested_offset)
         other_pages = chain(pages_between(0, layout.rows_offset), pages_between(layout.requested_offset, end))
         if self._page_checksums.has_damaged_page(key, data, chain(pages, other_pages)):

@@ -51,9 +51,9 @@ def allocate_stored_rows(count: int) -> StoredRows:
 
 
 def read_rows(
-    locate_block: BlockLocator, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], into: StoredRows
+    locate_block: BlockLocator, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], output: StoredRows
 ) -> None:
-    """Copy the journal rows at the ascending `positions` into the arrays of `into`, at the indexes `targets`.
+    """Copy the journal rows at the ascending `positions` into the arrays of `output`, at the indexes `targets`.
 
     `positions` and `targets` have shape (m,). Each block is located once, however many of its rows are read.
     """
@@ -61,14 +61,14 @@ def read_rows(
     blocks_with_requested = list[tuple[Block, slice]]()
     while start < len(positions):
         layout, data = locate_block(int(positions[start]))
-        position_slice = _copy_block_rows(layout, data, positions, targets, start, into, last_words, next_last_words)
+        position_slice = _copy_block_rows(layout, data, positions, targets, start, output, last_words, next_last_words)
         if layout.requested_count:
             blocks_with_requested.append((decode_block(data), position_slice))
         start = position_slice.stop
-    into.is_last_leg[targets] = ~has_next_leg(last_words, next_last_words)
+    output.is_last_leg[targets] = ~has_next_leg(last_words, next_last_words)
     for block, position_slice in blocks_with_requested:
         row_indexes = (positions[position_slice] - np.uint64(block.header.first_position)).astype(np.int64)
-        _overlay_requested_amounts(block, row_indexes, targets[position_slice], into.requested)
+        _overlay_requested_amounts(block, row_indexes, targets[position_slice], output.requested)
 
 
 def group_by_block(locate_block: BlockLocator, positions: npt.NDArray[np.uint64]) -> Iterator[tuple[memoryview, slice]]:
@@ -92,11 +92,11 @@ def _copy_block_rows(
     positions: npt.NDArray[np.uint64],
     target_indexes: npt.NDArray[np.int64],
     start: int,
-    into: StoredRows,
+    output: StoredRows,
     last_words: npt.NDArray[np.uint64],
     next_last_words: npt.NDArray[np.uint64],
 ) -> slice:
-    """Copy the wanted rows of one journal block into `into`, and return the slice of `positions` that it covered.
+    """Copy the wanted rows of one journal block into `output`, and return the slice of `positions` that it covered.
 
     The slice begins at index `start`. `last_words` receives the final 64-bit word of each row. `next_last_words`
     receives that word of the following row, or the row's own at the end of the block.
@@ -109,7 +109,7 @@ def _copy_block_rows(
     if end == start + 1:
         row_index, target = int(positions[start]) - layout.first_position, target_indexes[start]
         row = rows[row_index]
-        into.rows[target], into.requested[target] = row, row[6:8]
+        output.rows[target], output.requested[target] = row, row[6:8]
         last_words[start], next_last_words[start] = row[15], rows[min(row_index + 1, layout.row_count - 1), 15]
     else:
         row_indexes, block_targets = (
@@ -117,7 +117,7 @@ def _copy_block_rows(
             target_indexes[start:end],
         )
         selected_rows = rows[row_indexes]
-        into.rows[block_targets], into.requested[block_targets] = selected_rows, selected_rows[:, 6:8]
+        output.rows[block_targets], output.requested[block_targets] = selected_rows, selected_rows[:, 6:8]
         last_words[start:end], next_last_words[start:end] = (
             selected_rows[:, 15],
             rows[np.minimum(row_indexes + 1, layout.row_count - 1), 15],
@@ -226,10 +226,10 @@ class RecentBlocks:
 
     def unsaved_blocks(self) -> list[PackedBlock]:
         """Return the blocks that are not saved yet, in order."""
-        blocks, first = self.cached.blocks, len(self.cached.blocks)
-        while first and blocks[first - 1].log_index > self.saved_index:
-            first -= 1
-        return blocks[first:]
+        blocks, start_index = self.cached.blocks, len(self.cached.blocks)
+        while start_index and blocks[start_index - 1].log_index > self.saved_index:
+            start_index -= 1
+        return blocks[start_index:]
 
     def mark_saved(self, log_index: int) -> None:
         """Record that all blocks up to `log_index` are saved, and evict the oldest saved blocks beyond the capacity."""

@@ -180,24 +180,26 @@ def describe_local_rows(rows: Words, positions: npt.NDArray[np.uint64], group: i
 
 
 def fill_steps(
-    locate_block: BlockLocator, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], into: StepRows
+    locate_block: BlockLocator, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], output: StepRows
 ) -> None:
     """Read the two-phase commit details, such as transaction id and coordinator, of the journal rows at `positions`.
 
-    They are written into `into` at the indexes `targets`. Both arrays have shape (k,), and `positions` must be
+    They are written into `output` at the indexes `targets`. Both arrays have shape (k,), and `positions` must be
     ascending.
     """
     for data, position_slice in group_by_block(locate_block, positions):
-        _fill_from_block(decode_block(data), positions[position_slice].astype(np.int64), targets[position_slice], into)
+        _fill_from_block(
+            decode_block(data), positions[position_slice].astype(np.int64), targets[position_slice], output
+        )
 
 
 def fill_booking_times(
     locate_block: BlockLocator,
     positions: npt.NDArray[np.uint64],
     targets: npt.NDArray[np.int64],
-    into: npt.NDArray[np.uint64],
+    output: npt.NDArray[np.uint64],
 ) -> None:
-    """Write the booking times of the journal rows at the ascending `positions` to `into` at the indexes `targets`.
+    """Write the booking times of the journal rows at the ascending `positions` to `output` at the indexes `targets`.
 
     Both arrays have shape (k,). Blocks whose rows are all booked at their own timestamps are skipped.
     """
@@ -205,13 +207,13 @@ def fill_booking_times(
         block = decode_block(data)
         booking_times = read_booking_times(block)
         if booking_times is not None:
-            into[targets[position_slice]] = booking_times[
+            output[targets[position_slice]] = booking_times[
                 positions[position_slice].astype(np.int64) - block.header.first_position
             ]
 
 
 def _fill_from_block(
-    block: Block, positions: npt.NDArray[np.int64], targets: npt.NDArray[np.int64], into: StepRows
+    block: Block, positions: npt.NDArray[np.int64], targets: npt.NDArray[np.int64], output: StepRows
 ) -> None:
     record = decode_block_steps(block)
     if record is None:
@@ -229,10 +231,10 @@ def _fill_from_block(
         row_indexes,
         first_position,
         targets,
-        *into[:-1],
+        *output[:-1],
     )
     if len(record.amounts):
-        into.released_amount[targets] = dense_amounts(record.rows[:, 6:8], record.amounts)[1][row_indexes]
+        output.released_amount[targets] = dense_amounts(record.rows[:, 6:8], record.amounts)[1][row_indexes]
 
 
 @entry(

@@ -131,19 +131,19 @@ def _load_state(stored: _AccountSumFile, query: AccountSumQuery) -> _AccountSumS
     """Convert a cache file to per-account interest sums for the requested day, or return None if it cannot be
     reused.
     """
-    weighing, cached_weights = query.weighing, np.frombuffer(stored.weights, np.uint64)
+    weighting, cached_weights = query.weighing, np.frombuffer(stored.weights, np.uint64)
     expected_key = (
         CACHE_VERSION,
-        weighing.first_date,
-        weighing.paid_by.tobytes(),
+        weighting.first_date,
+        weighting.paid_by.tobytes(),
         _digest_account_ids(query, stored.accounts),
     )
     if (stored.version, stored.first_date, stored.paid_by, stored.digest) != expected_key or len(cached_weights) > len(
-        weighing.weights
+        weighting.weights
     ):
         return None
-    weight_increase = weighing.weights[: len(cached_weights)] - cached_weights
-    if (weight_increase != weight_increase[0]).any() or weighing.weights[0] < cached_weights[0]:
+    weight_increase = weighting.weights[: len(cached_weights)] - cached_weights
+    if (weight_increase != weight_increase[0]).any() or weighting.weights[0] < cached_weights[0]:
         return None  # The weights did not all grow equally, as with 30/360 on a 31st.
     state = _empty_state(query)
     cached_arrays = np.frombuffer(stored.sums, np.uint64).reshape(len(EntrySums._fields), stored.accounts, SUM_WORDS)
@@ -186,34 +186,36 @@ def _advance_state(
 
 def _pack_entries(rows: Words, movements: Movements, is_selected: npt.NDArray[np.bool_]) -> Words:
     """Pack the selected posted transfers and their journal rows into one array, for the interest sum cache."""
-    offsets, debited, credited, amounts, *times, _ = (values[is_selected] for values in movements)
-    return np.column_stack((rows[offsets], debited, credited, amounts, *times)).astype(np.uint64)
+    offsets, debit_accounts, credit_accounts, amounts, *times, _ = (values[is_selected] for values in movements)
+    return np.column_stack((rows[offsets], debit_accounts, credit_accounts, amounts, *times)).astype(np.uint64)
 
 
-def _unpack_entries(deferred: Words) -> tuple[Words, Movements]:
+def _unpack_entries(deferred_entries: Words) -> tuple[Words, Movements]:
     """Unpack cached future-dated entries into their journal rows and their accounts, amounts and times."""
-    debited, credited, low, high, value_ns, booked_ns, dated = deferred[:, RECORD_WORDS:].T.copy()
+    debit_accounts, credit_accounts, low, high, value_ns, booked_ns, is_dated = deferred_entries[
+        :, RECORD_WORDS:
+    ].T.copy()
     movements = Movements(
-        np.arange(len(deferred), dtype=np.uint32),
-        debited.astype(np.uint32),
-        credited.astype(np.uint32),
+        np.arange(len(deferred_entries), dtype=np.uint32),
+        debit_accounts.astype(np.uint32),
+        credit_accounts.astype(np.uint32),
         np.column_stack((low, high)),
         value_ns,
         booked_ns,
-        dated != 0,
-        np.zeros(len(deferred), np.bool_),
+        is_dated != 0,
+        np.zeros(len(deferred_entries), np.bool_),
     )
-    return np.ascontiguousarray(deferred[:, :RECORD_WORDS]), movements
+    return np.ascontiguousarray(deferred_entries[:, :RECORD_WORDS]), movements
 
 
 def _encode_state(state: _AccountSumState, query: AccountSumQuery) -> _AccountSumFile:
-    weighing, count = query.weighing, len(query.accounts)
+    weighting, count = query.weighing, len(query.accounts)
     return _AccountSumFile(
         state.end,
         state.hash,
-        weighing.first_date,
-        weighing.paid_by.tobytes(),
-        weighing.weights.tobytes(),
+        weighting.first_date,
+        weighting.paid_by.tobytes(),
+        weighting.weights.tobytes(),
         count,
         _digest_account_ids(query, count),
         b"".join(sums.tobytes() for sums in state.sums),
