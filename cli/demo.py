@@ -120,8 +120,8 @@ def _find_leaders(group: GroupDescription) -> list[ReplicaDescription]:
 
 
 def _is_caught_up(group: GroupDescription) -> bool:
-    applied = {replica.applied_index for replica in group.replicas}
-    return len(applied) == 1 and not any(replica.HasField("fault") for replica in group.replicas)
+    applied_indexes = {replica.applied_index for replica in group.replicas}
+    return len(applied_indexes) == 1 and not any(replica.HasField("fault") for replica in group.replicas)
 
 
 EXAMPLE_PROGRAM: Final = "from beancount.scripts.example import main; main()"
@@ -236,7 +236,7 @@ def run_demo(folder: Path, shape: ClusterShape, report_progress: ProgressReporte
     )
     require(len(source.transactions) >= TRANSACTIONS_MIN, ExitCode.CHECK_FAILED, "the example ledger is too small")
     scales = compute_required_scales(source)
-    ledgers = tuple(Ledger(number, code, scale) for number, (code, scale) in enumerate(scales.items(), 1))
+    ledgers = tuple(Ledger(ledger_number, code, scale) for ledger_number, (code, scale) in enumerate(scales.items(), 1))
     with DemoCluster(folder / "cluster", ledgers, shape, secure=secure) as cluster:
         size = f"{shape.groups} group(s) of {shape.replicas} replica(s), {len(ledgers)} ledgers"
         report_progress(f"a fresh cluster serves at {cluster.router}: {size}")

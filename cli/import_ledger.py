@@ -136,16 +136,19 @@ def beancount_ledgers(file: Path) -> None:
 
 def _add_missing_ledgers(server: Server, source: BeancountFile, *, dry_run: bool) -> list[LedgerInfo]:
     """Add and announce the ledgers that the file needs. In a dry run, return them instead of adding them."""
-    missing = find_missing_ledgers(source, list(server.ledgers.values()))
-    for code, scale in missing.items():
+    missing_ledgers = find_missing_ledgers(source, list(server.ledgers.values()))
+    for code, scale in missing_ledgers.items():
         click.echo(escape_for_terminal(f"new ledger: {code}:{scale}"), err=True)
         if not dry_run:
             require_in_use(server.call(server.admin.AddLedger, build_add_ledger_request(Ledger(0, code, scale))))
     if not dry_run:
         server.forget_ledgers()
         return []
-    first = max(server.ledgers) + 1
-    return [LedgerInfo(number, code, scale) for number, (code, scale) in enumerate(missing.items(), first)]
+    first_number = max(server.ledgers) + 1
+    return [
+        LedgerInfo(ledger_number, code, scale)
+        for ledger_number, (code, scale) in enumerate(missing_ledgers.items(), first_number)
+    ]
 
 
 async def _run_import(

@@ -182,7 +182,7 @@ def _exit_on_sigterm_as_first_process() -> None:
     they stop replace this handler with their own.
     """
     if os.getpid() == 1:
-        signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(SIGNAL_EXIT_CODE_BASE + number))
+        signal.signal(signal.SIGTERM, lambda signal_number, _frame: os._exit(SIGNAL_EXIT_CODE_BASE + signal_number))
 
 
 def _run_command() -> int:

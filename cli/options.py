@@ -342,10 +342,10 @@ def build_account_refusal(command_id: bytes, outcome: int) -> EngineStopped:
 
 def explain_outcome(outcome: int) -> str:
     """Return the explanation of an outcome as a clause: lower case at the start and no final period."""
-    meaning = (
+    explanation = (
         read_member_docstrings(Outcome).get(Outcome(outcome).name, "see `posting-engine errors outcomes`").rstrip(".")
     )
-    return f"{meaning[:1].lower()}{meaning[1:]}"
+    return f"{explanation[:1].lower()}{explanation[1:]}"
 
 
 def _format_refusal(request_id: bytes, outcome: int) -> str:

@@ -17,15 +17,15 @@ from postingengine.texts import DESCRIPTION_BYTES_MAX, NAME_BYTES_MAX, REFERENCE
 NO_REFERENCE: Final = Reference()
 
 
-def _parse_reference(typed: str) -> Reference:
+def _parse_reference(input_text: str) -> Reference:
     """Parse a reference as an id if possible, otherwise as text. The prefix `text:` forces text."""
-    if not typed.startswith(TEXT_PREFIX):
+    if not input_text.startswith(TEXT_PREFIX):
         with suppress(ValueError):
-            return Reference(parse_id(typed))
-    text = _validate_text(typed.removeprefix(TEXT_PREFIX), "the reference", REFERENCE_BYTES_MAX)
+            return Reference(parse_id(input_text))
+    text = _validate_text(input_text.removeprefix(TEXT_PREFIX), "the reference", REFERENCE_BYTES_MAX)
     if not text:
         raise ValueError("the reference is empty")
-    if text == typed != text.strip():
+    if text == input_text != text.strip():
         raise ValueError(
             f"{text!r} has blanks around it: leave them out, or write text: before it if they belong to it"
         )

@@ -566,10 +566,12 @@ def slot_ranges(groups: tuple[GroupConfig, ...]) -> tuple[SlotRange, ...]:
     If no group lists its slots in cluster.yml, the slots are divided equally in group order.
     """
     if any(group.slots for group in groups):
-        return tuple(SlotRange(group.group, first, last) for group in groups for first, last in group.slots)
+        return tuple(
+            SlotRange(group.group, first_slot, last_slot) for group in groups for first_slot, last_slot in group.slots
+        )
     numbers = sorted(group.group for group in groups if group.splits is None)
     bounds = [SLOTS * share // len(numbers) for share in range(len(numbers) + 1)]
-    return tuple(SlotRange(number, bounds[i], bounds[i + 1] - 1) for i, number in enumerate(numbers))
+    return tuple(SlotRange(group_number, bounds[i], bounds[i + 1] - 1) for i, group_number in enumerate(numbers))
 
 
 def group_config(config: ClusterConfig, group: int) -> GroupConfig:
@@ -707,9 +709,11 @@ def _needs_shell_expansion(folder: str) -> bool:
 
     A path component that follows `./` is taken literally.
     """
-    parts = folder.split("/")
-    expandable_parts = (part for previous_part, part in zip(["", *parts], parts, strict=False) if previous_part != ".")
-    return folder.startswith("~") or any(_SHELL_VARIABLE.search(part) for part in expandable_parts)
+    segments = folder.split("/")
+    expandable_parts = (
+        segment for previous_part, segment in zip(["", *segments], segments, strict=False) if previous_part != "."
+    )
+    return folder.startswith("~") or any(_SHELL_VARIABLE.search(segment) for segment in expandable_parts)
 
 
 def _limit_problems(limits: LimitsConfig) -> Iterator[str]:
@@ -760,8 +764,8 @@ def _with_absolute_folders(config: ClusterConfig, folder: Path) -> ClusterConfig
     )
     security = config.security
     if isinstance(security, SecurityConfig):
-        revoked = None if security.revoked is None else str(folder / security.revoked)
-        security = replace(security, folder=str(folder / security.folder), revoked=revoked)
+        revoked_path = None if security.revoked is None else str(folder / security.revoked)
+        security = replace(security, folder=str(folder / security.folder), revoked=revoked_path)
     standby = None if config.standby is None else str(folder / config.standby)
     return replace(config, groups=groups, security=security, standby=standby)
 
@@ -825,16 +829,18 @@ def settings_differences(config: ClusterConfig, logged: Settings) -> list[str]:
 
 def _ledger_differences(in_file: dict[int, Ledger], in_log: dict[int, Ledger]) -> Iterator[str]:
     """Yield one warning per kind of difference between the ledgers in cluster.yml and those in the replicated log."""
-    if missing_ledgers := [ledger for number, ledger in in_log.items() if number not in in_file]:
+    if missing_ledgers := [ledger for ledger_number, ledger in in_log.items() if ledger_number not in in_file]:
         yield f"{LEDGERS_ADDED_PREFIX}: {', '.join(map(format_ledger_entry, missing_ledgers))}"
-    if unknown_ledgers := [ledger for number, ledger in in_file.items() if number not in in_log]:
+    if unknown_ledgers := [ledger for ledger_number, ledger in in_file.items() if ledger_number not in in_log]:
         codes = ", ".join(ledger.code for ledger in unknown_ledgers)
         commands = ", ".join(
             f"`posting-engine ledgers add {ledger.code}:{ledger.scale} --number {ledger.ledger}`"
             for ledger in unknown_ledgers
         )
         yield f"ledgers in cluster.yml name {codes}, which the cluster lacks: the file adds none, use {commands}"
-    if differing_ledgers := [ledger for number, ledger in in_file.items() if in_log.get(number, ledger) != ledger]:
+    if differing_ledgers := [
+        ledger for ledger_number, ledger in in_file.items() if in_log.get(ledger_number, ledger) != ledger
+    ]:
         entries = ", ".join(format_ledger_entry(in_log[ledger.ledger]) for ledger in differing_ledgers)
         yield f"ledgers in cluster.yml differ from the logged ledgers, which stay in effect: {entries}"
 

@@ -133,7 +133,7 @@ def up(
         return
     early_reloads = list[int]()
     # Otherwise an early reload would kill this process.
-    signal.signal(RELOAD, lambda number, _: early_reloads.append(number))
+    signal.signal(RELOAD, lambda signal_number, _: early_reloads.append(signal_number))
     path, config = _load_or_create_config(folder, config_path, ClusterShape(groups, replicas, routers, port), ledgers)
     logs = folder / LOGS_FOLDER
 

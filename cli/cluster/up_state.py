@@ -245,9 +245,9 @@ def find_server_processes(supervisor: int) -> dict[str, int]:
 
 
 def _is_descendant(process: int, supervisor: int, parents: dict[int, int]) -> bool:
-    seen = set[int]()
-    while process in parents and process not in seen:
-        seen.add(process)
+    visited_pids = set[int]()
+    while process in parents and process not in visited_pids:
+        visited_pids.add(process)
         process = parents[process]
         if process == supervisor:
             return True

@@ -96,8 +96,8 @@ def upgrade(target: ClusterTarget, only_checks: bool, restart: str | None) -> No
     elif supervisor is None and restart is None:
         (checks.notes if only_checks else checks.refused).append(no_restarter)
     if supervisor is not None:  # This also covers replicas that are down and cannot report a problem.
-        running = read_running_cluster(target.folder / LOGS_FOLDER, supervisor)
-        checks.refused.extend(islice(find_restart_problems(config, running, config.groups), 1))
+        running_cluster = read_running_cluster(target.folder / LOGS_FOLDER, supervisor)
+        checks.refused.extend(islice(find_restart_problems(config, running_cluster, config.groups), 1))
     for note in checks.notes:
         print_line(f"note: {note}")
     if checks.refused:
@@ -211,7 +211,7 @@ def _find_group_problems(group: GroupDescription) -> Iterator[str]:
 
 def _parse_version(version: str) -> tuple[int, ...]:
     """Parse a version into its numbers for comparison. The result is empty if it has none."""
-    return tuple(int(part) for part in version.split("+", maxsplit=1)[0].split(".") if part.isdigit())
+    return tuple(int(component) for component in version.split("+", maxsplit=1)[0].split(".") if component.isdigit())
 
 
 def _restart_all(
@@ -240,12 +240,12 @@ def _restart_all(
             require_version(status, section.group, installed)
             restarted_names.append(name)
             print_line(f"{replica_name} is restarted")
-    for number, router in enumerate(config.routers):
-        _run_restart_command([*command, "router", str(number), split_address(router.grpc)[0]])
-        with _report_if_slow(f"router {number} to serve", target.deadline):
+    for router_number, router in enumerate(config.routers):
+        _run_restart_command([*command, "router", str(router_number), split_address(router.grpc)[0]])
+        with _report_if_slow(f"router {router_number} to serve", target.deadline):
             _wait_for_health(router.grpc, target, "")
         require_router_version(router.grpc, target, installed)
-        print_line(f"router {number} is restarted")
+        print_line(f"router {router_number} is restarted")
 
 
 def _wait_until_spare(group: GroupDescription, replica: str, target: ClusterTarget, timeout_s: float) -> str:
@@ -265,7 +265,7 @@ def _report_if_slow(subject: str, after_s: float) -> Iterator[None]:
         timer.cancel()
 
 
-def choose_next_leader(group: GroupDescription, restarted: list[str]) -> str:
+def choose_next_leader(group: GroupDescription, restarted_replicas: list[str]) -> str:
     """Return a healthy, already restarted voter to take over leadership.
 
     The result is empty if there is none. The leader then attempts its own handover when it stops.
@@ -275,7 +275,7 @@ def choose_next_leader(group: GroupDescription, restarted: list[str]) -> str:
         for replica in group.replicas
         if not (replica.clock_warning or replica.shortage or replica.damage)
     }
-    return next((name for name in reversed(restarted) if name in healthy and name in get_voters(group)), "")
+    return next((name for name in reversed(restarted_replicas) if name in healthy and name in get_voters(group)), "")
 
 
 def _run_restart_command(command: list[str]) -> None:

@@ -153,10 +153,10 @@ def report(target: ClusterTarget, date: str, known_at: str | None, form: str | N
     day_report = build_report(date, known_at or date, response.groups, ledgers)
     if statement_ledgers := [ledger for ledger in day_report.ledgers.values() if is_statement_ledger(ledger.code)]:
         with target.connect() as server, build_event_client(server) as client:
-            unmatched = find_unmatched_at_cutoff(
+            unmatched_summaries = find_unmatched_at_cutoff(
                 server, client, statement_ledgers, parse_day(date), day_report.groups[0].cut
             )
-        day_report = day_report._replace(unmatched=unmatched)
+        day_report = day_report._replace(unmatched=unmatched_summaries)
     if as_json:
         print_json(report_to_json(day_report))
     elif form == "csv":
@@ -257,8 +257,8 @@ def _is_transient(error: EngineStopped, days: BusinessDays) -> bool:
 
 def _print_closed_day(closed: BusinessDay, days: BusinessDays, *, as_json: bool) -> None:
     if as_json:
-        missing = [unreachable_group_json(unreachable) for unreachable in days.unreachable]
-        print_json({"day": closed.date, "until": format_timestamp(closed.cut + 1), "missing": missing})
+        missing_groups = [unreachable_group_json(unreachable) for unreachable in days.unreachable]
+        print_json({"day": closed.date, "until": format_timestamp(closed.cut + 1), "missing": missing_groups})
     else:
         print_line(f"{closed.date} is closed (cutoff {_format_cutoff_time(closed.cut + 1)})")
 

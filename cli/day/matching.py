@@ -81,13 +81,21 @@ def _match_accounts_at_cutoff(
                 lines, entries = statement_ledger.load_lines(), EntryTable(money_in_side=money_in_side)
                 for page in statement_ledger.read_entries():
                     entries.extend(page)
-                accepted_pairs, until = (
+                accepted_pairs, coverage_end = (
                     statement_ledger.load_accepted_pairs(),
                     last_covered_day(statement_ledger.load_statement_numbers()),
                 )
-                withdrawn_lines, since = statement_ledger.withdrawn.values(), statement_ledger.load_zero_balance_day()
+                withdrawn_lines, zero_balance_day = (
+                    statement_ledger.withdrawn.values(),
+                    statement_ledger.load_zero_balance_day(),
+                )
                 decision = match_lines(
-                    lines, entries, accepted=accepted_pairs, covered_until=until, withdrawn=withdrawn_lines, since=since
+                    lines,
+                    entries,
+                    accepted=accepted_pairs,
+                    covered_until=coverage_end,
+                    withdrawn=withdrawn_lines,
+                    since=zero_balance_day,
                 )
                 reconciliation = Reconciliation(lines, entries, decision, ledger.scale)
                 if lines:
@@ -101,16 +109,16 @@ def _iter_statement_accounts(
     """Yield the stored bank statement data of each account that had statements in `ledger` at the cutoff, with the side
     (debit or credit) on which the account receives money.
     """
-    read = partial(server.call, server.posting.ListEntries)
+    list_entries = partial(server.call, server.posting.ListEntries)
     for account in client.find_accounts(ledger=ledger.ledger, with_kept=True):
-        statement_ledger = StatementLedger(client, bytes(account.reference), read, until_ns=cutoff_ns)
+        statement_ledger = StatementLedger(client, bytes(account.reference), list_entries, until_ns=cutoff_ns)
         if account.id == statement_ledger.statements and account.created_at <= cutoff_ns:
             yield statement_ledger, statement_ledger.load_money_in_side() or Side.DEBIT
 
 
-def _summarize_unmatched(account: bytes, ledger: Ledger, matched: Reconciliation, day: date) -> UnmatchedSummary:
-    items = list(matched.decision.items())
-    counts = Counter(get_age_column((day - matched.get_item_day(item)).days) for item in items)
+def _summarize_unmatched(account: bytes, ledger: Ledger, reconciliation: Reconciliation, day: date) -> UnmatchedSummary:
+    items = list(reconciliation.decision.items())
+    counts = Counter(get_age_column((day - reconciliation.get_item_day(item)).days) for item in items)
     ages = {age: counts[age] for age in (*AGE_COLUMN_DAYS_MAX, OLDEST_AGE_COLUMN)}
     return UnmatchedSummary(account, ledger, ages, sum(abs(item.difference) for item in items))
 

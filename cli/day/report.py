@@ -104,8 +104,8 @@ def build_report(
     are not business activity. They must still balance.
     """
     ledgers = {**current_ledgers, **{ledger.ledger: ledger for group in reversed(groups) for ledger in group.ledgers}}
-    statement_ledgers = {number for number, ledger in ledgers.items() if is_statement_ledger(ledger.code)}
-    kinds, refused = Counter[str](), Counter[str]()
+    statement_ledgers = {ledger_number for ledger_number, ledger in ledgers.items() if is_statement_ledger(ledger.code)}
+    kinds, refusal_counts = Counter[str](), Counter[str]()
     for tally in (entry for group in groups for entry in group.counts):
         count = tally.count - sum(
             ledger_count.count for ledger_count in tally.ledgers if ledger_count.ledger in statement_ledgers
@@ -116,7 +116,7 @@ def build_report(
         if tally.outcome == Outcome.OUTCOME_POSTED:
             kinds[kind] += count
         else:
-            refused[Outcome.Name(tally.outcome).removeprefix("OUTCOME_")] += count
+            refusal_counts[Outcome.Name(tally.outcome).removeprefix("OUTCOME_")] += count
     duplicate_counts = [group.duplicates for group in groups if group.HasField("duplicates")]
     sums = defaultdict[tuple[int, bool], int](int)
     lines = [line for group in groups for line in group.lines]
@@ -131,7 +131,7 @@ def build_report(
             ledgers,
         ),
         dict(sorted(kinds.items())),
-        dict(sorted(refused.items(), key=lambda entry: (-entry[1], entry[0]))),
+        dict(sorted(refusal_counts.items(), key=lambda entry: (-entry[1], entry[0]))),
         _sort_by_booking_time(transfer for group in groups for transfer in group.late),
         _sort_by_booking_time(transfer for group in groups for transfer in group.later),
         sum(group.late_count for group in groups),
@@ -155,9 +155,13 @@ def _sum_trial_balance(lines: Iterable[DayLine], ledgers: Mapping[int, Ledger]) 
             total + amount for total, amount in zip(sums[line.ledger, line.code], line_amounts, strict=True)
         ]
     return [
-        TrialBalanceLine(ledgers[ledger], code, opening, debits, credits_, closing, later)
-        for (ledger, code), (debits, credits_, opening, closing, later) in sorted(sums.items())
-        if debits or credits_ or opening or closing or later  # An all-zero line is only an effect of resharding.
+        TrialBalanceLine(ledgers[ledger], code, opening_balance, debits, credits_, closing_balance, backdated_net)
+        for (ledger, code), (debits, credits_, opening_balance, closing_balance, backdated_net) in sorted(sums.items())
+        if debits
+        or credits_
+        or opening_balance
+        or closing_balance
+        or backdated_net  # An all-zero line is only an effect of resharding.
     ]
 
 
@@ -231,7 +235,7 @@ HTML_LABELS: Final = SummaryLabels("took effect", "took effect", "nothing was as
 def format_summary_lines(report: DayReport, labels: SummaryLabels = TEXT_LABELS) -> list[str]:
     """Return the report's summary lines: transfer counts, duplicates, approval rate and open reservations."""
     kinds = ", ".join(f"{count} {kind}" for kind, count in report.kinds.items()) or "none"
-    refused = ", ".join(f"{count} {reason}" for reason, count in report.refused.items()) or "none"
+    refusals_text = ", ".join(f"{count} {reason}" for reason, count in report.refused.items()) or "none"
     rate = (
         f"{report.approval_percent} % of the transfers {labels.approved}"
         if report.approval_percent
@@ -241,13 +245,13 @@ def format_summary_lines(report: DayReport, labels: SummaryLabels = TEXT_LABELS)
         "debits equal credits" if report.is_balanced else "DEBITS AND CREDITS DIFFER: run `posting-engine reconcile`"
     )
     ages = ", ".join(f"{count} for {days} days" for days, count in report.reserved.items()) or "none"
-    reserved = f"open reservations at its end: {ages}"
+    reservations_line = f"open reservations at its end: {ages}"
     return [
         f"{labels.posted}: {kinds}",
-        f"refused: {refused}",
+        f"refused: {refusals_text}",
         _format_duplicates(report),
         f"{rate}; {balance_status}",
-        reserved,
+        reservations_line,
     ]
 
 
@@ -309,13 +313,13 @@ def format_cutoff_row(group: GroupDay) -> tuple[str, ...]:
 
 def report_to_json(report: DayReport) -> dict[str, object]:
     """Convert the report to JSON output."""
-    restated = {
+    restatement = {
         "known_at": report.known_at,
         "differences": [dict(zip(RESTATED_COLUMNS, row, strict=True)) for row in format_restated_rows(report)],
         "transfers": [_late_transfer_to_json(transfer, report.ledgers) for transfer in report.later],
         "count": report.later_count,
     }
-    unmatched: dict[str, object] = (
+    unmatched_fields: dict[str, object] = (
         {"unmatched": [unmatched_to_json(summary) for summary in report.unmatched]} if report.unmatched else {}
     )
     fields: dict[str, object] = {
@@ -334,13 +338,13 @@ def report_to_json(report: DayReport) -> dict[str, object]:
             "transfers": [_late_transfer_to_json(transfer, report.ledgers) for transfer in report.late],
             "count": report.late_count,
         },
-        "restated": restated if report.known_at != report.date else None,
+        "restated": restatement if report.known_at != report.date else None,
         "groups": [
             dict(zip(("group", "log_index", "state_hash"), format_cutoff_row(group), strict=True))
             for group in report.groups
         ],
     }
-    return fields | unmatched
+    return fields | unmatched_fields
 
 
 def _line_to_json(line: TrialBalanceLine) -> dict[str, object]:
@@ -361,9 +365,11 @@ def format_report_csv(report: DayReport) -> str:
     is_restated = report.known_at != report.date
     writer.writerow(("day", *COLUMNS, "duplicates", *["restated"] * is_restated))
     for index, line in enumerate(report.lines):
-        restated = [format_amount(line.closing + line.restatement, line.ledger.scale)] * is_restated
+        restated_cells = [format_amount(line.closing + line.restatement, line.ledger.scale)] * is_restated
         ledger, *numbers = format_balance_row(line)
-        writer.writerow((report.date, escape_cell(ledger), *numbers, None if index else report.duplicates, *restated))
+        writer.writerow(
+            (report.date, escape_cell(ledger), *numbers, None if index else report.duplicates, *restated_cells)
+        )
     return buffer.getvalue()
 
 
@@ -389,7 +395,7 @@ _BAR_TEMPLATE: Final = (
 def render_report_html(report: DayReport) -> str:
     """Render the report as a self-contained HTML page."""
     title = f"Business day {report.date}"
-    parts = [
+    blocks = [
         f"<h1>{_escape_html(title)} <small>{_escape_html(format_period(report))}</small></h1>",
         _render_section("Trial balance", _render_table(COLUMNS, map(format_balance_row, report.lines))),
         *(
@@ -404,7 +410,7 @@ def render_report_html(report: DayReport) -> str:
         _render_section("Refused, by reason", _render_count_chart(report.refused)) if report.refused else "",
     ]
     if report.known_at != report.date:
-        parts.append(
+        blocks.append(
             _render_section(
                 f"Restated as known at the end of {report.known_at}",
                 _render_table(RESTATED_COLUMNS, format_restated_rows(report)),
@@ -412,18 +418,18 @@ def render_report_html(report: DayReport) -> str:
         )
     for heading, transfers, count in list_late_sections(report):
         rows = [format_late_row(transfer, report.ledgers) for transfer in transfers]
-        parts.append(_render_section(f"{heading}: {count}", _render_table(LATE_COLUMNS, rows) if rows else ""))
+        blocks.append(_render_section(f"{heading}: {count}", _render_table(LATE_COLUMNS, rows) if rows else ""))
     if report.unmatched:
-        parts.append(
+        blocks.append(
             _render_section(
                 UNMATCHED_TITLE, _render_table(UNMATCHED_COLUMNS, map(format_unmatched_row, report.unmatched))
             )
         )
-    parts.append(_render_section("The cut", _render_table(CUTOFF_COLUMNS, map(format_cutoff_row, report.groups))))
+    blocks.append(_render_section("The cut", _render_table(CUTOFF_COLUMNS, map(format_cutoff_row, report.groups))))
     style = STYLE_SHEET_PATH.read_text() + PRINT_CSS
     head = f'<meta charset="utf-8"><title>{_escape_html(title)}</title><style>{style}</style>'
     return (
-        f'<!doctype html>\n<html lang="en"><head>{head}</head>\n<body><main>\n{"".join(parts)}</main></body></html>\n'
+        f'<!doctype html>\n<html lang="en"><head>{head}</head>\n<body><main>\n{"".join(blocks)}</main></body></html>\n'
     )
 
 
@@ -452,8 +458,8 @@ def _find_active_ledgers(report: DayReport) -> list[Ledger]:
 
 def _render_turnover_chart(report: DayReport, ledger: Ledger) -> str:
     lines = [line for line in report.lines if line.ledger.ledger == ledger.ledger]
-    moved = [(line.code, line.debits + line.credits) for line in lines]
-    return _render_bars([(str(code), format_amount(units, ledger.scale), units) for code, units in moved])
+    turnovers = [(line.code, line.debits + line.credits) for line in lines]
+    return _render_bars([(str(code), format_amount(units, ledger.scale), units) for code, units in turnovers])
 
 
 def _render_count_chart(counts: Mapping[str, int]) -> str:

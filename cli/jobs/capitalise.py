@@ -56,36 +56,36 @@ def command(server: Server, day: str, ledger: str, code: int, chosen: JobOptions
     account stays in the accrued interest account, and is reported as a failure only the first time.
     """
     with translate_job_errors(server):
-        until, number = date.fromisoformat(day), server.ledger(ledger).number
-        days = load_closed_days(server, until)
-        product = load_product(server, number, code)
+        last_day, ledger_number = date.fromisoformat(day), server.ledger(ledger).number
+        days = load_closed_days(server, last_day)
+        product = load_product(server, ledger_number, code)
         if not product.terms_notes:
             raise MatchingError("nothing was agreed about these accounts yet: `job run interest` comes first")
-        if product.last_capitalisation_day is not None and product.last_capitalisation_day > until:
+        if product.last_capitalisation_day is not None and product.last_capitalisation_day > last_day:
             raise MatchingError(
-                f"interest was credited until {product.last_capitalisation_day}, which already includes {until}"
+                f"interest was credited until {product.last_capitalisation_day}, which already includes {last_day}"
             )
-        if product.last_capitalisation_day != until and not product.is_capitalisation_finished:
+        if product.last_capitalisation_day != last_day and not product.is_capitalisation_finished:
             message = f"crediting interest until {product.last_capitalisation_day} was stopped half-way"
             raise MatchingError(f"{message}: run it to its end first, with --day {product.last_capitalisation_day}")
         if len(
             build_accruals(
                 server,
                 product,
-                [closed_day for closed_day in days if closed_day <= until],
+                [closed_day for closed_day in days if closed_day <= last_day],
                 load_accruals(server, product, days),
             ).rows
         ):
             raise MatchingError(
-                f"interest until {until} is not in the books yet: run `job run interest --day {until}` first"
+                f"interest until {last_day} is not in the books yet: run `job run interest --day {last_day}` first"
             )
-        if product.last_capitalisation_day != until:
-            product = append_note(server, product, CapitalisationStarted(until))
-        _credit_accounts(server, product, until, chosen)
+        if product.last_capitalisation_day != last_day:
+            product = append_note(server, product, CapitalisationStarted(last_day))
+        _credit_accounts(server, product, last_day, chosen)
 
 
-def _credit_accounts(server: Server, product: InterestProduct, until: date, chosen: JobOptions) -> None:
-    """Credit each account with its interest through `until`, and record that this capitalisation finished.
+def _credit_accounts(server: Server, product: InterestProduct, last_day: date, chosen: JobOptions) -> None:
+    """Credit each account with its interest through `last_day`, and record that this capitalisation finished.
 
     It counts as finished even if some credits are refused, because the next run credits those accounts.
     """
@@ -95,11 +95,13 @@ def _credit_accounts(server: Server, product: InterestProduct, until: date, chos
         refused_indexes.append(index)
         return {}
 
-    postings = apply_limit_exemption(server, build_interest_credits(server, product, until)._replace(describe_row=told))
+    postings = apply_limit_exemption(
+        server, build_interest_credits(server, product, last_day)._replace(describe_row=told)
+    )
     try:
         run_postings(
             server,
-            build_product_job(product, CAPITALISE, until),
+            build_product_job(product, CAPITALISE, last_day),
             postings,
             chosen,
             JobInput("what each account earned", ()),
@@ -107,7 +109,7 @@ def _credit_accounts(server: Server, product: InterestProduct, until: date, chos
     except EngineStopped as error:
         if not refused_indexes:  # Refusals are reported only after all rows were posted.
             raise
-        _mark_finished(server, product, until)
+        _mark_finished(server, product, last_day)
         refused_accounts = postings.accounts[refused_indexes]
         if error.code != ExitCode.REFUSED or not with_client(
             server, lambda client: _were_closed(client, product, refused_accounts)
@@ -118,7 +120,7 @@ def _credit_accounts(server: Server, product: InterestProduct, until: date, chos
             f"these were closed before: their interest stays in {accrued_id} until you post it elsewhere", err=True
         )
     else:
-        _mark_finished(server, product, until)
+        _mark_finished(server, product, last_day)
 
 
 async def _were_closed(client: AsyncClient, product: InterestProduct, accounts: IdArray) -> bool:
@@ -140,6 +142,6 @@ async def _were_closed(client: AsyncClient, product: InterestProduct, accounts: 
     )
 
 
-def _mark_finished(server: Server, product: InterestProduct, until: date) -> None:
-    if CapitalisationFinished(until) not in product.notes:
-        append_note(server, product, CapitalisationFinished(until))
+def _mark_finished(server: Server, product: InterestProduct, last_day: date) -> None:
+    if CapitalisationFinished(last_day) not in product.notes:
+        append_note(server, product, CapitalisationFinished(last_day))

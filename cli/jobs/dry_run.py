@@ -26,10 +26,10 @@ class DryRunClient(AsyncClient):
 
     async def create_account(self, account: Account, *, timeout_s: float | None = None) -> Result:
         """Return the outcome that creating an account for a job's progress note would have, without creating it."""
-        (stored,) = await self.accounts([account.id], timeout_s=timeout_s)
-        conflicts = stored is not None and stored.description != account.description
+        (stored_account,) = await self.accounts([account.id], timeout_s=timeout_s)
+        conflicts = stored_account is not None and stored_account.description != account.description
         outcome = Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE if conflicts else Outcome.ACCOUNT_CREATED
-        flags = REPLAYED if stored and not conflicts else 0
+        flags = REPLAYED if stored_account and not conflicts else 0
         return Result(IdBytes(as_id(account.id)), outcome, 0, 0, NO_POSITION, flags)
 
 

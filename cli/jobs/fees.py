@@ -95,12 +95,14 @@ def command(
     if not (amount or per_payment):
         raise click.UsageError("Say how much: --amount, --per-payment, or both.")
     days = server.call(server.admin.ReadDays, ReadDaysRequest()).days
-    first = date.fromisoformat(days.closed[0].date) if days.closed else date.min
-    period = build_closed_period(month, days, load_days_before_first_close(server, days) if month <= first else ())
+    first_closed_day = date.fromisoformat(days.closed[0].date) if days.closed else date.min
+    period = build_closed_period(
+        month, days, load_days_before_first_close(server, days) if month <= first_closed_day else ()
+    )
     ledger_info = server.ledger(ledger)
-    if (other := fetch_account_ledger(server, to)) != ledger_info.number:  # Check before the terms are stored.
+    if (payee_ledger := fetch_account_ledger(server, to)) != ledger_info.number:  # Check before the terms are stored.
         raise EngineStopped(
-            ExitCode.REFUSED, f"the account --to is in {server.code(other)}, and fees in {ledger_info.code}"
+            ExitCode.REFUSED, f"the account --to is in {server.code(payee_ledger)}, and fees in {ledger_info.code}"
         )
     terms = FeeTerms(
         to,
@@ -122,8 +124,8 @@ def command(
         # Each code has its own terms. An account pays once, whichever other codes are given with its own.
         [job._replace(name=f"{code} {name}".rstrip()) for code in terms.codes],
     )
-    if terms.per_payment and period.last < first:
-        first_month_jobs = [code_job._replace(day=month_end(first)) for code_job in job_input.jobs]
+    if terms.per_payment and period.last < first_closed_day:
+        first_month_jobs = [code_job._replace(day=month_end(first_closed_day)) for code_job in job_input.jobs]
         with_client(server, lambda client: _require_uncharged(client, first_month_jobs, period.month))
     postings = JobPostings(rows, accounts, texts={reference: text} if text else None)
     run_postings(server, job, apply_limit_exemption(server, postings), chosen, job_input)
@@ -177,15 +179,15 @@ async def _compute_fees(
 
 
 async def _count_payments(
-    client: AsyncClient, account: bytes, period: StatementPeriod, excluded: frozenset[bytes]
+    client: AsyncClient, account: bytes, period: StatementPeriod, excluded_accounts: frozenset[bytes]
 ) -> int:
-    """Count the account's outgoing payments in the period, except those to the `excluded` fee and interest accounts."""
+    """Count the account's outgoing payments in the period, except those to `excluded_accounts` (fees and interest)."""
     entries = client.statement(
         account, from_time=period.after_ns + 1, to_time=period.until_ns + 1, page_entries=PAGE_ENTRIES
     )
     return sum(
         [
-            entry.side is Side.DEBIT and entry.kind in PAYMENT_KINDS and entry.counter_account not in excluded
+            entry.side is Side.DEBIT and entry.kind in PAYMENT_KINDS and entry.counter_account not in excluded_accounts
             async for entry in entries
         ]
     )

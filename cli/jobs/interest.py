@@ -144,8 +144,10 @@ def load_accruals(server: Server, product: InterestProduct, days: Sequence[date]
                 message = f"how much of the interest of {day} was reversed is {unavailable_reason}"
                 raise EngineStopped(server.without_group, f"{message}; run the same again once it does")
             elif unsigned(result.stored.moved):
-                moved = unsigned(result.stored.moved) - unsigned(result.stored.reversed)
-                amount_by_day[day] = moved if result.stored.transfer.credit_account == product.accrued else -moved
+                net_amount = unsigned(result.stored.moved) - unsigned(result.stored.reversed)
+                amount_by_day[day] = (
+                    net_amount if result.stored.transfer.credit_account == product.accrued else -net_amount
+                )
             else:
                 refused_days.add(day)
                 pending_lookups.append((day, derive_retry_id(id)))
@@ -158,8 +160,8 @@ def load_product(server: Server, ledger: int, code: int) -> InterestProduct:
     """
     product = InterestProduct(ledger, code)
     while True:
-        first = len(product.notes)
-        ids = [derive_note_id(product, index) for index in range(first, first + NOTES_PER_READ)]
+        start_index = len(product.notes)
+        ids = [derive_note_id(product, index) for index in range(start_index, start_index + NOTES_PER_READ)]
         results = server.call(server.posting.GetAccounts, GetAccountsRequest(ids=ids)).accounts
         for result in results:
             if result.HasField("fault"):
@@ -199,17 +201,23 @@ def build_accruals(server: Server, product: InterestProduct, days: Sequence[date
     Days up to the last accrual in `before` are skipped. If some of those days were refused, the latest of them gets a
     single transfer for everything that is missing.
     """
-    since = max((*before.amounts, product.terms[0].since - timedelta(days=1)))
-    days_to_accrue = {closed_day: closed_day for closed_day in days if closed_day > since}
-    if refused_days := [closed_day for closed_day in before.refused if closed_day in days and closed_day < since]:
-        days_to_accrue = {since: refused_days[-1], **days_to_accrue}
+    last_accrued_day = max((*before.amounts, product.terms[0].since - timedelta(days=1)))
+    days_to_accrue = {closed_day: closed_day for closed_day in days if closed_day > last_accrued_day}
+    if refused_days := [
+        closed_day for closed_day in before.refused if closed_day in days and closed_day < last_accrued_day
+    ]:
+        days_to_accrue = {last_accrued_day: refused_days[-1], **days_to_accrue}
     accrued_total, rows, texts = sum(before.amounts.values()), [_NO_ROWS], dict[bytes, bytes]()
-    for until, sums in _load_day_sums(server, product, list(days_to_accrue)) if days_to_accrue else ():
-        date_weights, first, day = compute_weights(product.terms, until), product.terms[0].since, days_to_accrue[until]
+    for last_day, sums in _load_day_sums(server, product, list(days_to_accrue)) if days_to_accrue else ():
+        date_weights, first_day, day = (
+            compute_weights(product.terms, last_day),
+            product.terms[0].since,
+            days_to_accrue[last_day],
+        )
         total = sum(
-            amount * date_weights[(value_date - first).days]
+            amount * date_weights[(value_date - first_day).days]
             for value_date, amount in sums.items()
-            if value_date <= until
+            if value_date <= last_day
         )
         amount = total // WEIGHTED_UNITS_PER_MINOR_UNIT - accrued_total
         accrued_total += amount
@@ -399,8 +407,8 @@ def command(
             "--rate limits transfers per second, and this job posts one per day: the interest rate is --percent."
         )
     with translate_job_errors(server):
-        until = date.fromisoformat(day)
-        days = load_closed_days(server, until)
+        last_day = date.fromisoformat(day)
+        days = load_closed_days(server, last_day)
         request = TermsRequest(percent, basis, expense, accrued_, since, change)
         product = load_product(server, server.ledger(ledger).number, code)
         previous_accruals = load_accruals(server, product, days) if product.terms_notes else Accruals({})
@@ -408,23 +416,23 @@ def command(
             *previous_accruals.amounts,
             *([] if product.last_capitalisation_day is None else [product.last_capitalisation_day]),
         ]
-        note = resolve_new_terms(product, request, until, max(booked_days, default=None))
+        note = resolve_new_terms(product, request, last_day, max(booked_days, default=None))
         if note is not None:
             if not product.terms_notes:
                 _require_accounts(server, product, note)
             product = append_note(server, product, note)
         postings = build_accruals(
-            server, product, [closed_day for closed_day in days if closed_day <= until], previous_accruals
+            server, product, [closed_day for closed_day in days if closed_day <= last_day], previous_accruals
         )
         if not len(postings.rows) and not chosen.as_json:
-            print_line(f"interest until {until} is in the books: nothing more was earned")
+            print_line(f"interest until {last_day} is in the books: nothing more was earned")
             return
         run_postings(
             server,
-            build_product_job(product, INTEREST, until),
+            build_product_job(product, INTEREST, last_day),
             apply_limit_exemption(server, postings),
             chosen,
-            summary=lambda moved: _describe_accruals(moved, product, until),
+            summary=lambda totals: _describe_accruals(totals, product, last_day),
         )
 
 

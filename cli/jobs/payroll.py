@@ -222,16 +222,16 @@ async def _require_unpaid(
     if await has_posted(client, job, lines):
         return
     async with aclosing(find_unfinished_payrolls(client, job, payer, lines)) as payrolls:
-        async for other, record in payrolls:
-            if ignore_earlier and other.job.name == job.name and other.job.day < job.day:
+        async for payroll, record in payrolls:
+            if ignore_earlier and payroll.job.name == job.name and payroll.job.day < job.day:
                 continue
             end_text = f"could not serve {len(record.refused)}" if record.refused else "was stopped"
-            message = f"the {other.job} has lines of this list, and {end_text} when {len(record.paid)} were posted"
+            message = f"the {payroll.job} has lines of this list, and {end_text} when {len(record.paid)} were posted"
             name_option_text = (
-                f" --name {shlex.quote(other.job.name)}" if other.job.name else " without --name" * bool(job.name)
+                f" --name {shlex.quote(payroll.job.name)}" if payroll.job.name else " without --name" * bool(job.name)
             )
             advice = (
-                f"continue it with --day {other.job.day}{name_option_text} (and --corrected, if the file was changed)"
+                f"continue it with --day {payroll.job.day}{name_option_text} (and --corrected, if the file was changed)"
             )
             anyway_advice = "if its rest was paid otherwise, or these lines are to be paid once more, add --anyway"
             raise MatchingError(f"{message}; nothing was posted: {advice}; {anyway_advice}")

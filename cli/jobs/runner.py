@@ -92,13 +92,13 @@ def job_options(command: Command) -> Command:
 
     @functools.wraps(command)
     def asked(*args: Any, **arguments: Any) -> Any:
-        chosen = JobOptions(*(arguments.pop(name) for name in JobOptions._fields))
-        return command(*args, chosen=chosen, **arguments)
+        shared_options = JobOptions(*(arguments.pop(name) for name in JobOptions._fields))
+        return command(*args, chosen=shared_options, **arguments)
 
-    unserved = click.Path(dir_okay=False, writable=True, path_type=Path)
+    csv_path_type = click.Path(dir_okay=False, writable=True, path_type=Path)
     for option in (
         json_option,
-        click.option("--unserved", type=unserved, help="Write the refused payments to this CSV file."),
+        click.option("--unserved", type=csv_path_type, help="Write the refused payments to this CSV file."),
         click.option(
             "--rate", type=click.FloatRange(0), default=0.0, help="Most transfers per second.  [default: no limit]"
         ),
@@ -204,30 +204,31 @@ def run_postings(
 
     results = with_client(server, run)
     scale, currency = server.scale(job.ledger), server.code(job.ledger)
-    unserved = [
+    unserved_payments = [
         _describe_unserved(postings, results, index, reason, scale) for index, reason in results.list_unserved()
     ]
     if chosen.unserved is not None:
         write_unserved(
-            chosen.unserved, [payment | {"amount": postings.format_amount(payment["amount"])} for payment in unserved]
+            chosen.unserved,
+            [payment | {"amount": postings.format_amount(payment["amount"])} for payment in unserved_payments],
         )
     counts = {state.name.lower(): results.count(state) for state in REPORTED_STATES}
-    credited, debited = (format_amount(units, scale) for units in _sum_posted(postings, results))
+    credit_total, debit_total = (format_amount(units, scale) for units in _sum_posted(postings, results))
     if chosen.as_json:
         header = {"job": job.kind, "day": str(job.day), "name": job.name, "ledger": currency}
-        print_json(header | counts | {"credited": credited, "debited": debited, "items": unserved})
+        print_json(header | counts | {"credited": credit_total, "debited": debit_total, "items": unserved_payments})
     else:
-        in_, out = (f"{amount} {currency}" if amount.strip("0.") else "" for amount in (credited, debited))
-        totals = RunTotals(counts["paid"], in_, out, counts["paid_before"])
-        for payment in unserved[:UNSERVED_SHOWN_MAX]:
+        in_, out_text = (f"{amount} {currency}" if amount.strip("0.") else "" for amount in (credit_total, debit_total))
+        totals = RunTotals(counts["paid"], in_, out_text, counts["paid_before"])
+        for payment in unserved_payments[:UNSERVED_SHOWN_MAX]:
             payment["reason"] += (
                 build_rename_hint(payment["account"], server.find_accounts_by_name)
                 if UNKNOWN_ACCOUNT_PATTERN.search(payment["reason"])
                 else ""
             )
-        _print_results(job, summary(totals), counts, unserved)
-    if unserved:
-        raise build_unserved_error(job.kind, unserved, len(postings.rows))
+        _print_results(job, summary(totals), counts, unserved_payments)
+    if unserved_payments:
+        raise build_unserved_error(job.kind, unserved_payments, len(postings.rows))
 
 
 def build_unserved_error(job_kind: str, unserved: list[dict[str, str]], payment_count: int) -> EngineStopped:
@@ -315,11 +316,11 @@ def _sum_posted(postings: JobPostings, results: JobResults) -> tuple[int, int]:
     is_paid_now = results.states == PaymentState.PAID
     rows, accounts = results.rows[is_paid_now], postings.accounts[is_paid_now]
     is_credit = (rows[:, CREDIT : CREDIT + 2] == accounts).all(axis=1)
-    credited, debited = (
+    credit_total, debit_total = (
         sum(low | high << 64 for low, high in rows[selection, AMOUNT : AMOUNT + 2].tolist())
         for selection in (is_credit, ~is_credit)
     )
-    return credited, debited
+    return credit_total, debit_total
 
 
 def _print_results(job: Job, booked: str, counts: Mapping[str, int], unserved: list[dict[str, str]]) -> None:

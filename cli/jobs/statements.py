@@ -171,8 +171,8 @@ def _open_writer(form: str) -> Iterator[StatementWriter]:
     def write(path: Path, statement: MonthlyStatement) -> None:
         if not pdf.is_rendered(path, pdf.compute_fingerprint(statement, fonts)):
             workers.write(path, statement)
-        if missing := pdf.find_missing_characters(statement, letters()):
-            missing_by_path[path] = missing
+        if missing_characters := pdf.find_missing_characters(statement, letters()):
+            missing_by_path[path] = missing_characters
 
     try:
         yield write
@@ -238,9 +238,9 @@ async def _read_account_pages(
     Accounts that `match` created are included only if their ledger is selected explicitly.
     """
     if not selection.accounts:
-        excluded_ledgers = {number for number, ledger in ledgers.items() if is_statement_ledger(ledger.code)} - {
-            selection.ledger
-        }
+        excluded_ledgers = {
+            ledger_number for ledger_number, ledger in ledgers.items() if is_statement_ledger(ledger.code)
+        } - {selection.ledger}
         async for page in client.account_pages(
             ledger=selection.ledger, codes=selection.codes, with_kept=bool(selection.ledger)
         ):

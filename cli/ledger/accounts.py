@@ -218,8 +218,8 @@ def _print_table(
     for answer in answers:
         for sentence in _describe_exhausted_limits(answer.state):
             print_line(sentence)
-        if reserved := _sum_in_transit(answer.state.balances):
-            amount = format_amount(reserved, server.scale(answer.state.account.ledger))
+        if in_transit_units := _sum_in_transit(answer.state.balances):
+            amount = format_amount(in_transit_units, server.scale(answer.state.account.ledger))
             print_line(f"{id_text(answer.state.account.id)}: of what is reserved, {amount} {IN_TRANSIT_NOTE}")
 
 
@@ -244,8 +244,9 @@ def _describe_exhausted_limits(state: AccountState) -> Iterator[str]:
             and all(_limits(state.account, side).values())
         ):
             is_month = allowance.HasField("left_this_month") and not unsigned(allowance.left_this_month)
-            until = format_timestamp(allowance.next_month_at if is_month else allowance.next_day_at)
-            yield f"Nothing more may {direction} {format_account(state.account.id, state.account.name)} until {until}."
+            reset_time = format_timestamp(allowance.next_month_at if is_month else allowance.next_day_at)
+            account_label = format_account(state.account.id, state.account.name)
+            yield f"Nothing more may {direction} {account_label} until {reset_time}."
 
 
 def _limits_to_json(state: AccountState, side: str) -> dict[str, object] | None:
@@ -275,8 +276,8 @@ def describe_remaining_limit(server: Server, outcome: int, debit: bytes, credit:
         state = account_state(answer.state, answer.read_at, server.scale(answer.state.account.ledger))
     except EngineStopped:  # The caller may be allowed to post but not to read.
         return ""
-    remaining = left_after(outcome, state)
-    return "" if remaining is None else remaining.said(format_typed_id(account), format_timestamp)
+    remaining_limit = left_after(outcome, state)
+    return "" if remaining_limit is None else remaining_limit.said(format_typed_id(account), format_timestamp)
 
 
 def account_to_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
@@ -472,8 +473,8 @@ def create(
         _print_limit_start(server, account, new_account)
     if name and answer.results[0].replayed:
         with suppress(EngineStopped):  # The caller may be allowed to create accounts but not to read them.
-            (existing,) = read_accounts(server, [account])
-            if (stored_name := existing.state.account.name) and not is_same_text(stored_name, name):
+            (existing_account,) = read_accounts(server, [account])
+            if (stored_name := existing_account.state.account.name) and not is_same_text(stored_name, name):
                 message = f"The account was there already, and its name is {stored_name}, not {name}"
                 click.echo(
                     escape_for_terminal(f"{message}: `posting-engine accounts update --name` renames it."), err=True
@@ -522,7 +523,11 @@ def list_accounts(
     as_json: bool,
 ) -> None:
     """Find accounts by ledger, code, reference or name."""
-    ledger_number, missing, read_at = server.ledger(ledger).number if ledger else 0, set[int](), dict[int, ReadPoint]()
+    ledger_number, missing_groups, read_at = (
+        server.ledger(ledger).number if ledger else 0,
+        set[int](),
+        dict[int, ReadPoint](),
+    )
     unavailable: list[AccountAnswer] = []
 
     def iter_accounts() -> Iterator[AccountAnswer]:
@@ -537,7 +542,7 @@ def list_accounts(
                 return_partial_success=True,
             )
             for page in read_pages(server, server.posting.ListAccounts, request, limit):
-                missing.update(page.missing)
+                missing_groups.update(page.missing)
                 unavailable.extend(
                     AccountAnswer(fault=answer.fault) for answer in page.accounts if answer.HasField("fault")
                 )
@@ -560,16 +565,18 @@ def list_accounts(
             if account_chunk:
                 _print_table(server, account_chunk, widths)
             elif not unavailable:
-                print_line("No account was found in the groups that answered." if missing else "No account was found.")
+                print_line(
+                    "No account was found in the groups that answered." if missing_groups else "No account was found."
+                )
                 if name:
                     print_line("A name must match exactly, including case. End it with * to match a prefix.")
         print_staleness(read_at.values())
     if listing.more_follow:
         warn_truncated(limit)
         # The search stopped before it reached every group.
-        missing.update(unreachable.group for unreachable in build_cluster_reader(server).description.unreachable)
+        missing_groups.update(unreachable.group for unreachable in build_cluster_reader(server).description.unreachable)
     require_all_available(server, unavailable)
-    require_complete([UnreachableGroup(group=group) for group in sorted(missing)], read_at.values())
+    require_complete([UnreachableGroup(group=group) for group in sorted(missing_groups)], read_at.values())
 
 
 @accounts.command()
@@ -655,9 +662,10 @@ def _print_limit_start(server: Server, account: bytes, command: Account | Accoun
         for side in sides:
             allowance: Allowance = getattr(answer.state.balances, f"{side}_allowance")
             if allowance.counts_from and allowance.HasField("left_today"):
-                since = format_timestamp(allowance.counts_from)
+                start_time = format_timestamp(allowance.counts_from)
                 print_line(
-                    f"The {side} limits count payments from {since} on, by {days}. Earlier payments are not counted."
+                    f"The {side} limits count payments from {start_time} on, by {days}. "
+                    "Earlier payments are not counted."
                 )
 
 
@@ -759,8 +767,8 @@ def balance(
                 format_amount(unsigned(response.balance.debits_posted), server.scale(ledger)),
                 format_amount(unsigned(response.balance.credits_posted), server.scale(ledger)),
                 *(
-                    "" if reserved is None else format_amount(reserved, server.scale(ledger))
-                    for reserved in _get_reserved_amounts(response.balance)
+                    "" if reserved_amount is None else format_amount(reserved_amount, server.scale(ledger))
+                    for reserved_amount in _get_reserved_amounts(response.balance)
                 ),
             )
             for account, ledger, response in rows
@@ -796,16 +804,16 @@ def _get_reserved_amounts(balance: PostedBalance) -> tuple[int | None, int | Non
 def _past_balance_to_json(
     account: bytes, ledger: int, response: GetBalanceAtResponse, time_ns: int, basis: str
 ) -> dict[str, object]:
-    posted, age_ms = response.balance, staleness_ms([response.read_at])
+    past_balance, age_ms = response.balance, staleness_ms([response.read_at])
     return {
         "id": id_text(account),
         "ledger": ledger,
         "at": format_timestamp(time_ns),
         "basis": basis,
-        "debits_posted": unsigned(posted.debits_posted),
-        "credits_posted": unsigned(posted.credits_posted),
-        "balance": signed(posted.balance),
-        "debits_reserved": _get_reserved_amounts(posted)[0],
-        "credits_reserved": _get_reserved_amounts(posted)[1],
+        "debits_posted": unsigned(past_balance.debits_posted),
+        "credits_posted": unsigned(past_balance.credits_posted),
+        "balance": signed(past_balance.balance),
+        "debits_reserved": _get_reserved_amounts(past_balance)[0],
+        "credits_reserved": _get_reserved_amounts(past_balance)[1],
         "stale_ms": age_ms,
     }

@@ -92,10 +92,10 @@ def events(
     Example: `posting-engine events --follow --account name:alice`
     """
     if forget is not None:
-        missing = describe_missing_subscription(server, forget)
+        missing_message = describe_missing_subscription(server, forget)
         in_use_message = forget_subscription(server, forget)  # An unavailable group may still have the subscription.
-        if in_use_message or missing:
-            print_line(in_use_message or f"Nothing is forgotten: {missing}.")
+        if in_use_message or missing_message:
+            print_line(in_use_message or f"Nothing is forgotten: {missing_message}.")
         return
     if subscription is not None and not follow:
         raise click.UsageError("--subscription requires --follow")
@@ -179,11 +179,11 @@ def _limit_events(
     if follow:
         yield from ((event, False) for event in stream)
         return
-    limited, is_full = limit_entries(limit or LIMIT_DEFAULT, stream), True
+    limited_events, is_full = limit_entries(limit or LIMIT_DEFAULT, stream), True
     while is_full:
         batch, failure = list[tuple[Event, bool]](), None
         try:
-            batch.extend(itertools.islice(limited, IDS_PER_CALL_MAX))
+            batch.extend(itertools.islice(limited_events, IDS_PER_CALL_MAX))
         except (Fault, EngineStopped) as error:  # Print the events received so far before raising.
             failure = error
         if names is not None:
@@ -196,28 +196,28 @@ def _limit_events(
 
 def _format_event(server: Server, event: Event, names: Mapping[bytes, str] | None = None) -> str:
     """Format an event as one line of text."""
-    parts = [format_timestamp(event.timestamp), event.kind.name]
+    fields = [format_timestamp(event.timestamp), event.kind.name]
     if event.kind is EventKind.SETTINGS:
-        return " ".join([*parts, f"of group {event.group}: {event.description or 'changed'}"])
+        return " ".join([*fields, f"of group {event.group}: {event.description or 'changed'}"])
     if event.ledger not in server.ledgers:  # The ledger was added after the ledgers were cached.
         server.forget_ledgers()
     if event.kind in ACCOUNT_EVENT_KINDS:
-        parts += [id_text(event.account), _format_account_status(server, event)]
-        parts += [f"by {event.asked_by}"] if event.asked_by else []
+        fields += [id_text(event.account), _format_account_status(server, event)]
+        fields += [f"by {event.asked_by}"] if event.asked_by else []
     else:
         amount = format_requested_amount(event.amount, server.scale(event.ledger))
-        parts += [amount, server.code(event.ledger), f"{id_text(event.debit)} -> {id_text(event.credit)}"]
-        parts.append(f"id {id_text(event.id)}")
+        fields += [amount, server.code(event.ledger), f"{id_text(event.debit)} -> {id_text(event.credit)}"]
+        fields.append(f"id {id_text(event.id)}")
         balances = [
             format_amount(balance, server.scale(event.ledger)) for balance in get_event_balances(event).values()
         ]
-        parts += [f"balances {' and '.join(balances)}"] if balances else []
+        fields += [f"balances {' and '.join(balances)}"] if balances else []
     if names and not names.keys().isdisjoint(_get_account_ids(event)):  # Names come after the ids, which scripts parse.
-        parts.append(f"({' -> '.join(names.get(id) or id_text(id) for id in _get_account_ids(event))})")
-    parts += [text for text in (event.reference.text, event.description) if text]
+        fields.append(f"({' -> '.join(names.get(id) or id_text(id) for id in _get_account_ids(event))})")
+    fields += [text for text in (event.reference.text, event.description) if text]
     if not event.posted:
-        parts.append(event.outcome.name)
-    return " ".join(parts)
+        fields.append(event.outcome.name)
+    return " ".join(fields)
 
 
 def _format_account_status(server: Server, event: Event) -> str:
@@ -287,8 +287,8 @@ def list_subscriptions(cluster: ClusterReader, as_json: bool) -> None:
     description = cluster.description
     cursors = _list_cursors(description)
     if as_json:
-        missing = [unreachable_group_json(unreachable) for unreachable in cluster.undescribed_groups]
-        print_json({"subscriptions": [_cursor_to_json(*entry) for entry in cursors], "missing": missing})
+        missing_groups = [unreachable_group_json(unreachable) for unreachable in cluster.undescribed_groups]
+        print_json({"subscriptions": [_cursor_to_json(*entry) for entry in cursors], "missing": missing_groups})
     elif cursors:
         rows = [
             (cursor.subscription, str(group), str(cursor.behind), _format_cursor_time(cursor) or "the beginning")
@@ -308,9 +308,9 @@ def forget(server: Server, name: str) -> None:
 
     The next consumer that uses NAME starts without a cursor, so it may miss or repeat events.
     """
-    missing = describe_missing_subscription(server, name)
-    if missing:
-        raise EngineStopped(ExitCode.REFUSED, missing)
+    missing_message = describe_missing_subscription(server, name)
+    if missing_message:
+        raise EngineStopped(ExitCode.REFUSED, missing_message)
     print_line(forget_subscription(server, name) or f"Subscription {name} is forgotten.")
 
 

@@ -91,12 +91,12 @@ def open_reservations(cluster: ClusterReader, limit: int, as_json: bool) -> None
     if open_items.more_follow:
         warn_truncated(limit)
     if as_json:
-        missing = [{"missing": unreachable_group_json(unreachable)} for unreachable in cluster.missing]
+        missing_groups = [{"missing": unreachable_group_json(unreachable)} for unreachable in cluster.missing]
         entries = [
             *map(_transaction_to_json, merge_transactions(open_items.chains)),
             *map(_reservation_to_json, merge_reservations(open_items.reservations)),
         ]
-        print_json([*mark_last_entry(entries, more_follow=open_items.more_follow), *missing])
+        print_json([*mark_last_entry(entries, more_follow=open_items.more_follow), *missing_groups])
     else:
         if open_items.chains:
             rows = [
@@ -166,8 +166,8 @@ def _format_transaction_rows(cluster: ClusterReader, transaction: MergedTransact
         for leg in record.legs
     ]
     return [
-        [*row, *(shared_cells if not number else [""] * len(shared_cells)), str(leg.code), format_reference(leg)]
-        for number, (row, leg) in enumerate(zip(rows, record.legs, strict=True))
+        [*row, *(shared_cells if not leg_index else [""] * len(shared_cells)), str(leg.code), format_reference(leg)]
+        for leg_index, (row, leg) in enumerate(zip(rows, record.legs, strict=True))
     ]
 
 

@@ -34,16 +34,16 @@ def format_reused_id_rows(cluster: ClusterReader, pairs: Iterable[ReusedIdPair])
     """Format two table rows for each pair of transfers that share an id."""
     return [
         [
-            id_text(stored.transfer.id),
-            str(stored.group),
-            kind_name(stored),
-            id_text(stored.transfer.debit_account),
-            id_text(stored.transfer.credit_account),
-            format_amount(unsigned(stored.moved), cluster.scale(stored.transfer.ledger)),
-            cluster.code(stored.transfer.ledger),
+            id_text(stored_transfer.transfer.id),
+            str(stored_transfer.group),
+            kind_name(stored_transfer),
+            id_text(stored_transfer.transfer.debit_account),
+            id_text(stored_transfer.transfer.credit_account),
+            format_amount(unsigned(stored_transfer.moved), cluster.scale(stored_transfer.transfer.ledger)),
+            cluster.code(stored_transfer.transfer.ledger),
         ]
         for pair in pairs
-        for stored in pair
+        for stored_transfer in pair
     ]
 
 
@@ -51,14 +51,14 @@ def reused_id_to_json(pair: ReusedIdPair) -> dict[str, object]:
     """Convert a pair of transfers that share an id to JSON output, with amounts in minor units."""
     transfers = [
         {
-            "group": stored.group,
-            "kind": kind_name(stored),
-            "debit_account": id_text(stored.transfer.debit_account),
-            "credit_account": id_text(stored.transfer.credit_account),
-            "ledger": stored.transfer.ledger,
-            "moved": unsigned(stored.moved),
+            "group": stored_transfer.group,
+            "kind": kind_name(stored_transfer),
+            "debit_account": id_text(stored_transfer.transfer.debit_account),
+            "credit_account": id_text(stored_transfer.transfer.credit_account),
+            "ledger": stored_transfer.transfer.ledger,
+            "moved": unsigned(stored_transfer.moved),
         }
-        for stored in pair
+        for stored_transfer in pair
     ]
     return {"id": id_text(pair[0].transfer.id), "transfers": transfers}
 

@@ -222,16 +222,16 @@ def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | 
         answers = list(
             server.call(server.posting.GetTransfers, GetTransfersRequest(ids=ids, consistency=STALE)).transfers
         )
-    stored = [
+    stored_transfers = [
         record for answer in answers if answer.HasField("stored") for record in (answer.stored, *answer.duplicates)
     ]
-    histories = [fetch_history(server, record, consistency) for record in stored]
+    histories = [fetch_history(server, record, consistency) for record in stored_transfers]
     funds = [
         funds_at_refusal(server, record, history, consistency) if history else None
-        for record, history in zip(stored, histories, strict=True)
+        for record, history in zip(stored_transfers, histories, strict=True)
     ]
     if as_json:
-        details = zip(stored, histories, funds, strict=True)
+        details = zip(stored_transfers, histories, funds, strict=True)
         print_json(
             [
                 transfer_to_json(record)
@@ -241,8 +241,8 @@ def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | 
             ]
         )
     else:
-        for number, (record, history, payer_funds) in enumerate(zip(stored, histories, funds, strict=True)):
-            if number:
+        for index, (record, history, payer_funds) in enumerate(zip(stored_transfers, histories, funds, strict=True)):
+            if index:
                 click.echo()
             history_rows = list[tuple[str, str]]()
             if history:
@@ -260,8 +260,8 @@ def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | 
     for transfer_id, answer in zip(ids, answers, strict=True):
         if answer.HasField("fault"):
             raise server.build_item_error(f"transfer {format_typed_id(transfer_id)}", answer.fault)
-    missing = sorted({group for history in histories if history for group in history.missing})
-    require_complete([UnreachableGroup(group=group) for group in missing])
+    missing_groups = sorted({group for history in histories if history for group in history.missing})
+    require_complete([UnreachableGroup(group=group) for group in missing_groups])
 
 
 def _format_transfer_rows(

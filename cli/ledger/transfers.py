@@ -153,12 +153,12 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
             yield from page.transfers
 
     transfers, more_follow = take_first(limit, iter_transfers())
-    missing, read_at = (
+    missing_groups, read_at = (
         {group for page in responses for group in page.missing},
         [point for page in responses for point in page.read_at],
     )
     is_stale = request.consistency.WhichOneof("level") == "stale"
-    if not (missing or is_stale or any(page.undecided for page in responses)):
+    if not (missing_groups or is_stale or any(page.undecided for page in responses)):
         return TransferSearchResult(transfers, more_follow, [], "", read_at)
     groups, cluster = sorted({point.group for point in read_at}), build_cluster_reader(server)
     try:
@@ -166,19 +166,21 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
             merge_transactions(cluster.list_open(limit, groups, with_reservations=False).chains) if groups else []
         )
     except EngineStopped as error:  # The caller may not have the role to list open transactions.
-        return TransferSearchResult(transfers, more_follow, sorted(missing), str(error), read_at)
+        return TransferSearchResult(transfers, more_follow, sorted(missing_groups), str(error), read_at)
     in_transit_error = "; ".join(map(format_unreachable_group, cluster.missing))
-    listed_ids = {stored.transfer.id for stored in transfers}
+    listed_ids = {stored_transfer.transfer.id for stored_transfer in transfers}
     for transaction in transactions:
         in_transit = [
-            stored for stored in _iter_matching_legs(transaction, request) if stored.transfer.id not in listed_ids
+            stored_transfer
+            for stored_transfer in _iter_matching_legs(transaction, request)
+            if stored_transfer.transfer.id not in listed_ids
         ]
         transfers += in_transit
-        if any(not stored.outcome for stored in in_transit):
-            missing |= set(transaction.waits_for) - set(groups)
-    transfers.sort(key=lambda stored: stored.timestamp, reverse=request.newest_first)
+        if any(not stored_transfer.outcome for stored_transfer in in_transit):
+            missing_groups |= set(transaction.waits_for) - set(groups)
+    transfers.sort(key=lambda stored_transfer: stored_transfer.timestamp, reverse=request.newest_first)
     return TransferSearchResult(
-        transfers[:limit], more_follow or len(transfers) > limit, sorted(missing), in_transit_error, read_at
+        transfers[:limit], more_follow or len(transfers) > limit, sorted(missing_groups), in_transit_error, read_at
     )
 
 
@@ -190,7 +192,7 @@ def _iter_matching_legs(transaction: MergedTransaction, request: ListTransfersRe
     if transaction.state == ChainState.CHAIN_STATE_REFUSED or not _is_in_period(record.timestamp, request):
         return
     is_posted = transaction.state == ChainState.CHAIN_STATE_POSTED
-    for number, leg in enumerate(record.legs):
+    for leg_index, leg in enumerate(record.legs):
         if _matches_filter(leg, request):
             yield StoredTransfer(
                 transfer=Transfer(
@@ -210,7 +212,7 @@ def _iter_matching_legs(transaction: MergedTransaction, request: ListTransfersRe
                 timestamp=record.timestamp,
                 group=record.group,
                 position=record.position,
-                leg=number,
+                leg=leg_index,
                 chain_state=transaction.state or ChainState.CHAIN_STATE_OPEN,
                 coordinator=record.decider,
             )
@@ -334,21 +336,27 @@ def transfers(
     )
     amount_max = unsigned(request.amount_max) if most else None
     warn_if_range_empty(from_ns, to_ns, unsigned(request.amount_min), amount_max)
-    matches, more_follow, missing, in_transit_error, read_at = search_by_references(server, request, references, limit)
+    matches, more_follow, missing_groups, in_transit_error, read_at = search_by_references(
+        server, request, references, limit
+    )
     if more_follow:
         warn_truncated(limit)
     if as_json:
         print_json(
-            mark_last_entry([transfer_to_json(stored) for stored in matches], more_follow=more_follow, read_at=read_at)
+            mark_last_entry(
+                [transfer_to_json(stored_transfer) for stored_transfer in matches],
+                more_follow=more_follow,
+                read_at=read_at,
+            )
         )
     elif matches:
         table = add_description_column(
             COLUMNS,
-            [_format_transfer_row(server, stored) for stored in matches],
-            [stored.transfer for stored in matches],
+            [_format_transfer_row(server, stored_transfer) for stored_transfer in matches],
+            [stored_transfer.transfer for stored_transfer in matches],
         )
         print_table(*table, numbers=["amount"])
-    elif missing:
+    elif missing_groups:
         print_line("No transfer was found in the groups that answered.")
     else:
         print_line(
@@ -358,7 +366,7 @@ def transfers(
         print_staleness(read_at)
     if in_transit_error:
         click.echo(f"open cross-group transfers are not shown: {in_transit_error}", err=True)
-    require_complete([UnreachableGroup(group=group) for group in missing], read_at)
+    require_complete([UnreachableGroup(group=group) for group in missing_groups], read_at)
 
 
 def _parse_amount_bound(server: Server, ledger: int, text: str | None, option: str) -> Uint128 | None:
@@ -389,7 +397,7 @@ def _format_outcome(server: Server, stored: StoredTransfer) -> str:
     reservation_state = reservation_state_name(stored)
     if not reservation_state:
         return outcome_name(stored) or ("refused" if is_refused_for_unknown_reason(stored) else "not decided")
-    committed = format_amount(unsigned(stored.committed), server.scale(stored.transfer.ledger))
+    committed_amount = format_amount(unsigned(stored.committed), server.scale(stored.transfer.ledger))
     if reservation_state == "OPEN":
-        return f"RESERVED, {committed} committed" if unsigned(stored.committed) else "RESERVED"
-    return f"{reservation_state} {committed}" if reservation_state == "COMMITTED" else reservation_state
+        return f"RESERVED, {committed_amount} committed" if unsigned(stored.committed) else "RESERVED"
+    return f"{reservation_state} {committed_amount}" if reservation_state == "COMMITTED" else reservation_state

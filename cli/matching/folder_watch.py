@@ -301,11 +301,11 @@ class OpenItemMetrics:
             labels=("account",),
         )
         amount.add_metric((self._account,), self._amount)
-        since = GaugeMetricFamily(
+        match_age = GaugeMetricFamily(
             PREFIX + "match_age_seconds", "Seconds since the open items were last confirmed.", labels=("account",)
         )
-        since.add_metric((self._account,), time.monotonic() - self._compared_s)
-        return items, amount, since
+        match_age.add_metric((self._account,), time.monotonic() - self._compared_s)
+        return items, amount, match_age
 
 
 @contextmanager

@@ -119,7 +119,7 @@ def count_rows(lines: Sequence[StoredLine]) -> int:
     """Count bank statement lines, treating a payment and its fee as one line if they came from the same row of
     a file.
     """
-    return len(lines) - sum(is_fee_of(line, before) for before, line in pairwise(lines))
+    return len(lines) - sum(is_fee_of(line, previous_line) for previous_line, line in pairwise(lines))
 
 
 def count_by_state(reconciliation: Reconciliation) -> dict[str, dict[str, int]]:
@@ -129,8 +129,8 @@ def count_by_state(reconciliation: Reconciliation) -> dict[str, dict[str, int]]:
     """
     states = reconciliation.decision.lines
     lines, entries = Counter(states), Counter(reconciliation.decision.entries)
-    for index, (before, line) in enumerate(pairwise(reconciliation.lines)):
-        if states[index] is states[index + 1] and is_fee_of(line, before):
+    for index, (previous_line, line) in enumerate(pairwise(reconciliation.lines)):
+        if states[index] is states[index + 1] and is_fee_of(line, previous_line):
             lines[states[index]] -= 1
     return {
         state.value: {"lines": lines[state], "entries": entries[state]}
@@ -149,9 +149,12 @@ def compare_balances(reconciliation: Reconciliation) -> dict[str, dict[str, int]
     bank_lines = [line for line in reconciliation.lines if is_bank_line(line)]
     states = zip(reconciliation.entries.amounts, reconciliation.decision.entries, strict=True)
     earlier_total = sum(amount for amount, state in states if state is MatchState.EARLIER)
-    opening = {"bank": sum(line.amount for line in bank_lines if line.kind == LineKind.OPENING), "ours": earlier_total}
+    opening_balances = {
+        "bank": sum(line.amount for line in bank_lines if line.kind == LineKind.OPENING),
+        "ours": earlier_total,
+    }
     now = {"bank": sum(line.amount for line in bank_lines), "ours": sum(reconciliation.entries.amounts)}
-    return {"opening": opening, "now": now} if bank_lines else {}
+    return {"opening": opening_balances, "now": now} if bank_lines else {}
 
 
 def describe_opening_difference(reconciliation: Reconciliation) -> str:
@@ -160,11 +163,11 @@ def describe_opening_difference(reconciliation: Reconciliation) -> str:
 
     Otherwise return an empty string.
     """
-    opening = compare_balances(reconciliation).get("opening")
-    if opening is None or opening["bank"] == opening["ours"]:
+    opening_balances = compare_balances(reconciliation).get("opening")
+    if opening_balances is None or opening_balances["bank"] == opening_balances["ours"]:
         return ""
-    bank, ours = map(reconciliation.format_amount, opening.values())
-    message = f"the first statement opens with {bank}, and our `earlier` entries add up to {ours}"
+    bank, our_balance = map(reconciliation.format_amount, opening_balances.values())
+    message = f"the first statement opens with {bank}, and our `earlier` entries add up to {our_balance}"
     return f"{message}: payments that were in transit then, or earlier statements, may explain the difference"
 
 
@@ -196,7 +199,9 @@ def print_reconciliation(reconciliation: Reconciliation, batches: Mapping[str, i
     ]
     print_table(["state", "lines", "entries"], rows, numbers=["lines", "entries"])
     for batch, totals_by_kind in summarize_payouts(reconciliation.lines, batches).items():
-        other = f", {reconciliation.format_amount(totals_by_kind['other'])} other" if totals_by_kind["other"] else ""
+        other_text = (
+            f", {reconciliation.format_amount(totals_by_kind['other'])} other" if totals_by_kind["other"] else ""
+        )
         sums = (
             f"{reconciliation.format_amount(totals_by_kind['payment'])} paid, "
             f"{reconciliation.format_amount(totals_by_kind['refund'])} refunded"
@@ -205,7 +210,9 @@ def print_reconciliation(reconciliation: Reconciliation, batches: Mapping[str, i
             f"{reconciliation.format_amount(-totals_by_kind['payout'])} paid out, rest "
             f"{reconciliation.format_amount(totals_by_kind['rest'])}"
         )
-        print_line(f"batch {batch}: {sums}, {reconciliation.format_amount(totals_by_kind['fee'])} fees{other}: {total}")
+        print_line(
+            f"batch {batch}: {sums}, {reconciliation.format_amount(totals_by_kind['fee'])} fees{other_text}: {total}"
+        )
     if items:
         print_table(COLUMNS, [_build_item_row(reconciliation, item) for item in items], numbers=NUMERIC_COLUMNS)
     for warning in filter(
@@ -218,7 +225,9 @@ def describe_skipped_batches(lines: Iterable[StoredLine]) -> str:
     """Return a warning about a payment provider's batch numbers that are missing between the imported batches, or an
     empty string.
     """
-    missing_batches = [str(number) for skipped_range in _find_skipped_batches(lines) for number in skipped_range]
+    missing_batches = [
+        str(batch_number) for skipped_range in _find_skipped_batches(lines) for batch_number in skipped_range
+    ]
     return (
         f"no file had the batch {', '.join(missing_batches[-SKIPPED_BATCHES_MAX:])}: import its report"
         if missing_batches
@@ -234,7 +243,10 @@ def _find_skipped_batches(lines: Iterable[StoredLine]) -> dict[range, tuple[date
     days = {
         int(batch): day for batch, day in payout_days.items() if batch.isdecimal() and len(batch) <= BATCH_DIGITS_MAX
     }
-    dates_by_range = {range(before + 1, after): (days[before], days[after]) for before, after in pairwise(sorted(days))}
+    dates_by_range = {
+        range(previous_batch + 1, next_batch): (days[previous_batch], days[next_batch])
+        for previous_batch, next_batch in pairwise(sorted(days))
+    }
     return {
         skipped_range: payout_dates
         for skipped_range, payout_dates in dates_by_range.items()
@@ -585,7 +597,7 @@ class MatchingSession:
         Lines are posted before the notes that describe them.
         """
         account, withdrawn = self.statement_ledger.statements, self.statement_ledger.withdrawn
-        number = check_account_number(
+        account_number = check_account_number(
             statements, self.bank_account_numbers, chosen=self._read_options.account_number is not None
         )
         new_lines = find_new_lines(
@@ -613,9 +625,9 @@ class MatchingSession:
         if numbers := collect_statement_numbers(statements) - self.statement_numbers:
             self.statement_ledger.save_statement_numbers(numbers, self._ensure_statement_ledger())
             self.statement_numbers |= numbers
-        if number is not None:
-            self.statement_ledger.save_bank_account_number(number, self._ensure_statement_ledger())
-            self.bank_account_numbers.add(number)
+        if account_number is not None:
+            self.statement_ledger.save_bank_account_number(account_number, self._ensure_statement_ledger())
+            self.bank_account_numbers.add(account_number)
         batches = Counter[str]()
         for line in (line for statement in statements for line in statement.lines if line.batch):
             batches[line.batch] += line.amount if line.is_no_sale and line.kind is LineKind.PAYMENT else 0
@@ -649,23 +661,23 @@ class MatchingSession:
         opposite_items = find_opposite_sign_items(match_lines(sample, self.entries), self.entries)
         # Tolerate one wrongly posted entry on the default side.
         if len(opposite_items) > (self.money_in_side is Side.DEBIT):
-            other = "credits" if self.money_in_side is Side.DEBIT else "debits"
+            opposite_side = "credits" if self.money_in_side is Side.DEBIT else "debits"
             reference = sample[opposite_items[0].lines[0]].reference or "one"
             message = f"no line matches, and {reference} is posted the other way round"
-            raise MatchingError(f"{message}: say --money-in {other}, or reverse what was posted wrongly")
+            raise MatchingError(f"{message}: say --money-in {opposite_side}, or reverse what was posted wrongly")
 
-    def _require_no_concurrent_import(self, new: Sequence[StoredLine]) -> None:
+    def _require_no_concurrent_import(self, new_lines: Sequence[StoredLine]) -> None:
         """Detect a concurrent import, which may have posted the same statement with different wording.
 
         If some of the new bank lines were posted after lines that this session has not seen, withdraw them and raise
         `MatchingError`.
         """
-        if not is_bank_line(new[0]) or self.statement_ledger.load_turnover() == sum(
-            abs(line.amount) for line in chain(self.lines, new)
+        if not is_bank_line(new_lines[0]) or self.statement_ledger.load_turnover() == sum(
+            abs(line.amount) for line in chain(self.lines, new_lines)
         ):
             return
         new_ids, known_ids, current_lines = (
-            {line.id for line in new},
+            {line.id for line in new_lines},
             {line.id for line in self.lines},
             self.statement_ledger.load_lines(),
         )
@@ -814,16 +826,16 @@ class MatchingSession:
         missing_periods = [(gap.first, gap.last) for gap in self.find_balance_gaps()]
         missing_periods += ((gap.before.day, gap.after.day) for gap in self.find_missing_statements())
         missing_periods += _find_skipped_batches(reconciliation.lines).values()
-        until = max(
-            chain((dated.day for dated in reconciliation.lines), (dated.day for dated in self.statement_numbers)),
+        coverage_end = max(
+            chain((record.day for record in reconciliation.lines), (record.day for record in self.statement_numbers)),
             default=date.min,
         )
         last_payment_day = max(
             (line.day for line in reconciliation.lines if line.batch and not is_batch_end(line)), default=date.min
         )
         # A provider may still hold payments after its last batch.
-        if until - last_payment_day <= timedelta(days=RUN_DAYS_MAX):
-            until = last_payment_day
+        if coverage_end - last_payment_day <= timedelta(days=RUN_DAYS_MAX):
+            coverage_end = last_payment_day
         is_reported = is_duplicate_of_repair(
             reconciliation.decision, reconciliation.lines, reconciliation.entries, item
         )
@@ -831,10 +843,10 @@ class MatchingSession:
             ()
             if is_reported
             else check_statement_coverage(
-                reconciliation.entries, item, missing_periods, until, self._options.grace_days
+                reconciliation.entries, item, missing_periods, coverage_end, self._options.grace_days
             )
         )
-        days = {dated.day for dated in reconciliation.lines} | {dated.day for dated in self.statement_numbers}
+        days = {record.day for record in reconciliation.lines} | {record.day for record in self.statement_numbers}
         withdrawal_objections = check_withdrawn_line(
             reconciliation.entries, item, self.statement_ledger.withdrawn.values(), days
         )
@@ -931,14 +943,17 @@ class MatchingSession:
     def reconcile(self) -> Reconciliation:
         """Read the account's new ledger entries, and match all its entries with the imported bank statement lines."""
         self._read_entries()
-        accepted_pairs, until = self.statement_ledger.load_accepted_pairs(), last_covered_day(self.statement_numbers)
+        accepted_pairs, coverage_end = (
+            self.statement_ledger.load_accepted_pairs(),
+            last_covered_day(self.statement_numbers),
+        )
         grace_days, withdrawn = self._options.grace_days, self.statement_ledger.withdrawn.values()
         decision = match_lines(
             self.lines,
             self.entries,
             grace_days,
             accepted_pairs,
-            until,
+            coverage_end,
             withdrawn=withdrawn,
             since=self._zero_balance_day,
         )
@@ -977,22 +992,27 @@ def _resolve_money_in_side(stored: Side | None, requested: Side | None) -> Side:
     return stored or requested or Side.DEBIT
 
 
-def _build_import_note(statements: Sequence[ParsedStatement], new: Sequence[StoredLine]) -> str:
+def _build_import_note(statements: Sequence[ParsedStatement], new_lines: Sequence[StoredLine]) -> str:
     """Return a warning to append to the message about an imported statement file, or an empty string.
 
     One warning says that a payment provider's file is missing rows. The other says that a statement which looks like a
     repeat may be a second, identical statement, because it has no number and its opening and closing balances are
     equal.
     """
-    first, last = statements[0], statements[-1]
-    if first.gap_note:
-        return f"; {first.gap_note}"
-    if new or first.opening is None or first.opening != last.closing or collect_statement_numbers(statements):
+    first_statement, last_statement = statements[0], statements[-1]
+    if first_statement.gap_note:
+        return f"; {first_statement.gap_note}"
+    if (
+        new_lines
+        or first_statement.opening is None
+        or first_statement.opening != last_statement.closing
+        or collect_statement_numbers(statements)
+    ):
         return ""
     has_lines = any(statement.lines for statement in statements)
     return "; if the bank wrote another statement with identical lines, put both into one file" if has_lines else ""
 
 
-def _sort_paths(parsed: dict[Path, list[ParsedStatement]]) -> list[Path]:
-    paths = list(parsed)
-    return [paths[index] for index in sort_files(list(parsed.values()))]
+def _sort_paths(statements_by_path: dict[Path, list[ParsedStatement]]) -> list[Path]:
+    paths = list(statements_by_path)
+    return [paths[index] for index in sort_files(list(statements_by_path.values()))]

@@ -89,9 +89,9 @@ def build_process_specs(config: ClusterConfig, hosts: Sequence[str] = ()) -> Ite
         for replica in group.replicas:
             addresses = (replica.peer, replica.grpc, replica.link, replica.callers, metrics_address(replica))
             yield CertificateSpec(node_name(group.group, replica.id), _collect_hosts(addresses, hosts))
-    for number, router in enumerate(config.routers):
+    for router_number, router in enumerate(config.routers):
         router_addresses = (router.grpc, router.link, metrics_address(router), router.tokens)
-        yield CertificateSpec(router_name(number), _collect_hosts(router_addresses, hosts))
+        yield CertificateSpec(router_name(router_number), _collect_hosts(router_addresses, hosts))
     yield CertificateSpec(CONSOLE, _collect_hosts((), (*LOOPBACK_HOSTS, *hosts)))
 
 

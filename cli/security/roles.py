@@ -194,7 +194,7 @@ def _build_grants(
     if ledgers and cluster_wide_role is not None:
         raise EngineStopped(ExitCode.USAGE, f"{cluster_wide_role} is for the whole cluster: leave out --ledger")
     numbers = [_resolve_ledger_number(description.ledgers, ledger) for ledger in ledgers] or [ALL_LEDGERS]
-    return [RoleGrant(name=caller, role=role, ledger=number) for number in numbers for role in roles]
+    return [RoleGrant(name=caller, role=role, ledger=ledger_number) for ledger_number in numbers for role in roles]
 
 
 def _resolve_ledger_number(ledgers: Iterable[Ledger], ledger: str) -> int:
@@ -212,8 +212,8 @@ def _change_roles(cluster: ClusterReader, request: ChangeRolesRequest, as_json: 
             {"name": role_grant.name, "role": role_grant.role, "ledger": role_grant.ledger or None}
             for role_grant in response.grants
         ]
-        missing = [unreachable_group_json(unreachable) for unreachable in response.unreachable]
-        print_json({"policy": response.policy, "grants": grants, "missing": missing})
+        missing_groups = [unreachable_group_json(unreachable) for unreachable in response.unreachable]
+        print_json({"policy": response.policy, "grants": grants, "missing": missing_groups})
     if response.unreachable:
         raise build_incomplete_error("some groups may still use the old roles", response.unreachable)
     if not as_json:

@@ -289,13 +289,13 @@ class Left(NamedTuple):
 
         `account` is the label to show for the account, and `time` formats the time at which the limit resets.
         """
-        most, left = (f"{self.account.balance.whole(minor):f}" for minor in (self.most, self.left))
+        limit_amount, remaining_amount = (f"{self.account.balance.whole(minor):f}" for minor in (self.most, self.left))
         direction = f"{'leave' if self.side == 'debit' else 'reach'} {account}"
         if self.free_at is not None:
-            return f"{left} of {most} may still {direction}; more is free at {time(self.free_at)}"
+            return f"{remaining_amount} of {limit_amount} may still {direction}; more is free at {time(self.free_at)}"
         day = "a business day" if self.account.limits_time_zone in ("", "business") else "a day"
         spans = {"payment_max": "one payment", "day_max": day, "month_max": "a month"}
-        return f"at most {left} may {direction} in {spans[self.limit]}"
+        return f"at most {remaining_amount} may {direction} in {spans[self.limit]}"
 
     def __str__(self) -> str:
         """Describe how much the velocity limit still allows, identifying the account by its name or id."""
@@ -313,17 +313,19 @@ def left_after(outcome: int, account: AccountState) -> Left | None:
         return None if payment_max is None else Left(account, side, "payment_max", payment_max, payment_max, None)
     if allowance is None or allowance.left_today is None:
         return None
-    left = allowance.left_today
-    if left == limits.day_max:
-        return Left(account, side, "day_max", left, left, None)
+    remaining_amount = allowance.left_today
+    if remaining_amount == limits.day_max:
+        return Left(account, side, "day_max", remaining_amount, remaining_amount, None)
     limit, free_at = "day_max", allowance.next_day_at
     # Waiting for the next day does not help if the month limit refused, or if it allows no more than the day limit.
-    if allowance.left_this_month == left or (
+    if allowance.left_this_month == remaining_amount or (
         "MONTH" in Outcome(outcome).name and allowance.left_this_month is not None
     ):
-        limit, left, free_at = "month_max", allowance.left_this_month, allowance.next_month_at
+        limit, remaining_amount, free_at = "month_max", allowance.left_this_month, allowance.next_month_at
     payment_max = getattr(limits, limit)
-    return Left(account, side, limit, payment_max, left, None if left == payment_max else free_at)
+    return Left(
+        account, side, limit, payment_max, remaining_amount, None if remaining_amount == payment_max else free_at
+    )
 
 
 class Ledger(NamedTuple):

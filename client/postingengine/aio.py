@@ -202,11 +202,11 @@ class AsyncClient(Posting):
         """
         deadline_s = self._deadline_s(timeout_s)
         if debit is None or credit is None or ledger is None:
-            (stored,) = await self.transfers([transfer], timeout_s=timeout_s)
-            if stored is None:
+            (stored_transfer,) = await self.transfers([transfer], timeout_s=timeout_s)
+            if stored_transfer is None:
                 raise not_found("transfer", transfer)
             ledger = None if ledger is None else await self._resolve_ledger(ledger, timeout_s)
-            original = original_of(stored, debit, credit, ledger)
+            original = original_of(stored_transfer, debit, credit, ledger)
             debit = original.debit if debit is None else debit
             credit = original.credit if credit is None else credit
             ledger = original.ledger if ledger is None else ledger

@@ -90,5 +90,5 @@ def _scale_exactly(amount: Decimal, scale: int) -> int:
         integer_digits, fraction_digits = digits[:shift], digits[shift:]
     if any(fraction_digits) or (shift < 0 and len(digits) < -shift):
         raise _invalid_amount(f"{amount} is not exact: its ledger has {scale} decimal places", "AMOUNT_INEXACT")
-    number = int("".join(map(str, integer_digits)) or "0") * int(10 ** max(shift, 0))
-    return -number if sign else number
+    minor_units = int("".join(map(str, integer_digits)) or "0") * int(10 ** max(shift, 0))
+    return -minor_units if sign else minor_units

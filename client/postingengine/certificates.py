@@ -187,10 +187,10 @@ def _is_accessible_to_others(path: str | os.PathLike[str]) -> bool:
     world-readable, which is the default, because a container has no other users.
     """
     try:
-        status, real = Path(path).stat(), Path(path).resolve()
+        status, real_path = Path(path).stat(), Path(path).resolve()
     except OSError as error:
         raise ValueError(f"{os.fspath(path)} is gone ({error.strerror})") from error
-    if real.parent.name.startswith(SECRET_FOLDER_PREFIX) and (real.parents[1] / SECRET_SYMLINK).is_symlink():
+    if real_path.parent.name.startswith(SECRET_FOLDER_PREFIX) and (real_path.parents[1] / SECRET_SYMLINK).is_symlink():
         return False
     is_provided_by_root = status.st_uid == ROOT_UID != os.geteuid()
     return bool(
@@ -259,7 +259,7 @@ def why_by_grpc(written: str) -> str:
 
 
 def _explain_verify_error(error_text: str) -> str:
-    return next((sentence for part, sentence in _GRPC_ERROR_TEXTS.items() if part in error_text), "")
+    return next((sentence for fragment, sentence in _GRPC_ERROR_TEXTS.items() if fragment in error_text), "")
 
 
 def _explain_protocol_error(reason: str) -> str:

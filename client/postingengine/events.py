@@ -234,23 +234,25 @@ class EventBatch:
             return
         extras_by_part = defaultdict[int, list[tuple[str, Any]]](list)
         for name in ("requested", "texts", "limits"):
-            for extra in getattr(self._answer, name):
-                extras_by_part[extra.event // size].append((name, extra))
+            for extra_item in getattr(self._answer, name):
+                extras_by_part[extra_item.event // size].append((name, extra_item))
         places_before = self.before
-        for first in range(0, len(self), size):
-            end = min(first + size, len(self))
+        for start_index in range(0, len(self), size):
+            end = min(start_index + size, len(self))
             part_response = SubscribeResponse(
                 group=self.group,
                 callers=self._answer.callers,
-                positions=self._answer.positions[8 * first : 8 * end],
-                asked_by=self._answer.asked_by[2 * first : 2 * end],
+                positions=self._answer.positions[8 * start_index : 8 * end],
+                asked_by=self._answer.asked_by[2 * start_index : 2 * end],
                 as_of=self.as_of if end == len(self) else 0,
             )
-            for name, extra in extras_by_part[first // size]:
+            for name, extra_item in extras_by_part[start_index // size]:
                 extra_copy = getattr(part_response, name).add()
-                extra_copy.CopyFrom(extra)
-                extra_copy.event -= first
-            batch = EventBatch(part_response, self.packed[RECORD_BYTES * first : RECORD_BYTES * end], places_before)
+                extra_copy.CopyFrom(extra_item)
+                extra_copy.event -= start_index
+            batch = EventBatch(
+                part_response, self.packed[RECORD_BYTES * start_index : RECORD_BYTES * end], places_before
+            )
             *_, last_event = batch
             batch.places = self.places if end == len(self) else places_of(last_event.cursor)
             yield batch
@@ -259,14 +261,16 @@ class EventBatch:
     def __iter__(self) -> Iterator[Event]:
         """Decode and yield the events."""
         names = ("", *self._answer.callers)
-        requested = {item.event: unsigned(item.amount) for item in self._answer.requested}
+        requested_amounts = {item.event: unsigned(item.amount) for item in self._answer.requested}
         asked_by = _unpack_numbers("H", self._answer.asked_by) or repeat(0)
         records = zip(EVENT_RECORD.iter_unpack(self.packed), self.positions, asked_by, strict=False)
         texts = {item.event: item for item in self._answer.texts}
         limits = {item.event: item for item in self._answer.limits}
-        group, before = self.group, self.before
+        group, places_before = self.group, self.before
         for index, (fields, position, caller_number) in enumerate(records):
-            id, debit, credit, low, high, followed, reference, effective_at, timestamp, ledger, timeout_s = fields[:11]
+            id, debit, credit, low, high, original_id, reference, effective_at, timestamp, ledger, timeout_s = fields[
+                :11
+            ]
             code, kind, flags, outcome, leg = fields[11:]
             amount = low | high << 64
             event = Event(
@@ -279,10 +283,10 @@ class EventBatch:
                 code,
                 OUTCOMES.get(outcome) or Outcome(outcome),
                 IdBytes(reference),
-                IdBytes(followed),
+                IdBytes(original_id),
                 timestamp,
                 effective_at or timestamp,
-                requested.get(index, amount) if requested else amount,
+                requested_amounts.get(index, amount) if requested_amounts else amount,
                 flags,
                 timeout_s if kind == EventKind.RESERVE else 0,
                 leg,
@@ -295,7 +299,7 @@ class EventBatch:
                 event = event._replace(
                     reference=reference_told(reference, event_texts.reference_text), description=event_texts.description
                 )
-            event.before = before
+            event.before = places_before
             if limits and index in limits:
                 event_limits = limits[index]
                 event.debit_limits = (
@@ -333,10 +337,10 @@ def _locate_first_field(data: bytes) -> tuple[int, int]:
     malformed.
     """
     size = 0
-    for number, byte in enumerate(data[1 : 1 + _LENGTH_BYTES_MAX]):
-        size |= (byte & 0x7F) << 7 * number
+    for byte_index, byte in enumerate(data[1 : 1 + _LENGTH_BYTES_MAX]):
+        size |= (byte & 0x7F) << 7 * byte_index
         if byte < 0x80:
-            return 2 + number, size
+            return 2 + byte_index, size
     return 0, 0
 
 
@@ -349,8 +353,8 @@ def places_of(cursor: str) -> dict[int, Place]:
     """Parse an event cursor string into a journal position per group. Raise ValueError if it is malformed."""
     if _CURSOR.fullmatch(cursor) is None:
         raise invalid(f"{cursor!r} is not a cursor: pass the cursor of an event, or a time", "begin")
-    parts = [[int(number) for number in part.split(":")] for part in cursor.split(",")]
-    return {group: Place(position, time) for group, position, time in parts}
+    entries = [[int(field) for field in entry.split(":")] for entry in cursor.split(",")]
+    return {group: Place(position, time) for group, position, time in entries}
 
 
 def _unpack_numbers(typecode: str, packed: bytes) -> "array[int]":

@@ -176,8 +176,8 @@ class EventStreams:
         # A group at position zero was added later.
         missing_groups = {group for group, place in places.items() if group not in stored and any(place)}
         if missing_groups:
-            since = max(place.time for place in stored.values()) if begin is None else begin
-            start_places = await self._start_positions(request_of(since, wanted), wanted)
+            start_point = max(place.time for place in stored.values()) if begin is None else begin
+            start_places = await self._start_positions(request_of(start_point, wanted), wanted)
             places = {**places, **{group: start_places[group] for group in missing_groups & start_places.keys()}}
         return cursor_of({**places, **stored})
 
@@ -252,8 +252,8 @@ class EventStreams:
             status, has_started, requested_s = _STREAM_ENDED, False, self._now_s()
             try:
                 async with aclosing(_stream_responses(endpoint, request, start_timeout_s)) as responses:
-                    async for response, packed in responses:
-                        batch = EventBatch(response, packed, places)
+                    async for response, packed_events in responses:
+                        batch = EventBatch(response, packed_events, places)
                         # The first response does not count, because a server may send it and then fail at once.
                         if has_started:
                             failures, start_timeout_s = 0, STREAM_IDLE_S_MAX

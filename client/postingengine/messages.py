@@ -133,7 +133,7 @@ def account_answers(
 
     Raise ValueError unless each request has a result.
     """
-    packed, statuses = bytearray(), dict[int, Told]()
+    packed_results, statuses = bytearray(), dict[int, Told]()
     for index, (request, result) in enumerate(zip(asked, results, strict=True)):
         if result.WhichOneof("answer") != "outcome":
             statuses[index] = told_by(result.fault)
@@ -143,8 +143,8 @@ def account_answers(
         position = result.position if result.HasField("position") else NO_POSITION
         flags = REPLAYED if result.replayed else 0
         outcome = 0 if index in statuses else result.outcome
-        packed += PACKED_RESULT.pack(position, result.timestamp, outcome, flags, result.group)
-    return AttemptResults(bytes(packed), statuses, log_index_pairs(log_indexes))
+        packed_results += PACKED_RESULT.pack(position, result.timestamp, outcome, flags, result.group)
+    return AttemptResults(bytes(packed_results), statuses, log_index_pairs(log_indexes))
 
 
 def post_answers(response: posting_service_pb2.PostTransfersResponse) -> AttemptResults:

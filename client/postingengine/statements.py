@@ -226,7 +226,7 @@ class StoredTransfer(Extended, _StoredTransfer):
 
         The arguments after `reversed` are not tuple fields, because programs unpack the tuple.
         """
-        stored = super().__new__(
+        stored_transfer = super().__new__(
             cls,
             transfer,
             moved,
@@ -239,6 +239,10 @@ class StoredTransfer(Extended, _StoredTransfer):
             reservation_state,
             reversed,
         )
-        stored.remaining, stored.committed, stored.coordinator = remaining, committed, coordinator
-        stored.duplicates, stored.given_back = duplicates, given_back
-        return stored
+        stored_transfer.remaining, stored_transfer.committed, stored_transfer.coordinator = (
+            remaining,
+            committed,
+            coordinator,
+        )
+        stored_transfer.duplicates, stored_transfer.given_back = duplicates, given_back
+        return stored_transfer

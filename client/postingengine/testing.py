@@ -170,8 +170,8 @@ def executable() -> str:
     """Return the path of `posting-engine`, next to this interpreter or on the PATH. Raise `EngineNotStarted` if
     absent.
     """
-    sibling = Path(sys.executable).parent / COMMAND
-    path = str(sibling) if sibling.exists() else shutil.which(COMMAND)
+    sibling_path = Path(sys.executable).parent / COMMAND
+    path = str(sibling_path) if sibling_path.exists() else shutil.which(COMMAND)
     if path is None:
         raise EngineNotStarted(f"there is no {COMMAND} on the PATH: install the package posting-engine")
     return path

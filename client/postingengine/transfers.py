@@ -273,12 +273,12 @@ def chain_of(packed: bytes | bytearray, row: int) -> range:
     """Return the indexes of all transfers that are linked into one chain with the transfer at index `row` in a buffer
     of packed records.
     """
-    first, last, rows = row, row, len(packed) // RECORD_BYTES
-    while first > 0 and _is_linked(packed, first - 1):
-        first -= 1
-    while last + 1 < rows and _is_linked(packed, last):
-        last += 1
-    return range(first, last + 1)
+    first_row, last_row, rows = row, row, len(packed) // RECORD_BYTES
+    while first_row > 0 and _is_linked(packed, first_row - 1):
+        first_row -= 1
+    while last_row + 1 < rows and _is_linked(packed, last_row):
+        last_row += 1
+    return range(first_row, last_row + 1)
 
 
 def _is_linked(packed: bytes | bytearray, row: int) -> bool:

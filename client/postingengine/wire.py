@@ -107,8 +107,8 @@ def decode_single_result(message: bytes, number: int) -> SingleResult | None:
 
 def varint(number: int) -> bytes:
     """Encode a non-negative integer as a protobuf varint."""
-    encoded = b""
+    encoded_bytes = b""
     while number > 0x7F:
-        encoded += _BYTES[number & 0x7F | 0x80]
+        encoded_bytes += _BYTES[number & 0x7F | 0x80]
         number >>= 7
-    return encoded + _BYTES[number]
+    return encoded_bytes + _BYTES[number]

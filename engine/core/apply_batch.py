@@ -82,15 +82,16 @@ class StagedBatch(NamedTuple):
     """An upper bound on the velocity limit rows that the batch creates."""
 
 
-def stage_batch(batch: Words, preloaded: PreloadedRows, in_order: Words = NO_ORDERED_RANGES) -> StagedBatch:
+def stage_batch(batch: Words, preloaded_rows: PreloadedRows, in_order: Words = NO_ORDERED_RANGES) -> StagedBatch:
     """Scan a batch and allocate the work arrays for `apply_staged_batch`.
 
     `batch` has shape (n, 16) and must be C-contiguous and writable. This function changes neither `batch` nor
-    `preloaded`, and both must still be current when the batch is applied. `in_order` is `LogRecord.ordered_ranges`.
+    `preloaded_rows`, and both must still be current when the batch is applied. `in_order` is
+    `LogRecord.ordered_ranges`.
     """
     unknown_count, accounts_max, reservations_max, velocity_rows_max, legs_max = scan_batch(batch)
     return StagedBatch(
-        allocate_work_arrays(batch, preloaded, legs_max, in_order),
+        allocate_work_arrays(batch, preloaded_rows, legs_max, in_order),
         unknown_count,
         accounts_max,
         reservations_max,
@@ -99,36 +100,40 @@ def stage_batch(batch: Words, preloaded: PreloadedRows, in_order: Words = NO_ORD
 
 
 def apply_events(
-    ledger_state: LedgerState, batch: Words, preloaded: PreloadedRows, timestamp_ns: int, rules: int = FORMAT_VERSION
+    ledger_state: LedgerState,
+    batch: Words,
+    preloaded_rows: PreloadedRows,
+    timestamp_ns: int,
+    rules: int = FORMAT_VERSION,
 ) -> BatchResult:
     """Apply one EVENTS record: expire the reservations that are due, then process its records in order.
 
     `batch` has shape (n, 16), must be C-contiguous and writable, and must have passed `engine.core.validation`. It is
-    overwritten with the journal rows, so `BatchResult.rows` may be a view of it. `preloaded` holds the stored rows of
-    the batch's ids; its `ended` and `reversed` arrays are modified. `timestamp_ns` comes from the header and is clamped
-    to be after the last journal row. `rules` is the record's format version.
+    overwritten with the journal rows, so `BatchResult.rows` may be a view of it. `preloaded_rows` holds the stored rows
+    of the batch's ids; its `ended` and `reversed` arrays are modified. `timestamp_ns` comes from the header and is
+    clamped to be after the last journal row. `rules` is the record's format version.
 
-    Raises `EngineStopped(APPLY_FAILED)` if a record has a kind that callers may not send, or if `preloaded` is missing
-    a row that the ledger state refers to.
+    Raises `EngineStopped(APPLY_FAILED)` if a record has a kind that callers may not send, or if `preloaded_rows` is
+    missing a row that the ledger state refers to.
     """
-    return apply_staged_batch(ledger_state, stage_batch(batch, preloaded), timestamp_ns, rules)
+    return apply_staged_batch(ledger_state, stage_batch(batch, preloaded_rows), timestamp_ns, rules)
 
 
 def apply_staged_batch(
-    ledger_state: LedgerState, staged: StagedBatch, timestamp_ns: int, rules: int = FORMAT_VERSION
+    ledger_state: LedgerState, staged_batch: StagedBatch, timestamp_ns: int, rules: int = FORMAT_VERSION
 ) -> BatchResult:
     """Apply a batch of transfers and account commands that `stage_batch` has prepared, and return its journal rows and
     results.
 
     `apply_events` describes the behavior.
     """
-    work = staged.work
-    require(staged.unknown_count == 0, ExitCode.APPLY_FAILED, UNKNOWN_KIND_MESSAGE)
+    work = staged_batch.work
+    require(staged_batch.unknown_count == 0, ExitCode.APPLY_FAILED, UNKNOWN_KIND_MESSAGE)
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     expiry_rows = expire_reservations(ledger_state, time_ns)
-    ledger_state.ensure_capacity(staged.accounts_max, staged.reservations_max)
-    if staged.velocity_rows_max:
-        ledger_state.ensure_velocity_capacity(staged.velocity_rows_max)
+    ledger_state.ensure_capacity(staged_batch.accounts_max, staged_batch.reservations_max)
+    if staged_batch.velocity_rows_max:
+        ledger_state.ensure_velocity_capacity(staged_batch.velocity_rows_max)
     start_batch(ledger_state, work, time_ns, len(expiry_rows), rules)
     stored_count = apply_batch(ledger_state.tables, work)
     require(work.counts[INCONSISTENT] == 0, ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
@@ -278,26 +283,26 @@ def expire_reservations(ledger_state: LedgerState, time_ns: int) -> Words:
 
 
 def allocate_work_arrays(
-    batch: Words, preloaded: PreloadedRows, legs_max: int, in_order: Words = NO_ORDERED_RANGES
+    batch: Words, preloaded_rows: PreloadedRows, legs_max: int, in_order: Words = NO_ORDERED_RANGES
 ) -> WorkArrays:
     """Allocate the kernel's work arrays for a batch. Call `start_batch` before passing them to the kernel."""
     record_count = len(batch)
-    origins = np.zeros(len(preloaded.rows) + record_count, np.uint64)
-    if len(preloaded.rows):
-        preloaded = _as_kernel_arrays(preloaded)
-        if preloaded.reserved_ns is not None:
-            origins[: len(preloaded.rows)] = preloaded.reserved_ns
+    origins = np.zeros(len(preloaded_rows.rows) + record_count, np.uint64)
+    if len(preloaded_rows.rows):
+        preloaded_rows = _as_kernel_arrays(preloaded_rows)
+        if preloaded_rows.reserved_ns is not None:
+            origins[: len(preloaded_rows.rows)] = preloaded_rows.reserved_ns
     return WorkArrays(
         batch,
         np.empty((record_count, 3), np.uint64),
-        preloaded.id_row,
-        preloaded.original_row,
-        preloaded.rows,
-        preloaded.positions,
-        preloaded.requested,
-        preloaded.is_last_leg,
-        preloaded.ended,
-        preloaded.reversed,
+        preloaded_rows.id_row,
+        preloaded_rows.original_row,
+        preloaded_rows.rows,
+        preloaded_rows.positions,
+        preloaded_rows.requested,
+        preloaded_rows.is_last_leg,
+        preloaded_rows.ended,
+        preloaded_rows.reversed,
         np.empty(record_count, np.uint64),
         np.empty(record_count, np.int64),
         np.zeros(record_count, np.int64),
@@ -308,11 +313,11 @@ def allocate_work_arrays(
         np.zeros(1 << (2 * record_count + 1).bit_length(), np.uint32),
         np.empty((UNDO_PER_LEG * legs_max, UNDO_WORDS), np.uint64),
         np.zeros(WORK_COUNT_WORDS, np.uint64),
-        preloaded.transaction_state,
-        preloaded.digest,
-        preloaded.sides,
-        preloaded.coordinator,
-        preloaded.expected_return,
+        preloaded_rows.transaction_state,
+        preloaded_rows.digest,
+        preloaded_rows.sides,
+        preloaded_rows.coordinator,
+        preloaded_rows.expected_return,
         np.empty(0, np.uint8),
         np.empty(0, np.int64),
         np.empty((0, 2), np.uint16),
@@ -337,21 +342,21 @@ def start_batch(ledger_state: LedgerState, work: WorkArrays, time_ns: int, expir
     ledger_state.set_time(time_ns)
 
 
-def _as_kernel_arrays(preloaded: PreloadedRows) -> PreloadedRows:
+def _as_kernel_arrays(preloaded_rows: PreloadedRows) -> PreloadedRows:
     """Convert the journal rows preloaded for a batch to the dtypes and memory layout that the compiled kernel
     expects.
     """
-    return preloaded._replace(
-        id_row=as_kernel_array(preloaded.id_row, np.int64),
-        original_row=as_kernel_array(preloaded.original_row, np.int64),
-        rows=as_kernel_array(preloaded.rows, np.uint64),
-        positions=as_kernel_array(preloaded.positions, np.uint64),
-        requested=as_kernel_array(preloaded.requested, np.uint64),
-        is_last_leg=as_kernel_array(preloaded.is_last_leg, np.bool_),
-        digest=as_kernel_array(preloaded.digest, np.uint64),
-        sides=as_kernel_array(preloaded.sides, np.uint16),
-        coordinator=as_kernel_array(preloaded.coordinator, np.uint16),
-        expected_return=as_kernel_array(preloaded.expected_return, np.uint64),
+    return preloaded_rows._replace(
+        id_row=as_kernel_array(preloaded_rows.id_row, np.int64),
+        original_row=as_kernel_array(preloaded_rows.original_row, np.int64),
+        rows=as_kernel_array(preloaded_rows.rows, np.uint64),
+        positions=as_kernel_array(preloaded_rows.positions, np.uint64),
+        requested=as_kernel_array(preloaded_rows.requested, np.uint64),
+        is_last_leg=as_kernel_array(preloaded_rows.is_last_leg, np.bool_),
+        digest=as_kernel_array(preloaded_rows.digest, np.uint64),
+        sides=as_kernel_array(preloaded_rows.sides, np.uint16),
+        coordinator=as_kernel_array(preloaded_rows.coordinator, np.uint16),
+        expected_return=as_kernel_array(preloaded_rows.expected_return, np.uint64),
     )
 
 

@@ -215,8 +215,8 @@ def _unpack_account_rows(reservations: Words) -> tuple[Rows, Rows]:
 
 
 def _pack_account_rows(debit: Rows, credit: Rows) -> npt.NDArray[np.uint64]:
-    packed: npt.NDArray[np.uint64] = debit.astype(np.uint64) | credit.astype(np.uint64) << _SHIFT_32
-    return np.where(debit < 0, _NO_ROWS, packed)
+    packed_rows: npt.NDArray[np.uint64] = debit.astype(np.uint64) | credit.astype(np.uint64) << _SHIFT_32
+    return np.where(debit < 0, _NO_ROWS, packed_rows)
 
 
 def _reassign_reservations(reservations: Words, debit: Rows, credit: Rows, cutover: SlotCutover) -> None:
@@ -331,11 +331,11 @@ def _clear_accounts(accounts: Words, is_foreign: Mask) -> None:
     accounts[is_foreign, _LEDGER_WORD] &= _MASK_32
 
 
-def _sum_posted(accounts: Words, selected: Mask) -> dict[int, int]:
+def _sum_posted(accounts: Words, account_mask: Mask) -> dict[int, int]:
     """Return the total posted debits and credits of the selected accounts, keyed by each counter's offset in an account
     row.
     """
-    return {word: _sum_amounts(accounts[selected, word : word + 2]) for word in (_DEBITS, _CREDITS)}
+    return {word: _sum_amounts(accounts[account_mask, word : word + 2]) for word in (_DEBITS, _CREDITS)}
 
 
 def _split_into_limbs(amounts: Words) -> Words:
@@ -349,7 +349,7 @@ def _split_into_limbs(amounts: Words) -> Words:
 def _sum_amounts(amounts: Words) -> int:
     """Return the sum of 128-bit amounts, shape (n, 2)."""
     limbs: list[int] = _split_into_limbs(amounts).sum(axis=0, dtype=np.uint64).tolist()
-    return sum(limb << 32 * number for number, limb in enumerate(limbs))
+    return sum(limb << 32 * limb_index for limb_index, limb in enumerate(limbs))
 
 
 def _add_limb_sums(counters: Words, limbs: Words, sign: int) -> Words:

@@ -57,22 +57,22 @@ class BatchCall:
 
         Raises `Fault` if no attempt got a response.
         """
-        pending: Sequence[int] = range(len(self._items.ids))
+        pending_items: Sequence[int] = range(len(self._items.ids))
         rounds = 0
-        while pending:
+        while pending_items:
             try:
-                await self._send_pending(pending)
+                await self._send_pending(pending_items)
             except Fault as fault:
                 if not rounds:
                     all_ids = self._items.ids
                     raise fault_of(
                         fault.told, outcome_unknown=fault.outcome_unknown, attempts=fault.attempts, ids=all_ids
                     ) from None
-                self._statuses.update((item, fault.told) for item in pending)
+                self._statuses.update((item, fault.told) for item in pending_items)
                 break
             rounds += 1
-            pending = self._retryable_items()
-            status = next((self._statuses[item] for item in pending if item in self._statuses), None)
+            pending_items = self._retryable_items()
+            status = next((self._statuses[item] for item in pending_items if item in self._statuses), None)
             if status is None or not await self._back_off(status, rounds):
                 break
         return BatchResults(self._items.ids, bytes(self._packed), self._faults())

@@ -237,8 +237,8 @@ class Coalescer:
             request = packed_request(batch.packed, attempt, is_shared=self._rows > 1, texts=batch.texts.values())
             on_partial_results = partial(self._take_results, batch) if len(batch) > 1 else None
             self._handle_response(batch, await endpoint.post(request, timeout_s, batch.above, on_partial_results))
-        except AttemptFailed as failed:
-            self._handle_call_failure(batch, endpoint, failed.status)
+        except AttemptFailed as failure:
+            self._handle_call_failure(batch, endpoint, failure.status)
         except Exception as error:
             self._handle_call_failure(
                 batch, endpoint, Told(grpc.StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")

@@ -218,10 +218,10 @@ class DirectSender:
 
     def _results(self, records: Sequence[bytes], response: PostTransfersResponse) -> list[Result] | None:
         """Decode the results of the posted transfers from a response. Return None if any transfer has no outcome."""
-        packed = response.packed_results
-        if response.faults or len(packed) != len(records) * PACKED_RESULT.size:
+        packed_results = response.packed_results
+        if response.faults or len(packed_results) != len(records) * PACKED_RESULT.size:
             return None
-        results = list(PACKED_RESULT.iter_unpack(packed))
+        results = list(PACKED_RESULT.iter_unpack(packed_results))
         if not all(outcome for _, _, outcome, _, _ in results):
             return None
         for entry in response.log_indexes:
@@ -318,17 +318,17 @@ class DirectSender:
         until_s: float,
         traceparent: str,
     ) -> StreamTransfersResponse | SingleResult:
-        self._batch_number = number = self._batch_number + 1
+        self._batch_number = batch_number = self._batch_number + 1
         timeout_ms = max(int((until_s - time.monotonic()) * 1000), 1)
-        request = numbered_request(number, packed_request(packed, 1, texts=texts), timeout_ms, traceparent)
+        request = numbered_request(batch_number, packed_request(packed, 1, texts=texts), timeout_ms, traceparent)
         call.send(request, until_s)
         while True:
             message = call.receive(until_s)
-            single_result = decode_single_result(message, number) if len(packed) == RECORD_BYTES else None
+            single_result = decode_single_result(message, batch_number) if len(packed) == RECORD_BYTES else None
             if single_result is not None:
                 return single_result
             response = StreamTransfersResponse.FromString(message)
-            if response.batch_number == number:  # Other responses are late, and their callers have moved on.
+            if response.batch_number == batch_number:  # Other responses are late, and their callers have moved on.
                 return response
 
     def _handle_failure(self, error: Exception, started_s: float, *, is_sent: bool) -> Told:
@@ -365,7 +365,9 @@ def parse_direct_targets(addresses: Sequence[str], shown: Shown | None = None) -
     Return an empty tuple if a gRPC proxy is configured, or if any address needs gRPC's name resolver.
     """
     targets = [
-        DirectTarget(address, *parts, shown) for address in addresses if (parts := host_and_port(address)) is not None
+        DirectTarget(address, *host_port, shown)
+        for address in addresses
+        if (host_port := host_and_port(address)) is not None
     ]
     return () if len(targets) < len(addresses) or GRPC_PROXY in os.environ else tuple(targets)
 

@@ -276,12 +276,14 @@ class Endpoint:
 
     def _host(self) -> TransportHost | None:
         """Return the host for binary transport connections, or None if only gRPC can reach the server."""
-        parts = None if GRPC_PROXY in os.environ else host_and_port(self.address)
-        if parts is None or (self._credentials is not None and self._credentials.tls is None):
+        host_port = None if GRPC_PROXY in os.environ else host_and_port(self.address)
+        if host_port is None or (self._credentials is not None and self._credentials.tls is None):
             return None
         # Traced posts must pass a router.
         return TransportHost(
-            parts[0], None if self._credentials is None else self._credentials.tls, allows_leaders=self._traces is None
+            host_port[0],
+            None if self._credentials is None else self._credentials.tls,
+            allows_leaders=self._traces is None,
         )
 
     def _method(self, path: str) -> "grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]":

@@ -87,9 +87,9 @@ def shared_loop() -> asyncio.AbstractEventLoop | None:
     """Return the event loop that all clients share under gevent or eventlet, or None if `threading` is not patched."""
     if _find_native_threading() is None:
         return None
-    shared = _shared_loop_by_pid(os.getpid())
-    shared.start()
-    return shared.loop
+    loop_runner = _shared_loop_by_pid(os.getpid())
+    loop_runner.start()
+    return loop_runner.loop
 
 
 class _SharedLoop:
@@ -117,12 +117,12 @@ class _SharedLoop:
 
     def _wait(self, timeout: float | None = None) -> Any:
         asyncio._set_running_loop(self._outer_loop)
-        ready = self._select(timeout)
+        ready_events = self._select(timeout)
         if os.getpid() != self._pid:  # Greenlets survive a fork, and this one would steal its parent's wake-ups.
             threading.Event().wait()
         self._outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(self.loop)
-        return ready
+        return ready_events
 
 
 _shared_loop_by_pid: Final = cache(_SharedLoop)

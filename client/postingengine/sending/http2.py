@@ -151,10 +151,10 @@ class StreamCall:
         while True:
             self._socket.settimeout(0)
             try:
-                received = self._socket.recv(_RECEIVE_BYTES)
+                received_bytes = self._socket.recv(_RECEIVE_BYTES)
             except (BlockingIOError, ssl.SSLWantReadError):
                 break
-            self._process_bytes(received)
+            self._process_bytes(received_bytes)
         if self._end_reason:
             raise CallEnded(self._end_reason)
 

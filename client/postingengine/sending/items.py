@@ -53,10 +53,12 @@ class PackedTransfers:
         """Post the transfers at these indexes of the batch, over the fastest available connection if the batch is
         small.
         """
-        packed = self._packed
+        packed_transfers = self._packed
         if len(items) != len(self.ids):
-            packed = b"".join(packed[item * RECORD_BYTES : (item + 1) * RECORD_BYTES] for item in items)
-        request = wire.packed_request(packed, attempt, texts=self._texts)
+            packed_transfers = b"".join(
+                packed_transfers[item * RECORD_BYTES : (item + 1) * RECORD_BYTES] for item in items
+            )
+        request = wire.packed_request(packed_transfers, attempt, texts=self._texts)
         return post_answers(await endpoint.post(request, timeout_s))
 
     def chain_of(self, item: int) -> range:

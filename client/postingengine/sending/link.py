@@ -248,17 +248,17 @@ def parse_offer(announcement: bytes, leaders: bytes = b"") -> TransportOffer | N
 
 def _find_header(headers: bytes, key: str) -> bytes:
     """Return the value of an uncompressed header, or empty bytes if there is none."""
-    _, _, rest = headers.partition(key.encode())
-    if not rest or rest[0] > _LENGTH_IN_BYTE_MAX + 1:
+    _, _, after_key_bytes = headers.partition(key.encode())
+    if not after_key_bytes or after_key_bytes[0] > _LENGTH_IN_BYTE_MAX + 1:
         return b""
-    length, offset = rest[0], 1
+    length, offset = after_key_bytes[0], 1
     if length > _LENGTH_IN_BYTE_MAX:
         for shift in (0, 7):
-            length += (rest[offset] & 0x7F) << shift
+            length += (after_key_bytes[offset] & 0x7F) << shift
             offset += 1
-            if rest[offset - 1] < 0x80:
+            if after_key_bytes[offset - 1] < 0x80:
                 break
-    return rest[offset : offset + length]
+    return after_key_bytes[offset : offset + length]
 
 
 def connect_in_thread(connect: Callable[[], ConnectionType]) -> "Future[ConnectionType]":

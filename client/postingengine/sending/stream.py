@@ -103,32 +103,32 @@ class PostingStream:
         )
         if faster_stream is not None:
             return await faster_stream.post(request, timeout_s, traceparent, take_part)
-        self._batch_number = number = self._batch_number + 1
-        future = self._waiting[number] = self._loop.create_future()
+        self._batch_number = batch_number = self._batch_number + 1
+        future = self._waiting[batch_number] = self._loop.create_future()
         if take_part is not None:
-            self._partial_callbacks[number] = take_part
+            self._partial_callbacks[batch_number] = take_part
         now_s = self._loop.time()
         if self._waiting_since_s is None:
             self._waiting_since_s = now_s
-        self._deadlines_s[number] = until_s = now_s + timeout_s
+        self._deadlines_s[batch_number] = until_s = now_s + timeout_s
         check_s = until_s if self._stall_timeout_s is None else min(until_s, now_s + self._stall_timeout_s)
         if self._timer is None or check_s < self._timer.when():
             self._schedule_deadline_check(check_s)
         try:
             timeout_ms = max(int(timeout_s * 1000), 1)
             in_parts = take_part is not None
-            message = numbered_request(number, request, timeout_ms, traceparent, in_parts=in_parts)
+            message = numbered_request(batch_number, request, timeout_ms, traceparent, in_parts=in_parts)
             if self._writer is None and isinstance(self._call, AsyncBinaryConnection) and self._call.has_room:
                 await self._write(message)
             else:
-                self._unsent[number] = message
+                self._unsent[batch_number] = message
                 self._writer = self._writer or self._loop.create_task(self._write_unsent())
             response: PostTransfersResponse = await future
             return response
         finally:
-            del self._waiting[number], self._deadlines_s[number]
-            self._unsent.pop(number, None)
-            self._partial_callbacks.pop(number, None)
+            del self._waiting[batch_number], self._deadlines_s[batch_number]
+            self._unsent.pop(batch_number, None)
+            self._partial_callbacks.pop(batch_number, None)
 
     async def close(self) -> None:
         """Signal the end of the requests, and wait briefly for the server to end the stream. Idempotent."""
@@ -212,8 +212,8 @@ class PostingStream:
         self._timer, now_s, since_s = None, self._loop.time(), self._waiting_since_s
         if self._stall_timeout_s is not None and since_s is not None and now_s - since_s >= self._stall_timeout_s:
             return self.end("it did not respond in time")
-        for number in [number for number, until_s in self._deadlines_s.items() if until_s <= now_s]:
-            self._time_out_batch(number)
+        for batch_number in [batch_number for batch_number, until_s in self._deadlines_s.items() if until_s <= now_s]:
+            self._time_out_batch(batch_number)
         future_deadlines_s = [until_s for until_s in self._deadlines_s.values() if until_s > now_s]
         if future_deadlines_s and self._stall_timeout_s is not None:
             future_deadlines_s.append((since_s or now_s) + self._stall_timeout_s)
