@@ -63,9 +63,9 @@ class EngineStopped(Exception):
 class DerivedDataDamaged(EngineStopped):
     """Data that is derived from the journal is damaged. The next start rebuilds that data from the journal."""
 
-    def __init__(self, what: str) -> None:
-        super().__init__(ExitCode.DATA_DAMAGED, f"{what}: start this replica, which rebuilds it from its journal")
-        self.what = what
+    def __init__(self, problem: str) -> None:
+        super().__init__(ExitCode.DATA_DAMAGED, f"{problem}: start this replica, which rebuilds it from its journal")
+        self.what = problem
 
 
 class JournalDamaged(EngineStopped):

@@ -53,7 +53,7 @@ def redact_address_parts(text: str, address: str) -> str:
     after_scheme = address.split("://", 1)[-1]
     user, query = after_scheme.rpartition("@")[0], after_scheme.partition("?")[2]
     # A URL parser ends the host at the first "/", "?" or "#", even if that is inside the password.
-    parts = {user, re.split("[/?#]", user)[0], query}
-    for part in sorted({*parts, *map(unquote, parts)} - {""}, key=len, reverse=True):
-        text = re.sub(rf"(?<!\w){re.escape(part)}(?!\w)", HIDDEN, text)
+    secret_parts = {user, re.split("[/?#]", user)[0], query}
+    for secret in sorted({*secret_parts, *map(unquote, secret_parts)} - {""}, key=len, reverse=True):
+        text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", HIDDEN, text)
     return _USER_OR_QUERY_IN_TEXT.sub(HIDDEN, redact_urls(text))

@@ -71,19 +71,19 @@ class StagedSteps(NamedTuple):
     """
 
 
-def stage_steps(steps: StepRecord, preloaded: PreloadedRows, summary: StepSummary | None = None) -> StagedSteps:
+def stage_steps(steps: StepRecord, preloaded_rows: PreloadedRows, summary: StepSummary | None = None) -> StagedSteps:
     """Allocate the work arrays that `apply_staged_steps` needs to apply a log record of two-phase commit steps.
 
-    `preloaded` must still be current when the steps are applied.
+    `preloaded_rows` must still be current when the steps are applied.
     """
     payload = b"" if summary is None else summary.payload
-    return StagedSteps(steps, *_allocate_step_arrays(steps, preloaded, are_batched=bool(payload)), payload)
+    return StagedSteps(steps, *_allocate_step_arrays(steps, preloaded_rows, are_batched=bool(payload)), payload)
 
 
 def apply_steps(
     ledger_state: LedgerState,
     steps: StepRecord,
-    preloaded: PreloadedRows,
+    preloaded_rows: PreloadedRows,
     timestamp_ns: int,
     summary: StepSummary | None = None,
     rules: int = FORMAT_VERSION,
@@ -91,23 +91,23 @@ def apply_steps(
     """Apply one STEPS record: expire the reservations that are due, then apply its steps in order.
 
     `steps.rows` has shape (n, 16), must be C-contiguous and writable, and is overwritten with the journal rows. The
-    leader has already validated the steps. `preloaded` holds the stored rows of all n ids and of their original
+    leader has already validated the steps. `preloaded_rows` holds the stored rows of all n ids and of their original
     transfers; its `ended`, `reversed` and `transaction_state` arrays are modified. `summary` describes the payload that
     `steps` was decoded from, and avoids encoding that payload again. `rules` is the record's format version.
 
-    Raises `EngineStopped(APPLY_FAILED)` if `preloaded` is missing a row that the ledger state refers to.
+    Raises `EngineStopped(APPLY_FAILED)` if `preloaded_rows` is missing a row that the ledger state refers to.
     """
-    return apply_staged_steps(ledger_state, stage_steps(steps, preloaded, summary), timestamp_ns, rules)
+    return apply_staged_steps(ledger_state, stage_steps(steps, preloaded_rows, summary), timestamp_ns, rules)
 
 
 def apply_staged_steps(
-    ledger_state: LedgerState, staged: StagedSteps, timestamp_ns: int, rules: int = FORMAT_VERSION
+    ledger_state: LedgerState, staged_steps: StagedSteps, timestamp_ns: int, rules: int = FORMAT_VERSION
 ) -> StepBatchResult:
     """Apply a log record of two-phase commit steps that `stage_steps` has staged.
 
     `apply_steps` describes the behavior.
     """
-    steps, work, arrays, payload = staged
+    steps, work, arrays, payload = staged_steps
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     expiry_rows = expire_reservations(ledger_state, time_ns)
     start_batch(ledger_state, work, time_ns, len(expiry_rows), rules)
@@ -126,13 +126,15 @@ def apply_staged_steps(
             work.requested[:stored_count], work.batch[:stored_count, 6:8], arrays.returned[:stored_count]
         )
     can_reuse_payload = payload and not len(amounts) and bool(arrays.changed.all())
-    extra = payload if can_reuse_payload else _encode_journal_payload(steps, work, arrays, stored_count, amounts)
+    journal_payload = (
+        payload if can_reuse_payload else _encode_journal_payload(steps, work, arrays, stored_count, amounts)
+    )
     responses = _build_step_responses(work, arrays, amounts)
     return StepBatchResult(
         rows,
         requested_index,
         requested_amount,
-        extra,
+        journal_payload,
         responses,
         arrays.changed,
         time_ns,
@@ -184,7 +186,7 @@ _REPLAY_FAILED_MESSAGE: Final = "the steps from journal row {0} on do not follow
 
 
 def _allocate_step_arrays(
-    record: StepRecord, preloaded: PreloadedRows, *, are_batched: bool = False
+    record: StepRecord, preloaded_rows: PreloadedRows, *, are_batched: bool = False
 ) -> tuple[WorkArrays, StepArrays]:
     """Allocate the kernel's work arrays for a log record of two-phase commit steps.
 
@@ -192,14 +194,14 @@ def _allocate_step_arrays(
     """
     rows, step_count = record.rows, len(record.steps)
     legs_max = 1 if are_batched else int(record.steps["rows"].max()) if step_count else 0
-    requested, returned = copy_word_pairs(rows, AMOUNT), np.zeros((len(rows), 2), np.uint64)
+    requested_amounts, returned_amounts = copy_word_pairs(rows, AMOUNT), np.zeros((len(rows), 2), np.uint64)
     if len(record.amounts):
-        moved, returned = dense_amounts(requested, record.amounts)
-        rows[:, 6:8] = moved
-    work = allocate_work_arrays(rows, preloaded, legs_max)._replace(
+        moved_amounts, returned_amounts = dense_amounts(requested_amounts, record.amounts)
+        rows[:, 6:8] = moved_amounts
+    work = allocate_work_arrays(rows, preloaded_rows, legs_max)._replace(
         debit_rows=np.full(len(rows), ACCOUNT_NOT_FOUND, np.int64),
         credit_rows=np.full(len(rows), ACCOUNT_NOT_FOUND, np.int64),
-        requested=requested,
+        requested=requested_amounts,
         row_state=np.zeros(len(rows), np.uint8),
         row_step=np.zeros(len(rows), np.int64),
         sides=np.array(record.sides, np.uint16, order="C"),
@@ -208,7 +210,7 @@ def _allocate_step_arrays(
     has_multi_leg_step = not are_batched and bool((record.steps["legs"] > 1).any())
     arrays = StepArrays(
         as_kernel_array(step_words(record.steps), np.uint64),
-        returned,
+        returned_amounts,
         np.empty((step_count, _RESPONSE_WORDS), np.uint64),
         np.zeros(step_count, np.bool_),
         np.empty((4 * legs_max if has_multi_leg_step else 0, NET_WORDS), np.uint64),

@@ -43,12 +43,12 @@ def _claim_ids(
     force: bool,
     table: npt.NDArray[np.uint64],
     extra_claims: npt.NDArray[np.uint32],
-    claimed: npt.NDArray[np.uint64],
+    claimed_hashes: npt.NDArray[np.uint64],
 ) -> int:
     """Register each transfer's id as in flight to its groups, and return the number of ids that were refused.
 
-    The hashed ids are written to `claimed`. An id that is already in flight to other groups gets the `CLAIM_REFUSED`
-    bit. The hash table must have a free slot.
+    The hashed ids are written to `claimed_hashes`. An id that is already in flight to other groups gets the
+    `CLAIM_REFUSED` bit. The hash table must have a free slot.
     """
     slot_mask, refused_count = np.uint64(len(table) - 1), 0
     for row_index in range(len(rows)):
@@ -59,7 +59,7 @@ def _claim_ids(
         slot = (id_hash >> _ID_SHIFT) & slot_mask
         while table[slot] != _EMPTY and (table[slot] ^ id_hash) & _ID_MASK != _EMPTY:
             slot = (slot + _ONE) & slot_mask
-        claimed[row_index] = id_hash
+        claimed_hashes[row_index] = id_hash
         if table[slot] == _EMPTY:
             table[slot] = new_entry
         elif force or table[slot] & ~_HAS_EXTRA_CLAIMS == new_entry:
@@ -70,22 +70,22 @@ def _claim_ids(
             )
             extra_claims[slot] += _ONE_CLAIM
         else:
-            claimed[row_index] |= CLAIM_REFUSED
+            claimed_hashes[row_index] |= CLAIM_REFUSED
             refused_count += 1
     return refused_count
 
 
 @cached_jit("i8(u8[::1], u8[::1], u4[::1])", nogil=True)
 def _release_claims(
-    claimed: npt.NDArray[np.uint64], table: npt.NDArray[np.uint64], extra_claims: npt.NDArray[np.uint32]
+    claimed_hashes: npt.NDArray[np.uint64], table: npt.NDArray[np.uint64], extra_claims: npt.NDArray[np.uint32]
 ) -> int:
     """Remove claims on in-flight transfer ids from the hash table, and return how many were removed.
 
     Later entries shift back into a freed slot, so that linear probing still finds them.
     """
     slot_mask, count = np.uint64(len(table) - 1), 0
-    for row_index in range(len(claimed)):
-        id_hash = claimed[row_index]
+    for row_index in range(len(claimed_hashes)):
+        id_hash = claimed_hashes[row_index]
         if id_hash & CLAIM_REFUSED != _EMPTY:
             continue
         gap = (id_hash >> _ID_SHIFT) & slot_mask
@@ -158,9 +158,9 @@ class ClaimedIds:
         self.claim_count += len(rows) - refused_count
         return claimed_hashes, refused_count
 
-    def release(self, claimed: npt.NDArray[np.uint64]) -> None:
-        """Mark transfer ids as no longer in flight. `claimed` holds the hashed ids that `claim` returned."""
-        self.claim_count -= _release_claims(claimed, self._table, self._extra_claims)
+    def release(self, claimed_hashes: npt.NDArray[np.uint64]) -> None:
+        """Mark transfer ids as no longer in flight. `claimed_hashes` holds the hashed ids that `claim` returned."""
+        self.claim_count -= _release_claims(claimed_hashes, self._table, self._extra_claims)
 
     def _ensure_capacity(self, claim_count: int) -> None:
         slot_count = len(self._table)

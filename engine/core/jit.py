@@ -141,9 +141,9 @@ class _AddressModel(models.PrimitiveModel):
 
 @unbox(TupleByAddress)  # type: ignore[no-untyped-call, untyped-decorator]
 def _unbox_to_stack(address_type: TupleByAddress, python_tuple: Any, boxing: Any) -> Any:
-    unboxed = boxing.unbox(address_type.tuple_type, python_tuple)
-    address = cgutils.alloca_once_value(boxing.builder, unboxed.value)  # type: ignore[no-untyped-call]
-    return NativeValue(address, unboxed.is_error, unboxed.cleanup)  # type: ignore[no-untyped-call]
+    native_tuple = boxing.unbox(address_type.tuple_type, python_tuple)
+    address = cgutils.alloca_once_value(boxing.builder, native_tuple.value)  # type: ignore[no-untyped-call]
+    return NativeValue(address, native_tuple.is_error, native_tuple.cleanup)  # type: ignore[no-untyped-call]
 
 
 @infer_getattr

@@ -597,8 +597,8 @@ class LedgerState:
         The count may include reservations that ended early.
         """
         tables = self.tables  # Read once, because the apply thread replaces the tuple when a table grows.
-        due = tables.deadlines[: int(tables.counters[DEADLINE_COUNT]), 0] <= np.uint64(time_ns)
-        return int(np.count_nonzero(due)) > self.expiries_per_record_max
+        is_due = tables.deadlines[: int(tables.counters[DEADLINE_COUNT]), 0] <= np.uint64(time_ns)
+        return int(np.count_nonzero(is_due)) > self.expiries_per_record_max
 
     def adopt_settings(self, settings: Settings) -> None:
         """Put validated settings into effect without writing a journal row.
@@ -608,7 +608,7 @@ class LedgerState:
         self._period_ends_valid_range = range(0)
         owners = np.array(list_slot_owners(settings), np.int64)
         ledgers = np.array(sorted(ledger.ledger for ledger in settings.ledgers), np.uint64)
-        reseeded = settings.hash_seed != self.hash_seed
+        has_new_seed = settings.hash_seed != self.hash_seed
         has_new_cutover = self.settings is None or self.settings.cuts != settings.cuts
         self.settings = settings
         self._cutover_positions = extend_cutover_positions(
@@ -623,22 +623,22 @@ class LedgerState:
         if has_new_cutover or (self.reshard_view is not None and self.reshard_view.eras[-1].group != self.group):
             self.reshard_view = ReshardView(settings, self.group, self._cutover_positions) if settings.cuts else None
         self._log_group = self.group  # This must be assigned last, because `group_at` reads it first.
-        if reseeded:
+        if has_new_seed:
             rebuild_indexes(self.tables)
 
     @property
     def local_account_count(self) -> int:
         """The number of accounts that this group owns (`local_account_rows`). Any thread may read it."""
-        reshard_view, cached = self.reshard_view, self._foreign_count_cache
+        reshard_view, cache_entry = self.reshard_view, self._foreign_count_cache
         if reshard_view is None:
             return self.account_count
-        if cached is None or cached[0] is not reshard_view:
+        if cache_entry is None or cache_entry[0] is not reshard_view:
             count = self.account_count  # Accounts that are created during the scan all belong to this group.
-            cached = self._foreign_count_cache = (
+            cache_entry = self._foreign_count_cache = (
                 reshard_view,
                 count - int(np.searchsorted(self.local_account_rows(), count)),
             )
-        return self.account_count - cached[1]
+        return self.account_count - cache_entry[1]
 
     @property
     def is_local_count_cached(self) -> bool:
@@ -792,5 +792,5 @@ def find_velocity_rows(accounts: Words) -> npt.NDArray[np.int64]:
 
 def iterate_accounts(ledger_state: LedgerState) -> Iterator[npt.NDArray[np.void]]:
     """Yield the accounts in chunks, as `ACCOUNT_DTYPE` views that are valid until the next record is applied."""
-    for first in range(0, ledger_state.account_count, CHUNK_ROWS):
-        yield ledger_state.account_rows()[first : first + CHUNK_ROWS].reshape(-1).view(ACCOUNT_DTYPE)
+    for first_row in range(0, ledger_state.account_count, CHUNK_ROWS):
+        yield ledger_state.account_rows()[first_row : first_row + CHUNK_ROWS].reshape(-1).view(ACCOUNT_DTYPE)

@@ -40,21 +40,21 @@ LimitZones: TypeAlias = tuple[LimitZone, ...]
 
 def zone_number(zones: LimitZones, name: str) -> int:
     """Return the 1-based number of the named time zone in the group's list, or 0 if the zone is not listed."""
-    return next((number for number, zone in enumerate(zones, 1) if zone.name == name), 0)
+    return next((listed_number for listed_number, zone in enumerate(zones, 1) if zone.name == name), 0)
 
 
 def default_zone(zones: LimitZones) -> int:
     """Return the number of the default time zone for new velocity limits, or 0 if they count business days."""
-    return next((number for number, zone in enumerate(zones, 1) if zone.is_default), 0)
+    return next((listed_number for listed_number, zone in enumerate(zones, 1) if zone.is_default), 0)
 
 
 def with_zone(zones: LimitZones, change: LimitZone) -> LimitZones:
     """Return the list of time zones with one zone added or updated. A new zone is ignored if the list is full."""
-    number = zone_number(zones, change.name) or len(zones) + 1
-    if number > ZONES_MAX:
+    changed_number = zone_number(zones, change.name) or len(zones) + 1
+    if changed_number > ZONES_MAX:
         return zones
-    default = number if change.is_default else default_zone(zones)
-    updated_zones = (*zones[: number - 1], change, *zones[number:])
+    default = changed_number if change.is_default else default_zone(zones)
+    updated_zones = (*zones[: changed_number - 1], change, *zones[changed_number:])
     return tuple(
         msgspec.structs.replace(zone, is_default=position == default) for position, zone in enumerate(updated_zones, 1)
     )

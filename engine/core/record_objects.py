@@ -68,7 +68,9 @@ class Event(NamedTuple):
 def unpack(packed: bytes) -> Iterator[Event]:
     """Yield an `Event` for each 128-byte record in `packed`."""
     for fields in RECORD_STRUCT.iter_unpack(packed):
-        event_id, debit, credit, low, high, followed, reference, effective_at, timestamp, ledger, timeout = fields[:11]
+        event_id, debit, credit, low, high, original_id, reference, effective_at, timestamp, ledger, timeout = fields[
+            :11
+        ]
         code, kind, flags, outcome, leg = fields[11:]
         yield Event(
             event_id,
@@ -76,7 +78,7 @@ def unpack(packed: bytes) -> Iterator[Event]:
             debit,
             credit,
             low | high << 64,
-            followed,
+            original_id,
             reference,
             effective_at,
             timestamp,

@@ -90,8 +90,8 @@ def find_shared_journal_end(cutovers: Sequence[SlotCutover], group: int, other_g
 def build_moved_slot_mask(cutover: SlotCutover) -> npt.NDArray[np.bool_]:
     """Return a mask, shape (4096,), of the placement slots that a resharding cutover moves to the new group."""
     is_moved = np.zeros(SLOTS, np.bool_)
-    for first, last in cutover.slots:
-        is_moved[first : last + 1] = True
+    for first_slot, last_slot in cutover.slots:
+        is_moved[first_slot : last_slot + 1] = True
     return is_moved
 
 
@@ -102,7 +102,8 @@ def reassign_slots(settings: Settings, cutover: SlotCutover) -> tuple[SlotRange,
     starts = np.flatnonzero(np.diff(owners, prepend=-1))
     ends = np.append(starts[1:], SLOTS)
     return tuple(
-        SlotRange(int(owners[first]), first, end - 1) for first, end in zip(starts.tolist(), ends.tolist(), strict=True)
+        SlotRange(int(owners[first_slot]), first_slot, end - 1)
+        for first_slot, end in zip(starts.tolist(), ends.tolist(), strict=True)
     )
 
 
@@ -181,13 +182,13 @@ class ReshardView:
         Earlier entries are reported by the group that kept or received the account, or its bucket, at a resharding
         cutover. `account` is the account's id, shape (1, 2).
         """
-        first, slot = 0, compute_account_slots(account, 0, self._seed, self._hash_version)[0]
+        first_position, slot = 0, compute_account_slots(account, 0, self._seed, self._hash_version)[0]
         for cutover_view in self._cutovers:
             if cutover_view.is_own and (
                 cutover_view.group if cutover_view.slots[slot] else cutover_view.source
             ) != self.group_at(cutover_view.end):
-                first = cutover_view.end
-        return first
+                first_position = cutover_view.end
+        return first_position
 
     def has_cutover_between(self, first: int, end: int) -> bool:
         """Return whether resharding moved accounts to or from this group at a journal position in the range (first,

@@ -125,8 +125,10 @@ def list_text_keys(rows: Words) -> list[bytes]:
     is_text_key = may_have_texts(references)
     if not is_text_key.any():
         return []
-    packed = np.ascontiguousarray(references[is_text_key]).tobytes()
-    return list(dict.fromkeys(packed[offset : offset + ID_BYTES] for offset in range(0, len(packed), ID_BYTES)))
+    packed_keys = np.ascontiguousarray(references[is_text_key]).tobytes()
+    return list(
+        dict.fromkeys(packed_keys[offset : offset + ID_BYTES] for offset in range(0, len(packed_keys), ID_BYTES))
+    )
 
 
 def extract_reference(value: bytes) -> bytes:

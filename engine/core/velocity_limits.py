@@ -183,9 +183,9 @@ def with_limits(command: Event, limits: Sequence[int | None], zone: int = 0) -> 
         field | (last_field >> SPILL_BITS * word_index & spill_mask) << LIMIT_BITS
         for word_index, field in enumerate(first_fields)
     ]
-    credit, followed = (_read_amount(words, word_index).to_bytes(16, "little") for word_index in (0, 2))
+    credit, original_id_field = (_read_amount(words, word_index).to_bytes(16, "little") for word_index in (0, 2))
     flags = command.flags | SETS_LIMITS_FLAG
-    return command._replace(credit=credit, followed=followed, effective_at=words[-1], flags=flags)
+    return command._replace(credit=credit, followed=original_id_field, effective_at=words[-1], flags=flags)
 
 
 def _encode_limit(limit: int | None) -> int:
@@ -196,9 +196,9 @@ def _encode_limit(limit: int | None) -> int:
 
 
 def _extract_limit_fields(command: Event) -> list[int]:
-    packed = int.from_bytes(command.credit + command.followed, "little") | command.effective_at << 256
+    packed_limits = int.from_bytes(command.credit + command.followed, "little") | command.effective_at << 256
     words = [
-        packed >> 64 * word_index & _LOW_WORD_MASK if command.flags & SETS_LIMITS_FLAG else 0
+        packed_limits >> 64 * word_index & _LOW_WORD_MASK if command.flags & SETS_LIMITS_FLAG else 0
         for word_index in range(len(LIMIT_WORDS))
     ]
     last_field = sum(word >> LIMIT_BITS << SPILL_BITS * word_index for word_index, word in enumerate(words))

@@ -134,7 +134,7 @@ class ComparedClock(Protocol):
     def reading(self) -> ClockReading:
         """Return the current readings of this replica's clocks."""
 
-    def record_peer_reading(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
+    def record_peer_reading(self, peer: str, clock_reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
         """Record the clock reading that a peer returned for the request sent at monotonic time `asked_ns`.
 
         `leads` is true if that peer is the leader.
@@ -189,17 +189,17 @@ class ReplicatedLog(Protocol):
     async def stop(self) -> None:
         """Flush pending writes, transfer leadership if there are peers, and close the log. Idempotent."""
 
-    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
+    def propose(self, record: bytes, callback: ProposalCallback) -> tuple[int, int]:
         """Append an opaque record of at least two bytes. Raises `NotProposed` unless this replica is the leader.
 
         Returns the log index and term. If `apply` later receives the same index and term, it receives this record.
         """
 
-    def barrier(self, done: ProposalCallback) -> None:
+    def barrier(self, callback: ProposalCallback) -> None:
         """Request a read barrier, on which linearizable reads are built.
 
-        `done(index)` is called after a quorum has confirmed this leader and all earlier log records have been passed to
-        `apply`. Concurrent barriers share one confirmation. Raises `NotProposed`.
+        `callback(index)` is called after a quorum has confirmed this leader and all earlier log records have been
+        passed to `apply`. Concurrent barriers share one confirmation. Raises `NotProposed`.
         """
 
     def truncate_below(self, log_index: int) -> None:
@@ -231,7 +231,7 @@ class ReplicatedLog(Protocol):
     def status(self) -> LogStatus:
         """Return the log state that `describe` and the metrics report."""
 
-    def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
+    def on_role_change(self, listener: Callable[[Role, int], None]) -> None:
         """Register a callback that receives the role and term after each role change."""
 
     def pause_applying(self) -> None:

@@ -80,20 +80,20 @@ class NewGroupLog:
         """Stop the wrapped log."""
         await self._log.stop()
 
-    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
+    def propose(self, record: bytes, callback: ProposalCallback) -> tuple[int, int]:
         """Propose a record to the wrapped log.
 
         Return its log index, with the new group's offset added, and its term.
         """
-        log_index, term = self._log.propose(record, self._wrap_callback(proposed))
+        log_index, term = self._log.propose(record, self._wrap_callback(callback))
         return log_index + self._index_offset, term
 
-    def barrier(self, done: ProposalCallback) -> None:
+    def barrier(self, callback: ProposalCallback) -> None:
         """Request a barrier for a linearizable read.
 
-        `done` receives the log index with the new group's offset added.
+        `callback` receives the log index with the new group's offset added.
         """
-        self._log.barrier(self._wrap_callback(done))
+        self._log.barrier(self._wrap_callback(callback))
 
     def truncate_below(self, log_index: int) -> None:
         """Allow the wrapped log to discard records up to `log_index`, which includes the new group's index offset."""
@@ -127,9 +127,9 @@ class NewGroupLog:
             ),
         )
 
-    def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
+    def on_role_change(self, listener: Callable[[Role, int], None]) -> None:
         """Register a callback that receives the role and term after each role change."""
-        self._log.on_role_change(changed)
+        self._log.on_role_change(listener)
 
     def pause_applying(self) -> None:
         """Ask the wrapped log to stop delivering committed records."""
@@ -158,8 +158,8 @@ class NewGroupLog:
     def _to_inner_index(self, log_index: int) -> int:
         return max(0, log_index - self._index_offset)
 
-    def _wrap_callback(self, proposed: ProposalCallback) -> ProposalCallback:
-        return lambda log_index: proposed(None if log_index is None else log_index + self._index_offset)
+    def _wrap_callback(self, callback: ProposalCallback) -> ProposalCallback:
+        return lambda log_index: callback(None if log_index is None else log_index + self._index_offset)
 
 
 class NewGroupSnapshotStore:

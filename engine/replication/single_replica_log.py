@@ -115,33 +115,33 @@ class SingleReplicaLog:
             self._stopping = asyncio.ensure_future(self._stop_once())
         await asyncio.shield(self._stopping)
 
-    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
-        """Append a log record, and call `proposed` after it is synced and passed to the service.
+    def propose(self, record: bytes, callback: ProposalCallback) -> tuple[int, int]:
+        """Append a log record, and call `callback` after it is synced and passed to the service.
 
         Raises `NotProposed`.
         """
         log = self._require_running_log()
         self._check_capacity(log, len(record))
         index = log.append(log.term, record)
-        self._in_flight.append(_Proposal(index, record, proposed))
+        self._in_flight.append(_Proposal(index, record, callback))
         self._in_flight_bytes += len(record)
         if not self._flush_due:  # all proposals of this event loop iteration share one sync
             self._flush_due = True
             self._loop.call_soon(self._flush)
         return index, log.term
 
-    def barrier(self, done: ProposalCallback) -> None:
-        """Call `done(index)` after all log records proposed so far have been passed to the service.
+    def barrier(self, callback: ProposalCallback) -> None:
+        """Call `callback(index)` after all log records proposed so far have been passed to the service.
 
         Raises `NotProposed`.
         """
         log = self._require_running_log()
         if not self._in_flight:
-            self._loop.call_soon(done, self._commit_index)
+            self._loop.call_soon(callback, self._commit_index)
             return
         if len(self._barriers) >= self._limits.barriers_max:
             raise NotProposed("too many reads are waiting for the log; retry later", full=True)
-        self._barriers.append((log.last_index, done))
+        self._barriers.append((log.last_index, callback))
 
     def truncate_below(self, log_index: int) -> None:
         """Delete the log segment files that hold only records up to `log_index`, whose effects the store has synced."""
@@ -189,9 +189,9 @@ class SingleReplicaLog:
             (own_status,),
         )
 
-    def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
+    def on_role_change(self, listener: Callable[[Role, int], None]) -> None:
         """Register a callback that receives LEADER at the end of `start` and FOLLOWER during `stop`."""
-        self._role_changed.append(changed)
+        self._role_changed.append(listener)
 
     def pause_applying(self) -> None:
         """Do nothing, because the limits on uncommitted records already bound how many can be waiting for the
@@ -270,8 +270,8 @@ class SingleReplicaLog:
     def _change_role(self, role: Role) -> None:
         self._role = role
         term = self._log.term if self._log is not None else 0
-        for changed in self._role_changed:
-            changed(role, term)
+        for listener in self._role_changed:
+            listener(role, term)
 
     # Proposing, syncing and committing records.
 
@@ -312,12 +312,12 @@ class SingleReplicaLog:
             self._drained.set()
 
     def _commit_one(self, term: int) -> None:
-        index, record, proposed = self._in_flight[0]
+        index, record, callback = self._in_flight[0]
         self._deliver(index, term, record)
         self._in_flight.popleft()
         self._in_flight_bytes -= len(record)
         self._commit_index = index
-        proposed(index)
+        callback(index)
 
     def _deliver(self, index: int, term: int, record: BytesLike) -> None:
         try:
@@ -346,7 +346,9 @@ class SingleReplicaLog:
         self._on_fatal_error(failure)
 
     def _abandon_pending(self) -> None:
-        pending_callbacks = [proposal.proposed for proposal in self._in_flight] + [done for _, done in self._barriers]
+        pending_callbacks = [proposal.proposed for proposal in self._in_flight] + [
+            callback for _, callback in self._barriers
+        ]
         self._in_flight.clear()
         self._barriers.clear()
         self._in_flight_bytes = 0

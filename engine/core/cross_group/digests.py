@@ -82,25 +82,25 @@ _INITIAL_STATE: Final = _build_initial_state()
 @numba.njit(inline="always", error_model="numpy")
 def _mix(v: npt.NDArray[np.uint64], m: npt.NDArray[np.uint64], a: int, b: int, c: int, d: int, x: int, y: int) -> None:
     for lane in range(LANES):
-        first = v[a, lane] + v[b, lane] + m[x, lane]
-        last = v[d, lane] ^ first
-        last = (last >> _32) | (last << _32)
-        third = v[c, lane] + last
-        second = v[b, lane] ^ third
-        second = (second >> _24) | (second << _40)
-        first = first + second + m[y, lane]
-        last = last ^ first
-        last = (last >> _16) | (last << _48)
-        third = third + last
-        second = second ^ third
-        second = (second >> _63) | (second << _1)
-        v[a, lane], v[b, lane], v[c, lane], v[d, lane] = first, second, third, last
+        word_a = v[a, lane] + v[b, lane] + m[x, lane]
+        word_d = v[d, lane] ^ word_a
+        word_d = (word_d >> _32) | (word_d << _32)
+        word_c = v[c, lane] + word_d
+        word_b = v[b, lane] ^ word_c
+        word_b = (word_b >> _24) | (word_b << _40)
+        word_a = word_a + word_b + m[y, lane]
+        word_d = word_d ^ word_a
+        word_d = (word_d >> _16) | (word_d << _48)
+        word_c = word_c + word_d
+        word_b = word_b ^ word_c
+        word_b = (word_b >> _63) | (word_b << _1)
+        v[a, lane], v[b, lane], v[c, lane], v[d, lane] = word_a, word_b, word_c, word_d
 
 
 @cached_jit("void(u8[:, ::1], u8[:, ::1])", error_model="numpy", nogil=True)
 def _compress(v: npt.NDArray[np.uint64], m: npt.NDArray[np.uint64]) -> None:
-    for number in range(_ROUNDS):
-        s = _SIGMA[number]
+    for round_index in range(_ROUNDS):
+        s = _SIGMA[round_index]
         _mix(v, m, 0, 4, 8, 12, s[0], s[1])
         _mix(v, m, 1, 5, 9, 13, s[2], s[3])
         _mix(v, m, 2, 6, 10, 14, s[4], s[5])
@@ -123,9 +123,9 @@ def digest_all(heads: npt.NDArray[np.uint64], rows: npt.NDArray[np.uint64], dige
     m = np.empty((_BLOCK_WORDS, LANES), np.uint64)
     h = np.empty((8, LANES), np.uint64)
     count = len(rows)
-    for first in range(0, count, LANES):
+    for first_row in range(0, count, LANES):
         for lane in range(LANES):
-            row = min(first + lane, count - 1)  # Spare lanes repeat the last message and are discarded.
+            row = min(first_row + lane, count - 1)  # Spare lanes repeat the last message and are discarded.
             for word in range(HEAD_WORDS):
                 m[word, lane] = heads[row, word]
             for word in range(HEAD_WORDS, _BLOCK_WORDS):
@@ -135,7 +135,7 @@ def digest_all(heads: npt.NDArray[np.uint64], rows: npt.NDArray[np.uint64], dige
             v[12, lane] ^= _FIRST_BLOCK_BYTES
         _compress(v, m)
         for lane in range(LANES):
-            row = min(first + lane, count - 1)
+            row = min(first_row + lane, count - 1)
             for word in range(_BLOCK_WORDS):
                 m[word, lane] = rows[row, _SECOND_BLOCK_WORD + word] if word < HEAD_WORDS else _ZERO
             for word in range(8):
@@ -144,6 +144,6 @@ def digest_all(heads: npt.NDArray[np.uint64], rows: npt.NDArray[np.uint64], dige
             v[12, lane] ^= _MESSAGE_BYTES
             v[14, lane] ^= _ONES
         _compress(v, m)
-        for lane in range(min(LANES, count - first)):
+        for lane in range(min(LANES, count - first_row)):
             for word in range(2):
-                digests[first + lane, word] = h[word, lane] ^ v[word, lane] ^ v[word + 8, lane]
+                digests[first_row + lane, word] = h[word, lane] ^ v[word, lane] ^ v[word + 8, lane]

@@ -129,19 +129,19 @@ def _next_steps_for_plan(
     if coordinator_state.transaction.digest != transaction.digest:
         return [
             _after_other_plan(transaction, coordinator_state, group)
-            for group, logged in participant_states
-            if _is_prepared(logged, transaction)
+            for group, logged_state in participant_states
+            if _is_prepared(logged_state, transaction)
         ]
     if coordinator_state.state in REFUSED_STATES:
         return [
             command
-            for group, logged in participant_states
-            for command in _after_refusal(transaction, coordinator_state, group, logged)
+            for group, logged_state in participant_states
+            for command in _after_refusal(transaction, coordinator_state, group, logged_state)
         ]
     return [
         command
-        for group, logged in participant_states
-        for command in _after_decision(transaction, coordinator_state, group, logged)
+        for group, logged_state in participant_states
+        for command in _after_decision(transaction, coordinator_state, group, logged_state)
     ]
 
 
@@ -178,10 +178,12 @@ def _before_decision(
     transaction: PlannedTransaction, states: Mapping[int, TransactionState], context: DriverContext
 ) -> list[StepCommand]:
     participant_states = [states[group] for group in transaction.participants if group in states]
-    same_plan = [logged for logged in participant_states if logged.transaction.digest == transaction.digest]
-    prepared_states = [logged for logged in same_plan if logged.state is State.RESERVED]
+    same_plan = [
+        logged_state for logged_state in participant_states if logged_state.transaction.digest == transaction.digest
+    ]
+    prepared_states = [logged_state for logged_state in same_plan if logged_state.state is State.RESERVED]
     conflicting_state = next(
-        (logged for logged in participant_states if logged.transaction.rows != transaction.rows), None
+        (logged_state for logged_state in participant_states if logged_state.transaction.rows != transaction.rows), None
     )
     if conflicting_state is not None:
         return (
@@ -189,15 +191,15 @@ def _before_decision(
             if _may_be_decided(transaction.transaction_id, states)
             else [_conflict_command(transaction, conflicting_state)]
         )
-    refused_states = [logged for logged in same_plan if logged.state is State.REFUSED]
+    refused_states = [logged_state for logged_state in same_plan if logged_state.state is State.REFUSED]
     if prepared_states:  # A group that refused another plan of the same rows will never prepare this plan.
         refused_states += [
-            logged
-            for logged in participant_states
-            if logged.state in REFUSED_STATES and logged.transaction.digest != transaction.digest
+            logged_state
+            for logged_state in participant_states
+            if logged_state.state in REFUSED_STATES and logged_state.transaction.digest != transaction.digest
         ]
     if refused_states:
-        failed_leg, reason = first_refusal((logged.leg, logged.reason) for logged in refused_states)
+        failed_leg, reason = first_refusal((logged_state.leg, logged_state.reason) for logged_state in refused_states)
         return [_abort_command(transaction, reason, failed_leg)]
     can_decide = len(prepared_states) == len(transaction.participants)
     # A deadlock or a bucket that stays underfunded forces an abort, even if every participant has prepared.
@@ -224,9 +226,9 @@ def _may_be_decided(chain_id: bytes, states: Mapping[int, TransactionState]) -> 
     it, because their ABORT could otherwise reach its coordinator first.
     """
     undecided_transactions = [
-        logged.transaction
-        for logged in states.values()
-        if logged.state in _UNDECIDED_STATES and logged.transaction.transaction_id == chain_id
+        logged_state.transaction
+        for logged_state in states.values()
+        if logged_state.state in _UNDECIDED_STATES and logged_state.transaction.transaction_id == chain_id
     ]
     return any(
         transaction.coordinator not in states
@@ -239,9 +241,9 @@ def _may_be_decided(chain_id: bytes, states: Mapping[int, TransactionState]) -> 
     )
 
 
-def _conflict_command(transaction: PlannedTransaction, conflicting: TransactionState) -> StepCommand:
+def _conflict_command(transaction: PlannedTransaction, conflicting_state: TransactionState) -> StepCommand:
     """Return the ABORT step that refuses a transaction because a different transfer has taken one of its ids."""
-    conflicts = enumerate(conflict_outcomes(transaction, conflicting.transaction))
+    conflicts = enumerate(conflict_outcomes(transaction, conflicting_state.transaction))
     leg, reason = next(pair for pair in conflicts if pair[1] is not Outcome.CHAIN_FAILED)
     return _abort_command(transaction, reason, leg)
 
@@ -268,9 +270,9 @@ def _should_query_coordinator(
     )
 
 
-def _decide_command(transaction: PlannedTransaction, prepared: list[TransactionState]) -> StepCommand:
-    amounts = tuple(map(min, zip(*(logged.amounts for logged in prepared), strict=True)))
-    expected_returns = [logged.given_back for logged in prepared if logged.given_back]
+def _decide_command(transaction: PlannedTransaction, prepared_states: list[TransactionState]) -> StepCommand:
+    amounts = tuple(map(min, zip(*(logged_state.amounts for logged_state in prepared_states), strict=True)))
+    expected_returns = [logged_state.given_back for logged_state in prepared_states if logged_state.given_back]
     return StepCommand(
         Step.DECIDE, transaction.coordinator, transaction, amounts, tuple(map(max, zip(*expected_returns, strict=True)))
     )
@@ -296,11 +298,11 @@ def _after_decision(
     if logged.state is not State.HELD or logged.transaction.digest != transaction.digest:
         return []
     return [
-        StepCommand(Step.EXPIRE, group, transaction, given_back=(ended.expired,), leg=leg)
-        for leg, ended, reservation in zip(
+        StepCommand(Step.EXPIRE, group, transaction, given_back=(coordinator_reservation.expired,), leg=leg)
+        for leg, coordinator_reservation, reservation in zip(
             transaction.reservation_legs, decided.reservations, logged.reservations, strict=True
         )
-        if ended.state is State.EXPIRED and reservation.state is State.HELD
+        if coordinator_reservation.state is State.EXPIRED and reservation.state is State.HELD
     ]
 
 
@@ -342,14 +344,14 @@ def _refusal_for_plan_cycle(own: PlannedTransaction, states: Mapping[int, Transa
     """
     cycle: list[TransactionState] = []
     transaction = next((candidate for candidate in _plans_to_drive(own, states) if candidate.rows == own.rows), own)
-    while (logged := states.get(transaction.coordinator)) is not None and logged not in cycle:
-        if logged.transaction.rows != own.rows or logged.transaction.coordinator == transaction.coordinator:
+    while (logged_state := states.get(transaction.coordinator)) is not None and logged_state not in cycle:
+        if logged_state.transaction.rows != own.rows or logged_state.transaction.coordinator == transaction.coordinator:
             return None  # The state is another transfer's, or this coordinator can decide its own plan.
-        cycle.append(logged)
-        transaction = logged.transaction
-    if logged is None:
+        cycle.append(logged_state)
+        transaction = logged_state.transaction
+    if logged_state is None:
         return None
-    coordinators = {member.transaction.coordinator for member in cycle[cycle.index(logged) :]}
+    coordinators = {member.transaction.coordinator for member in cycle[cycle.index(logged_state) :]}
     cycle_states = [states[group] for group in sorted(coordinators)]
     aborted_state = cycle_states[0]._replace(state=State.TOMBSTONE, reason=Outcome.CHAIN_ABORTED, leg=0)
     return next((candidate for candidate in cycle_states if candidate.state is State.REFUSED), aborted_state)
@@ -365,7 +367,9 @@ def _reportable_decision_for_plan(
         if None in participant_states:
             return None
         conflicting_states = (
-            logged for logged in participant_states if logged and logged.transaction.rows != transaction.rows
+            logged_state
+            for logged_state in participant_states
+            if logged_state and logged_state.transaction.rows != transaction.rows
         )
         return next(conflicting_states, decided)
     applied_groups = {
@@ -391,17 +395,21 @@ def _find_id_owner(
     conflicting_states = [
         states[group] for group in sorted(states) if states[group].transaction.rows != transaction.rows
     ]
-    decided_states = [logged for logged in conflicting_states if states.get(logged.transaction.coordinator) == logged]
-    owner = next((logged for logged in decided_states if not _is_refused_as_conflict(logged)), None)
+    decided_states = [
+        logged_state
+        for logged_state in conflicting_states
+        if states.get(logged_state.transaction.coordinator) == logged_state
+    ]
+    owner = next((logged_state for logged_state in decided_states if not _is_refused_as_conflict(logged_state)), None)
     if owner is not None or not _is_refused_as_conflict(decided):
         return owner or decided
     participant_states = (states[group] for group in transaction.participants if group in states)
     refused_states = (
-        logged
-        for logged in participant_states
-        if logged.transaction.rows == transaction.rows and logged.state is State.REFUSED
+        logged_state
+        for logged_state in participant_states
+        if logged_state.transaction.rows == transaction.rows and logged_state.state is State.REFUSED
     )
-    return next((logged for logged in refused_states if not is_conflict(logged.reason)), decided)
+    return next((logged_state for logged_state in refused_states if not is_conflict(logged_state.reason)), decided)
 
 
 def _is_refused_as_conflict(logged: TransactionState) -> bool:

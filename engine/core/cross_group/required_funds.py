@@ -33,7 +33,7 @@ def required_reservations(
     last leg. A COMMIT needs nothing new, because its reservation already covers it. Sums on transit accounts may exceed
     2^127, and then wrap as they do in the kernel.
     """
-    net_debits, net_credits, required = (
+    net_debits, net_credits, required_amounts = (
         dict[AccountKey, int](),
         dict[AccountKey, int](),
         dict[AccountKey, tuple[int, int]](),
@@ -41,31 +41,31 @@ def required_reservations(
 
     def record_peak(accounts: Iterable[AccountKey]) -> None:
         for account in accounts:
-            debits, credits = required.get(account, (0, 0))
-            required[account] = (
+            debits, credits = required_amounts.get(account, (0, 0))
+            required_amounts[account] = (
                 max(debits, to_signed(net_debits[account])),
                 max(credits, to_signed(net_credits[account])),
             )
 
-    for (kind, amount, given_back), debited, credited in legs:
+    for (kind, amount, given_back), debited_account, credited_account in legs:
         if amount == AMOUNT_ALL or (kind == Kind.RELEASE and not each):
             continue
-        for account in (debited, credited):
+        for account in (debited_account, credited_account):
             net_debits.setdefault(account, 0)
             net_credits.setdefault(account, 0)
         if kind in (*_POSTING_KINDS, Kind.RESERVE):
-            net_debits[debited] += amount
-            net_credits[credited] += amount
+            net_debits[debited_account] += amount
+            net_credits[credited_account] += amount
         if kind in (*_POSTING_KINDS, Kind.COMMIT):
-            net_debits[credited] -= amount
-            net_credits[debited] -= amount
+            net_debits[credited_account] -= amount
+            net_credits[debited_account] -= amount
         if each:
-            net_debits[debited] -= given_back
-            net_credits[credited] -= given_back
-            record_peak((debited, credited))
+            net_debits[debited_account] -= given_back
+            net_credits[credited_account] -= given_back
+            record_peak((debited_account, credited_account))
     if not each:
         record_peak(net_debits)
-    return required
+    return required_amounts
 
 
 class GroupLeg(NamedTuple):
@@ -89,7 +89,7 @@ def legs_in_group(
     `given_back` holds the amount that each leg returns from a reservation, and is empty if nothing is returned.
     """
     returned_amounts = given_back or (0,) * transaction.leg_count
-    for event, side, amount, returned in zip(
+    for event, side, amount, returned_amount in zip(
         unpack(transaction.rows), transaction.plan.sides, amounts, returned_amounts, strict=True
     ):
         if group in side:
@@ -97,7 +97,7 @@ def legs_in_group(
             credited_account = event.credit if side.credit == group else side.credit
             if event.kind == Kind.REVERSE:
                 debited_account, credited_account = credited_account, debited_account
-            yield GroupLeg(event.kind, event.ledger, amount, debited_account, credited_account, returned)
+            yield GroupLeg(event.kind, event.ledger, amount, debited_account, credited_account, returned_amount)
 
 
 def prepared_by_ledger(legs: Iterable[GroupLeg], *, each: bool) -> dict[int, int]:

@@ -97,8 +97,8 @@ def resolve_outcome(records: Sequence[GroupRecord], unresponsive: Collection[int
         still_reserved_index = None if set(record.homes).isdisjoint(unresponsive) else best_index
         home_records = (
             index
-            for index, other in enumerate(records)
-            if other.transfer_fields == record.transfer_fields and other.group in record.homes
+            for index, other_record in enumerate(records)
+            if other_record.transfer_fields == record.transfer_fields and other_record.group in record.homes
         )
         still_reserved_index = next(
             (index for index in home_records if records[index].reservation_state is State.HELD), still_reserved_index
@@ -108,8 +108,8 @@ def resolve_outcome(records: Sequence[GroupRecord], unresponsive: Collection[int
         required_groups.add(record.coordinator)
     other_posted_indexes = (
         index
-        for index, other in enumerate(records)
-        if other.is_final and other.is_posted and other.transfer_fields != record.transfer_fields
+        for index, other_record in enumerate(records)
+        if other_record.is_final and other_record.is_posted and other_record.transfer_fields != record.transfer_fields
     )
     return ResolvedOutcome(
         best_index,

@@ -282,8 +282,8 @@ def initial_reservations(
     """
     is_tracked = (group is None or group in transaction.plan.sides[leg] for leg in transaction.reservation_legs)
     return tuple(
-        ReservationState(State.HELD, amounts[leg]) if tracked else ReservationState(State.NONE, 0)
-        for leg, tracked in zip(transaction.reservation_legs, is_tracked, strict=True)
+        ReservationState(State.HELD, amounts[leg]) if is_leg_tracked else ReservationState(State.NONE, 0)
+        for leg, is_leg_tracked in zip(transaction.reservation_legs, is_tracked, strict=True)
     )
 
 
@@ -303,11 +303,11 @@ def reduce_reservation(
     the last of them has arrived.
     """
     reservation = get_reservation(logged, leg)
-    remaining = reservation.remaining - moved - given_back
-    ends_reservation = reservation.state is State.HELD and not (keeps_rest and remaining)
+    remaining_amount = reservation.remaining - moved - given_back
+    ends_reservation = reservation.state is State.HELD and not (keeps_rest and remaining_amount)
     state = NEXT_RESERVATION_STATE[reservation.state, step] if ends_reservation else reservation.state
     updated_reservation = ReservationState(
-        state, remaining, reservation.expired + (given_back if step is Step.EXPIRE else 0)
+        state, remaining_amount, reservation.expired + (given_back if step is Step.EXPIRE else 0)
     )
     index = logged.transaction.reservation_legs.index(leg)
     return logged._replace(

@@ -404,9 +404,9 @@ def legs_carried(command: StepCommand) -> list[int]:
     return [leg for leg, side in enumerate(command.transaction.plan.sides) if command.group in side]
 
 
-def _leg_row(transaction: PlannedTransaction, leg: int, numbered: bool) -> bytes:
+def _leg_row(transaction: PlannedTransaction, leg: int, is_numbered: bool) -> bytes:
     row = transaction.rows[leg * RECORD_BYTES : (leg + 1) * RECORD_BYTES]
-    return row[:_LEG_OFFSET] + leg.to_bytes(2, "little") if numbered else row
+    return row[:_LEG_OFFSET] + leg.to_bytes(2, "little") if is_numbered else row
 
 
 def _build_amount_entries(command: StepCommand, legs: list[int], rows: Words) -> npt.NDArray[np.void]:
@@ -432,8 +432,8 @@ def split_into_words(numbers: Sequence[int]) -> Words:
 def join_steps(records: Sequence[StepRecord]) -> StepRecord:
     """Concatenate sets of two-phase commit steps, so that many callers can share one request or log record."""
     if not records:
-        empty = np.empty((0, RECORD_WORDS), np.uint64)
-        return StepRecord(empty, np.empty(0, STEP), np.empty((0, 2), np.uint16), np.empty(0, STEP_AMOUNT))
+        empty_rows = np.empty((0, RECORD_WORDS), np.uint64)
+        return StepRecord(empty_rows, np.empty(0, STEP), np.empty((0, 2), np.uint16), np.empty(0, STEP_AMOUNT))
     steps, amounts, first_row = [], [], 0
     for record in records:
         steps.append(_add_to_field(record.steps, "first_row", first_row))
@@ -453,7 +453,7 @@ def join_tables(parts: Sequence[npt.NDArray[np.void]]) -> npt.NDArray[np.void]:
     `np.concatenate` compares the dtypes field by field for each part, which is up to a hundred times slower if the
     parts have one entry each.
     """
-    return np.frombuffer(bytearray().join(part.tobytes() for part in parts), parts[0].dtype)
+    return np.frombuffer(bytearray().join(table.tobytes() for table in parts), parts[0].dtype)
 
 
 def select_steps(record: StepRecord, wanted: npt.NDArray[np.bool_]) -> StepRecord:

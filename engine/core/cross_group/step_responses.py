@@ -190,10 +190,10 @@ def join_step_responses(parts: Sequence[StepResponses]) -> StepResponses:
     if not parts:
         return blank_step_responses(0)
     return StepResponses(
-        join_tables([part.entries for part in parts]),
-        join_tables([part.amounts for part in parts]),
-        join_tables([part.reservations for part in parts]),
-        b"".join(part.transactions for part in parts),
+        join_tables([responses.entries for responses in parts]),
+        join_tables([responses.amounts for responses in parts]),
+        join_tables([responses.reservations for responses in parts]),
+        b"".join(responses.transactions for responses in parts),
     )
 
 
@@ -237,19 +237,23 @@ def build_step_responses(states: Iterable[ReportedState]) -> StepResponses:
     return join_step_responses([_build_response(state) for state in states])
 
 
-def _build_response(reported: ReportedState) -> StepResponses:
-    responses, logged = blank_step_responses(1), reported.logged
+def _build_response(reported_state: ReportedState) -> StepResponses:
+    responses, logged_state = blank_step_responses(1), reported_state.logged
     response = responses.entries
-    response["flags"], response["reason"], response["leg"] = reported.flags, reported.reason, reported.leg
-    if logged is None:
+    response["flags"], response["reason"], response["leg"] = (
+        reported_state.flags,
+        reported_state.reason,
+        reported_state.leg,
+    )
+    if logged_state is None:
         return responses
-    is_other_transaction = reported.digest not in (b"", logged.transaction.digest)
-    transaction = encode_transaction(logged.transaction) if is_other_transaction else b""
-    amounts, reservations = _amount_entries(logged), _reservation_entries(logged)
-    response["state"], response["reason"], response["leg"] = logged.state, logged.reason, logged.leg
+    is_other_transaction = reported_state.digest not in (b"", logged_state.transaction.digest)
+    transaction = encode_transaction(logged_state.transaction) if is_other_transaction else b""
+    amounts, reservations = _amount_entries(logged_state), _reservation_entries(logged_state)
+    response["state"], response["reason"], response["leg"] = logged_state.state, logged_state.reason, logged_state.leg
     response["flags"] |= OTHER_TRANSACTION if is_other_transaction else 0
-    response["position"], response["timestamp"] = logged.position, logged.timestamp_ns
-    response["digest"] = np.void(logged.transaction.digest)
+    response["position"], response["timestamp"] = logged_state.position, logged_state.timestamp_ns
+    response["digest"] = np.void(logged_state.transaction.digest)
     response["holds"], response["amounts"], response["chain_bytes"] = len(reservations), len(amounts), len(transaction)
     return StepResponses(response, amounts, reservations, transaction)
 
@@ -299,8 +303,10 @@ def read_states(
     """Return the state that `group` reported for each of `transactions`, or None where the group has no state."""
     ends = [_section_offsets(responses, field).tolist() for field in ("amounts", "holds", "chain_bytes")]
     return [
-        _decode_state(responses, number, transaction, group, *(slice(end[number], end[number + 1]) for end in ends))
-        for number, transaction in enumerate(transactions)
+        _decode_state(
+            responses, step_index, transaction, group, *(slice(end[step_index], end[step_index + 1]) for end in ends)
+        )
+        for step_index, transaction in enumerate(transactions)
     ]
 
 
@@ -331,14 +337,16 @@ def _decode_state(
     moved_amounts, returned_amounts = (
         _decode_amounts(transaction, responses.amounts[amounts]) if state not in REFUSED_STATES else ((), ())
     )
-    logged = TransactionState(
+    logged_state = TransactionState(
         transaction, state, moved_amounts, returned_amounts, int(response["reason"]), int(response["leg"])
     )
-    logged = logged._replace(position=int(response["position"]), timestamp_ns=int(response["timestamp"]))
+    logged_state = logged_state._replace(position=int(response["position"]), timestamp_ns=int(response["timestamp"]))
     return (
-        logged._replace(reservations=_decode_reservations(logged, group, responses.reservations[reservations]))
+        logged_state._replace(
+            reservations=_decode_reservations(logged_state, group, responses.reservations[reservations])
+        )
         if state is State.HELD
-        else logged
+        else logged_state
     )
 
 

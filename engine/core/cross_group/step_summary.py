@@ -65,9 +65,9 @@ def summarize_steps(record: StepRecord, payload: bytes) -> StepSummary:
     if len(payload) >= PAYLOAD_HEADER.size:
         version, zero, count, _, amounts = PAYLOAD_HEADER.unpack_from(payload)
         if count == 1 and version in _COMPACT_VERSIONS:  # The usual case needs no array.
-            length, kind, unused, *_, time_increment, _ = _RUN.unpack_from(payload, PAYLOAD_HEADER.size)
+            length, kind, unused_field, *_, time_increment, _ = _RUN.unpack_from(payload, PAYLOAD_HEADER.size)
             is_canonical = (
-                not (zero or unused or amounts)
+                not (zero or unused_field or amounts)
                 and time_increment == (version == TIME_INCREMENT_VERSION)
                 and length > time_increment
             )

@@ -125,24 +125,24 @@ def mark_account_dirty(tables: LedgerTables, account_row: I64) -> None:
 
 
 @helper
-def post_amount(tables: LedgerTables, debited: I64, credited: I64, low: U64, high: U64) -> None:
+def post_amount(tables: LedgerTables, debited_row: I64, credited_row: I64, low: U64, high: U64) -> None:
     """Post an amount as a debit on one account and a credit on another."""
-    increase_counter(tables.accounts, debited, DEBITS_POSTED, low, high)
-    increase_counter(tables.accounts, credited, CREDITS_POSTED, low, high)
-    mark_account_dirty(tables, debited)
-    mark_account_dirty(tables, credited)
+    increase_counter(tables.accounts, debited_row, DEBITS_POSTED, low, high)
+    increase_counter(tables.accounts, credited_row, CREDITS_POSTED, low, high)
+    mark_account_dirty(tables, debited_row)
+    mark_account_dirty(tables, credited_row)
 
 
 @helper
-def post_via_transit(tables: LedgerTables, debited: I64, credited: I64, low: U64, high: U64) -> None:
+def post_via_transit(tables: LedgerTables, debited_row: I64, credited_row: I64, low: U64, high: U64) -> None:
     """Post an amount between a local account and a transit account.
 
     If the local account is a share account, its counters are netted before they can overflow. This is safe because
     callers see only its balance.
     """
-    post_amount(tables, debited, credited, low, high)
-    _net_if_near_overflow(tables.accounts, debited)
-    _net_if_near_overflow(tables.accounts, credited)
+    post_amount(tables, debited_row, credited_row, low, high)
+    _net_if_near_overflow(tables.accounts, debited_row)
+    _net_if_near_overflow(tables.accounts, credited_row)
 
 
 @helper
@@ -194,26 +194,26 @@ def overflows(accounts: Words, account_row: I64, posted: I64, reserved: I64, low
 
 
 @helper
-def compute_spending_cap(accounts: Words, account_row: I64, opposite: I64, limited: U64) -> tuple[U64, U64]:
+def compute_spending_cap(accounts: Words, account_row: I64, opposite_word: I64, limit_flag: U64) -> tuple[U64, U64]:
     """Return the most that an account's debits (or credits) may total.
 
     The cap is the amount posted on the opposite side, plus the overdraft limit if this side has a balance limit.
     """
-    low, high = accounts[account_row, opposite], accounts[account_row, opposite + 1]
-    if accounts[account_row, FLAGS_WORD] & limited != ZERO:
+    low, high = accounts[account_row, opposite_word], accounts[account_row, opposite_word + 1]
+    if accounts[account_row, FLAGS_WORD] & limit_flag != ZERO:
         low, high = add(low, high, accounts[account_row, OVERDRAFT], accounts[account_row, OVERDRAFT + 1])
     return low, high
 
 
 @helper
 def compute_available(
-    accounts: Words, account_row: I64, posted: I64, reserved: I64, opposite: I64, limited: U64
+    accounts: Words, account_row: I64, posted: I64, reserved: I64, opposite_word: I64, limit_flag: U64
 ) -> tuple[U64, U64]:
     """Return the amount still available for debits (or credits) on an account, or 0 if the account is overdrawn."""
     if accounts[account_row, FLAGS_WORD] & _BUCKET_OR_SHARE != ZERO:
-        _, low, high = _compute_bucket_available(accounts, account_row, posted, reserved, opposite, limited)
+        _, low, high = _compute_bucket_available(accounts, account_row, posted, reserved, opposite_word, limit_flag)
         return low, high
-    low, high = compute_spending_cap(accounts, account_row, opposite, limited)
+    low, high = compute_spending_cap(accounts, account_row, opposite_word, limit_flag)
     used_low, used_high = sum_used(accounts, account_row, posted, reserved)
     if is_less(low, high, used_low, used_high):
         return ZERO, ZERO
@@ -222,18 +222,25 @@ def compute_available(
 
 @helper
 def exceeds_limit(
-    accounts: Words, account_row: I64, posted: I64, reserved: I64, opposite: I64, limited: U64, low: U64, high: U64
+    accounts: Words,
+    account_row: I64,
+    posted: I64,
+    reserved: I64,
+    opposite_word: I64,
+    limit_flag: U64,
+    low: U64,
+    high: U64,
 ) -> bool:
     """Return whether debiting (or crediting) an amount would break the account's balance limit, if it has one.
 
     Call `overflows` first, because this function assumes that the sums stay below 2^127.
     """
     flags = accounts[account_row, FLAGS_WORD]
-    if flags & limited == ZERO:
+    if flags & limit_flag == ZERO:
         return False
     if flags & _BUCKET_OR_SHARE != ZERO:
-        return _exceeds_bucket_limit(accounts, account_row, posted, reserved, opposite, limited, low, high)
-    backing_low, backing_high = compute_spending_cap(accounts, account_row, opposite, limited)
+        return _exceeds_bucket_limit(accounts, account_row, posted, reserved, opposite_word, limit_flag, low, high)
+    backing_low, backing_high = compute_spending_cap(accounts, account_row, opposite_word, limit_flag)
     used_low, used_high = sum_used(accounts, account_row, posted, reserved)
     needed_low, needed_high = add(used_low, used_high, low, high)
     return is_less(backing_low, backing_high, needed_low, needed_high)
@@ -241,7 +248,7 @@ def exceeds_limit(
 
 @outlined
 def _compute_bucket_available(
-    accounts: Words, account_row: I64, posted: I64, reserved: I64, opposite: I64, limited: U64
+    accounts: Words, account_row: I64, posted: I64, reserved: I64, opposite_word: I64, limit_flag: U64
 ) -> tuple[bool, U64, U64]:
     """Return the amount available in this group's bucket of a split account, as (is negative, low, high).
 
@@ -252,9 +259,9 @@ def _compute_bucket_available(
     head, share = account_row, np.int64(accounts[account_row, FLAGS_WORD] >> SHIFT_32) - 1
     if accounts[account_row, FLAGS_WORD] & SHARE != ZERO:
         head, share = share, head
-    low, high = compute_spending_cap(accounts, head, opposite, limited)
+    low, high = compute_spending_cap(accounts, head, opposite_word, limit_flag)
     used_low, used_high = sum_used(accounts, head, posted, reserved)
-    share_low, share_high = accounts[share, opposite], accounts[share, opposite + 1]
+    share_low, share_high = accounts[share, opposite_word], accounts[share, opposite_word + 1]
     spent_low, spent_high = sum_used(accounts, share, posted, reserved)
     is_head_negative, is_share_negative = (
         is_less(low, high, used_low, used_high),
@@ -291,10 +298,17 @@ def _add_signed(
 
 @outlined
 def _exceeds_bucket_limit(
-    accounts: Words, account_row: I64, posted: I64, reserved: I64, opposite: I64, limited: U64, low: U64, high: U64
+    accounts: Words,
+    account_row: I64,
+    posted: I64,
+    reserved: I64,
+    opposite_word: I64,
+    limit_flag: U64,
+    low: U64,
+    high: U64,
 ) -> bool:
     is_negative, available_low, available_high = _compute_bucket_available(
-        accounts, account_row, posted, reserved, opposite, limited
+        accounts, account_row, posted, reserved, opposite_word, limit_flag
     )
     return bool(is_negative or is_less(available_low, available_high, low, high))
 
@@ -422,16 +436,23 @@ def _has_funds(accounts: Words, account_row: I64) -> bool:
 @outlined
 def _is_limit_below_use(accounts: Words, account_row: I64, low: U64, high: U64) -> bool:
     """Return whether an account would exceed its overdraft limit if the limit were lowered to the given amount."""
-    flags, limited = accounts[account_row, FLAGS_WORD], DEBIT_LIMITED
+    flags, limit_flag = accounts[account_row, FLAGS_WORD], DEBIT_LIMITED
     if flags & (DEBIT_LIMITED | CREDIT_LIMITED) == ZERO:
         return False
-    posted, reserved, opposite = DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED
+    posted_word, reserved_word, opposite_word = DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED
     if flags & CREDIT_LIMITED != ZERO:
-        posted, reserved, opposite, limited = CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED
+        posted_word, reserved_word, opposite_word, limit_flag = (
+            CREDITS_POSTED,
+            CREDITS_RESERVED,
+            DEBITS_POSTED,
+            CREDIT_LIMITED,
+        )
     lowered_low, lowered_high = subtract(
         accounts[account_row, OVERDRAFT], accounts[account_row, OVERDRAFT + 1], low, high
     )
-    return exceeds_limit(accounts, account_row, posted, reserved, opposite, limited, lowered_low, lowered_high)
+    return exceeds_limit(
+        accounts, account_row, posted_word, reserved_word, opposite_word, limit_flag, lowered_low, lowered_high
+    )
 
 
 @outlined

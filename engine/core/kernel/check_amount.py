@@ -215,20 +215,20 @@ def _check_prepare_in_doubt(tables: LedgerTables, work: WorkArrays, record_index
 
     If they could, return a refusal reason marked with `IN_DOUBT_BIT`. Otherwise return `ACCEPTED`.
     """
-    accounts, debited, credited = tables.accounts, work.debit_rows[record_index], work.credit_rows[record_index]
+    accounts, debited_row, credited_row = tables.accounts, work.debit_rows[record_index], work.credit_rows[record_index]
     if extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO:
         return ACCEPTED
     if extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
-        debited, credited = credited, debited
-    if accounts[debited, FLAGS_WORD] & DEBIT_LIMITED != ZERO and has_undecided(tables, work, debited):
+        debited_row, credited_row = credited_row, debited_row
+    if accounts[debited_row, FLAGS_WORD] & DEBIT_LIMITED != ZERO and has_undecided(tables, work, debited_row):
         available_amount = compute_available(
-            accounts, debited, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED
+            accounts, debited_row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED
         )
         if is_less(available_amount[0], available_amount[1], low, high):
             return OUTCOME_INSUFFICIENT_FUNDS | IN_DOUBT_BIT
-    if accounts[credited, FLAGS_WORD] & CREDIT_LIMITED != ZERO and has_undecided(tables, work, credited):
+    if accounts[credited_row, FLAGS_WORD] & CREDIT_LIMITED != ZERO and has_undecided(tables, work, credited_row):
         available_amount = compute_available(
-            accounts, credited, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED
+            accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED
         )
         if is_less(available_amount[0], available_amount[1], low, high):
             return OUTCOME_CREDIT_LIMIT_EXCEEDED | IN_DOUBT_BIT
@@ -243,15 +243,15 @@ def _compute_preparable_amount(
 
     A balance limit caps the amount instead of refusing the transfer.
     """
-    accounts, debited, credited = tables.accounts, work.debit_rows[record_index], work.credit_rows[record_index]
+    accounts, debited_row, credited_row = tables.accounts, work.debit_rows[record_index], work.credit_rows[record_index]
     is_forced = extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO
     if extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
-        debited, credited = credited, debited
+        debited_row, credited_row = credited_row, debited_row
     low, high = _compute_preparable_on_side(
-        accounts, debited, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, is_forced, low, high
+        accounts, debited_row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, is_forced, low, high
     )
     return _compute_preparable_on_side(
-        accounts, credited, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED, is_forced, low, high
+        accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED, is_forced, low, high
     )
 
 
@@ -261,17 +261,17 @@ def _compute_preparable_on_side(
     account_row: I64,
     posted: I64,
     reserved: I64,
-    opposite: I64,
-    limited: U64,
-    forced: bool,
+    opposite_word: I64,
+    limit_flag: U64,
+    is_forced: bool,
     low: U64,
     high: U64,
 ) -> tuple[U64, U64]:
     flags = accounts[account_row, FLAGS_WORD]
     if flags & TRANSIT != ZERO:
         return low, high
-    if flags & limited != ZERO and not forced:
-        available_amount = compute_available(accounts, account_row, posted, reserved, opposite, limited)
+    if flags & limit_flag != ZERO and not is_forced:
+        available_amount = compute_available(accounts, account_row, posted, reserved, opposite_word, limit_flag)
         if is_less(available_amount[0], available_amount[1], low, high):
             low, high = available_amount
         return _cap_at_overflow(accounts, account_row, posted, reserved, low, high)
@@ -296,35 +296,37 @@ def check_balance_limits(tables: LedgerTables, work: WorkArrays, record_index: I
     """Check an amount against counter overflow and both accounts' balance limits. A REVERSE swaps the accounts."""
     accounts, rules = tables.accounts, work.counts[RULES_VERSION]
     if extract_kind(work.batch[record_index, LAST_WORD]) != REVERSE:
-        debited, credited = work.debit_rows[record_index], work.credit_rows[record_index]
-        if _debit_overflows(accounts, debited, low, high, rules):
+        debited_row, credited_row = work.debit_rows[record_index], work.credit_rows[record_index]
+        if _debit_overflows(accounts, debited_row, low, high, rules):
             return build_overflow_refusal(
-                tables, work, debited, DEBITS_POSTED, DEBITS_RESERVED, low, high, OUTCOME_DEBIT_ACCOUNT_OVERFLOW
+                tables, work, debited_row, DEBITS_POSTED, DEBITS_RESERVED, low, high, OUTCOME_DEBIT_ACCOUNT_OVERFLOW
             )
-        if _credit_overflows(accounts, credited, low, high, rules):
+        if _credit_overflows(accounts, credited_row, low, high, rules):
             return build_overflow_refusal(
-                tables, work, credited, CREDITS_POSTED, CREDITS_RESERVED, low, high, OUTCOME_CREDIT_ACCOUNT_OVERFLOW
+                tables, work, credited_row, CREDITS_POSTED, CREDITS_RESERVED, low, high, OUTCOME_CREDIT_ACCOUNT_OVERFLOW
             )
     else:
-        debited, credited = work.credit_rows[record_index], work.debit_rows[record_index]
-        if _credit_overflows(accounts, credited, low, high, rules):
+        debited_row, credited_row = work.credit_rows[record_index], work.debit_rows[record_index]
+        if _credit_overflows(accounts, credited_row, low, high, rules):
             return build_overflow_refusal(
-                tables, work, credited, CREDITS_POSTED, CREDITS_RESERVED, low, high, OUTCOME_DEBIT_ACCOUNT_OVERFLOW
+                tables, work, credited_row, CREDITS_POSTED, CREDITS_RESERVED, low, high, OUTCOME_DEBIT_ACCOUNT_OVERFLOW
             )
-        if _debit_overflows(accounts, debited, low, high, rules):
+        if _debit_overflows(accounts, debited_row, low, high, rules):
             return build_overflow_refusal(
-                tables, work, debited, DEBITS_POSTED, DEBITS_RESERVED, low, high, OUTCOME_CREDIT_ACCOUNT_OVERFLOW
+                tables, work, debited_row, DEBITS_POSTED, DEBITS_RESERVED, low, high, OUTCOME_CREDIT_ACCOUNT_OVERFLOW
             )
     if extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO:
         return ACCEPTED
-    if exceeds_limit(accounts, debited, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, low, high):
+    if exceeds_limit(accounts, debited_row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, low, high):
         limit = DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED
-        refusal = build_limit_refusal(tables, work, debited, *limit, low, high, OUTCOME_INSUFFICIENT_FUNDS)
-        return _mark_underfunded_if_bucket(accounts, debited, refusal)
-    if exceeds_limit(accounts, credited, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED, low, high):
+        refusal = build_limit_refusal(tables, work, debited_row, *limit, low, high, OUTCOME_INSUFFICIENT_FUNDS)
+        return _mark_underfunded_if_bucket(accounts, debited_row, refusal)
+    if exceeds_limit(
+        accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED, low, high
+    ):
         limit = CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED
-        refusal = build_limit_refusal(tables, work, credited, *limit, low, high, OUTCOME_CREDIT_LIMIT_EXCEEDED)
-        return _mark_underfunded_if_bucket(accounts, credited, refusal)
+        refusal = build_limit_refusal(tables, work, credited_row, *limit, low, high, OUTCOME_CREDIT_LIMIT_EXCEEDED)
+        return _mark_underfunded_if_bucket(accounts, credited_row, refusal)
     return ACCEPTED
 
 

@@ -417,11 +417,11 @@ def _is_usable_original(work: WorkArrays, record_index: I64, stored_index: I64) 
 
 
 @helper
-def _to_ended_outcome(ended: U8) -> U64:
-    if ended == COMMITTED:
+def _to_ended_outcome(end_code: U8) -> U64:
+    if end_code == COMMITTED:
         return OUTCOME_RESERVATION_ALREADY_COMMITTED
     # A reservation that was open when the batch was loaded, and is gone now, expired at this record's time.
-    return OUTCOME_RESERVATION_ALREADY_RELEASED if ended == RELEASED else OUTCOME_RESERVATION_EXPIRED
+    return OUTCOME_RESERVATION_ALREADY_RELEASED if end_code == RELEASED else OUTCOME_RESERVATION_EXPIRED
 
 
 @outlined

@@ -183,8 +183,8 @@ def build_limit_refusal(
     account_row: I64,
     posted: I64,
     reserved: I64,
-    opposite: I64,
-    limited: U64,
+    opposite_word: I64,
+    limit_flag: U64,
     low: U64,
     high: U64,
     reason: U64,
@@ -198,7 +198,7 @@ def build_limit_refusal(
         return reason
     if reserved != DEBITS_RESERVED:
         own_low, own_high, other_low, other_high = other_low, other_high, own_low, own_high
-    backing_low, backing_high = compute_spending_cap(tables.accounts, account_row, opposite, limited)
+    backing_low, backing_high = compute_spending_cap(tables.accounts, account_row, opposite_word, limit_flag)
     cap_low, cap_high = add(backing_low, backing_high, other_low, other_high)
     if is_less(cap_low, cap_high, backing_low, backing_high):
         cap_low, cap_high = ALL_ONES, ALL_ONES
@@ -237,11 +237,11 @@ def activate_wait_table(work: WorkArrays, start: I64) -> bool:
     if record_index < counts[WAIT_RANGE_END]:
         return True
     for range_index in range(len(work.ordered_ranges)):
-        first, end = (
+        range_start, end = (
             work.ordered_ranges[range_index, 0],
             work.ordered_ranges[range_index, 0] + work.ordered_ranges[range_index, 1],
         )
-        if first <= record_index < end:
+        if range_start <= record_index < end:
             if counts[WAIT_RANGE_END] == ZERO:
                 for slot in range(len(work.wait_table)):
                     work.wait_table[slot, 2] = ZERO

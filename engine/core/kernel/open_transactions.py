@@ -151,8 +151,8 @@ def has_same_digest(tables: LedgerTables, transaction_row: I64, steps: Words, st
 
 
 @helper
-def _extend_hash(hashed: U64, low: U64, high: U64) -> U64:
-    return legacy_hash(low, high, hashed)  # This hash must never change, because checkpoints store its results.
+def _extend_hash(previous_hash: U64, low: U64, high: U64) -> U64:
+    return legacy_hash(low, high, previous_hash)  # This hash must never change, because checkpoints store its results.
 
 
 @helper

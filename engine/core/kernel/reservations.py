@@ -106,9 +106,9 @@ def push_deadline(
 def pop_deadline(tables: LedgerTables, heap: U64Array, counter: I64) -> None:
     """Remove the entry with the earliest deadline from a heap."""
     tables.counters[counter] -= ONE
-    last = np.int64(tables.counters[counter])
-    _swap(heap, np.int64(0), last)
-    _sift_down(heap, np.int64(0), last)
+    last_index = np.int64(tables.counters[counter])
+    _swap(heap, np.int64(0), last_index)
+    _sift_down(heap, np.int64(0), last_index)
 
 
 @helper

@@ -639,14 +639,14 @@ def _update_original(
     work: WorkArrays,
     record_index: I64,
     row_index: I64,
-    ended: bool,
+    has_ended: bool,
     end_code: U8,
     is_coordinator: bool,
 ) -> None:
     stored_index = _find_row_original(tables, work, record_index, row_index)
     if stored_index < 0:
         return
-    if ended:
+    if has_ended:
         mark_ended(work, stored_index, end_code)
     if is_coordinator and extract_kind(work.batch[row_index, LAST_WORD]) == REVERSE:
         add_reversed(work, stored_index, work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1], False)

@@ -95,7 +95,7 @@ class CutoverModel(StepModel):
         if self.settings is None or is_internal_account(account_id):
             return False
         slot = compute_account_slot(account_id, self.settings.hash_seed, self.settings.placement_hash)
-        return any(first <= slot <= last for first, last in cutover.slots)
+        return any(first_slot <= slot <= last_slot for first_slot, last_slot in cutover.slots)
 
     def _adjust_reserved(self, reservation: StoredRecord, sign: int) -> None:
         """Add (`sign` +1) or subtract (-1) a reservation's remaining amount on its accounts' reserved counters."""

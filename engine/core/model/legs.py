@@ -189,17 +189,24 @@ class LegRules(LedgerRules):
 
         A balance limit caps the amount instead of refusing the transfer.
         """
-        debited, credited = (self.accounts[account_id] for account_id in self._order_accounts(local_event))
+        debited_account, credited_account = (
+            self.accounts[account_id] for account_id in self._order_accounts(local_event)
+        )
         amount = self._amount_to_prepare_max(local_event)
-        for account, used, limit, available in (
-            (debited, debited.debits.used, _DEBITS_LIMITED, self.available_to_debit(debited)),
-            (credited, credited.credits.used, _CREDITS_LIMITED, self.available_to_credit(credited)),
+        for account, used_amount, limit, available in (
+            (debited_account, debited_account.debits.used, _DEBITS_LIMITED, self.available_to_debit(debited_account)),
+            (
+                credited_account,
+                credited_account.credits.used,
+                _CREDITS_LIMITED,
+                self.available_to_credit(credited_account),
+            ),
         ):
             if account.flags & AccountFlag.TRANSIT:
                 continue
             is_limited, headroom = (
                 account.flags & limit and not local_event.flags & Flag.FORCE,
-                BALANCE_BOUND - 1 - used,
+                BALANCE_BOUND - 1 - used_amount,
             )
             if is_limited:
                 amount = min(amount, max(0, available))
@@ -213,10 +220,10 @@ class LegRules(LedgerRules):
 
         Otherwise return None.
         """
-        debited, credited = self._order_accounts(local_event)
+        debited_id, credited_id = self._order_accounts(local_event)
         for account_id, limit, available, reason in (
-            (debited, _DEBITS_LIMITED, self.available_to_debit, Outcome.INSUFFICIENT_FUNDS),
-            (credited, _CREDITS_LIMITED, self.available_to_credit, Outcome.CREDIT_LIMIT_EXCEEDED),
+            (debited_id, _DEBITS_LIMITED, self.available_to_debit, Outcome.INSUFFICIENT_FUNDS),
+            (credited_id, _CREDITS_LIMITED, self.available_to_credit, Outcome.CREDIT_LIMIT_EXCEEDED),
         ):
             account = self.accounts[account_id]
             is_limited = account.flags & limit and not local_event.flags & Flag.FORCE
@@ -240,8 +247,8 @@ class LegRules(LedgerRules):
         """Return the refusal reason for a cross-group transfer whose amount exceeds what the other group could
         reserve.
         """
-        debited = leg.side.credit if leg.event.kind == Kind.REVERSE else leg.side.debit
-        return Outcome.CREDIT_LIMIT_EXCEEDED if debited == self.group else Outcome.INSUFFICIENT_FUNDS
+        debited_group = leg.side.credit if leg.event.kind == Kind.REVERSE else leg.side.debit
+        return Outcome.CREDIT_LIMIT_EXCEEDED if debited_group == self.group else Outcome.INSUFFICIENT_FUNDS
 
     def _compute_leg_amount(self, local_event: Event, has_local_side: bool, is_coordinator: bool) -> int:
         """Return the amount that a cross-group transfer moves.
@@ -367,8 +374,8 @@ class LegRules(LedgerRules):
         if leg.event.kind in (Kind.COMMIT, Kind.RELEASE):
             return self._settle_original(leg, accounts, is_coordinator) if accounts or is_coordinator else 0
         if accounts:
-            debited, credited = reversed(accounts) if leg.event.kind == Kind.REVERSE else accounts
-            self._post(debited, credited, leg.amount)
+            debited_id, credited_id = reversed(accounts) if leg.event.kind == Kind.REVERSE else accounts
+            self._post(debited_id, credited_id, leg.amount)
         if leg.event.kind == Kind.REVERSE and leg.event.followed in self.history:
             self.history[leg.event.followed].reversed += leg.amount if is_coordinator else 0
             self.refund_velocity_usage(accounts, self.history[leg.event.followed], leg.amount)

@@ -98,13 +98,13 @@ class Model(LedgerRules):
         self,
         chains: Iterable[list[Event]],
         timestamp_ns: int,
-        burned: Collection[int] = frozenset(),
+        refused_chains: Collection[int] = frozenset(),
         in_order: Sequence[range] = (),
     ) -> ModelBatchResult:
         """Apply a log record of transfers and account commands that is already divided into linked chains and single
         records.
 
-        `burned` lists the indices of chains that reused an id of which the model has no record. Their legs get
+        `refused_chains` lists the indices of chains that reused an id of which the model has no record. Their legs get
         CHAIN_FAILED.
         """
         self._start_batch(timestamp_ns)
@@ -115,7 +115,7 @@ class Model(LedgerRules):
             self._waiting_events = waiting_by_range.get(
                 next((ordered_range for ordered_range in in_order if len(results) in ordered_range), None), []
             )
-            results += self._store_as_failed(events) if chain_index in burned else self._apply_chain(events)
+            results += self._store_as_failed(events) if chain_index in refused_chains else self._apply_chain(events)
             if results[-1].flags & ResultFlag.IN_DOUBT:
                 self._waiting_events += events
         return self._finish_batch(results)
@@ -221,7 +221,9 @@ class Model(LedgerRules):
         stored_records = [self.history.get(event.id) for event in events]
         if any(stored_records):
             return self._respond_to_known_ids(events, stored_records)
-        if any(self._is_order_dependent(earlier, event) for earlier in self._waiting_events for event in events):
+        if any(
+            self._is_order_dependent(waiting_event, event) for waiting_event in self._waiting_events for event in events
+        ):
             return [ModelResult(0, 0, 0, ResultFlag.IN_DOUBT, self.group)] * len(events)
         return self._apply_new_chain(events)
 
@@ -296,8 +298,8 @@ class Model(LedgerRules):
         """Record the permanent outcome of an id, and assign it the next journal position."""
         outcome = Outcome.ACCOUNT_UPDATED if event.kind == Kind.UPDATE_ACCOUNT else Outcome.POSTED
         row = len(self._rows) + len(chain.legs)
-        moved = self.amount_to_move(event) if refusal is None else event.amount
-        record = StoredRecord(event, refusal or outcome, self.next_position + row, self.time + row, chain, moved)
+        moved_amount = self.amount_to_move(event) if refusal is None else event.amount
+        record = StoredRecord(event, refusal or outcome, self.next_position + row, self.time + row, chain, moved_amount)
         chain.legs.append(record)
         self.history[event.id] = record
         return record

@@ -228,8 +228,8 @@ class LedgerRules:
         refusal = self._explain_mismatch(event, original)
         if refusal is not None or event.kind != Kind.REVERSE:
             return refusal or self._check_open_reservation(event, original)
-        remaining = original.moved - original.reversed
-        exceeds_original = remaining == 0 if self.is_full_reversal(event) else event.amount > remaining
+        remaining_amount = original.moved - original.reversed
+        exceeds_original = remaining_amount == 0 if self.is_full_reversal(event) else event.amount > remaining_amount
         return Outcome.AMOUNT_EXCEEDS_ORIGINAL if exceeds_original else None
 
     def is_full_reversal(self, event: Event) -> bool:
@@ -314,22 +314,26 @@ class LedgerRules:
             )
         if event.flags & Flag.FORCE:
             return None
-        debited, credited = (credit, debit) if is_reversal else (debit, credit)
+        debited_account, credited_account = (credit, debit) if is_reversal else (debit, credit)
         account_ids = (event.credit, event.debit) if is_reversal else (event.debit, event.credit)
-        if debited.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS and amount > self.available_to_debit(debited):
-            shortfall = amount - self.available_to_debit(debited)
+        if debited_account.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS and amount > self.available_to_debit(
+            debited_account
+        ):
+            shortfall = amount - self.available_to_debit(debited_account)
             return self._build_limit_refusal(account_ids[0], shortfall, Outcome.INSUFFICIENT_FUNDS)
-        if credited.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS and amount > self.available_to_credit(credited):
-            shortfall = amount - self.available_to_credit(credited)
+        if credited_account.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS and amount > self.available_to_credit(
+            credited_account
+        ):
+            shortfall = amount - self.available_to_credit(credited_account)
             return self._build_limit_refusal(account_ids[1], shortfall, Outcome.CREDIT_LIMIT_EXCEEDED)
         return None
 
-    def _overflows(self, account: ModelAccount, used: int) -> bool:
+    def _overflows(self, account: ModelAccount, used_amount: int) -> bool:
         """Return whether a posted plus reserved total overflows an account side.
 
         Transit accounts wrap around instead.
         """
-        return used >= BALANCE_BOUND and not (account.flags & AccountFlag.TRANSIT and self.rules >= RULES_2)
+        return used_amount >= BALANCE_BOUND and not (account.flags & AccountFlag.TRANSIT and self.rules >= RULES_2)
 
     def _build_overflow_refusal(self, account_id: bytes, side: str, amount: int, reason: Outcome) -> Outcome | InDoubt:
         """Return the refusal for a transfer that would overflow an account's counters.
@@ -337,8 +341,8 @@ class LedgerRules:
         The refusal is provisional (`InDoubt`) if aborting the undecided cross-group transactions would avoid the
         overflow.
         """
-        used = getattr(self.accounts[account_id], side).used - getattr(self.sum_undecided(account_id), side)
-        return InDoubt(reason) if used + amount < BALANCE_BOUND else reason
+        used_amount = getattr(self.accounts[account_id], side).used - getattr(self.sum_undecided(account_id), side)
+        return InDoubt(reason) if used_amount + amount < BALANCE_BOUND else reason
 
     def _build_limit_refusal(self, account_id: bytes, shortfall: int, reason: Outcome) -> Refusal:
         """Return the refusal for a transfer that would break an account's balance limit.
@@ -360,8 +364,8 @@ class LedgerRules:
         """
         if self.rules < RULES_2 or self.accounts[account_id].partner:
             return UndecidedAmounts()
-        prepared, overdue = self.in_doubt.get(account_id, UndecidedAmounts()), self._sum_overdue(account_id)
-        return UndecidedAmounts(prepared.debits + overdue.debits, prepared.credits + overdue.credits)
+        prepared_amounts, overdue = self.in_doubt.get(account_id, UndecidedAmounts()), self._sum_overdue(account_id)
+        return UndecidedAmounts(prepared_amounts.debits + overdue.debits, prepared_amounts.credits + overdue.credits)
 
     def _sum_overdue(self, account_id: bytes) -> UndecidedAmounts:
         """Return the remaining amounts of an account's overdue reservations that another group must expire."""
@@ -528,10 +532,10 @@ class LedgerRules:
                 (velocity_limit.month, limits[2], reasons[2]),
                 (velocity_limit.day, limits[1], reasons[1]),
             ):
-                spent = period.spent_at(self.time)
-                if limit != NO_LIMIT and amount > max(0, limit - spent):
+                spent_amount = period.spent_at(self.time)
+                if limit != NO_LIMIT and amount > max(0, limit - spent_amount):
                     decided_usage = max(
-                        0, spent - (velocity_limit.undecided + self._sum_overdue(account_id)[side]) % _U128
+                        0, spent_amount - (velocity_limit.undecided + self._sum_overdue(account_id)[side]) % _U128
                     )
                     return reason if amount > max(0, limit - decided_usage) else InDoubt(reason)
         return None
@@ -635,7 +639,10 @@ class LedgerRules:
                 self.velocity_account_count = account.velocity_pair_number = self.velocity_account_count + 1
             periods = (PeriodUsage(0, command.timestamp, until_ns) for until_ns in self._find_period_ends(account))
             old_limit = velocity_limit or VelocityLimit((NO_LIMIT,) * 3, next(periods), next(periods))
-            new_limits = tuple(old if new is None else new for old, new in zip(old_limit.limits, limits, strict=True))
+            new_limits = tuple(
+                old_value if new_value is None else new_value
+                for old_value, new_value in zip(old_limit.limits, limits, strict=True)
+            )
             account.set_velocity_limit(side, old_limit._replace(limits=new_limits))
             account.flags |= VELOCITY_FLAGS[side]
 
@@ -675,9 +682,9 @@ class LedgerRules:
         refusal = self._check_account_update(event)
         if refusal not in (Outcome.ACCOUNT_NOT_EMPTY, Outcome.LIMIT_BELOW_USE):
             return refusal
-        account, undecided = self.accounts[event.debit], self.sum_undecided(event.debit)
-        has_decided_reservation = (account.debits.reserved, account.credits.reserved) != undecided
-        is_certain = not any(undecided) or (has_decided_reservation and refusal == Outcome.ACCOUNT_NOT_EMPTY)
+        account, undecided_amounts = self.accounts[event.debit], self.sum_undecided(event.debit)
+        has_decided_reservation = (account.debits.reserved, account.credits.reserved) != undecided_amounts
+        is_certain = not any(undecided_amounts) or (has_decided_reservation and refusal == Outcome.ACCOUNT_NOT_EMPTY)
         return refusal if is_certain else InDoubt(refusal)
 
     def _check_account_update(self, event: Event) -> Outcome | None:

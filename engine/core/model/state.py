@@ -184,16 +184,16 @@ class ModelAccount:
 
         It is negative if overdrawn.
         """
-        limited = self.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
-        return self.credits.posted + (self.overdraft if limited else 0) - self.debits.used
+        is_limited = self.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+        return self.credits.posted + (self.overdraft if is_limited else 0) - self.debits.used
 
     def available_to_credit(self) -> int:
         """Return the amount that can be credited, including any overdraft limit on credits.
 
         It is negative if overdrawn.
         """
-        limited = self.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
-        return self.debits.posted + (self.overdraft if limited else 0) - self.credits.used
+        is_limited = self.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
+        return self.debits.posted + (self.overdraft if is_limited else 0) - self.credits.used
 
     @property
     def is_head(self) -> bool:

@@ -68,12 +68,12 @@ def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
         legs = []
         for row_index in range(first_row, first_row + int(entry["rows"])):
             event = next(unpack(record.rows[row_index].tobytes()))
-            number = row_index - first_row if step in STEPS_WITH_ALL_LEGS else event.leg
+            leg_number = row_index - first_row if step in STEPS_WITH_ALL_LEGS else event.leg
             has_own_amount = step in (Step.DECIDE, Step.COMMIT, Step.HOLD) or is_measured
             amount = _words_to_int(amounts[row_index]) if has_own_amount else event.amount
             side = LegGroups(int(record.sides[row_index, 0]), int(record.sides[row_index, 1]))
             legs.append(
-                StepLeg(event._replace(leg=0), side, number, amount, _words_to_int(returned_amounts[row_index]))
+                StepLeg(event._replace(leg=0), side, leg_number, amount, _words_to_int(returned_amounts[row_index]))
             )
         steps.append(
             DecodedStep(
@@ -149,10 +149,15 @@ class StepModel(LegRules, Model):
             changed_flags.append(len(self._rows) > row_count)
             positions.append(response if isinstance(response, int) else NO_POSITION)
             responses.append(_to_step_response(response))
-        extra = self._encode_journal_payload(record, np.array(changed_flags, np.bool_), expired_count)
+        journal_payload = self._encode_journal_payload(record, np.array(changed_flags, np.bool_), expired_count)
         batch_result = self._finish_batch([])
         return ModelStepResult(
-            batch_result.rows, batch_result.requested_amounts, extra, responses, positions, batch_result.timestamp_ns
+            batch_result.rows,
+            batch_result.requested_amounts,
+            journal_payload,
+            responses,
+            positions,
+            batch_result.timestamp_ns,
         )
 
     def _encode_journal_payload(
@@ -171,7 +176,7 @@ class StepModel(LegRules, Model):
         amounts = sparse_amounts(
             split_into_words(requested_amounts),
             split_into_words(moved_amounts),
-            split_into_words([returned for _, returned in self._row_amounts]),
+            split_into_words([returned_amount for _, returned_amount in self._row_amounts]),
         )
         return encode_steps(select_steps(record, changed)._replace(amounts=amounts))
 
@@ -268,7 +273,8 @@ class StepModel(LegRules, Model):
             self.prepare_versions[decoded_step.transaction_id] = self.rules
             returned_amounts = validation.given_back or (0,) * len(legs)
             prepared_legs = [
-                leg._replace(returned=returned) for leg, returned in zip(legs, returned_amounts, strict=True)
+                leg._replace(returned=returned_amount)
+                for leg, returned_amount in zip(legs, returned_amounts, strict=True)
             ]
             self.adjust_prepared_needs(
                 prepared_legs, decoded_step.coordinator, +1, position, uses_peak_need=self.rules >= RULES_3
@@ -427,14 +433,14 @@ class StepModel(LegRules, Model):
             row = len(self._rows) + leg.number
             outcome = success_outcome if not reason else reason if leg.number == failed_leg else Outcome.CHAIN_FAILED
             placement = self.build_placement(leg, decoded_step.transaction_id, decoded_step.coordinator)
-            moved = leg.event.amount if reason else leg.amount
+            moved_amount = leg.event.amount if reason else leg.amount
             record = StoredRecord(
                 leg.event,
                 Outcome(outcome),
                 self.next_position + row,
                 self.time + row,
                 chain,
-                moved,
+                moved_amount,
                 placement=placement,
             )
             records.append(record)
@@ -449,9 +455,9 @@ class StepModel(LegRules, Model):
     def _write_first_step_rows(self, step: Step, transaction_state: TransactionState, legs: list[StepLeg]) -> None:
         returned_amounts = transaction_state.given_back or (0,) * len(legs)
         outcomes = {State.RESERVED: Outcome.SECURED, State.POSTED: Outcome.POSTED, State.HELD: Outcome.POSTED}
-        for leg, returned in zip(legs, returned_amounts, strict=True):
+        for leg, returned_amount in zip(legs, returned_amounts, strict=True):
             if transaction_state.state in outcomes:
-                self._write_row(step, leg, outcomes[transaction_state.state], leg.amount, returned)
+                self._write_row(step, leg, outcomes[transaction_state.state], leg.amount, returned_amount)
             else:
                 reason = transaction_state.reason if leg.number == transaction_state.leg else Outcome.CHAIN_FAILED
                 self._write_row(step, leg, reason, leg.event.amount)
@@ -463,7 +469,7 @@ class StepModel(LegRules, Model):
 
         The command refers to `stored_transaction` if given, and otherwise to the transaction that the step carries.
         """
-        legs, returned = decoded_step.legs, tuple(leg.returned for leg in decoded_step.legs)
+        legs, step_returns = decoded_step.legs, tuple(leg.returned for leg in decoded_step.legs)
         transaction = stored_transaction
         if transaction is None:
             plan = TransactionPlan(tuple(leg.side for leg in legs), decoded_step.coordinator)
@@ -473,7 +479,11 @@ class StepModel(LegRules, Model):
         for leg in legs:
             amounts[leg.number], returned_amounts[leg.number] = leg.amount, leg.returned
         given_back = (
-            returned if decoded_step.step is Step.EXPIRE else tuple(returned_amounts) if any(returned_amounts) else ()
+            step_returns
+            if decoded_step.step is Step.EXPIRE
+            else tuple(returned_amounts)
+            if any(returned_amounts)
+            else ()
         )
         return StepCommand(
             decoded_step.step,
@@ -526,11 +536,11 @@ class StepModel(LegRules, Model):
         legs = self._with_prepared_amounts(decoded_step.legs, transaction_state)
         for leg, decided_leg in zip(legs, decoded_step.legs, strict=True):
             if is_payment(leg.event):
-                payment, moved = (
+                payment, moved_amount = (
                     self.history[leg.event.id],
                     0 if decoded_step.step is Step.RELEASE else decided_leg.amount,
                 )
-                self.refund_velocity_usage(payment.accounts, payment, leg.amount - moved, decided=leg.amount)
+                self.refund_velocity_usage(payment.accounts, payment, leg.amount - moved_amount, decided=leg.amount)
         if decoded_step.step is Step.RELEASE:
             uses_peak_need = self.prepare_versions[decoded_step.transaction_id] >= RULES_3
             for account_id, amounts in self.compute_required_funds(legs, uses_peak_need).items():

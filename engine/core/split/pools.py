@@ -74,12 +74,12 @@ def reserved_in_bucket(bucket: BucketBalances, side: AccountSide) -> int:
     return sum(_reserved(counters, side) for counters in (bucket.head, bucket.share))
 
 
-def total_spendable(reading: BucketReading, side: AccountSide) -> int:
+def total_spendable(buckets: BucketReading, side: AccountSide) -> int:
     """Return the amount that all buckets can spend together, excluding money in transit between them."""
-    return sum(spendable_amount(bucket, side) for bucket in reading)
+    return sum(spendable_amount(bucket, side) for bucket in buckets)
 
 
-def can_gather(reading: BucketReading, side: AccountSide, group: int, amount: int) -> bool:
+def can_gather(buckets: BucketReading, side: AccountSide, group: int, amount: int) -> bool:
     """Return whether moves between buckets can give the bucket in `group` the `amount` on one side (debit or credit).
 
     No bucket may end up negative on that side. If the account has its limit on the opposite side, an amount on this
@@ -92,19 +92,19 @@ def can_gather(reading: BucketReading, side: AccountSide, group: int, amount: in
             bucket.overdraft - bucket.head.debits_reserved - bucket.head.credits_reserved,
         )
 
-    limited_buckets = (bucket for bucket in reading if limited_side(bucket.flags) not in (None, side))
+    limited_buckets = (bucket for bucket in buckets if limited_side(bucket.flags) not in (None, side))
     return all(spendable_max(bucket) >= (amount if bucket.group == group else 0) for bucket in limited_buckets)
 
 
-def spendable_upper_bound(first: BucketReading, second: BucketReading, side: AccountSide) -> int:
+def spendable_upper_bound(first: BucketReading, second_reading: BucketReading, side: AccountSide) -> int:
     """Return an upper bound on what a whole split account could spend at some time between two reads of its buckets.
 
-    `second` must have started after `first` ended. The inflow in `second` is at least the inflow at any moment in
-    between, and the outflow in `first` is at most the outflow at that moment. Only callers' transfers are counted, so
-    moves between buckets do not affect the bound.
+    `second_reading` must have started after `first` ended. The inflow in `second_reading` is at least the inflow at any
+    moment in between, and the outflow in `first` is at most the outflow at that moment. Only callers' transfers are
+    counted, so moves between buckets do not affect the bound.
     """
-    overdraft = max(sum(_overdraft(bucket, side) for bucket in reading) for reading in (first, second))
-    inflow = sum(_inflow(bucket.head, side) + bucket.given_back for bucket in second)
+    overdraft = max(sum(_overdraft(bucket, side) for bucket in buckets) for buckets in (first, second_reading))
+    inflow = sum(_inflow(bucket.head, side) + bucket.given_back for bucket in second_reading)
     return inflow + overdraft - sum(cumulative_outflow(bucket, side) for bucket in first)
 
 
@@ -113,23 +113,23 @@ def cumulative_outflow(bucket: BucketBalances, side: AccountSide) -> int:
     return _outflow(bucket.head, side) + bucket.given_back
 
 
-def readings_agree(first: BucketReading, second: BucketReading) -> bool:
+def readings_agree(first: BucketReading, second_reading: BucketReading) -> bool:
     """Return whether no caller's transfer changed any bucket between two reads, which makes the reads a true
     snapshot.
     """
-    return _caller_totals(first) == _caller_totals(second)
+    return _caller_totals(first) == _caller_totals(second_reading)
 
 
-def had_only_inflow(first: BucketReading, second: BucketReading, side: AccountSide) -> bool:
+def had_only_inflow(first: BucketReading, second_reading: BucketReading, side: AccountSide) -> bool:
     """Return whether the funds on one side of a split account can only have grown between two reads of its buckets.
 
     That is the case if nothing was spent, reserved or returned on that side and no overdraft changed.
     """
-    before, after = (
-        sorted((bucket.group, _outflow(bucket.head, side), bucket.given_back, bucket.overdraft) for bucket in reading)
-        for reading in (first, second)
+    totals_before, totals_after = (
+        sorted((bucket.group, _outflow(bucket.head, side), bucket.given_back, bucket.overdraft) for bucket in buckets)
+        for buckets in (first, second_reading)
     )
-    return before == after
+    return totals_before == totals_after
 
 
 class BucketMove(NamedTuple):
@@ -202,7 +202,7 @@ def _add_surplus(spare: dict[int, int], moves: dict[tuple[int, int], int]) -> No
         moves[source, destination] += max(0, spare[source]) // (SURPLUS_DIVISOR * moves_per_source[source])
 
 
-def plan_moves_to_home(home: int, reading: BucketReading) -> list[BucketMove]:
+def plan_moves_to_home(home: int, buckets: BucketReading) -> list[BucketMove]:
     """Return the moves that transfer the other buckets' money to the home bucket.
 
     A bucket can be negative if the account has no limit or FORCE was used. The home bucket then pays that debt as far
@@ -211,15 +211,15 @@ def plan_moves_to_home(home: int, reading: BucketReading) -> list[BucketMove]:
     moves = []
     home_funds = sum(
         max(0, spendable_amount(bucket, side))
-        for bucket in reading
+        for bucket in buckets
         if bucket.group == home and (side := limited_side(bucket.flags))
     )
-    for bucket in reading:
+    for bucket in buckets:
         side = limited_side(bucket.flags)
-        remaining = _posted_balance(bucket) if side is None else spendable_amount(bucket, side)
-        debt_payment = max(0, -remaining) if side is None else min(max(0, -remaining), home_funds)
-        if bucket.group != home and remaining > 0:
-            moves.append(BucketMove(bucket.group, home, remaining))
+        bucket_funds = _posted_balance(bucket) if side is None else spendable_amount(bucket, side)
+        debt_payment = max(0, -bucket_funds) if side is None else min(max(0, -bucket_funds), home_funds)
+        if bucket.group != home and bucket_funds > 0:
+            moves.append(BucketMove(bucket.group, home, bucket_funds))
         elif bucket.group != home and debt_payment:
             moves.append(BucketMove(home, bucket.group, debt_payment))
             home_funds -= debt_payment
@@ -235,8 +235,8 @@ def _posted_balance(bucket: BucketBalances) -> int:
     return sum(counters.credits_posted - counters.debits_posted for counters in (bucket.head, bucket.share))
 
 
-def _caller_totals(reading: BucketReading) -> list[tuple[int, AccountCounters, int]]:
-    return sorted((bucket.group, bucket.head, bucket.given_back) for bucket in reading)
+def _caller_totals(buckets: BucketReading) -> list[tuple[int, AccountCounters, int]]:
+    return sorted((bucket.group, bucket.head, bucket.given_back) for bucket in buckets)
 
 
 def _overdraft(bucket: BucketBalances, side: AccountSide) -> int:

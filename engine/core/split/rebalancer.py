@@ -67,9 +67,9 @@ class _Donor(NamedTuple):
     allocations: tuple[Allocation, ...] = ()
 
 
-def smooth_demand(before: int, latest: int) -> int:
+def smooth_demand(before: int, latest_demand: int) -> int:
     """Return the new smoothed demand: three quarters of the previous value plus one quarter of the latest round's."""
-    return (OLD_DEMAND_QUARTERS * before + (4 - OLD_DEMAND_QUARTERS) * latest) // 4
+    return (OLD_DEMAND_QUARTERS * before + (4 - OLD_DEMAND_QUARTERS) * latest_demand) // 4
 
 
 def plan_rebalance_moves(buckets: Sequence[BucketDemand], now_ns: int) -> tuple[RebalanceMove, ...]:

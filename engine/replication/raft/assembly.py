@@ -45,21 +45,26 @@ class RaftDependencies(NamedTuple):
     """Schedules `callback(log_index)` on the event loop after a delay in seconds."""
 
 
-def build_components(owner: CoreOwner, booted: OpenedLog, dependencies: RaftDependencies) -> RaftComponents:
+def build_components(owner: CoreOwner, opened_log: OpenedLog, dependencies: RaftDependencies) -> RaftComponents:
     """Build the Raft components around the opened log. `owner` receives the callbacks of `RaftCore`."""
-    wal, membership = booted.wal, booted.membership
+    wal, membership = opened_log.wal, opened_log.membership
     transport, settings, now = dependencies.transport, dependencies.settings, dependencies.machine.now
     electorate = VoterRegistry(
-        booted.files, membership, transport, booted.voters, dependencies.placement.members, term=lambda: core.term
+        opened_log.files,
+        membership,
+        transport,
+        opened_log.voters,
+        dependencies.placement.members,
+        term=lambda: core.term,
     )
-    core = _build_core(owner, booted, dependencies, electorate)
+    core = _build_core(owner, opened_log, dependencies, electorate)
     core.set_voters(electorate.other_voters)
     wal.set_commit_source(lambda: core.commit_index)
     backlog = ApplyProgress(dependencies.placement.replica, transport, membership.supports_progress_reports, now)
     installer = SnapshotInstaller(core, wal, membership, dependencies.hashes, backlog, dependencies.schedule_turn)
     snapshots_out = SnapshotSender(
         dependencies.store,
-        booted.files,
+        opened_log.files,
         transport,
         settings,
         now=now,
@@ -84,8 +89,8 @@ def build_components(owner: CoreOwner, booted: OpenedLog, dependencies: RaftDepe
         settings,
         may_vote=lambda: membership.voter and not installer.active,
         older_are_up=lambda: electorate.has_older_voter,
-        is_outrun=lambda excluded: any(
-            backlog.is_far_behind(voter) for voter in electorate.other_voters if voter != excluded
+        is_outrun=lambda excluded_voter: any(
+            backlog.is_far_behind(voter) for voter in electorate.other_voters if voter != excluded_voter
         ),
         last_record=lambda: (wal.last_term, wal.last_index),
         send=transport.send,
@@ -109,7 +114,7 @@ def build_components(owner: CoreOwner, booted: OpenedLog, dependencies: RaftDepe
         election=election,
         snapshots_out=snapshots_out,
         catch_up_retention=CatchUpRetention(wal, sender, settings, now),
-        snapshots_in=_build_snapshot_receiver(booted, dependencies, installer),
+        snapshots_in=_build_snapshot_receiver(opened_log, dependencies, installer),
         installer=installer,
         clocks=clocks,
         read_index=ReadIndex(core, wal, sender, clocks, electorate, now),
@@ -122,11 +127,11 @@ def build_components(owner: CoreOwner, booted: OpenedLog, dependencies: RaftDepe
 
 
 def _build_snapshot_receiver(
-    booted: OpenedLog, dependencies: RaftDependencies, installer: SnapshotInstaller
+    opened_log: OpenedLog, dependencies: RaftDependencies, installer: SnapshotInstaller
 ) -> SnapshotReceiver:
     return SnapshotReceiver(
         dependencies.store,
-        booted.files,
+        opened_log.files,
         stop=dependencies.stop,
         begin_install=installer.begin,
         installed=installer.finish,
@@ -156,13 +161,13 @@ def _apply_voter_change(
 
 
 def _build_core(
-    owner: CoreOwner, booted: OpenedLog, dependencies: RaftDependencies, electorate: VoterRegistry
+    owner: CoreOwner, opened_log: OpenedLog, dependencies: RaftDependencies, electorate: VoterRegistry
 ) -> RaftCore:
     return RaftCore(
         owner,
         replica=dependencies.placement.replica,
         others=_list_peers({*dependencies.placement.members, *electorate.other_voters}, dependencies.placement.replica),
-        wal=booted.wal,
+        wal=opened_log.wal,
         settings=dependencies.settings,
         rng=dependencies.machine.rng,
         now=dependencies.machine.now,

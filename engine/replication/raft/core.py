@@ -427,11 +427,13 @@ class RaftCore(SyncObj):  # type: ignore[misc]
     def _checkCommandsToApply(self) -> None:  # noqa: N802
         """Disable PySyncObj's command queue (flaw 16). `RaftLog.propose` appends or refuses a record immediately."""
 
-    def _state_changed(self, old: int, new: int) -> None:
-        self._owner.role_changed(ROLES[new])
+    def _state_changed(self, old: int, new_state: int) -> None:
+        self._owner.role_changed(ROLES[new_state])
 
 
-def build_pysyncobj_config(wal: PySyncObjLog, settings: RaftSettings, changed: Callable[[int, int], None]) -> Any:
+def build_pysyncobj_config(
+    wal: PySyncObjLog, settings: RaftSettings, on_state_change: Callable[[int, int], None]
+) -> Any:
     """Return a PySyncObj configuration with automatic ticking, compaction and membership changes disabled."""
     return SyncObjConf(
         autoTick=False,
@@ -447,5 +449,5 @@ def build_pysyncobj_config(wal: PySyncObjLog, settings: RaftSettings, changed: C
         logCompactionMinTime=UNREACHABLE_LIMIT,
         commandsWaitLeader=False,
         connectionTimeout=max(3.5, settings.election_s_max),
-        onStateChanged=changed,
+        onStateChanged=on_state_change,
     )

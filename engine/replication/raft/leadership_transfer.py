@@ -61,12 +61,12 @@ class ApplyProgress:
         """Reset this replica's progress to the store's applied log index, at startup or after installing a snapshot."""
         self._delivered_index = self._processed_index = self._store_index = applied_index
 
-    def record_delivered(self, log_index: int, through: int) -> None:
+    def record_delivered(self, log_index: int, processed_index: int) -> None:
         """Note that the log records up to `log_index` were passed to the service.
 
-        The records after them, up to index `through`, are all Raft no-ops.
+        The records after them, up to index `processed_index`, are all Raft no-ops.
         """
-        self._delivered_index, self._processed_index = max(self._delivered_index, log_index), through
+        self._delivered_index, self._processed_index = max(self._delivered_index, log_index), processed_index
 
     def record_applied(self, log_index: int) -> None:
         """Record that the service has applied the record at `log_index`."""
@@ -339,9 +339,9 @@ class LeadershipTransfer:
 
     def _check_apply_stall(self) -> None:
         """Transfer leadership if the apply thread is stalled, which stops responses but not heartbeats."""
-        unapplied = self._backlog.unapplied
-        if unapplied is None or self._stuck is None or self._stuck[0] != unapplied[0]:
-            self._stuck, self._stuck_s = unapplied, 0.0
+        unapplied_range = self._backlog.unapplied
+        if unapplied_range is None or self._stuck is None or self._stuck[0] != unapplied_range[0]:
+            self._stuck, self._stuck_s = unapplied_range, 0.0
             return
         peers_ahead = [
             peer

@@ -102,9 +102,9 @@ class PendingProposals:
         self._waiting.append(PendingRecord(log_index, term, size, callbacks))
         self._bytes += size
 
-    def add_barrier(self, done: ProposalCallback, last_index: int) -> None:
+    def add_barrier(self, callback: ProposalCallback, last_index: int) -> None:
         """Register a read barrier that was requested while the log ended at `last_index`."""
-        self._barriers.append(done)
+        self._barriers.append(callback)
         self._last_barrier_index = last_index
 
     @property
@@ -373,8 +373,8 @@ class TurnScheduler:
             return
         try:
             self._advance()
-        except EngineStopped as stopped:
-            self.halt(stopped)
+        except EngineStopped as fatal_error:
+            self.halt(fatal_error)
         except Exception as error:
             self.halt_on_bug(error)
             raise
@@ -444,8 +444,8 @@ class TransportListener:
             self._inbox.dispatch(peer, message, payload)
         except FrameRefused:
             raise
-        except EngineStopped as stopped:
-            self._scheduler.halt(stopped)
+        except EngineStopped as fatal_error:
+            self._scheduler.halt(fatal_error)
         except Exception as error:
             self._scheduler.halt_on_bug(error)
             raise
@@ -534,10 +534,10 @@ class RaftLog:
         self._wal.close()
         self._run_callbacks()
 
-    def _build(self, booted: OpenedLog, apply: ApplyRecord) -> None:
+    def _build(self, opened_log: OpenedLog, apply: ApplyRecord) -> None:
         components = build_components(
             self,
-            booted,
+            opened_log,
             RaftDependencies(
                 self._placement,
                 self._transport,
@@ -556,7 +556,7 @@ class RaftLog:
             components.acks,
             components.installer,
         )
-        self._membership = booted.membership
+        self._membership = opened_log.membership
         self._sender, self._leadership_transfer, self._election = (
             components.sender,
             components.leadership_transfer,
@@ -572,7 +572,7 @@ class RaftLog:
 
     # The `ReplicatedLog` interface.
 
-    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
+    def propose(self, record: bytes, callback: ProposalCallback) -> tuple[int, int]:
         """Append a record on the leader, and return its log index and term. Raises `NotProposed`."""
         if not len(NO_OP) < len(record) <= LOG_RECORD_BYTES_MAX:
             raise ValueError(f"a record has 2 to {LOG_RECORD_BYTES_MAX} bytes, not {len(record)}")
@@ -580,19 +580,19 @@ class RaftLog:
         self._pending.require_capacity(len(record))
         log_index, term = self._wal.last_index + 1, self._core.term
         self._wal.add(record, log_index, term)
-        self._pending.add(log_index, term, len(record), proposed)
+        self._pending.add(log_index, term, len(record), callback)
         self._scheduler.request_turn()
         return log_index, term
 
-    def barrier(self, done: ProposalCallback) -> None:
+    def barrier(self, callback: ProposalCallback) -> None:
         """Request a barrier for a linearizable read.
 
-        `done` is called after a quorum has confirmed this leader and all earlier log records have been passed to the
-        service.
+        `callback` is called after a quorum has confirmed this leader and all earlier log records have been passed to
+        the service.
         """
         self._require_leading()
         self._pending.require_capacity(0)
-        self._pending.add_barrier(done, self._wal.last_index)
+        self._pending.add_barrier(callback, self._wal.last_index)
         self._scheduler.request_turn()
 
     def truncate_below(self, log_index: int) -> None:
@@ -663,9 +663,9 @@ class RaftLog:
             self._inbox.update_leader_staleness()
         return self._freshness.age_s()
 
-    def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
+    def on_role_change(self, listener: Callable[[Role, int], None]) -> None:
         """Register a callback that receives the role and term after each role change."""
-        self._role_listeners.append(changed)
+        self._role_listeners.append(listener)
 
     def status(self) -> LogStatus:
         """Return the log's status. All indexes are zero before `start`."""
@@ -739,20 +739,20 @@ class RaftLog:
         The reads wait for the commit of a log record that was appended after them, if there is one. Otherwise they use
         a ReadIndex round. If that is not possible, a no-op record is appended for them.
         """
-        pending, read_index, wal, term = self._pending, self._read_index, self._wal, self._core.term
+        pending_requests, read_index, wal, term = self._pending, self._read_index, self._wal, self._core.term
         confirmed_reads = read_index.take_confirmed(self._core.applied_index)
         if confirmed_reads is not None:
-            pending.end_barriers(confirmed_reads.callbacks, confirmed_reads.log_index)
-        if pending.has_barriers and not pending.barriers_need_record(wal.last_index):
-            pending.attach_barriers(wal.last_index, term)
+            pending_requests.end_barriers(confirmed_reads.callbacks, confirmed_reads.log_index)
+        if pending_requests.has_barriers and not pending_requests.barriers_need_record(wal.last_index):
+            pending_requests.attach_barriers(wal.last_index, term)
         elif not read_index.can_begin():
             for callback in read_index.cancel_round():
-                pending.add_barrier(callback, wal.last_index)
-            if pending.has_barriers:
+                pending_requests.add_barrier(callback, wal.last_index)
+            if pending_requests.has_barriers:
                 wal.add(NO_OP, wal.last_index + 1, term)
-                pending.attach_barriers(wal.last_index, term)
-        elif pending.has_barriers and not read_index.is_busy:
-            read_index.begin(pending.take_barriers())
+                pending_requests.attach_barriers(wal.last_index, term)
+        elif pending_requests.has_barriers and not read_index.is_busy:
+            read_index.begin(pending_requests.take_barriers())
 
     def _run_follower_turn(self) -> None:
         """Run a follower's pass of the Raft event loop.

@@ -29,16 +29,21 @@ class VoterChanger:
         membership: Membership,
         hand_over: LeadershipTransfer,
         backlog: ApplyProgress,
-        connected: Callable[[], Collection[str]],
+        connected_peers: Callable[[], Collection[str]],
         *,
         now: Callable[[], float],
     ) -> None:
         """Start with no membership change in progress.
 
-        `connected` returns the connected peers, and `now` returns monotonic time in seconds.
+        `connected_peers` returns the connected peers, and `now` returns monotonic time in seconds.
         """
         self._core, self._wal, self._sender, self._electorate = core, wal, sender, electorate
-        self._membership, self._leadership_transfer, self._connected, self._now = membership, hand_over, connected, now
+        self._membership, self._leadership_transfer, self._connected, self._now = (
+            membership,
+            hand_over,
+            connected_peers,
+            now,
+        )
         self._backlog, self._get_health = backlog, backlog.get_health
         self._wanted: tuple[str, ...] = ()
         self._locked_until_s = 0.0

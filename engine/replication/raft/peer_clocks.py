@@ -105,8 +105,8 @@ class PeerClocks:
             self._earliest_send_times_s[peer] = (
                 now_s - max(self._clock.steady_ns() - response.asked_ns, 0) / 1e9 - unconfirmed_s
             )
-            reading = ClockReading(response.wall_ns, response.group_ns)
-            self._clock.record_peer_reading(peer, reading, response.asked_ns, leads=peer == self._leader())
+            clock_reading = ClockReading(response.wall_ns, response.group_ns)
+            self._clock.record_peer_reading(peer, clock_reading, response.asked_ns, leads=peer == self._leader())
 
 
 # Replicas announce their service addresses whenever they connect (see `interface.KnownAddresses`).

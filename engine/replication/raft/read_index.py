@@ -137,6 +137,6 @@ class ReadIndex:
     def _send_requests(self, peers: list[str]) -> None:
         for peer in peers:
             self._sender.send_heartbeat(peer)
-            number = self._clocks.send_request(peer, unique=True)
-            if self._round is not None and number is not None:
-                self._round.request_numbers.add(number)
+            request_number = self._clocks.send_request(peer, unique=True)
+            if self._round is not None and request_number is not None:
+                self._round.request_numbers.add(request_number)

@@ -399,9 +399,9 @@ class SnapshotReceiver:
             log.warning("this replica is far behind, and has no room for a snapshot: %s", self._no_space_reason)
         return bool(self._no_space_reason)
 
-    async def _finish(self, incoming: IncomingSnapshot) -> None:
+    async def _finish(self, snapshot: IncomingSnapshot) -> None:
         try:
-            await self._check_and_install(incoming)
+            await self._check_and_install(snapshot)
         except EngineStopped as fatal_error:
             self._stop(fatal_error)
         except Exception as error:  # the store may be unusable, so stop instead of hanging silently
@@ -411,17 +411,17 @@ class SnapshotReceiver:
             self._install_task = None
             self._forget()
 
-    async def _check_and_install(self, incoming: IncomingSnapshot) -> None:
+    async def _check_and_install(self, snapshot: IncomingSnapshot) -> None:
         path = self._store.incoming_path()
-        if await self._files.finish(path) != incoming.digest:
+        if await self._files.finish(path) != snapshot.digest:
             log.warning(
-                "the snapshot at %d does not match its digest and will be transferred again", incoming.log_index
+                "the snapshot at %d does not match its digest and will be transferred again", snapshot.log_index
             )
             return
-        if self._begin_install(incoming.log_index, incoming.index_term):
-            await self._store.install(path, incoming.log_index, incoming.index_term)
-            self._installed(incoming.log_index, incoming.index_term)
-            log.info("installed a snapshot at log index %d", incoming.log_index)
+        if self._begin_install(snapshot.log_index, snapshot.index_term):
+            await self._store.install(path, snapshot.log_index, snapshot.index_term)
+            self._installed(snapshot.log_index, snapshot.index_term)
+            log.info("installed a snapshot at log index %d", snapshot.log_index)
 
 
 def _build_piece(snapshot: Snapshot, term: int, offset: int, data: bytes) -> SnapshotPiece:

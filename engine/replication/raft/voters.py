@@ -84,15 +84,15 @@ class VoterRegistry:
         membership: Membership,
         transport: Transport,
         voters: VoterSet | None,
-        named: Collection[str],
+        configured_replicas: Collection[str],
         term: Callable[[], int],
     ) -> None:
         """Start from the stored set of voting replicas (`voters`, from `read_voters`).
 
-        `named` lists the replicas in cluster.yml, and `term()` returns this replica's Raft term.
+        `configured_replicas` lists the replicas in cluster.yml, and `term()` returns this replica's Raft term.
         """
         self._storage, self._membership, self._transport, self._term = storage, membership, transport, term
-        self._voters, self.configured_replicas = voters, tuple(sorted(named))
+        self._voters, self.configured_replicas = voters, tuple(sorted(configured_replicas))
         self.replica = membership.identity.replica
         self._peer_reports: dict[str, _PeerVoterReport] = {}
         self._listeners: list[Callable[[], None]] = []
@@ -129,9 +129,9 @@ class VoterRegistry:
         """Return whether `count` voters form a majority."""
         return 2 * count > len(self.voters.members)
 
-    def on_change(self, changed: Callable[[], None]) -> None:
+    def on_change(self, listener: Callable[[], None]) -> None:
         """Register a callback that runs whenever a voter set is adopted."""
-        self._listeners.append(changed)
+        self._listeners.append(listener)
 
     def begin_term(self) -> None:
         """After an election, reissue the voter set under the new term if the group's voters have ever changed.
@@ -150,8 +150,8 @@ class VoterRegistry:
         if not self.is_known or voters.version > self.voters.version:
             write_voters(self._storage, voters)
             self._voters = voters
-            for changed in self._listeners:
-                changed()
+            for listener in self._listeners:
+                listener()
             self.broadcast_voters()
 
     # Exchanging voter sets with peers.

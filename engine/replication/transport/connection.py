@@ -61,9 +61,9 @@ class PeerConnection(asyncio.BufferedProtocol):
     handshake succeeds.
     """
 
-    def __init__(self, owner: ConnectionOwner, dialled: str | None) -> None:
+    def __init__(self, owner: ConnectionOwner, dialled_peer: str | None) -> None:
         """Create the protocol object for a socket that is not connected yet."""
-        self.dialled = dialled
+        self.dialled = dialled_peer
         self.peer: str | None = None
         self.paused = False
         self.last_received_at_s = 0.0
@@ -137,9 +137,9 @@ class PeerConnection(asyncio.BufferedProtocol):
         """Pass all queued frames to the socket in one write."""
         if not self._outgoing or self._socket is None:
             return
-        outgoing, self._outgoing = self._outgoing, []
+        queued_buffers, self._outgoing = self._outgoing, []
         if not self._closing:
-            self._socket.writelines(join_small_buffers(outgoing))
+            self._socket.writelines(join_small_buffers(queued_buffers))
 
     def refuse(self, reason: str) -> None:
         """Log `reason` and close the connection."""
@@ -194,10 +194,10 @@ class PeerConnection(asyncio.BufferedProtocol):
         return self._keep_partial_frame(start)
 
     def _keep_partial_frame(self, start: int) -> None:
-        remaining = self._filled - start
-        if start and remaining:
-            self._receive_buffer[:remaining] = bytes(self._receive_buffer[start : self._filled])
-        self._filled = remaining
+        remaining_bytes = self._filled - start
+        if start and remaining_bytes:
+            self._receive_buffer[:remaining_bytes] = bytes(self._receive_buffer[start : self._filled])
+        self._filled = remaining_bytes
 
     def _begin_large(self, start: int, end: int) -> None:
         self._large_frame = memoryview(bytearray(end - start))

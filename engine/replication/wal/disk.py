@@ -94,8 +94,8 @@ class Disk:
 
     def pwrite(self, descriptor: int, buffers: Sequence[BytesLike], offset: int) -> None:
         """Write all buffers consecutively, starting at `offset`."""
-        for first in range(0, len(buffers), BUFFERS_PER_WRITE_MAX):
-            buffer_slice = buffers[first : first + BUFFERS_PER_WRITE_MAX]
+        for start_index in range(0, len(buffers), BUFFERS_PER_WRITE_MAX):
+            buffer_slice = buffers[start_index : start_index + BUFFERS_PER_WRITE_MAX]
             expected_bytes = sum(map(len, buffer_slice))
             try:
                 written_bytes = os.pwritev(descriptor, buffer_slice, offset)
@@ -123,12 +123,12 @@ class Disk:
         except OSError as error:
             raise _build_sync_error(error) from error
 
-    def rename(self, old: Path, new: Path) -> None:
+    def rename(self, old: Path, new_path: Path) -> None:
         """Rename a file, replacing any file that has the new name."""
         try:
-            old.rename(new)
+            old.rename(new_path)
         except OSError as error:
-            raise _build_fatal_error(error, f"cannot rename {old} to {new.name}") from error
+            raise _build_fatal_error(error, f"cannot rename {old} to {new_path.name}") from error
 
     def remove(self, path: Path) -> None:
         """Delete a file."""

@@ -129,8 +129,8 @@ class EntryIndex:
         """
         if not self.base_index < index <= self.last_index:
             raise IndexError(f"log index {index} is not held: the log has {self.first_index} to {self.last_index}")
-        number, slot = divmod(index - self._first_slot_index, self._chunk_entries)
-        chunk = self._chunks[number]
+        chunk_index, slot = divmod(index - self._first_slot_index, self._chunk_entries)
+        chunk = self._chunks[chunk_index]
         return chunk.positions[slot], chunk.lengths[slot]
 
     def term_at(self, index: int) -> int:
@@ -149,12 +149,12 @@ class EntryIndex:
     def truncate_from(self, index: int) -> None:
         """Remove the retained log entries from `index` onwards. The index at which the log starts does not change."""
         index = max(index, self.base_index + 1)
-        number, slot = divmod(index - self._first_slot_index, self._chunk_entries)
-        for chunk in self._chunks[number + 1 :]:
+        chunk_index, slot = divmod(index - self._first_slot_index, self._chunk_entries)
+        for chunk in self._chunks[chunk_index + 1 :]:
             self.payload_bytes -= chunk.payload_bytes
-        del self._chunks[number + 1 :]
-        if number < len(self._chunks):
-            chunk = self._chunks[number]
+        del self._chunks[chunk_index + 1 :]
+        if chunk_index < len(self._chunks):
+            chunk = self._chunks[chunk_index]
             discarded_bytes = sum(chunk.lengths[slot:])
             del chunk.positions[slot:], chunk.lengths[slot:]
             chunk.payload_bytes -= discarded_bytes
@@ -167,12 +167,12 @@ class EntryIndex:
     def discard_through(self, index: int) -> None:
         """Discard the log entries up to and including `index`, which must be retained. The log then starts after it."""
         term = self.term_at(index)
-        number, slot = divmod(index + 1 - self._first_slot_index, self._chunk_entries)
-        for chunk in self._chunks[:number]:
+        chunk_index, slot = divmod(index + 1 - self._first_slot_index, self._chunk_entries)
+        for chunk in self._chunks[:chunk_index]:
             self.payload_bytes -= chunk.payload_bytes
-        del self._chunks[:number]
-        if number:
-            self._first_slot_index += number * self._chunk_entries
+        del self._chunks[:chunk_index]
+        if chunk_index:
+            self._first_slot_index += chunk_index * self._chunk_entries
             self.base_index = self._first_slot_index - 1
         if self._chunks:
             chunk = self._chunks[0]
@@ -194,20 +194,20 @@ class EntryIndex:
         index = self.base_index
         for chunk in self._chunks:
             if chunk.payload_bytes > bytes_max:
-                first = index + 1 - self._first_slot_index if chunk is self._chunks[0] else 0
-                return index + bisect_right(list(accumulate(chunk.lengths[first:])), bytes_max)
+                first_slot = index + 1 - self._first_slot_index if chunk is self._chunks[0] else 0
+                return index + bisect_right(list(accumulate(chunk.lengths[first_slot:])), bytes_max)
             bytes_max -= chunk.payload_bytes
             index += len(chunk.positions) - (index + 1 - self._first_slot_index if chunk is self._chunks[0] else 0)
         return index
 
     def bytes_through(self, index: int) -> int:
         """Return the total payload size of the retained entries up to and including `index`."""
-        number, slot = divmod(index + 1 - self._first_slot_index, self._chunk_entries)
-        if number == len(self._chunks):
+        chunk_index, slot = divmod(index + 1 - self._first_slot_index, self._chunk_entries)
+        if chunk_index == len(self._chunks):
             return self.payload_bytes
-        first = self.base_index + 1 - self._first_slot_index if not number else 0
-        return sum(chunk.payload_bytes for chunk in self._chunks[:number]) + sum(
-            self._chunks[number].lengths[first:slot]
+        first_slot = self.base_index + 1 - self._first_slot_index if not chunk_index else 0
+        return sum(chunk.payload_bytes for chunk in self._chunks[:chunk_index]) + sum(
+            self._chunks[chunk_index].lengths[first_slot:slot]
         )
 
 
@@ -259,7 +259,7 @@ def recover(files: SegmentFiles) -> RecoveredLog:
     The last write batch is rewritten unchanged and synced, because it may not be durable yet. Raises `EngineStopped`
     with CLUSTER_MISMATCH, DATA_DAMAGED or DATA_MISSING.
     """
-    segments = [_load_segment(files, number) for number in files.open_all()]
+    segments = [_load_segment(files, segment_number) for segment_number in files.open_all()]
     if segments:
         files.salt = segments[-1].header.salt
         if any(segment.header.salt != files.salt for segment in segments):
@@ -318,8 +318,8 @@ def _find_segment_sequence(segments: list[_Segment]) -> list[_Segment]:
     links are all valid.
     """
     by_number = {segment.number: segment for segment in segments}
-    for newest in reversed(segments):
-        sequence = _follow_start_records(by_number, newest.number)
+    for last_segment in reversed(segments):
+        sequence = _follow_start_records(by_number, last_segment.number)
         if sequence:
             return sequence[::-1]
     return []
@@ -359,9 +359,9 @@ def _replay_segments(files: SegmentFiles, sequence: list[_Segment], reader: "_Lo
 
 def _iter_records(files: SegmentFiles, segment: _Segment, limit: int) -> Iterator[tuple[int, RecordHeader, memoryview]]:
     """Yield (offset, header, payload) for each record, until `limit` or the first invalid record."""
-    read, offset = partial(files.read, segment.number), SEGMENT_HEADER_BYTES
+    read_segment, offset = partial(files.read, segment.number), SEGMENT_HEADER_BYTES
     while offset < limit:
-        data, records = read_valid_records(read, offset, limit, segment.header.seed)
+        data, records = read_valid_records(read_segment, offset, limit, segment.header.seed)
         for record_offset, header in records:
             yield (
                 offset + record_offset,
@@ -384,8 +384,8 @@ def _check_tail(files: SegmentFiles, segments: list[_Segment], end: int) -> Disc
     for segment in segments:
         if segment.number < end_number:
             continue
-        first = end_offset if segment.number == end_number else SEGMENT_HEADER_BYTES
-        for header in _scan_headers(files, segment, first):
+        start_offset = end_offset if segment.number == end_number else SEGMENT_HEADER_BYTES
+        for header in _scan_headers(files, segment, start_offset):
             if header.synced_to > end:
                 raise _build_damage_error(f"{files.segment_path(end_number)} is damaged at byte {end_offset}")
             records, size = records + 1, size + size_on_disk(header.length)
@@ -404,12 +404,14 @@ def _rewrite_last_batch(files: SegmentFiles, numbers: list[int], first: int, end
     """Rewrite the log's last write batch with identical bytes and sync it, because its first sync may have failed."""
     first_number, first_offset = unpack_position(first)
     end_number, end_offset = unpack_position(end)
-    for number in (number for number in numbers if number >= first_number):
-        start = first_offset if number == first_number else SEGMENT_HEADER_BYTES
-        data = files.read(number, 0, end_offset if number == end_number else files.size(number))[start:]
+    for segment_number in (segment_number for segment_number in numbers if segment_number >= first_number):
+        start = first_offset if segment_number == first_number else SEGMENT_HEADER_BYTES
+        data = files.read(
+            segment_number, 0, end_offset if segment_number == end_number else files.size(segment_number)
+        )[start:]
         if data:
-            files.disk.pwrite(files.descriptors[number], [data], start)
-        files.disk.sync(files.descriptors[number])
+            files.disk.pwrite(files.descriptors[segment_number], [data], start)
+        files.disk.sync(files.descriptors[segment_number])
     files.disk.sync_folder(files.folder)
 
 
