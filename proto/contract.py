@@ -112,9 +112,9 @@ def compile_files(contract: Path, packages: tuple[Path, ...], *options: str) -> 
 
 def run(command: list[str]) -> None:
     """Run a tool to completion. Raise `ContractError` with its output if it fails."""
-    done = subprocess.run(command, capture_output=True, text=True, timeout=BUF_SECONDS_MAX, check=False)
-    if done.returncode:
-        raise ContractError((done.stdout + done.stderr).strip())
+    process = subprocess.run(command, capture_output=True, text=True, timeout=BUF_SECONDS_MAX, check=False)
+    if process.returncode:
+        raise ContractError((process.stdout + process.stderr).strip())
 
 
 def compile_image(contract: Path, folder: Path) -> Path:
@@ -165,9 +165,9 @@ def find_stale_files(contract: Path, root: Path) -> list[str]:
     """Return the names of the generated files below `root` that `generate` would write differently."""
     with tempfile.TemporaryDirectory() as folder:
         generate(contract, Path(folder))
-        fresh = read_generated_files(Path(folder))
+        fresh_files = read_generated_files(Path(folder))
     current = read_generated_files(root)
-    return sorted(name for name in fresh.keys() | current.keys() if fresh.get(name) != current.get(name))
+    return sorted(name for name in fresh_files.keys() | current.keys() if fresh_files.get(name) != current.get(name))
 
 
 def read_generated_files(root: Path) -> dict[str, bytes]:
@@ -259,7 +259,9 @@ def service_types(service: ServiceDescriptorProto) -> list[str]:
 
 def callable_type(method: MethodDescriptorProto) -> str:
     """Return the type of a stub's method."""
-    sides = ("Stream" if streaming else "Unary" for streaming in (method.client_streaming, method.server_streaming))
+    sides = (
+        "Stream" if is_streaming else "Unary" for is_streaming in (method.client_streaming, method.server_streaming)
+    )
     return f"{''.join(sides)}MultiCallable[{message(method.input_type)}, {message(method.output_type)}]"
 
 
@@ -283,13 +285,13 @@ def message(type_name: str) -> str:
 def documented_enums(file: FileDescriptorProto) -> Iterator[tuple[EnumDescriptorProto, dict[int, str]]]:
     """Yield each enum of a file with the comments of its values, by value index."""
     enum_field, value_field = FileDescriptorProto.ENUM_TYPE_FIELD_NUMBER, EnumDescriptorProto.VALUE_FIELD_NUMBER
-    for number, enum in enumerate(file.enum_type):
+    for enum_index, enum in enumerate(file.enum_type):
         yield (
             enum,
             {
                 location.path[3]: location.leading_comments.strip()
                 for location in file.source_code_info.location
-                if list(location.path[:3]) == [enum_field, number, value_field] and len(location.path) == 4
+                if list(location.path[:3]) == [enum_field, enum_index, value_field] and len(location.path) == 4
             },
         )
 

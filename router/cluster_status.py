@@ -130,7 +130,7 @@ class ClusterStatusReader:
         may not know them yet.
         """
         chosen_groups, (*added_in_token, position) = list(dict.fromkeys(request.groups)), request.page_token.split(":")
-        if not all(number.isdecimal() for number in added_in_token):
+        if not all(group_number.isdecimal() for group_number in added_in_token):
             raise CallFailed(_INVALID_PAGE_TOKEN)
         group, token = await self._parse_page_token(position, chosen_groups, caller)
 
@@ -152,10 +152,14 @@ class ClusterStatusReader:
         groups = chosen_groups or sorted({group, *self._groups, *map(int, added_in_token)})
         if position := self._next_token(group, groups, response.next_page_token):
             later_groups = (
-                () if chosen_groups else (number for number in groups if number > int(position.partition("/")[0]))
+                ()
+                if chosen_groups
+                else (group_number for group_number in groups if group_number > int(position.partition("/")[0]))
             )
             added_groups = (
-                number for number in later_groups if number not in self._clients or self._source_of(number) is not None
+                group_number
+                for group_number in later_groups
+                if group_number not in self._clients or self._source_of(group_number) is not None
             )
             response.next_page_token = ":".join((*map(str, added_groups), position))
         return response
@@ -331,8 +335,8 @@ class ClusterStatusReader:
             by_coordinator.setdefault(transaction.decider, []).append(transaction)
         await asyncio.gather(
             *(
-                self._add_decisions_from(coordinator, coordinated, caller)
-                for coordinator, coordinated in by_coordinator.items()
+                self._add_decisions_from(coordinator, its_transactions, caller)
+                for coordinator, its_transactions in by_coordinator.items()
             )
         )
 
@@ -341,8 +345,8 @@ class ClusterStatusReader:
     ) -> None:
         ids = [transfer_id for transaction in transactions for transfer_id in ids_to_look_up(transaction)]
         responses: dict[bytes, TransferAnswer] = {}
-        for first in range(0, len(ids), IDS_PER_CALL_MAX):
-            chunk = ids[first : first + IDS_PER_CALL_MAX]
+        for start_index in range(0, len(ids), IDS_PER_CALL_MAX):
+            chunk = ids[start_index : start_index + IDS_PER_CALL_MAX]
             request = GetTransfersRequest(ids=chunk).SerializeToString()
             result = await self.call_leader(
                 coordinator, POSTING_METHOD_PREFIX + "GetTransfers", request, caller, ALLOW_PARTIAL

@@ -49,8 +49,8 @@ class Placement:
 
         An id that is not 16 bytes long is assigned to the first group, which refuses it.
         """
-        joined = b"".join(account if len(account) == 16 else bytes(16) for account in ids)
-        id_words = np.frombuffer(joined, "<u8").reshape(-1, 2).copy()
+        packed_ids = b"".join(account if len(account) == 16 else bytes(16) for account in ids)
+        id_words = np.frombuffer(packed_ids, "<u8").reshape(-1, 2).copy()
         slots = compute_account_slots(id_words, 0, self.hash_seed, self.placement_hash)
         groups: npt.NDArray[np.uint16] = self.group_of_slot[slots]
         groups[[len(account) != 16 for account in ids]] = self.groups[0]

@@ -199,10 +199,10 @@ class GroupFanOut:
                     )
                     pending_tasks.add(tasks[-1])
                 wait_s = SLOW_GROUP_WAIT_S if len(tasks) < len(groups) else None
-                done, pending_tasks = await asyncio.wait(
+                finished_tasks, pending_tasks = await asyncio.wait(
                     pending_tasks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
                 )
-                for task_done in done:
+                for task_done in finished_tasks:
                     error = task_done.exception()
                     if not isinstance(error, CallFailed) or error.fault.code == faults.INVALID_ARGUMENT:
                         return task_done.result()
@@ -248,7 +248,7 @@ class GroupFanOut:
     async def _wait_while_led(
         self,
         client: GroupClient,
-        calling: Coroutine[None, None, bytes],
+        group_call: Coroutine[None, None, bytes],
         check_timeout_s_max: float,
         until_s: float,
         leaderless_s: float,
@@ -258,7 +258,7 @@ class GroupFanOut:
         The timeout of the leader check doubles while replicas do not respond, because one of them may be the leader.
         The group may be leaderless for at least `leaderless_s`.
         """
-        response, check_timeout_s = asyncio.create_task(calling), REPLICA_TIMEOUT_S
+        response, check_timeout_s = asyncio.create_task(group_call), REPLICA_TIMEOUT_S
         half_s = (until_s - now_s()) / 2  # Leave time for the other groups if this one is left out.
         try:
             await asyncio.wait({response}, timeout=LEADER_CHECK_DELAY_S)
@@ -372,10 +372,10 @@ def _unresponsive_fault(group: int) -> Fault:
 
 
 def _leaderless_fault(client: GroupClient, descriptions: Mapping[str, DescribeClusterResponse | None]) -> Fault:
-    responded = {address: description is not None for address, description in descriptions.items()}
-    return no_leader_fault(client.group, responded, collect_self_reports(client.group, descriptions))._replace(
-        group=client.group
-    )
+    responded_by_address = {address: description is not None for address, description in descriptions.items()}
+    return no_leader_fault(
+        client.group, responded_by_address, collect_self_reports(client.group, descriptions)
+    )._replace(group=client.group)
 
 
 async def _check_unless_done(response: "asyncio.Task[bytes]", check: Coroutine[None, None, T]) -> T | None:

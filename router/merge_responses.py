@@ -103,22 +103,29 @@ def merge_descriptions(statuses: Sequence[ReplicaStatus]) -> DescribeClusterResp
     groups = {status.group: GroupDescription(group=status.group) for status in statuses} | {
         group_description.group: group_description for group_description in newest_description.groups
     }
-    for number, group in sorted(groups.items()):
-        group_statuses = [status for status in statuses if status.group == number]
+    for group_number, group in sorted(groups.items()):
+        group_statuses = [status for status in statuses if status.group == group_number]
         merged_description.groups.append(_merge_group(group, group_statuses))
         if not group_statuses and group.slots:
-            merged_description.unreachable.append(unreachable_group(number, group_not_configured_fault(number), {}))
+            merged_description.unreachable.append(
+                unreachable_group(group_number, group_not_configured_fault(group_number), {})
+            )
         if group_statuses and not any(
-            is_leader(status.description, number, status.address) or _is_standby(status) for status in group_statuses
+            is_leader(status.description, group_number, status.address) or _is_standby(status)
+            for status in group_statuses
         ):
             self_reports = collect_self_reports(
-                number, {status.address: status.description for status in group_statuses}
+                group_number, {status.address: status.description for status in group_statuses}
             )
             fault = no_leader_fault(
-                number, {status.address: status.description is not None for status in group_statuses}, self_reports
+                group_number,
+                {status.address: status.description is not None for status in group_statuses},
+                self_reports,
             )
             merged_description.unreachable.append(
-                unreachable_group(number, fault, {status.address: status.last_report for status in group_statuses})
+                unreachable_group(
+                    group_number, fault, {status.address: status.last_report for status in group_statuses}
+                )
             )
     return merged_description
 
@@ -148,15 +155,16 @@ def _missing_ledger_warnings(statuses: Sequence[ReplicaStatus]) -> Iterator[str]
     )
     ledgers_by_group = {status.group: status.description.ledgers for status in leaders if status.description}
     ledger_by_number = {ledger.ledger: ledger for ledgers in ledgers_by_group.values() for ledger in ledgers}
-    for number, ledger in sorted(ledger_by_number.items()):
+    for ledger_number, ledger in sorted(ledger_by_number.items()):
         groups_without = [
             group
             for group, ledgers in sorted(ledgers_by_group.items())
-            if all(other.ledger != number for other in ledgers)
+            if all(group_ledger.ledger != ledger_number for group_ledger in ledgers)
         ]
         if groups_without:
             problem = (
-                f"group {', '.join(map(str, groups_without))} lacks ledger {number} ({ledger.code}), which others use"
+                f"group {', '.join(map(str, groups_without))} lacks ledger {ledger_number} ({ledger.code}), "
+                "which others use"
             )
             yield f"{problem}: repeat `posting-engine ledgers add {ledger.code}:{ledger.scale}`"
 
@@ -254,15 +262,15 @@ def unreachable_group(group: int, fault: Fault, last_reports: Mapping[str, Repli
     """Describe an unavailable group by its fault and last known status. `last_reports` is keyed by replica address."""
     unreachable = UnreachableGroup(group=group, fault=faults.fault_to_status(fault))
     candidates = [
-        (replica.applied_index, last.received_s, last, group_report)
-        for address, last in last_reports.items()
-        if last is not None
-        and (replica := find_replica(last.description, group, address)) is not None
-        and (group_report := find_group(last.description, group)) is not None
+        (replica.applied_index, last_report.received_s, last_report, group_report)
+        for address, last_report in last_reports.items()
+        if last_report is not None
+        and (replica := find_replica(last_report.description, group, address)) is not None
+        and (group_report := find_group(last_report.description, group)) is not None
     ]
     if candidates:
-        applied_index, _, last, group_report = max(candidates, key=lambda candidate: candidate[:2])
-        unreachable.last_heard_ms = last.age_ms
+        applied_index, _, last_report, group_report = max(candidates, key=lambda candidate: candidate[:2])
+        unreachable.last_heard_ms = last_report.age_ms
         unreachable.last_accounts, unreachable.last_open_reservations = (
             group_report.accounts,
             group_report.open_reservations,
@@ -324,11 +332,11 @@ def outdated_coordinators(results: Mapping[int, GetTransfersResponse | GetTransf
     known_pairs, applied_pairs = set[tuple[int, bytes]](), set[tuple[int, bytes]]()
     for group, result in results.items():
         if isinstance(result, GetTransfersResponse):
-            stored = [item.stored for item in result.transfers if item.HasField("stored")]
-            known_pairs |= {(group, transfer.transfer.id) for transfer in stored}
+            stored_transfers = [item.stored for item in result.transfers if item.HasField("stored")]
+            known_pairs |= {(group, transfer.transfer.id) for transfer in stored_transfers}
             applied_pairs |= {
                 (transfer.coordinator, transfer.transfer.id)
-                for transfer in stored
+                for transfer in stored_transfers
                 if _is_applied_by_participant(transfer)
             }
         elif isinstance(result, GetTransferHistoryResponse) and result.transfer.HasField("coordinator"):
@@ -353,7 +361,9 @@ def ids_to_look_up(transaction: OpenChain) -> list[bytes]:
 
     These are the first leg's id and the ids of the legs whose amounts only the coordinator knows.
     """
-    return [leg.id for number, leg in enumerate(transaction.legs) if not number or _is_amount_set_by_coordinator(leg)]
+    return [
+        leg.id for leg_index, leg in enumerate(transaction.legs) if not leg_index or _is_amount_set_by_coordinator(leg)
+    ]
 
 
 def add_decision(transaction: OpenChain, responses: Mapping[bytes, TransferAnswer]) -> None:
@@ -375,10 +385,10 @@ def _is_amount_set_by_coordinator(leg: OpenLeg) -> bool:
 def _state_from_coordinator(transaction: OpenChain, response: TransferAnswer) -> ChainState:
     if response.WhichOneof("answer") != "stored":
         return ChainState.CHAIN_STATE_OPEN
-    record, stored_transfer, first = to_group_record(response.stored), response.stored.transfer, transaction.legs[0]
+    record, stored_transfer, first_leg = to_group_record(response.stored), response.stored.transfer, transaction.legs[0]
     if resolve_outcome([record]).certainty is OutcomeCertainty.OPEN:
         return ChainState.CHAIN_STATE_OPEN
-    identity = first.debit_account, first.credit_account, len(transaction.legs) > 1
+    identity = first_leg.debit_account, first_leg.credit_account, len(transaction.legs) > 1
     is_same = identity == (
         stored_transfer.debit_account,
         stored_transfer.credit_account,
@@ -405,15 +415,15 @@ def fold_added_groups(days: Sequence[GroupDay], source_of: Callable[[int], int |
                 [unsigned(getattr(line, column)) for column in _AMOUNT_COLUMNS],
             )
             sums[key] = [
-                (total + other) % COUNTER_MODULUS
-                for total, other in zip(sums.get(key, [0] * len(amounts)), amounts, strict=True)
+                (total + amount) % COUNTER_MODULUS
+                for total, amount in zip(sums.get(key, [0] * len(amounts)), amounts, strict=True)
             ]
         del lines[:], day.lines[:]
         for (ledger, in_transit, code), amounts in sorted(sums.items()):
             if any(amounts):
                 line = lines.add(ledger=ledger, in_transit=in_transit, code=code)
-                for name, number in zip(_AMOUNT_COLUMNS, amounts, strict=True):
-                    getattr(line, name).high, getattr(line, name).low = divmod(number, 1 << 64)
+                for name, column_total in zip(_AMOUNT_COLUMNS, amounts, strict=True):
+                    getattr(line, name).high, getattr(line, name).low = divmod(column_total, 1 << 64)
 
 
 _AMOUNT_COLUMNS: Final = ("opening", "debits", "credits", "closing", "later")

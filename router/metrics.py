@@ -122,9 +122,9 @@ class CallerMetrics(NamedTuple):
 class RouterMetrics:
     """Collects all metrics of one router for the metrics endpoint."""
 
-    def __init__(self, callers: CallerMetrics, buckets: BucketManager, rebalancing: Rebalancer) -> None:
+    def __init__(self, callers: CallerMetrics, buckets: BucketManager, rebalancer: Rebalancer) -> None:
         self._callers, self._background = callers, buckets.background
-        self._buckets, self._rebalancing = buckets, rebalancing
+        self._buckets, self._rebalancing = buckets, rebalancer
 
     async def collect(self) -> Iterable[Metric]:
         """Return every metric of this router."""

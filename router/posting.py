@@ -80,9 +80,9 @@ class PostHandlers:
         """Serve one StreamTransfers call. Raises `CallFailed`."""
         default_ms = self._limits.post_deadline_ms_default
 
-        def post_one(numbered: NumberedBatch) -> Awaitable[bytes]:
-            deadline_s = time.monotonic() + time_to_answer_s((numbered.timeout_ms or default_ms) / 1000)
-            return self._post(numbered.batch, deadline_s, context, numbered.tell)
+        def post_one(numbered_batch: NumberedBatch) -> Awaitable[bytes]:
+            deadline_s = time.monotonic() + time_to_answer_s((numbered_batch.timeout_ms or default_ms) / 1000)
+            return self._post(numbered_batch.batch, deadline_s, context, numbered_batch.tell)
 
         await streams.serve(
             context, apply_caller_limits(context, post_one if self.wrap is None else self.wrap(post_one))

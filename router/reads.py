@@ -137,14 +137,14 @@ class ReadHandlers:
         for group, result in results.items():
             if isinstance(result, Fault) and (len(results) == 1 or result.reason in MOVED_REASONS):
                 raise CallFailed(result)
-            for number, item in enumerate(items_by_group[group]):
+            for index_in_group, item in enumerate(items_by_group[group]):
                 if isinstance(result, Fault):
                     responses[item] = account_pb2.AccountAnswer(
                         fault=faults.fault_to_status(faults.with_item_index(result, item))
                     )
                     needs_snapshot = False
                 else:
-                    responses[item] = result[number]
+                    responses[item] = result[index_in_group]
         items = (
             items_needing_snapshot(responses)
             if needs_snapshot
@@ -354,22 +354,22 @@ class ReadHandlers:
         ) -> Sequence[account_pb2.AccountResult | Fault] | Fault:
             try:
                 return await change(group, items)
-            except CallFailed as failed:
-                return failed.fault
+            except CallFailed as error:
+                return error.fault
 
         items_by_group = self._items_by_group(ids)
         group_results = await asyncio.gather(
             *(change_in_group(group, items) for group, items in items_by_group.items())
         )
-        failed = [result for result in group_results if isinstance(result, Fault)]
-        if len(failed) == len(group_results) and (
-            len(group_results) == 1 or all(result.reason in MOVED_REASONS for result in failed)
+        group_faults = [result for result in group_results if isinstance(result, Fault)]
+        if len(group_faults) == len(group_results) and (
+            len(group_results) == 1 or all(result.reason in MOVED_REASONS for result in group_faults)
         ):
-            raise CallFailed(failed[0])
+            raise CallFailed(group_faults[0])
         results = [account_pb2.AccountResult()] * len(ids)
         for items, result in zip(items_by_group.values(), group_results, strict=True):
-            for number, item in enumerate(items):
-                results[item] = _result_for_item(result if isinstance(result, Fault) else result[number], item)
+            for index_in_group, item in enumerate(items):
+                results[item] = _result_for_item(result if isinstance(result, Fault) else result[index_in_group], item)
         return results
 
     async def _send_account_command(
@@ -428,11 +428,11 @@ def _merge_transfer_responses(
         read_at=[point for result in responses for point in result.read_at]
     )
     for item, item_responses in enumerate(zip(*(result.transfers for result in responses), strict=True)):
-        stored = [result.stored for result in item_responses if result.HasField("stored")]
-        if not is_final and not any(is_stale or to_group_record(result).is_final for result in stored):
+        stored_transfers = [result.stored for result in item_responses if result.HasField("stored")]
+        if not is_final and not any(is_stale or to_group_record(result).is_final for result in stored_transfers):
             return None
-        if stored:
-            best_response, waits_for = merge_transfer_records(stored, placement, fault_by_group)
+        if stored_transfers:
+            best_response, waits_for = merge_transfer_records(stored_transfers, placement, fault_by_group)
         else:  # "Not found" proves nothing while a group is unavailable.
             best_response, waits_for = item_responses[0], None
             if fault_by_group:

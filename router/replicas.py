@@ -201,28 +201,33 @@ def assess_voters(self_reports: Sequence[ReplicaDescription]) -> VoterStatus:
 
 
 def no_leader_fault(
-    group: int, responded: Mapping[str, bool], self_reports: Sequence[ReplicaDescription] = ()
+    group: int, responded_by_address: Mapping[str, bool], self_reports: Sequence[ReplicaDescription] = ()
 ) -> Fault:
     """Return a fault that explains why a group has no leader and what the operator should do.
 
-    `responded` maps each replica's address to whether it responded, and `self_reports` holds those replicas' own
-    entries.
+    `responded_by_address` maps each replica's address to whether it responded, and `self_reports` holds those replicas'
+    own entries.
     """
-    voters, empty = assess_voters(self_reports)
+    voters, empty_voters = assess_voters(self_reports)
     down_voters = [voter for voter in voters if all(replica.replica != voter for replica in self_reports)]
-    count, responding_count = len(responded), sum(responded.values())
-    unresponsive = ", ".join(address for address, has_responded in responded.items() if not has_responded)
+    count, responding_count = len(responded_by_address), sum(responded_by_address.values())
+    unresponsive = ", ".join(address for address, has_responded in responded_by_address.items() if not has_responded)
     if not responding_count:
-        addresses = ", ".join(responded)
+        addresses = ", ".join(responded_by_address)
         subject = f"its replica at {addresses} is" if count == 1 else f"its replicas at {addresses} are"
         message = (
             f"group {group} does not answer: {subject} unresponsive; start the replicas that are down, and restart "
             "any that hang"
         )
-    elif voters and 2 * (len(down_voters) + len(empty)) >= len(voters) and (empty or len(voters) != count):
+    elif (
+        voters and 2 * (len(down_voters) + len(empty_voters)) >= len(voters) and (empty_voters or len(voters) != count)
+    ):
         requirement = f"{len(voters) // 2 + 1} of the voters {', '.join(voters)} must be running with their data"
         problems = ", ".join(
-            (*(f"{voter} is unresponsive" for voter in down_voters), *(f"{voter} has no data" for voter in empty))
+            (
+                *(f"{voter} is unresponsive" for voter in down_voters),
+                *(f"{voter} has no data" for voter in empty_voters),
+            )
         )
         remedy = "start the replicas that are down; if " if down_voters else "because "
         message = (

@@ -97,11 +97,16 @@ class _TransferCursor(NamedTuple):
         """
         if not self.token:
             return self
-        before, after = self.build_request(query), self.build_request(_limit_to_snapshot(query, until_ns))
-        resolve_search_reference(before)
-        resolve_search_reference(after)
+        original_request, limited_request = (
+            self.build_request(query),
+            self.build_request(_limit_to_snapshot(query, until_ns)),
+        )
+        resolve_search_reference(original_request)
+        resolve_search_reference(limited_request)
         return self._replace(
-            token=make_token(token_arguments(after), (*read_token(self.token, token_arguments(before)),))
+            token=make_token(
+                token_arguments(limited_request), (*read_token(self.token, token_arguments(original_request)),)
+            )
         )
 
 
@@ -205,7 +210,9 @@ class SearchHandlers:
         )
         if query.return_partial_success:
             response.missing.extend(sorted(unresponsive - set(response.missing)))
-        next_cursors = cursors | {group: pending.cursor() for group, pending in pending_by_group.items()}
+        next_cursors = cursors | {
+            group: pending_transfers.cursor() for group, pending_transfers in pending_by_group.items()
+        }
         if not all(cursor.is_at_end for cursor in next_cursors.values()):
             for group in (
                 group for group in response.missing if group in pending_by_group and next_cursors[group].is_at_end
@@ -215,8 +222,8 @@ class SearchHandlers:
                 )
             if not query.newest_first:  # A group at its end may have more transfers by the next page.
                 next_cursors |= {
-                    group: pending.resume_cursor
-                    for group, pending in pending_by_group.items()
+                    group: pending_transfers.resume_cursor
+                    for group, pending_transfers in pending_by_group.items()
                     if group not in response.missing
                 }
             # Keep the snapshot time, because the groups' page tokens are valid only for the list that ends at that
@@ -371,9 +378,9 @@ class SearchHandlers:
                     remaining_groups[group] = page.next_page_token
                     break
             if remaining_groups:
-                first = min(remaining_groups)
+                next_group = min(remaining_groups)
                 response.next_page_token = make_token(
-                    arguments, (first, remaining_groups.pop(first), list(remaining_groups.items()))
+                    arguments, (next_group, remaining_groups.pop(next_group), list(remaining_groups.items()))
                 )
             return response
 
@@ -417,11 +424,11 @@ class SearchHandlers:
         async def combine(request: posting_service_pb2.GetAccountsRequest) -> list[AccountAnswer] | None:
             attempt = [*accounts]
             fault = await self._reading.combine_into_snapshot(request, attempt, split, context, ALLOW_PARTIAL)
-            latest[:] = attempt
+            latest_responses[:] = attempt
             return attempt if fault is None else None
 
-        latest = [*accounts]
-        return (await _read_with_stale_fallback(request, combine))[0] or latest
+        latest_responses = [*accounts]
+        return (await _read_with_stale_fallback(request, combine))[0] or latest_responses
 
     def _remaining_groups(self, token: str, arguments: tuple[object, ...]) -> dict[int, str]:
         """Return the groups whose accounts remain to be listed, each with its page token."""
@@ -430,22 +437,22 @@ class SearchHandlers:
             return dict.fromkeys(groups, "")
         state = read_token(token, arguments)
         try:
-            (first, page), later_groups = msgspec.convert(
+            (first_group, page), later_groups = msgspec.convert(
                 (state[:2], state[2:]), tuple[tuple[int, str], _RemainingGroups]
             )
         except msgspec.ValidationError as error:
             raise invalid_token_error() from error
         if not later_groups:  # The token comes from an older router.
-            later_groups = [[(group, "") for group in groups if group > first]]
-        remaining = {first: page, **dict(later_groups[0])}
+            later_groups = [[(group, "") for group in groups if group > first_group]]
+        token_by_group = {first_group: page, **dict(later_groups[0])}
         for group in groups:
             if (
-                group > first
-                and group not in remaining
-                and (source := self._directory.source_group(group)) in remaining
+                group > first_group
+                and group not in token_by_group
+                and (source := self._directory.source_group(group)) in token_by_group
             ):
-                remaining[group] = remaining[source]  # A new group continues at its source group's position.
-        return remaining
+                token_by_group[group] = token_by_group[source]  # A new group continues at its source group's position.
+        return token_by_group
 
 
 def _is_exact(query: finding_pb2.ListTransfersRequest | finding_pb2.ListAccountsRequest) -> bool:
@@ -773,8 +780,8 @@ class _PendingTransfers:
     def resume_cursor(self) -> _TransferCursor:
         """The cursor after the last returned transfer, which stays usable if the group's list grows later."""
         if self._index > self._start_index:
-            last = self._transfers[self._index - 1]
-            return _TransferCursor(from_ns=last.timestamp, last_id=last.transfer.id)
+            last_transfer = self._transfers[self._index - 1]
+            return _TransferCursor(from_ns=last_transfer.timestamp, last_id=last_transfer.transfer.id)
         is_page_exhausted = self.next is None and self.has_more_pages  # Advance, or the same page would repeat.
         next_page_cursor = self._cursor._replace(
             token=self._next_token, last_id=b"" if self._has_last else self._cursor.last_id
@@ -791,8 +798,8 @@ def _merge_transfers(
     """
     lists = list(lists)
     for _ in range(size):
-        nonempty_pages = [pending for pending in lists if pending.next is not None]
-        if not nonempty_pages or any(pending.next is None and pending.has_more_pages for pending in lists):
+        nonempty_pages = [page for page in lists if page.next is not None]
+        if not nonempty_pages or any(page.next is None and page.has_more_pages for page in lists):
             return
         yield (max if newest_first else min)(nonempty_pages, key=_merge_key).take()
 
@@ -811,8 +818,8 @@ def _decode_cursors(token: str, arguments: tuple[object, ...]) -> dict[int, _Tra
             width == 4 and cursor_fields[2]
         ):
             raise invalid_token_error()
-        group, page, from_ns, is_at_end, *last = cursor_fields
-        cursors[int(str(group))] = _TransferCursor(str(page), int(str(from_ns)), bool(is_at_end), *last)  # type: ignore[arg-type]
+        group, page, from_ns, is_at_end, *optional_last_id = cursor_fields
+        cursors[int(str(group))] = _TransferCursor(str(page), int(str(from_ns)), bool(is_at_end), *optional_last_id)  # type: ignore[arg-type]
     return cursors
 
 
@@ -822,7 +829,7 @@ def _pack_cursors(cursors: Mapping[int, _TransferCursor]) -> tuple[object, ...]:
     The shorter format of older routers is used if no cursor has a restart time or a last transfer id.
     """
     width = 5 if any(group_cursor.from_ns or group_cursor.last_id for group_cursor in cursors.values()) else 4
-    return tuple(part for group, cursor in sorted(cursors.items()) for part in (group, *cursor)[:width])
+    return tuple(value for group, cursor in sorted(cursors.items()) for value in (group, *cursor)[:width])
 
 
 def _is_search_by_account(query: finding_pb2.ListTransfersRequest) -> bool:

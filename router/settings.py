@@ -29,13 +29,13 @@ class ClusterSettingsHandlers:
     """Applies settings requests to all groups. Routers use it, and so does the command line if no router responds."""
 
     def __init__(
-        self, status_reader: ClusterStatusReader, config: ClusterConfig, placed: Callable[[], PlacementSummary]
+        self, status_reader: ClusterStatusReader, config: ClusterConfig, get_placement: Callable[[], PlacementSummary]
     ) -> None:
         """Create the handlers.
 
-        `placed` returns the groups known to own accounts, some of which `config` may not list.
+        `get_placement` returns the groups known to own accounts, some of which `config` may not list.
         """
-        self._status_reader, self._config, self._placed = status_reader, config, placed
+        self._status_reader, self._config, self._placed = status_reader, config, get_placement
 
     async def add_ledger(self, request: messages.AddLedgerRequest, caller: CallerContext) -> messages.AddLedgerResponse:
         """Add a ledger in every group."""

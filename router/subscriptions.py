@@ -50,8 +50,8 @@ The bound is 18 minutes after the start of 1970, when no real event was booked.
 class CursorHandler:
     """Serves KeepPlace, which reads, stores or deletes a subscription's cursor in each group."""
 
-    def __init__(self, directory: ClusterDirectory, reading: ReadHandlers) -> None:
-        self._directory, self._reading = directory, reading
+    def __init__(self, directory: ClusterDirectory, read_handlers: ReadHandlers) -> None:
+        self._directory, self._reading = directory, read_handlers
 
     async def serve(self, request: bytes, context: ServerContext) -> bytes:
         """Apply one KeepPlace request to the groups and return their cursors. Raises `CallFailed`."""
@@ -370,15 +370,15 @@ async def _start_streams(sources: Sequence[_GroupEventStream], deadline_s: float
     now_ns, tasks = time.time_ns(), [asyncio.ensure_future(source.begin()) for source in sources]
     try:
         remaining_s = max(0.0, deadline_s - now_s())
-        done, _ = await asyncio.wait(
+        finished_tasks, _ = await asyncio.wait(
             tasks, timeout=min(START_WAIT_S_MAX, remaining_s), return_when=asyncio.FIRST_EXCEPTION
         )
-        if not done:
+        if not finished_tasks:
             remaining_s = max(0.0, deadline_s - now_s())
-            done, _ = await asyncio.wait(tasks, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
-        if not done:
+            finished_tasks, _ = await asyncio.wait(tasks, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
+        if not finished_tasks:
             raise CallFailed(sources[0].start_fault)
-        for task in done:
+        for task in finished_tasks:
             task.result()
     finally:
         for task in tasks:

@@ -104,25 +104,27 @@ class BackgroundWork:
         transfers: Words,
         results: BatchResults,
         parts: Sequence[RunningPart],
-        earlier: "dict[int, BackgroundRow]",
+        earlier_rows: "dict[int, BackgroundRow]",
         on_partial: Callable[[RowIndexes], None] | None = None,
         *,
         until_s: float | None = None,
     ) -> BatchResults:
         """Wait for the tasks that post a batch, move slow tasks to the background, and return the results so far.
 
-        `transfers` has shape (n, 16). `earlier` holds the transfers that earlier requests started (see `find_running`).
-        `on_partial` is called with the indexes of any transfers that finish well before the others. `until_s` is set
-        for a single caller's batch, and makes this method wait for all tasks until that time on the event loop's clock.
+        `transfers` has shape (n, 16). `earlier_rows` holds the transfers that earlier requests started (see
+        `find_running`). `on_partial` is called with the indexes of any transfers that finish well before the others.
+        `until_s` is set for a single caller's batch, and makes this method wait for all tasks until that time on the
+        event loop's clock.
         """
 
-        def report_finished(done: "Set[asyncio.Task[None]]") -> None:
-            rows = [part.rows for part in parts if part.task in done]
+        def report_finished(finished_tasks: "Set[asyncio.Task[None]]") -> None:
+            rows = [running_part.rows for running_part in parts if running_part.task in finished_tasks]
             if on_partial is not None and rows:
                 on_partial(np.concatenate(rows))
 
         tasks = {
-            part.task: part.groups for part in (*parts, *(background_row.part for background_row in earlier.values()))
+            running_part.task: running_part.groups
+            for running_part in (*parts, *(background_row.part for background_row in earlier_rows.values()))
         }
         try:
             waits_for_all = until_s is not None or self.rows >= BACKGROUND_ROWS_MAX
@@ -132,20 +134,20 @@ class BackgroundWork:
                 else self._find_slow_tasks(tasks, report_finished)
             )
         except asyncio.CancelledError:
-            for part in parts:
-                part.task.cancel()
+            for running_part in parts:
+                running_part.task.cancel()
             raise
-        for part in parts:
-            if part.task not in unfinished_tasks:
-                part.task.result()
-        slow_parts = [part for part in parts if part.task in unfinished_tasks]
+        for running_part in parts:
+            if running_part.task not in unfinished_tasks:
+                running_part.task.result()
+        slow_parts = [running_part for running_part in parts if running_part.task in unfinished_tasks]
         result = results.copy() if slow_parts else results
-        for part in slow_parts:
-            self.continue_in_background(transfers, results, part)
-            result.fail(part.rows, self._pending_fault(part))
+        for running_part in slow_parts:
+            self.continue_in_background(transfers, results, running_part)
+            result.fail(running_part.rows, self._pending_fault(running_part))
         rows_by_running_part = defaultdict[int, list[int]](list)
-        parts_by_id = {id(background_row.part): background_row.part for background_row in earlier.values()}
-        for row, background_row in earlier.items():
+        parts_by_id = {id(background_row.part): background_row.part for background_row in earlier_rows.values()}
+        for row, background_row in earlier_rows.items():
             if background_row.part.task in unfinished_tasks:
                 rows_by_running_part[id(background_row.part)].append(row)
             else:
@@ -196,23 +198,27 @@ class BackgroundWork:
         loop, groups = asyncio.get_running_loop(), frozenset[int]().union(*tasks.values())
         started_s, unfinished_tasks = loop.time(), set(tasks)
         while True:
-            done, unfinished_tasks = await asyncio.wait(
+            finished_tasks, unfinished_tasks = await asyncio.wait(
                 unfinished_tasks, timeout=SHARED_BATCH_WAIT_S, return_when=asyncio.FIRST_COMPLETED
             )
-            if done or any(map(self._is_unresponsive, groups)):
+            if finished_tasks or any(map(self._is_unresponsive, groups)):
                 break
         took_s = loop.time() - started_s
         # Tasks with no more groups than the first finish at about the same time, so report them in one message.
         similar_tasks = (
-            {task for task in unfinished_tasks if len(tasks[task]) <= max(len(tasks[finished]) for finished in done)}
-            if done
+            {
+                task
+                for task in unfinished_tasks
+                if len(tasks[task]) <= max(len(tasks[finished_task]) for finished_task in finished_tasks)
+            }
+            if finished_tasks
             else None
         )
         if similar_tasks:
             newly_done, _ = await asyncio.wait(similar_tasks, timeout=took_s)
-            done, unfinished_tasks = done | newly_done, unfinished_tasks - newly_done
-        if done and unfinished_tasks:
-            on_first_done(done)
+            finished_tasks, unfinished_tasks = finished_tasks | newly_done, unfinished_tasks - newly_done
+        if finished_tasks and unfinished_tasks:
+            on_first_done(finished_tasks)
             _, unfinished_tasks = await asyncio.wait(
                 unfinished_tasks, timeout=max(SHARED_BATCH_GRACE_S, GRACE_FACTOR * took_s)
             )

@@ -172,12 +172,12 @@ class BatchResults:
 
     def store_refused_ids(self, rows: RowIndexes, refused: PlannedTransaction, reply: StepReply) -> None:
         """Store the journal position and time at which a conflicting chain's unused ids were recorded as refused."""
-        logged = reply.logged
-        if logged is not None and logged.transaction.digest == refused.digest:
+        logged_state = reply.logged
+        if logged_state is not None and logged_state.transaction.digest == refused.digest:
             legs = np.arange(len(rows), dtype=np.uint64)
             self.results["position"][rows], self.results["timestamp"][rows] = (
-                logged.position + legs,
-                logged.timestamp_ns + legs,
+                logged_state.position + legs,
+                logged_state.timestamp_ns + legs,
             )
             self.results["group"][rows] = refused.coordinator
             self.results["flags"][rows] = ResultFlag.REPLAYED if reply.on_record else 0

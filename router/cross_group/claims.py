@@ -69,21 +69,21 @@ class IdClaimRegistry:
         refused_rows = np.flatnonzero(claim.hashes & CLAIM_REFUSED)
         contested_hashes, numbers = np.unique(claim.hashes[refused_rows] & ~CLAIM_REFUSED, return_inverse=True)
         rows_by_id = defaultdict[int, list[int]](list)
-        for row, number in zip(refused_rows.tolist(), numbers.tolist(), strict=True):
-            rows_by_id[number].append(row)
+        for row, hash_index in zip(refused_rows.tolist(), numbers.tolist(), strict=True):
+            rows_by_id[hash_index].append(row)
         conflicts = defaultdict[int, set[int]](set)
-        for other in self.open.values():
-            for number, other_row in other.find_rows(contested_hashes):
-                groups = set(other.sides[other_row].tolist())
-                for row in rows_by_id[number]:
+        for other_claim in self.open.values():
+            for hash_index, other_row in other_claim.find_rows(contested_hashes):
+                groups = set(other_claim.sides[other_row].tolist())
+                for row in rows_by_id[hash_index]:
                     if (
                         groups.isdisjoint(claim.sides[row].tolist())
-                        and (claim.transfers[row] != other.transfers[other_row]).any()
+                        and (claim.transfers[row] != other_claim.transfers[other_row]).any()
                     ):
                         conflicts[row] |= groups
-        for first, *later_rows in rows_by_id.values():
+        for first_row, *later_rows in rows_by_id.values():
             for row in later_rows:
-                conflicts[row] |= set(claim.sides[first].tolist())
+                conflicts[row] |= set(claim.sides[first_row].tolist())
         harmless_rows = np.setdiff1d(refused_rows, list(conflicts))
         if len(harmless_rows):
             claim.hashes[harmless_rows] = self.ids.claim(
@@ -112,8 +112,8 @@ class IdClaim:
         rows = np.flatnonzero(wanted[numbers] == self.hashes)
         if len(rows):
             id_and_groups = np.column_stack((numbers[rows], self.sides[rows]))
-            _, first = np.unique(id_and_groups, axis=0, return_index=True)
-            yield from zip(numbers[rows[first]].tolist(), rows[first].tolist(), strict=True)
+            _, first_indexes = np.unique(id_and_groups, axis=0, return_index=True)
+            yield from zip(numbers[rows[first_indexes]].tolist(), rows[first_indexes].tolist(), strict=True)
 
     def release(self, rows: RowIndexes | None = None, in_doubt: RowIndexes | None = None) -> None:
         """Release the ids of the transfers at the indexes `rows`, or of the whole batch, for use by other batches.
@@ -185,15 +185,17 @@ async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, I
     `groups_by_row` maps a transfer's index in the batch to the groups to query. Raises `CallFailed`.
     """
     in_other_groups = await _look_up_ids(context, groups_by_row)
-    other_states = {row: _choose_id_owner(logged) for row, logged in in_other_groups.items() if logged}
+    other_states = {
+        row: _choose_id_owner(logged_states) for row, logged_states in in_other_groups.items() if logged_states
+    }
     in_own_groups = await _look_up_ids(context, {row: set(context.sides[row].tolist()) for row in other_states})
     # If a row's own groups know its id, they detect the conflict themselves.
     owner_by_row = {row: state for row, state in other_states.items() if row not in in_own_groups}
     ends = np.append(chain_starts(context.transfers), len(context.transfers)) if owner_by_row else np.empty(0, np.int64)
     conflicts = dict[int, IdConflict]()
-    for row, logged in sorted(owner_by_row.items()):
+    for row, owner_state in sorted(owner_by_row.items()):
         index = int(np.searchsorted(ends, row, side="right")) - 1
-        conflicts.setdefault(index, IdConflict(np.arange(ends[index], ends[index + 1]), logged))
+        conflicts.setdefault(index, IdConflict(np.arange(ends[index], ends[index + 1]), owner_state))
     return IdLookupResult(list(conflicts.values()), in_other_groups.keys())
 
 
@@ -218,15 +220,15 @@ async def _look_up_ids(
     for row, groups in groups_by_row.items():
         for group in groups:
             rows_by_group[group].append(row)
-    parts = [
-        (group, np.array(rows[first : first + LOOKUP_IDS_MAX]))
+    lookups = [
+        (group, np.array(rows[start_index : start_index + LOOKUP_IDS_MAX]))
         for group, rows in sorted(rows_by_group.items())
-        for first in range(0, len(rows), LOOKUP_IDS_MAX)
+        for start_index in range(0, len(rows), LOOKUP_IDS_MAX)
     ]
     states_by_row = defaultdict[int, list[TransactionState]](list)
-    for part in await asyncio.gather(*(_query_group(context, group, rows) for group, rows in parts)):
-        for row, other in part:
-            states_by_row[row] += () if other is None else (other,)
+    for lookup_result in await asyncio.gather(*(_query_group(context, group, rows) for group, rows in lookups)):
+        for row, other_state in lookup_result:
+            states_by_row[row] += () if other_state is None else (other_state,)
     return states_by_row
 
 

@@ -68,16 +68,16 @@ def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> Classifie
     )
 
 
-def exclude_rows(classified: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
+def exclude_rows(classified_batch: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
     """Return the classified batch without the transfers at the indexes `rows`, which must form complete chains."""
     if not len(rows):
-        return classified
-    local = {group: np.setdiff1d(path_rows, rows) for group, path_rows in classified.local.items()}
+        return classified_batch
+    local = {group: np.setdiff1d(path_rows, rows) for group, path_rows in classified_batch.local.items()}
     excluded_rows = set(rows.tolist())
     return ClassifiedBatch(
         {group: path_rows for group, path_rows in local.items() if len(path_rows)},
-        np.setdiff1d(classified.batched, rows),
-        [path_rows for path_rows in classified.general if int(path_rows[0]) not in excluded_rows],
+        np.setdiff1d(classified_batch.batched, rows),
+        [path_rows for path_rows in classified_batch.general if int(path_rows[0]) not in excluded_rows],
     )
 
 

@@ -166,21 +166,21 @@ class BatchDispatcher:
         return await self._run_parts(unfinished.find_running(self._transfers, self._sent_as.attempt), on_partial, None)
 
     async def _run_parts(
-        self, earlier: dict[int, BackgroundRow], on_partial: PartialResultsCallback | None, until_s: float | None
+        self, earlier_rows: dict[int, BackgroundRow], on_partial: PartialResultsCallback | None, until_s: float | None
     ) -> BatchResults:
         """Post the batch's new transfers, and also wait for those that earlier requests started and left running.
 
         See `BackgroundWork.wait_for_parts` for the arguments.
         """
-        already_running = np.array(list(earlier), np.int64)
+        already_running = np.array(list(earlier_rows), np.int64)
         classified_batch = exclude_rows(classify_batch(self._transfers, self._sides), already_running)
         claim, groups_to_check, contested_rows = self._claim_ids(already_running)
-        parts = start_parts(self._plan_work(exclude_rows(classified_batch, contested_rows), by_pair=True))
-        for part in parts:
-            part.task.add_done_callback(partial(self._end_part, claim, part.rows))
+        running_parts = start_parts(self._plan_work(exclude_rows(classified_batch, contested_rows), by_pair=True))
+        for running_part in running_parts:
+            running_part.task.add_done_callback(partial(self._end_part, claim, running_part.rows))
         if len(contested_rows):
             groups = {*self._sides[contested_rows].flat}.union(*groups_to_check.values())
-            parts += start_parts(
+            running_parts += start_parts(
                 [
                     PostingWork(
                         contested_rows, groups, self._post_contested(classified_batch, contested_rows, groups_to_check)
@@ -189,7 +189,7 @@ class BatchDispatcher:
             )
         report_partial = None if on_partial is None else partial(on_partial, self._results)
         return await self._unfinished.wait_for_parts(
-            self._transfers, self._results, parts, earlier, report_partial, until_s=until_s
+            self._transfers, self._results, running_parts, earlier_rows, report_partial, until_s=until_s
         )
 
     # ---- Rows that need money from other buckets ----
@@ -198,7 +198,9 @@ class BatchDispatcher:
         rows = np.sort(np.concatenate([unit.rows for unit in units]))
         for unit in units:
             unit.rows = np.searchsorted(rows, unit.rows)
-        await self._run_detached(rows, lambda detached: detached._local.fund_and_post(group, units, self._deadline_s))
+        await self._run_detached(
+            rows, lambda dispatcher: dispatcher._local.fund_and_post(group, units, self._deadline_s)
+        )
 
     async def _run_detached(
         self, rows: RowIndexes, start: "Callable[[BatchDispatcher], Awaitable[asyncio.Task[None] | None]]"
@@ -247,11 +249,11 @@ class BatchDispatcher:
                 )
             self._results.fail(rows[indexes], pending_fault())
 
-    async def _post(self, classified: ClassifiedBatch) -> None:
-        await _run_concurrently([work.run for work in self._plan_work(classified)])
+    async def _post(self, classified_batch: ClassifiedBatch) -> None:
+        await _run_concurrently([work.run for work in self._plan_work(classified_batch)])
 
-    def _restrict_to_rows(self, classified: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
-        return exclude_rows(classified, np.setdiff1d(np.arange(len(self._transfers)), rows))
+    def _restrict_to_rows(self, classified_batch: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
+        return exclude_rows(classified_batch, np.setdiff1d(np.arange(len(self._transfers)), rows))
 
     # ---- Ids that other groups may have on record ----
 
@@ -276,7 +278,7 @@ class BatchDispatcher:
         return claim, groups_to_check, contested_rows
 
     async def _post_contested(
-        self, classified: ClassifiedBatch, contested_rows: RowIndexes, groups_to_check: GroupsToCheck
+        self, classified_batch: ClassifiedBatch, contested_rows: RowIndexes, groups_to_check: GroupsToCheck
     ) -> None:
         """Post the chains whose ids other groups may have logged for different transfers.
 
@@ -304,7 +306,7 @@ class BatchDispatcher:
                 if self._recent and len(new_rows := np.setdiff1d(postable_rows, known_rows)):
                     self._recent.overwrite(self._transfers[new_rows], self._sides[new_rows])
                 if len(postable_rows):
-                    await self._post(self._restrict_to_rows(classified, postable_rows))
+                    await self._post(self._restrict_to_rows(classified_batch, postable_rows))
             finally:
                 claim.release(None, self._rows_in_doubt(contested_rows))
             contested_rows = np.setdiff1d(contested_rows[waiting_indexes], finished_rows)
@@ -331,15 +333,15 @@ class BatchDispatcher:
     def _end_part(self, claim: IdClaim, rows: RowIndexes, _: "asyncio.Task[None]") -> None:
         claim.release(rows, rows[self._rows_in_doubt(rows)])
 
-    def _plan_work(self, classified: ClassifiedBatch, *, by_pair: bool = False) -> list[PostingWork]:
+    def _plan_work(self, classified_batch: ClassifiedBatch, *, by_pair: bool = False) -> list[PostingWork]:
         """Return the coroutines that post a batch: per group, per set of unlinked transfers and per cross-group chain.
 
         With `by_pair`, the unlinked transfers of each pair of groups get a coroutine that ends on its own, so that
         their results can be reported before those of a slow group. These coroutines still share one vectorized driver.
         """
         post = self._post_balancing if len(self._balancing) else self._local.post
-        posting_jobs = [PostingWork(rows, {group}, post(group, rows)) for group, rows in classified.local.items()]
-        if len(unlinked_rows := classified.batched):
+        posting_jobs = [PostingWork(rows, {group}, post(group, rows)) for group, rows in classified_batch.local.items()]
+        if len(unlinked_rows := classified_batch.batched):
             # A lookup of the split map can wait for a slow group, and must not hold up the other pairs.
             by_pair |= len(unlinked_rows) <= FEW_ROWS_MAX or bool(len(self._balancing) or len(self._full_reversals))
             for row_subset in split_by_group_pair(unlinked_rows, self._sides) if by_pair else [unlinked_rows]:
@@ -349,7 +351,7 @@ class BatchDispatcher:
                     )
                     posting_jobs.append(PostingWork(rows, groups, self._post_batched(rows, groups)))
         posting_jobs += [
-            PostingWork(rows, {*self._sides[rows].flat}, self._post_general(rows)) for rows in classified.general
+            PostingWork(rows, {*self._sides[rows].flat}, self._post_general(rows)) for rows in classified_batch.general
         ]
         return posting_jobs
 
@@ -444,14 +446,14 @@ class BatchDispatcher:
         self._results.stale += postponed_rows.tolist()
         return _exclude_rows(rows, postponed_rows)
 
-    def _rows_to_postpone(self, rows: RowIndexes, blocked: RowIndexes, in_order: bool) -> RowIndexes:
-        """Return the indexes of the transfers to postpone because those in `blocked` cannot be sent now.
+    def _rows_to_postpone(self, rows: RowIndexes, blocked_rows: RowIndexes, in_order: bool) -> RowIndexes:
+        """Return the indexes of the transfers to postpone because those in `blocked_rows` cannot be sent now.
 
         These are the complete chains of the blocked transfers and, if `in_order`, all later transfers in `rows`.
         """
-        if not len(blocked):
-            return blocked
-        chains = expand_to_chains(self._transfers, blocked)
+        if not len(blocked_rows):
+            return blocked_rows
+        chains = expand_to_chains(self._transfers, blocked_rows)
         return rows[rows >= chains[0]] if in_order else chains
 
     async def _fetch_newest_map(self, transfers: Words) -> SplitMap:
@@ -484,8 +486,8 @@ class BatchDispatcher:
             async with asyncio.TaskGroup() as handovers:
                 store = partial(self._store_settled, rows, handovers)
                 transfers, sides = self._transfers.take(rows, axis=0), self._sides.take(rows, axis=0)
-                part = RunPart(self._context, transfers, sides, self._find_rerouted_rows, store)
-                await self._runs.drive(part, None if self._is_shared else build_merge_key(self._context, groups))
+                run_part = RunPart(self._context, transfers, sides, self._find_rerouted_rows, store)
+                await self._runs.drive(run_part, None if self._is_shared else build_merge_key(self._context, groups))
 
     async def _post_single(self, rows: RowIndexes) -> None:
         participant, coordinator = self._sides[rows[0]].tolist()
@@ -521,8 +523,8 @@ class BatchDispatcher:
         rows = part_rows[indexes]
         self._results.store_vectorized(rows, driver, driver_rows)
         for index in np.flatnonzero(driver.is_general[driver_rows]).tolist():
-            replayed, begun = bool(driver.replayed[driver_rows[index]]), driver.is_begun(driver_rows[index])
-            handovers.create_task(self._post_general(rows[index : index + 1], replayed=replayed, begun=begun))
+            is_replayed, begun = bool(driver.replayed[driver_rows[index]]), driver.is_begun(driver_rows[index])
+            handovers.create_task(self._post_general(rows[index : index + 1], replayed=is_replayed, begun=begun))
 
     async def _find_rerouted_rows(self, transfers: Words) -> npt.NDArray[np.bool_]:
         """Return a mask of the transfers that run in one group under the newest map of split accounts.
@@ -605,18 +607,18 @@ class BatchDispatcher:
     async def _post_general(
         self, rows: RowIndexes, *, redirected: bool = False, replayed: bool = False, begun: bool = False
     ) -> None:
-        def continue_detached(detached: BatchDispatcher) -> "Awaitable[asyncio.Task[None] | None]":
-            attempt = detached._post_general(
+        def continue_detached(dispatcher: BatchDispatcher) -> "Awaitable[asyncio.Task[None] | None]":
+            attempt = dispatcher._post_general(
                 np.arange(len(rows)), redirected=redirected, replayed=replayed, begun=begun
             )
             return run_past_deadline(attempt, self._deadline_s)
 
         try:
             await self._drive(rows, redirected, replayed, begun)
-        except CallFailed as failed:
-            self._results.fail(rows, failed.fault)
-        except BucketUnderfunded as underfunded:
-            begun |= underfunded.is_begun
+        except CallFailed as error:
+            self._results.fail(rows, error.fault)
+        except BucketUnderfunded as funding_error:
+            begun |= funding_error.is_begun
             await self._run_detached(rows, continue_detached)
 
     async def _drive(self, rows: RowIndexes, redirected: bool, replayed: bool, begun: bool) -> None:
@@ -646,8 +648,8 @@ class BatchDispatcher:
             except OriginalElsewhere as elsewhere:
                 planner.record_originals(elsewhere.transaction)
                 continue
-            except BucketUnderfunded as underfunded:
-                underfunded.is_begun = driver.replayed is False
+            except BucketUnderfunded as funding_error:
+                funding_error.is_begun = driver.replayed is False
                 raise
             finally:
                 self._results.recorded.update(rows.tolist() if driver.may_be_on_record else ())
@@ -670,12 +672,12 @@ class BatchDispatcher:
             if accounts_off_home
             else {}
         )
-        if not planner.moved_legs or isinstance(own := planner.build_plan(), PlanFault):
+        if not planner.moved_legs or isinstance(own_transaction := planner.build_plan(), PlanFault):
             return
-        if await self._is_known(rows, set(self._sides[rows].reshape(-1).tolist()).difference(own.groups)):
+        if await self._is_known(rows, set(self._sides[rows].reshape(-1).tolist()).difference(own_transaction.groups)):
             planner.moved_legs = {}
         elif self._recent:
-            self._recent.overwrite(self._transfers[rows], np.array(own.plan.sides, np.uint16))
+            self._recent.overwrite(self._transfers[rows], np.array(own_transaction.plan.sides, np.uint16))
 
     async def _is_known(self, rows: RowIndexes, groups: Collection[int]) -> bool:
         """Return whether any of `groups` has logged the id of any transfer at the indexes `rows`.
@@ -737,8 +739,8 @@ class BatchDispatcher:
         return driver
 
 
-def _exclude_rows(rows: RowIndexes, excluded: RowIndexes) -> RowIndexes:
-    return np.setdiff1d(rows, excluded) if len(rows) and len(excluded) else rows
+def _exclude_rows(rows: RowIndexes, excluded_rows: RowIndexes) -> RowIndexes:
+    return np.setdiff1d(rows, excluded_rows) if len(rows) and len(excluded_rows) else rows
 
 
 def _find_groups(sides: Sides) -> list[int]:

@@ -157,10 +157,14 @@ class GeneralDriver:
                 if not await self._run_round(deadline_s):
                     break  # A group is in doubt, but the chain is refused in any case.
         if self.own.coordinator in self.states or any(
-            logged.transaction.digest != self.own.digest for logged in self.states.values()
+            logged_state.transaction.digest != self.own.digest for logged_state in self.states.values()
         ):
             return  # A decision or another plan is already on record.
-        refusals = [(logged.leg, logged.reason) for logged in self.states.values() if logged.state is State.REFUSED]
+        refusals = [
+            (logged_state.leg, logged_state.reason)
+            for logged_state in self.states.values()
+            if logged_state.state is State.REFUSED
+        ]
         failed_leg, reason = first_refusal([*refusals, (leg, Outcome.FOLLOWED_MISSING)])
         await self.refuse(self.own, Outcome(reason), failed_leg, deadline_s)
 
@@ -279,8 +283,8 @@ class GeneralDriver:
             other_transaction = decode_transaction(responses.transactions)
             if contains_original(other_transaction, self.own):
                 raise OriginalElsewhere(other_transaction)
-        logged = read_state(responses, 0, command.transaction, command.group)
-        return StepReply(self._intern_transaction(logged), bool(response["flags"] & ON_RECORD), replies.log_index)
+        logged_state = read_state(responses, 0, command.transaction, command.group)
+        return StepReply(self._intern_transaction(logged_state), bool(response["flags"] & ON_RECORD), replies.log_index)
 
     def _intern_transaction(self, logged: TransactionState | None) -> TransactionState | None:
         """Return the group's state with one shared object per distinct transaction, because they compare by
@@ -313,14 +317,14 @@ class GeneralDriver:
         return self.mark_in_doubt(next((error for error in faults if error.fault.logged is Logged.UNKNOWN), faults[0]))
 
 
-def _as_measured(command: StepCommand, reason: int, ruling: Ruling) -> StepCommand:
+def _as_measured(command: StepCommand, reason: int, decision: Ruling) -> StepCommand:
     """Cap a balancing transfer's amount in `command` at the amount measured across the split account's buckets.
 
     The refusal reason is set only if it is needed, because earlier releases accept the step only without a reason.
     """
-    amount_max = ruling.amount if ruling.verdict is Verdict.MOVE else requested_leg_amount(command.transaction, 0)
-    reason = reason if command.step is Step.RESERVE or ruling.keeps else 0
-    return command._replace(amounts=(min((amount_max, *command.amounts)),), given_back=(ruling.keeps,), reason=reason)
+    amount_max = decision.amount if decision.verdict is Verdict.MOVE else requested_leg_amount(command.transaction, 0)
+    reason = reason if command.step is Step.RESERVE or decision.keeps else 0
+    return command._replace(amounts=(min((amount_max, *command.amounts)),), given_back=(decision.keeps,), reason=reason)
 
 
 def _ignore_group(_: int) -> None:
@@ -506,10 +510,10 @@ async def find_earlier_attempt(
     for group, transaction in planner.earlier_attempt_queries():
         command = StepCommand(Step.ASK, group, transaction)
         replies = await sender_of(group).send_with_retries(build_steps([command]), sent_as, deadline_s)
-        logged = read_state(replies.answers, 0, transaction, group)
-        if logged is not None and logged.transaction.rows == planner.rows:
-            driver = GeneralDriver(logged.transaction, sender_of, sent_as, deadline_ns)
-            driver.replayed, driver.states[group] = True, logged
+        logged_state = read_state(replies.answers, 0, transaction, group)
+        if logged_state is not None and logged_state.transaction.rows == planner.rows:
+            driver = GeneralDriver(logged_state.transaction, sender_of, sent_as, deadline_ns)
+            driver.replayed, driver.states[group] = True, logged_state
             return driver
     return None
 

@@ -151,10 +151,10 @@ class LocalDriver:
 
     # ---- Underfunded buckets ----
 
-    def _underfunded_units(self, rows: RowIndexes, underfunded: npt.NDArray[np.bool_]) -> list[Unit]:
+    def _underfunded_units(self, rows: RowIndexes, is_underfunded: npt.NDArray[np.bool_]) -> list[Unit]:
         """Return the transfers and chains among `rows` that the mask marks as having hit an underfunded bucket."""
         transfers = self._context.transfers
-        return units_of(transfers, _select_chains(transfers, rows, underfunded), self._results.results)
+        return units_of(transfers, _select_chains(transfers, rows, is_underfunded), self._results.results)
 
     async def _apply_funding_decisions(
         self, group: int, units: Sequence[Unit], verdicts: Sequence[Ruling]
@@ -166,20 +166,20 @@ class LocalDriver:
         """
         single_refusals = [
             unit
-            for unit, ruling in zip(units, verdicts, strict=True)
-            if ruling.verdict is Verdict.REFUSE and len(unit.rows) == 1
+            for unit, decision in zip(units, verdicts, strict=True)
+            if decision.verdict is Verdict.REFUSE and len(unit.rows) == 1
         ]
         chunks = [
-            single_refusals[first : first + REQUEST_ROWS_MAX]
-            for first in range(0, len(single_refusals), REQUEST_ROWS_MAX)
+            single_refusals[start_index : start_index + REQUEST_ROWS_MAX]
+            for start_index in range(0, len(single_refusals), REQUEST_ROWS_MAX)
         ]
         finished_rows = set[int]().union(
             *await asyncio.gather(*(self._refuse_together(group, chunk) for chunk in chunks))
         )
         remaining_units = await asyncio.gather(
             *(
-                self._apply_funding_decision(group, unit, ruling)
-                for unit, ruling in zip(units, verdicts, strict=True)
+                self._apply_funding_decision(group, unit, decision)
+                for unit, decision in zip(units, verdicts, strict=True)
                 if int(unit.rows[0]) not in finished_rows
             )
         )
@@ -202,18 +202,18 @@ class LocalDriver:
         batch_results.note_log_index(sender.group, refusals.log_index)
         return set(finished_rows.tolist())
 
-    async def _apply_funding_decision(self, group: int, unit: Unit, ruling: Ruling) -> Unit | None:
+    async def _apply_funding_decision(self, group: int, unit: Unit, decision: Ruling) -> Unit | None:
         rows, context = unit.rows, self._context
         transaction = plan_in_one_group(context.transfers[rows].tobytes(), [LegGroups(group, group)] * len(rows))
         try:
-            if ruling.verdict is Verdict.OUT_OF_REACH or (ruling.keeps and self._balances_two_splits(rows)):
+            if decision.verdict is Verdict.OUT_OF_REACH or (decision.keeps and self._balances_two_splits(rows)):
                 await self._post_at_homes(group, rows)
                 return None
             if isinstance(transaction, PlanFault):
                 raise CallFailed(plan_fault_to_error(transaction))
             driver = GeneralDriver(transaction, context.network.sender_of, context.sent_as, context.deadline_ns)
-            if ruling.verdict is Verdict.MOVE:
-                driver.measured[group] = unit.reason, ruling
+            if decision.verdict is Verdict.MOVE:
+                driver.measured[group] = unit.reason, decision
             else:
                 await driver.refuse(transaction, Outcome(unit.reason), unit.leg, context.deadline_s)
             self._results.store_general(
@@ -223,9 +223,9 @@ class LocalDriver:
             return unit_of(context.transfers, rows, error.leg, error.reason, unit.tries + 1)
         except OriginalElsewhere:
             self._results.fail(rows, ORIGINAL_CHANGING)
-        except CallFailed as failed:
-            is_too_new = ruling.verdict is not Verdict.REFUSE and failed.fault.reason == Reason.STEPS_UNREADABLE
-            self._results.fail(rows, OUT_OF_REACH if is_too_new else failed.fault)
+        except CallFailed as call_error:
+            is_too_new = decision.verdict is not Verdict.REFUSE and call_error.fault.reason == Reason.STEPS_UNREADABLE
+            self._results.fail(rows, OUT_OF_REACH if is_too_new else call_error.fault)
         return None
 
     def _balances_two_splits(self, rows: RowIndexes) -> bool:

@@ -103,7 +103,7 @@ class _Run:
         except asyncio.CancelledError:
             if self._driver is not None:
                 self._driver.abandon(np.arange(member.first_row, member.end_row))
-            if self._task is not None and all(other.settled.done() for other in self.members):
+            if self._task is not None and all(other_member.settled.done() for other_member in self.members):
                 self._task.cancel()
             raise
 
@@ -113,16 +113,18 @@ class _Run:
         return self._task
 
     async def _drive(self) -> None:
-        parts = [member.part for member in self.members]
-        context = parts[0].context
+        run_parts = [member.part for member in self.members]
+        context = run_parts[0].context
         self._driver = driver = VectorizedDriver(
-            parts[0].transfers if len(parts) == 1 else np.concatenate([part.transfers for part in parts]),
-            np.concatenate([part.sides for part in parts]),
+            run_parts[0].transfers
+            if len(run_parts) == 1
+            else np.concatenate([run_part.transfers for run_part in run_parts]),
+            np.concatenate([run_part.sides for run_part in run_parts]),
             context.network.sender_of,
             TABLE,
             context.sent_as,
-            max(part.context.deadline_ns for part in parts),
-            parts[0].reroutes,
+            max(run_part.context.deadline_ns for run_part in run_parts),
+            run_parts[0].reroutes,
             [member.end_row for member in self.members],
         )
         for member in self.members:

@@ -211,23 +211,23 @@ class StepSender:
         has_capacity = self._new_requests < NEW_TRANSACTION_REQUESTS_MAX and self._new_rows < NEW_TRANSACTION_ROWS_MAX
         return self._new_queue if self._new_queue and has_capacity else None
 
-    def _count_new_transactions(self, combined: list[_PendingSteps], sign: int) -> None:
-        if not combined[0].is_continuation:
+    def _count_new_transactions(self, step_batch: list[_PendingSteps], sign: int) -> None:
+        if not step_batch[0].is_continuation:
             self._new_requests += sign
-            self._new_rows += sign * sum(len(pending.record.rows) for pending in combined)
+            self._new_rows += sign * sum(len(pending_steps.record.rows) for pending_steps in step_batch)
 
-    def _next_request(self, waiting: deque[_PendingSteps]) -> list[_PendingSteps]:
+    def _next_request(self, step_queue: deque[_PendingSteps]) -> list[_PendingSteps]:
         """Dequeue the two-phase commit steps for one request.
 
         They must have the same caller, placement epoch and attempt number.
         """
         combined_steps: list[_PendingSteps] = []
         rows = 0
-        while waiting and rows < REQUEST_ROWS_TARGET:
-            pending_steps = waiting[0]
+        while step_queue and rows < REQUEST_ROWS_TARGET:
+            pending_steps = step_queue[0]
             if combined_steps and pending_steps.sent_as != combined_steps[0].sent_as:
                 break
-            waiting.popleft()
+            step_queue.popleft()
             self._waiting_rows -= len(pending_steps.record.rows)
             if not pending_steps.answered.done():  # Skip steps whose deadline has passed.
                 pending_steps.is_sent = True
@@ -235,32 +235,32 @@ class StepSender:
                 rows += len(pending_steps.record.rows)
         return combined_steps
 
-    async def _run_request(self, combined: list[_PendingSteps]) -> None:
+    async def _run_request(self, step_batch: list[_PendingSteps]) -> None:
         try:
-            await self._deliver(combined)
+            await self._deliver(step_batch)
         finally:
-            self._count_new_transactions(combined, -1)
+            self._count_new_transactions(step_batch, -1)
 
-    async def _deliver(self, combined: list[_PendingSteps]) -> None:
+    async def _deliver(self, step_batch: list[_PendingSteps]) -> None:
         record = (
-            combined[0].record
-            if len(combined) == 1
-            else join_steps([pending_steps.record for pending_steps in combined])
+            step_batch[0].record
+            if len(step_batch) == 1
+            else join_steps([pending_steps.record for pending_steps in step_batch])
         )
         try:
-            deadline_s = max(pending_steps.deadline_s for pending_steps in combined) - DEADLINE_MARGIN_S
-            replies = await self._send(record, combined[0].sent_as, deadline_s)
+            deadline_s = max(pending_steps.deadline_s for pending_steps in step_batch) - DEADLINE_MARGIN_S
+            replies = await self._send(record, step_batch[0].sent_as, deadline_s)
         except CallFailed as error:
-            if may_be_caller_specific(error.fault) and len(combined) > 1:
-                for pending_steps in combined:
+            if may_be_caller_specific(error.fault) and len(step_batch) > 1:
+                for pending_steps in step_batch:
                     await self._deliver([pending_steps])
             else:
-                _fail(combined, error)
+                _fail(step_batch, error)
         except Exception:
             logger.exception("steps for group %d could not be sent", self.group)
-            _fail(combined, CallFailed(outcome_unknown(f"steps for group {self.group} could not be sent")))
+            _fail(step_batch, CallFailed(outcome_unknown(f"steps for group {self.group} could not be sent")))
         else:
-            _distribute_responses(combined, replies)
+            _distribute_responses(step_batch, replies)
 
     def _expire(self, pending: _PendingSteps) -> None:
         if not pending.answered.done():
@@ -274,21 +274,21 @@ class StepSender:
         return unavailable(Reason.GROUP_UNREACHABLE, message, logged=Logged.NO)._replace(group=self.group)
 
 
-def _distribute_responses(combined: list[_PendingSteps], replies: StepReplies) -> None:
+def _distribute_responses(step_batch: list[_PendingSteps], replies: StepReplies) -> None:
     responses_by_call = [replies.answers]
-    if len(combined) > 1:
+    if len(step_batch) > 1:
         responses_by_call = split_step_responses(
-            replies.answers, [len(pending_steps.record.steps) for pending_steps in combined]
+            replies.answers, [len(pending_steps.record.steps) for pending_steps in step_batch]
         )
-    for pending_steps, call_responses in zip(combined, responses_by_call, strict=True):
+    for pending_steps, call_responses in zip(step_batch, responses_by_call, strict=True):
         if not pending_steps.answered.done():
             pending_steps.answered.set_result(StepReplies(call_responses, replies.log_index))
 
 
-def _fail(combined: list[_PendingSteps], failed: CallFailed) -> None:
-    for pending in combined:
-        if not pending.answered.done():
-            pending.answered.set_exception(CallFailed(failed.fault))
+def _fail(step_batch: list[_PendingSteps], failed: CallFailed) -> None:
+    for pending_steps in step_batch:
+        if not pending_steps.answered.done():
+            pending_steps.answered.set_exception(CallFailed(failed.fault))
 
 
 # The step senders for all groups of a cluster. `engine.rpc.steps` provides the transport.

@@ -267,15 +267,17 @@ class VectorizedDriver:
         return index
 
     def _waiting_mask(self, rows: RowIndexes) -> npt.NDArray[np.bool_]:
-        waiting: npt.NDArray[np.bool_] = self._is_active[rows] & ~self._table.can_respond.take(self._table_index(rows))
-        return waiting
+        is_waiting: npt.NDArray[np.bool_] = self._is_active[rows] & ~self._table.can_respond.take(
+            self._table_index(rows)
+        )
+        return is_waiting
 
     def _next_steps(self, rows: RowIndexes) -> npt.NDArray[np.uint8]:
         return np.where(self._is_active[rows], self._table.step.take(self._table_index(rows)), _NONE)
 
     def _unrecorded_mask(self, rows: RowIndexes) -> npt.NDArray[np.bool_]:
-        unrecorded: npt.NDArray[np.bool_] = (self._states[PARTICIPANT][rows] | self._states[COORDINATOR][rows]) == 0
-        return unrecorded
+        is_unrecorded: npt.NDArray[np.bool_] = (self._states[PARTICIPANT][rows] | self._states[COORDINATOR][rows]) == 0
+        return is_unrecorded
 
     def _plan_round(
         self, rows: RowIndexes, deadline_s: float
@@ -480,12 +482,14 @@ async def _collect_round(in_flight: "dict[asyncio.Task[None], _InFlight]") -> Ro
     """
     await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
     first_request = next(request for task, request in in_flight.items() if task.done())
-    pending = {task: request for task, request in in_flight.items() if not task.done()}
+    pending_requests = {task: request for task, request in in_flight.items() if not task.done()}
     # A group that still owes the response to an earlier round is slow, and is not waited for again.
-    slow_groups = {request.group for request in pending.values() if request.round_number < first_request.round_number}
+    slow_groups = {
+        request.group for request in pending_requests.values() if request.round_number < first_request.round_number
+    }
     if other_tasks := [
         task
-        for task, request in pending.items()
+        for task, request in pending_requests.items()
         if request.round_number == first_request.round_number and request.group not in slow_groups
     ]:
         took_s = asyncio.get_running_loop().time() - first_request.sent_s

@@ -141,8 +141,8 @@ class BucketManager:
             self._refresh_task = asyncio.create_task(self._refresh())
         now_s = asyncio.get_running_loop().time()
         left_s = REFRESH_WAIT_S_MAX if deadline_s is None else max(0.0, deadline_s - now_s)
-        done, _ = await asyncio.wait({self._refresh_task}, timeout=left_s)
-        for refresh_task in done:
+        finished_tasks, _ = await asyncio.wait({self._refresh_task}, timeout=left_s)
+        for refresh_task in finished_tasks:
             if not refresh_task.cancelled():
                 refresh_task.result()
 
@@ -229,12 +229,12 @@ class BucketManager:
         `late` for the next call. Raises `CallFailed`.
         """
         groups, placement = self._directory.groups, self._directory.placement
-        read = partial(self.read_group, accounts=[account], deadline_s=deadline_s, whole=whole)
+        read_bucket = partial(self.read_group, accounts=[account], deadline_s=deadline_s, whole=whole)
         if late is None:
-            results = await gather_responses({group: read(group) for group in groups})
+            results = await gather_responses({group: read_bucket(group) for group in groups})
         else:
             results = await late.answers(
-                groups, read, placement.epoch, lambda result: result[0][0].presence is AccountPresence.BUCKET
+                groups, read_bucket, placement.epoch, lambda result: result[0][0].presence is AccountPresence.BUCKET
             )
         unresponsive_groups = [group for group, result in results.items() if isinstance(result, Fault)]
         omitted_groups = () if late is None or len(unresponsive_groups) == len(results) else unresponsive_groups
@@ -273,13 +273,13 @@ class BucketManager:
         Raises `CallFailed`.
         """
         draws = [source for source in sources if isinstance(source, Draw)]
-        remaining: dict[Source, int] = {
+        remaining_amounts: dict[Source, int] = {
             source: await self._read_available(group, source, deadline_s) for source in draws
         }
         ids = [source for source in sources if isinstance(source, bytes)]
         if ids:
-            remaining.update(await self._read_transfer_remainders(group, ids, deadline_s))
-        return remaining
+            remaining_amounts.update(await self._read_transfer_remainders(group, ids, deadline_s))
+        return remaining_amounts
 
     async def _read_available(self, group: int, draw: Draw, deadline_s: float) -> int:
         """Return the amount that an account can spend in `group`, or in all buckets together if the account is

@@ -94,11 +94,13 @@ class SplitAccountReader:
         }
         responses |= await _read_from_groups(split_ids_by_group, request, call_group)
         if not is_stale:
-            snapshot_ns, read = (
+            snapshot_ns, read_as_of = (
                 max(_read_times(_flatten(responses).values())),
                 partial(_read_from_groups, ids_by_group, request, call_group),
             )
-            responses = await _read_snapshot(snapshot_ns, responses, read, _flatten, has_split=bool(split_accounts))
+            responses = await _read_snapshot(
+                snapshot_ns, responses, read_as_of, _flatten, has_split=bool(split_accounts)
+            )
             await self._sync_outdated_buckets(responses, deadline_s)
         combined_responses = [
             self._combine_buckets(account, responses, share_ids.get(account, {}))
@@ -136,10 +138,13 @@ class SplitAccountReader:
                 dict.fromkeys(self._groups(), split), _LINEARIZABLE_READ, call_group, snapshot_ns
             )
 
-        before = await read(0, first)
-        snapshot_ns, has_split = max(_read_times(_flatten(before[1]).values())), any(map(is_bucket, first.accounts))
+        initial_read = await read(0, first)
+        snapshot_ns, has_split = (
+            max(_read_times(_flatten(initial_read[1]).values())),
+            any(map(is_bucket, first.accounts)),
+        )
         page, responses = await _read_snapshot(
-            snapshot_ns, before, read, lambda result: _flatten(result[1]), has_split=has_split
+            snapshot_ns, initial_read, read, lambda result: _flatten(result[1]), has_split=has_split
         )
         await self._sync_outdated_buckets(responses, deadline_s)
         for response in filter(is_bucket, page.accounts):
@@ -173,7 +178,7 @@ class SplitAccountReader:
         readings = await asyncio.gather(
             *(self._buckets.read_all_buckets(account, deadline_s) for account in dict.fromkeys(accounts))
         )
-        return {reading.account: reading.shares for reading in readings}
+        return {bucket_report.account: bucket_report.shares for bucket_report in readings}
 
     def _combine_buckets(
         self, account: bytes, responses: _ResponsesByAccount, shares: Mapping[int, bytes]
@@ -287,7 +292,7 @@ class SplitAccountReader:
         until_ns = cursors.get(_SNAPSHOT_KEY, _END_CURSOR).skipped
         if new_groups := [group for group in self._groups() if group not in cursors]:  # A group may have been added.
             cursors |= await self._opening_cursors(new_groups, request, until_ns, call_group)
-        read_at, pending, home = None, dict[int, _PendingEntries](), self._home_group(request)
+        read_at, pending_by_group, home = None, dict[int, _PendingEntries](), self._home_group(request)
         open_cursors = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
         bounded_request = _limit_to_snapshot(request, until_ns)
         requests = {
@@ -305,20 +310,28 @@ class SplitAccountReader:
             }
         )
         for group, page in pages.items():
-            pending[group] = _PendingEntries(cursors[group], page, until_ns)
+            pending_by_group[group] = _PendingEntries(cursors[group], page, until_ns)
             read_at = page.read_at if read_at is None or group == home else read_at
         if read_at is not None:
             _set_staleness_to_oldest(read_at, (page.read_at for page in pages.values()))
-        entries = list(_merge_entries(pending, cursors, request.basis, size))
+        entries = list(_merge_entries(pending_by_group, cursors, request.basis, size))
         next_cursors = {
-            group: pending[group].cursor() if group in pending else cursor if cursor.is_at_end else _END_CURSOR
+            group: pending_by_group[group].cursor()
+            if group in pending_by_group
+            else cursor
+            if cursor.is_at_end
+            else _END_CURSOR
             for group, cursor in cursors.items()
         }
         next_cursors = {
             group: cursor._replace(balance=cursors[group].balance) for group, cursor in next_cursors.items()
         }
         is_last_page = all(cursor.is_at_end for cursor in next_cursors.values())
-        state = tuple(part for group, cursor in sorted(next_cursors.items()) for part in _pack_cursor(group, cursor))
+        state = tuple(
+            cursor_field
+            for group, cursor in sorted(next_cursors.items())
+            for cursor_field in _pack_cursor(group, cursor)
+        )
         token = "" if is_last_page else make_token(arguments, state)
         return ListEntriesResponse(entries=entries, next_page_token=token, read_at=read_at)
 
@@ -512,10 +525,10 @@ def _decode_cursors(request: ListEntriesRequest, arguments: tuple[object, ...]) 
         raise invalid_token_error()
     cursors = dict[int, _StatementCursor]()
     for offset in range(0, len(state), width):
-        group, page, skipped, balance, is_at_end = state[offset : offset + width]
-        if not (isinstance(group, int) and isinstance(page, str) and isinstance(skipped, int)):
+        group, page, skipped_count, balance, is_at_end = state[offset : offset + width]
+        if not (isinstance(group, int) and isinstance(page, str) and isinstance(skipped_count, int)):
             raise invalid_token_error()
-        cursors[group] = _StatementCursor(page, skipped, int(str(balance)), bool(is_at_end))
+        cursors[group] = _StatementCursor(page, skipped_count, int(str(balance)), bool(is_at_end))
     return cursors
 
 
@@ -559,7 +572,7 @@ def _build_bucket_state(head: AccountAnswer, share: AccountAnswer) -> BucketStat
 
 def _set_staleness_to_oldest(point: ReadPoint, others: Iterable[ReadPoint]) -> None:
     """Set the staleness of a combined response to that of the stalest group response in it."""
-    ages = [other.stale_ms for other in others if other.HasField("stale_ms")]
+    ages = [other_point.stale_ms for other_point in others if other_point.HasField("stale_ms")]
     if ages:
         point.stale_ms = max(ages)
 
@@ -590,10 +603,11 @@ async def _read_from_groups(
     snapshot_ns: int = 0,
 ) -> _ResponsesByAccount:
     """Read the given accounts from each group concurrently. Raises `CallFailed`."""
-    part = partial(GetAccountsRequest, consistency=template.consistency, with_buckets=template.with_buckets)
-    parts = {group: part(ids=ids) for group, ids in ids_by_group.items() if ids}
+    build_request = partial(GetAccountsRequest, consistency=template.consistency, with_buckets=template.with_buckets)
+    request_by_group = {group: build_request(ids=ids) for group, ids in ids_by_group.items() if ids}
     requests = {
-        group: call_group("GetAccounts", group, part, GetAccountsResponse, snapshot_ns) for group, part in parts.items()
+        group: call_group("GetAccounts", group, request, GetAccountsResponse, snapshot_ns)
+        for group, request in request_by_group.items()
     }
     responses = _ResponsesByAccount()
     for group, group_response in require_all(await gather_responses(requests)).items():
@@ -625,18 +639,18 @@ async def _read_snapshot(
                 current = await read(0)
                 if _is_unchanged(extract_responses(before), extract_responses(current)) and not snapshot_read.done():
                     return current
-            after = await snapshot_read
-            if not has_split or _read_times(extract_responses(after).values()) <= {snapshot_ns}:
-                return after
+            new_result = await snapshot_read
+            if not has_split or _read_times(extract_responses(new_result).values()) <= {snapshot_ns}:
+                return new_result
         except CallFailed as error:
             if error.fault.reason != Reason.MOMENT_UNKNOWN:
                 raise
-            fault, after, is_same = error.fault, await read(0), _is_unchanged
+            fault, new_result, is_same = error.fault, await read(0), _is_unchanged
         finally:
             snapshot_read.cancel()
-        if before is not None and is_same(extract_responses(before), extract_responses(after)):
-            return after
-        before, snapshot_ns = after, max(_read_times(extract_responses(after).values()))
+        if before is not None and is_same(extract_responses(before), extract_responses(new_result)):
+            return new_result
+        before, snapshot_ns = new_result, max(_read_times(extract_responses(new_result).values()))
     raise CallFailed(fault)
 
 
@@ -664,14 +678,14 @@ def _flatten(responses: _ResponsesByAccount) -> dict[tuple[bytes, int], AccountA
 
 
 def _has_equal_values(before: Mapping[K, _BalanceResponse], after: Mapping[K, _BalanceResponse]) -> bool:
-    first, second = (
+    values_before, values_after = (
         {
             key: response.state if isinstance(response, AccountAnswer) else response.balance
             for key, response in answers.items()
         }
         for answers in (before, after)
     )
-    return first == second
+    return values_before == values_after
 
 
 def _read_times(answers: Iterable[_BalanceResponse]) -> set[int]:

@@ -72,9 +72,9 @@ class BucketHistory:
 class Rebalancer:
     """Runs one router's periodic maintenance of split accounts."""
 
-    def __init__(self, directory: ClusterDirectory, buckets: BucketManager, splitting: AccountSplitter) -> None:
+    def __init__(self, directory: ClusterDirectory, buckets: BucketManager, splitter: AccountSplitter) -> None:
         """Create the rebalancer. No round runs until `run` is called."""
-        self._directory, self._buckets, self._splitting = directory, buckets, splitting
+        self._directory, self._buckets, self._splitting = directory, buckets, splitter
         self._history: dict[tuple[bytes, int], BucketHistory] = {}
         self._pending_reads = dict[bytes, Late]()
         """The unfinished bucket reads of each split account, so that a slow group's response counts in the next
@@ -178,10 +178,12 @@ class Rebalancer:
         for group in groups:
             if group not in self._backfill_tasks:
                 self._backfill_tasks[group] = asyncio.create_task(self._backfill_buckets(group))
-        done, _ = await asyncio.wait(self._backfill_tasks.values(), timeout=ROUND_TIMEOUT_S)
-        self._backfill_tasks = {group: task for group, task in self._backfill_tasks.items() if task not in done}
+        finished_tasks, _ = await asyncio.wait(self._backfill_tasks.values(), timeout=ROUND_TIMEOUT_S)
+        self._backfill_tasks = {
+            group: task for group, task in self._backfill_tasks.items() if task not in finished_tasks
+        }
         interrupted_accounts = {
-            account for task in done for account in task.result() if account not in self._buckets.map
+            account for task in finished_tasks for account in task.result() if account not in self._buckets.map
         }
         if interrupted_accounts:
             await self._buckets.refresh()  # Another router may have finished them.
@@ -218,9 +220,9 @@ class Rebalancer:
             missing_accounts = [
                 split.account for split in self._buckets.map.splits if split.account not in present_accounts
             ]
-            for first in range(0, len(missing_accounts), BUCKETS_PER_REQUEST_MAX):
+            for start_index in range(0, len(missing_accounts), BUCKETS_PER_REQUEST_MAX):
                 await self._buckets.sync_buckets(
-                    group, missing_accounts[first : first + BUCKETS_PER_REQUEST_MAX], deadline_s
+                    group, missing_accounts[start_index : start_index + BUCKETS_PER_REQUEST_MAX], deadline_s
                 )
         except CallFailed as error:
             logger.info("could not create the missing buckets of group %d in this round: %s", group, error)

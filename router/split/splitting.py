@@ -358,7 +358,10 @@ class SplitAccountUpdater:
                 account: fault for account, fault in zip(split_reports, sync_faults, strict=True) if fault is not None
             }
         outcomes = zip(updates, results, is_done, strict=True)
-        return [fault_by_account.get(update.account, result) if done else result for update, result, done in outcomes]
+        return [
+            fault_by_account.get(update.account, result) if is_applied else result
+            for update, result, is_applied in outcomes
+        ]
 
     async def _sync_other_buckets(self, account: bytes, deadline_s: float) -> Fault | None:
         async def make() -> None:

@@ -75,12 +75,12 @@ class TrialBalance(NamedTuple):
         """Whether debits equal credits, for both posted and reserved amounts (I1)."""
         return self.debits_posted == self.credits_posted and self.debits_reserved == self.credits_reserved
 
-    def matches_reserved_total(self, explained: int) -> bool:
-        """Return whether the ledger's reserved debits and credits both equal `explained` (invariant I7).
+    def matches_reserved_total(self, explained_total: int) -> bool:
+        """Return whether the ledger's reserved debits and credits both equal `explained_total` (invariant I7).
 
-        `explained` is the amount held by open reservations and prepared cross-group transactions.
+        `explained_total` is the amount held by open reservations and prepared cross-group transactions.
         """
-        return self.debits_reserved == self.credits_reserved and not to_signed(self.debits_reserved - explained)
+        return self.debits_reserved == self.credits_reserved and not to_signed(self.debits_reserved - explained_total)
 
 
 class TransitBalance(NamedTuple):
@@ -226,16 +226,17 @@ def reserved_totals(book: LedgerState) -> dict[int, int]:
 
 
 def prepared_totals(
-    group: int, states: Iterable[TransactionState], older: Iterable[TransactionState] = ()
+    group: int, states: Iterable[TransactionState], legacy_states: Iterable[TransactionState] = ()
 ) -> dict[int, int]:
     """Return the total amount that prepared cross-group transactions reserve in this group, by ledger.
 
-    `older` holds the transactions that log records before version 3 prepared, which reserved by different rules.
+    `legacy_states` holds the transactions that log records before version 3 prepared, which reserved by different
+    rules.
     """
     totals = defaultdict[int, int](int)
     for uses_peak, state in (
         *((True, transaction) for transaction in states),
-        *((False, transaction) for transaction in older),
+        *((False, transaction) for transaction in legacy_states),
     ):
         legs = legs_in_group(state.transaction, state.amounts, group, state.given_back)
         for ledger, amount in prepared_by_ledger(legs, each=uses_peak).items():

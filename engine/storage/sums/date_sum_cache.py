@@ -164,10 +164,10 @@ class _DateSumAccumulator:
         self._book, self._calendar, self._paid_by = book, calendar, paid_by
         self.end, self._hash = stored.end, stored.hash
         keys = np.frombuffer(stored.keys, np.uint64).reshape(-1, len(DateSumKey._fields)).tolist()
-        parts = (stored.sums[offset : offset + _SUM_BYTES] for offset in range(0, len(stored.sums), _SUM_BYTES))
+        packed_sums = (stored.sums[offset : offset + _SUM_BYTES] for offset in range(0, len(stored.sums), _SUM_BYTES))
         self.sums = {
             DateSumKey(*key): int.from_bytes(piece, "little", signed=True)
-            for key, piece in zip(keys, parts, strict=True)
+            for key, piece in zip(keys, packed_sums, strict=True)
         }
         rows = book.tables.accounts[:account_count]
         labels = (rows[:, 13] & LOW_32_MASK) << SHIFT_16 | rows[:, 14] & _CODE_MASK
@@ -272,7 +272,10 @@ def _sum_by_key(amounts: U64s, key_indexes: npt.NDArray[np.intp], count: int) ->
         amounts[:, 1] >> SHIFT_32,
     )
     sums = [np.bincount(key_indexes, half, count).astype(np.int64).tolist() for half in halves]
-    return [sum(piece << 32 * number for number, piece in enumerate(parts)) for parts in zip(*sums, strict=True)]
+    return [
+        sum(piece << 32 * piece_index for piece_index, piece in enumerate(piece_sums))
+        for piece_sums in zip(*sums, strict=True)
+    ]
 
 
 def add_cached_sums(
@@ -280,14 +283,14 @@ def add_cached_sums(
     label: int,
     calendar: ClosedDayArrays,
     weighing: EntryWeighting,
-    weighted: U64s,
+    weighted_sums: U64s,
     *,
     keeps_dates: bool = False,
 ) -> None:
-    """Add one account code's cached totals to the report totals in `weighted`, by booking day and value date.
+    """Add one account code's cached totals to the report totals in `weighted_sums`, by booking day and value date.
 
-    `weighted` has one 192-bit total per report cell, shape (cells, 3). The result is as if `entry_sums` had summed the
-    entries with all weights 1. If `keeps_dates` is true, a non-business date is not moved to the next business day.
+    `weighted_sums` has one 192-bit total per report cell, shape (cells, 3). The result is as if `entry_sums` had summed
+    the entries with all weights 1. If `keeps_dates` is true, a non-business date is not moved to the next business day.
     """
     day_count = len(calendar.dates)
     for key, total in sums.items():
@@ -303,8 +306,8 @@ def add_cached_sums(
         column = max(date - weighing.first_date, 0)
         if day < day_count and column < len(weighing.weights):
             cell = weighing.date_cells[column] + weighing.day_cells[day]
-            cell_total = int.from_bytes(weighted[cell].tobytes(), "little", signed=True) + total
-            weighted[cell] = np.frombuffer(cell_total.to_bytes(_SUM_BYTES, "little", signed=True), np.uint64)
+            cell_total = int.from_bytes(weighted_sums[cell].tobytes(), "little", signed=True) + total
+            weighted_sums[cell] = np.frombuffer(cell_total.to_bytes(_SUM_BYTES, "little", signed=True), np.uint64)
 
 
 def _find_day_index(booked: int, calendar: ClosedDayArrays) -> int:

@@ -150,30 +150,31 @@ def find_ending_events(events: JournalEvents) -> npt.NDArray[np.int64]:
     )
 
 
-def read_ended_reservations(loader: BatchLoader, events: JournalEvents, ended: npt.NDArray[np.int64]) -> Words:
+def read_ended_reservations(loader: BatchLoader, events: JournalEvents, ending_indexes: npt.NDArray[np.int64]) -> Words:
     """Return the original reservation for each release or expiry event, with its amount set to the uncommitted rest.
 
-    `ended` holds the indexes of those `k` events, and the result holds their RESERVE rows, shape (k, 16). The amount is
-    0 if the reservation was logged before the id index stored committed amounts. Call this on the apply thread.
+    `ending_indexes` holds the indexes of those `k` events, and the result holds their RESERVE rows, shape (k, 16). The
+    amount is 0 if the reservation was logged before the id index stored committed amounts. Call this on the apply
+    thread.
     """
-    rows = as_words(events.packed)[ended]
+    rows = as_words(events.packed)[ending_indexes]
     is_expiry = (extract_kinds(rows[:, LAST_WORD]) == Kind.EXPIRE)[:, None]
     reservation_ids = np.where(is_expiry, rows[:, ID : ID + 2], rows[:, FOLLOWED : FOLLOWED + 2])
     stored_positions = loader.find_positions(reservation_ids)
-    reservations, is_stored = np.zeros((len(ended), LAST_WORD + 1), np.uint64), stored_positions >= 0
+    reservations, is_stored = np.zeros((len(ending_indexes), LAST_WORD + 1), np.uint64), stored_positions >= 0
     positions, index = np.unique(stored_positions[is_stored].astype(np.uint64), return_inverse=True)
     reservations[is_stored] = loader.stored_rows_at(positions).rows[index]
     amounts = _subtract_amounts(
         reservations[:, AMOUNT : AMOUNT + 2], loader.ids.read_committed_amounts(reservation_ids)
     )
-    is_counted = np.zeros(len(ended), np.bool_)
+    is_counted = np.zeros(len(ending_indexes), np.bool_)
     is_counted[is_stored] = (loader.versions_at(positions) >= COMMITTED_TOTALS_VERSION)[index]
     reservations[:, AMOUNT : AMOUNT + 2] = np.where(is_counted[:, None], amounts, np.uint64(0))
     return reservations
 
 
 def complete_ending_events(
-    events: JournalEvents, ended: npt.NDArray[np.int64], reservations: Words, codes: frozenset[int]
+    events: JournalEvents, ending_indexes: npt.NDArray[np.int64], reservations: Words, codes: frozenset[int]
 ) -> JournalEvents:
     """Return the events with each EXPIRE's code and reference, and each RELEASE's amount, filled in from
     `reservations`.
@@ -181,10 +182,10 @@ def complete_ending_events(
     If `codes` is not empty, EXPIRE events with other codes are dropped.
     """
     rows = as_words(events.packed).copy()
-    is_expiry = extract_kinds(rows[ended, LAST_WORD]) == Kind.EXPIRE
-    release_indexes, released_reservations = ended[~is_expiry], reservations[~is_expiry]
+    is_expiry = extract_kinds(rows[ending_indexes, LAST_WORD]) == Kind.EXPIRE
+    release_indexes, released_reservations = ending_indexes[~is_expiry], reservations[~is_expiry]
     rows[release_indexes, AMOUNT : AMOUNT + 2] = released_reservations[:, AMOUNT : AMOUNT + 2]
-    expiry_indexes, reservations = ended[is_expiry], reservations[is_expiry]
+    expiry_indexes, reservations = ending_indexes[is_expiry], reservations[is_expiry]
     reservation_codes = extract_codes(reservations[:, LAST_WORD])
     rows[expiry_indexes, REFERENCE : REFERENCE + 2] = reservations[:, REFERENCE : REFERENCE + 2]
     rows[expiry_indexes, LAST_WORD] |= reservation_codes

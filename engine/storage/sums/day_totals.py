@@ -257,10 +257,10 @@ def compute_day_totals(
     (`engine.core.reshard_history`).
     """
     accumulator = _DayAccumulator(accounts, window, ledgers, book)
-    first = journal.position_after_time(window.previous_day.cut_ns) if window.previous_day.cut_ns else 0
+    start_position = journal.position_after_time(window.previous_day.cut_ns) if window.previous_day.cut_ns else 0
     # Start one row earlier, because blocks without rows sort after the last row.
-    first = max(own_from, first, 1) - 1
-    for block in journal.blocks_within(first, accounts.position):
+    start_position = max(own_from, start_position, 1) - 1
+    for block in journal.blocks_within(start_position, accounts.position):
         if block.header.first_position >= own_from:
             accumulator.add(block)
     return accumulator.total()
@@ -400,15 +400,17 @@ class _DayAccumulator:
         self._untallied_keys = []
 
     def _net_change(
-        self, movements: Movements, debited: npt.NDArray[np.bool_], credited: npt.NDArray[np.bool_]
+        self, movements: Movements, debit_mask: npt.NDArray[np.bool_], credit_mask: npt.NDArray[np.bool_]
     ) -> TotalsByKey:
         """Return credits minus debits per ledger and account code, for a batch of posted transfers.
 
-        The masks `debited` and `credited` select the transfers whose debit and whose credit count.
+        The masks `debit_mask` and `credit_mask` select the transfers whose debit and whose credit count.
         """
-        credit_totals = self._sum_by_key(self._key_indexes[movements.credited[credited]], movements.amounts[credited])
+        credit_totals = self._sum_by_key(
+            self._key_indexes[movements.credited[credit_mask]], movements.amounts[credit_mask]
+        )
         net_change: TotalsByKey = credit_totals - self._sum_by_key(
-            self._key_indexes[movements.debited[debited]], movements.amounts[debited]
+            self._key_indexes[movements.debited[debit_mask]], movements.amounts[debit_mask]
         )
         return net_change
 

@@ -164,9 +164,9 @@ def add_position_range(
 
 def read_own_blocks(journal: Journal, book: LedgerState, position: int, end: int) -> Iterator[Block]:
     """Yield the journal blocks from `position` up to `end`, except those that resharding copied from another group."""
-    first = max(position, book.first_own_position)
-    for block in journal.blocks_within(first, end):
-        if block.header.end_position > first:
+    start_position = max(position, book.first_own_position)
+    for block in journal.blocks_within(start_position, end):
+        if block.header.end_position > start_position:
             yield block
 
 
@@ -241,12 +241,12 @@ def _multiply_words(a: U64, b: U64) -> tuple[U64, U64]:
 @helper
 def _multiply_amount(low: U64, high: U64, weight: U64) -> tuple[U64, U64, U64]:
     """Return the 192-bit product of a 128-bit amount and a weight, as three words with the lowest first."""
-    first, second = _multiply_words(low, weight)
+    low_word, middle_word = _multiply_words(low, weight)
     if high == ZERO:
-        return first, second, ZERO
-    carry_word, third = _multiply_words(high, weight)
-    second += carry_word
-    return first, second, third + (ONE if second < carry_word else ZERO)
+        return low_word, middle_word, ZERO
+    carry_word, high_word = _multiply_words(high, weight)
+    middle_word += carry_word
+    return low_word, middle_word, high_word + (ONE if middle_word < carry_word else ZERO)
 
 
 @helper
@@ -333,8 +333,8 @@ def _resolve_entry_date(
 def _add_movements(
     rows: Words,
     offsets: npt.NDArray[np.uint32],
-    debited: npt.NDArray[np.uint32],
-    credited: npt.NDArray[np.uint32],
+    debit_accounts: npt.NDArray[np.uint32],
+    credit_accounts: npt.NDArray[np.uint32],
     amounts: Words,
     value_ns: npt.NDArray[np.uint64],
     booked_ns: npt.NDArray[np.uint64],
@@ -348,9 +348,9 @@ def _add_movements(
     day_cells: CellArray,
     account_cells: CellArray,
     paid_by: npt.NDArray[np.uint64],
-    weighted: Words,
+    weighted_sums: Words,
     paid: Words,
-    unweighted: Words,
+    unweighted_sums: Words,
     is_deferred: BoolArray,
 ) -> int:
     """Add the weighted debits and credits of posted transfers to the totals, as the compiled loop of `add_entries`.
@@ -359,7 +359,7 @@ def _add_movements(
     """
     has_payer = paid_by[0] != ZERO or paid_by[1] != ZERO
     for index in range(count):
-        debit, credit = account_cells[debited[index]], account_cells[credited[index]]
+        debit, credit = account_cells[debit_accounts[index]], account_cells[credit_accounts[index]]
         if debit < 0 and credit < 0:
             continue
         is_paid = has_payer and _involves_account(rows[offsets[index]], paid_by)
@@ -374,9 +374,9 @@ def _add_movements(
         low, high, fits = amounts[index, 0], amounts[index, 1], True
         if day < len(cuts_ns):
             cell = date_cells[column] + day_cells[day]
-            fits = _add_to_both_sides(weighted, cell, debit, credit, *_multiply_amount(low, high, weights[column]))
-            if len(unweighted):
-                fits = _add_to_both_sides(unweighted, 0, debit, credit, low, high, ZERO) and fits
+            fits = _add_to_both_sides(weighted_sums, cell, debit, credit, *_multiply_amount(low, high, weights[column]))
+            if len(unweighted_sums):
+                fits = _add_to_both_sides(unweighted_sums, 0, debit, credit, low, high, ZERO) and fits
         if is_paid:
             fits = _add_to_both_sides(paid, 0, debit, credit, low, high, ZERO) and fits
         if not fits:
@@ -385,19 +385,21 @@ def _add_movements(
 
 
 @entry(types.int64(types.uint64[:, ::1], types.uint64, types.uint64[:, ::1]))
-def _increase_weights(unweighted: Words, extra_weight: U64, weighted: Words) -> int:
+def _increase_weights(unweighted_sums: Words, extra_weight: U64, weighted_sums: Words) -> int:
     """Add each account's unweighted sum of entries, times `extra_weight`, to its interest-weighted sum.
 
     Return the number of accounts, or `_TOO_LARGE` on overflow.
     """
-    for index in range(len(unweighted)):
-        low, middle, high = unweighted[index, 0], unweighted[index, 1], unweighted[index, 2]
+    for index in range(len(unweighted_sums)):
+        low, middle, high = unweighted_sums[index, 0], unweighted_sums[index, 1], unweighted_sums[index, 2]
         is_debit = high & TOP_BIT != ZERO
         if is_debit:
             low, middle, high = ~low + ONE, ~middle, ~high
             if low == ZERO:
                 middle += ONE
                 high += ONE if middle == ZERO else ZERO
-        if high != ZERO or not _add_to_cell(weighted, index, *_multiply_amount(low, middle, extra_weight), is_debit):
+        if high != ZERO or not _add_to_cell(
+            weighted_sums, index, *_multiply_amount(low, middle, extra_weight), is_debit
+        ):
             return _TOO_LARGE
-    return len(unweighted)
+    return len(unweighted_sums)

@@ -114,8 +114,8 @@ class IdIndexChecker:
                     f"id run {run.number} has totals for transfers that have no dependent transfer in the journal",
                 )
         items = list(self._dependent_totals.items())
-        for first in range(0, len(items), _IDS_PER_LOOKUP):
-            batch = items[first : first + _IDS_PER_LOOKUP]
+        for start_index in range(0, len(items), _IDS_PER_LOOKUP):
+            batch = items[start_index : start_index + _IDS_PER_LOOKUP]
             transfer_ids = np.frombuffer(b"".join(transfer_id for transfer_id, _ in batch), np.uint64).reshape(-1, 2)
             totals, committed_amounts = (
                 self._ids.read_dependent_totals(np.array(transfer_ids)),
@@ -160,7 +160,7 @@ class IdIndexChecker:
         Early releases did not index committed amounts, so the first COMMITs may be missing.
         """
         amounts = self._committed.get(reservation_id, [])
-        return indexed_total in (sum(amounts[first:]) for first in range(len(amounts) + 1))
+        return indexed_total in (sum(amounts[start_index:]) for start_index in range(len(amounts) + 1))
 
     def _add_dependent(self, row: np.void) -> None:
         original_id = row["id" if row["kind"] == Kind.EXPIRE else "followed"].tobytes()

@@ -91,21 +91,24 @@ class OutcomeChecker:
 
     def check_block(self, block: Block) -> None:
         """Check one block against the model. Raises `EngineStopped(CHECK_FAILED)` for the first row that differs."""
-        expected, extra = self._apply_to_model(block)
+        model_result, expected_payload = self._apply_to_model(block)
         header = block.header
-        if expected.timestamp_ns != header.timestamp_ns:
+        if model_result.timestamp_ns != header.timestamp_ns:
             raise build_mismatch_error(
                 f"the block at position {header.first_position} was applied at another time than its rows say"
             )
         packed_rows = block.rows.tobytes()
-        if b"".join(expected.rows) != packed_rows:
-            _raise_first_difference(block, expected, packed_rows)
+        if b"".join(model_result.rows) != packed_rows:
+            _raise_first_difference(block, model_result, packed_rows)
         requested_amounts = dict(zip(block.requested_index.tolist(), _read_requested_amounts(block), strict=True))
         expect(
-            requested_amounts == expected.requested_amounts,
+            requested_amounts == model_result.requested_amounts,
             f"the block at position {header.first_position} keeps other requested amounts",
         )
-        expect(extra == block.extra, f"the block at position {header.first_position} keeps other steps than the rules")
+        expect(
+            expected_payload == block.extra,
+            f"the block at position {header.first_position} keeps other steps than the rules",
+        )
 
     def compare_final_state(self, book: LedgerState) -> None:
         """Compare the model's accounts, velocity limits, open reservations and open transactions with the
@@ -117,17 +120,19 @@ class OutcomeChecker:
             "the ledger state has another number of accounts than the rules give",
         )
         rows = book.account_rows().reshape(-1).view(ACCOUNT_DTYPE)
-        row_by_id = {stored_id: number for number, stored_id in enumerate(model.accounts)}
-        for number, (row, (stored_id, account)) in enumerate(zip(rows, model.accounts.items(), strict=True)):
+        row_by_id = {stored_id: row_index for row_index, stored_id in enumerate(model.accounts)}
+        for row_index, (row, (stored_id, account)) in enumerate(zip(rows, model.accounts.items(), strict=True)):
             partner = row_by_id[account.partner] + 1 if account.partner else account.velocity_pair_number
             expect(
                 _account_fields(row) == _model_fields(stored_id, account, partner),
-                f"account {stored_id.hex()}, row {number}, differs",
+                f"account {stored_id.hex()}, row {row_index}, differs",
             )
         is_same = book.velocity_rows().tolist() == model.velocity_rows()
         expect(is_same, "the velocity limits, or their usage, differ from what the rules give")
         expected_reservations = {
-            stored.event.id: stored.remaining for stored in model.history.values() if stored.is_open
+            stored_transfer.event.id: stored_transfer.remaining
+            for stored_transfer in model.history.values()
+            if stored_transfer.is_open
         }
         actual_reservations = {row[0:2].tobytes(): _words_to_amount(row[6], row[7]) for row in book.open_reservations()}
         expect(
@@ -198,12 +203,12 @@ class OutcomeChecker:
         return min(available_amounts, default=None)
 
 
-def _check_digests(block: Block, steps: StepRecord, expected: ModelStepResult) -> None:
+def _check_digests(block: Block, steps: StepRecord, model_result: ModelStepResult) -> None:
     """Check that the hash in each two-phase commit step matches its transfers and their assignment to groups.
 
     Participants trust that hash.
     """
-    for step, response in zip(steps.steps, expected.responses, strict=True):
+    for step, response in zip(steps.steps, model_result.responses, strict=True):
         digest = b"" if response.logged is None else response.logged.transaction.digest
         transaction_id = step["chain_id"].tobytes().hex()
         subject = f"the block at position {block.header.first_position}"
@@ -279,7 +284,7 @@ def _group_into_chains(block: Block) -> tuple[list[list[Event]], set[int]]:
     """
     chains: list[list[Event]] = []
     conflicting_chains: set[int] = set()
-    for row, requested in zip(unpack(block.rows.tobytes()), block.requested_amounts().tolist(), strict=True):
+    for row, amount_words in zip(unpack(block.rows.tobytes()), block.requested_amounts().tolist(), strict=True):
         if row.kind == Kind.EXPIRE:
             continue
         if row.leg == 0:
@@ -287,17 +292,17 @@ def _group_into_chains(block: Block) -> tuple[list[list[Event]], set[int]]:
             chains.append([])
         if row.outcome != Outcome.CHAIN_FAILED:
             conflicting_chains.discard(len(chains) - 1)
-        event = row._replace(amount=requested[0] | requested[1] << _AMOUNT_BITS, timestamp=0, outcome=0, leg=0)
+        event = row._replace(amount=amount_words[0] | amount_words[1] << _AMOUNT_BITS, timestamp=0, outcome=0, leg=0)
         chains[-1].append(event)
     return chains, conflicting_chains
 
 
-def _raise_first_difference(block: Block, expected: ModelBatchResult | ModelStepResult, packed: bytes) -> None:
+def _raise_first_difference(block: Block, model_result: ModelBatchResult | ModelStepResult, packed: bytes) -> None:
     """Raise `EngineStopped(CHECK_FAILED)` describing the first row that differs from the model's result."""
     stored_rows = [packed[offset : offset + RECORD_BYTES] for offset in range(0, len(packed), RECORD_BYTES)]
-    for number, (stored_row, expected_row) in enumerate(zip(stored_rows, expected.rows, strict=False)):
+    for row_index, (stored_row, expected_row) in enumerate(zip(stored_rows, model_result.rows, strict=False)):
         if stored_row != expected_row:
-            position = block.header.first_position + number
+            position = block.header.first_position + row_index
             ((row), (expected_event)) = (*unpack(stored_row), *unpack(expected_row))
             field = next(name for name in Event._fields if getattr(row, name) != getattr(expected_event, name))
             raise build_mismatch_error(
@@ -306,7 +311,7 @@ def _raise_first_difference(block: Block, expected: ModelBatchResult | ModelStep
             )
     raise build_mismatch_error(
         f"the block at position {block.header.first_position} has {len(stored_rows)} rows, the rules give "
-        f"{len(expected.rows)}"
+        f"{len(model_result.rows)}"
     )
 
 
@@ -329,9 +334,9 @@ def _account_fields(row: np.void) -> tuple[object, ...]:
 
 def _model_fields(account_id: bytes, account: ModelAccount, partner: int) -> tuple[object, ...]:
     limit = account.returned_total if account.flags & AccountFlag.SHARE else account.overdraft
-    created = account.created
+    creation = account.created
     return (
         account_id,
         *(*account.counters, limit),
-        *(created.timestamp, account.ledger, account.version, account.code, account.flags, partner, created.position),
+        *(creation.timestamp, account.ledger, account.version, account.code, account.flags, partner, creation.position),
     )

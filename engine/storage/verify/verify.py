@@ -172,12 +172,12 @@ def _open_id_index(store: Store) -> Iterator[IdempotencyIndex]:
         ids.close()
 
 
-def _check_trial_balances(book: LedgerState, prepared: list[OpenTransaction]) -> None:
+def _check_trial_balances(book: LedgerState, open_transactions: list[OpenTransaction]) -> None:
     """Check that every ledger balances (I1), and that open reservations and transactions explain its reserved total
     (I7).
     """
     current_rule_states, older_rule_states = (
-        [transaction.stored_state for transaction in prepared if transaction.reserves_peak_amount is uses_peak]
+        [transaction.stored_state for transaction in open_transactions if transaction.reserves_peak_amount is uses_peak]
         for uses_peak in (True, False)
     )
     reservation_totals, transaction_totals = (

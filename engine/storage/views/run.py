@@ -124,9 +124,9 @@ def find_account_entries(sections: RunSections, account: int, order: int) -> Acc
     The arrays are not copied. The result is empty if the account has no list in that order.
     """
     start, end = _find_account_range(sections, RunSection.ACCOUNTS + order, account)
-    first, last = _find_account_range(sections, RunSection.SUM_ACCOUNTS + order, account)
+    sums_start, sums_end = _find_account_range(sections, RunSection.SUM_ACCOUNTS + order, account)
     times = sections[RunSection(_TIMES_SECTION + order)][start:end] if order != JOURNAL_ORDER else _NO_TIMES
-    sums = sections[RunSection(RunSection.SUMS + order)].reshape(-1, 4)[first:last]
+    sums = sections[RunSection(RunSection.SUMS + order)].reshape(-1, 4)[sums_start:sums_end]
     return AccountEntries(sections[RunSection(RunSection.ENTRIES + order)][start:end], sums, times)
 
 
@@ -217,16 +217,19 @@ def _insertion_sort_by_time(keys: U64Array, times: U64Array, unsorted_ranges: np
 
 
 @entry("void(u4[::1], u4[::1], u8[::1])")
-def _make_keys(debited: U32Array, credited: U32Array, keys: U64Array) -> None:
-    for index in range(len(debited)):
+def _make_keys(debit_accounts: U32Array, credit_accounts: U32Array, keys: U64Array) -> None:
+    for index in range(len(debit_accounts)):
         low = np.uint64(index) << ONE
-        keys[2 * index] = (np.uint64(credited[index]) << SHIFT_32) | low
-        keys[2 * index + 1] = (np.uint64(debited[index]) << SHIFT_32) | low | ONE
+        keys[2 * index] = (np.uint64(credit_accounts[index]) << SHIFT_32) | low
+        keys[2 * index + 1] = (np.uint64(debit_accounts[index]) << SHIFT_32) | low | ONE
 
 
 @entry("void(u8[::1], u8, i8[::1], u8[::1])")
-def _sort_by_digit(keys: U64Array, shift: np.uint64, starts: npt.NDArray[np.int64], out: U64Array) -> None:
-    """Run one stable radix sort pass on the digit at `shift`, from `keys` into `out`. `starts` must be zeroed."""
+def _sort_by_digit(keys: U64Array, shift: np.uint64, starts: npt.NDArray[np.int64], sorted_keys: U64Array) -> None:
+    """Run one stable radix sort pass on the digit at `shift`, from `keys` into `sorted_keys`.
+
+    `starts` must be zeroed.
+    """
     for index in range(len(keys)):
         starts[(keys[index] >> shift) & _DIGIT_MASK] += 1
     start = 0
@@ -236,7 +239,7 @@ def _sort_by_digit(keys: U64Array, shift: np.uint64, starts: npt.NDArray[np.int6
         start += count
     for index in range(len(keys)):
         digit = (keys[index] >> shift) & _DIGIT_MASK
-        out[starts[digit]] = keys[index]
+        sorted_keys[starts[digit]] = keys[index]
         starts[digit] += 1
 
 
@@ -312,12 +315,15 @@ def _compute_running_sums(
     keys: U64Array,
     amounts: Words,
     starts: U32Array,
-    summed: npt.NDArray[np.int64],
+    summed_accounts: npt.NDArray[np.int64],
     sum_starts: U32Array,
     sums: Words,
 ) -> None:
-    for summed_index in range(len(summed)):
-        start, end = np.int64(starts[summed[summed_index]]), np.int64(starts[summed[summed_index] + 1])
+    for summed_index in range(len(summed_accounts)):
+        start, end = (
+            np.int64(starts[summed_accounts[summed_index]]),
+            np.int64(starts[summed_accounts[summed_index] + 1]),
+        )
         debits_low = debits_high = credits_low = credits_high = ZERO
         for index in range(start, end):
             if index + _PREFETCH_DISTANCE < len(keys):

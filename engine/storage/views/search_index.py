@@ -209,17 +209,17 @@ def _row_offsets(words: U64Array) -> U64Array:
 
 def find_term_slice(words: U64Array, term_hash: np.uint64) -> slice:
     """Return the slice of sorted index entries that match a hashed term."""
-    first = _lower_bound(words, term_hash)
-    if first == len(words) or words[first] & HASH_MASK != term_hash:
+    start_index = _lower_bound(words, term_hash)
+    if start_index == len(words) or words[start_index] & HASH_MASK != term_hash:
         return slice(0, 0)
-    end, step = first, _PAGE_WORDS
+    end, step = start_index, _PAGE_WORDS
     while end < len(words):  # Usually one iteration, because few terms have many entries.
         match_count = int(words[end : end + step].searchsorted(term_hash | LOW_32_MASK, "right"))
         end += match_count
         if match_count < step:
             break
         step *= 2
-    return slice(first, end)
+    return slice(start_index, end)
 
 
 def _lower_bound(words: U64Array, term_hash: np.uint64) -> int:
@@ -232,14 +232,14 @@ def _lower_bound(words: U64Array, term_hash: np.uint64) -> int:
     guess = int(term_hash) * high >> 64
     for _ in range(_INTERPOLATION_STEPS_MAX):
         page = (guess + _PAGE_HEADER_WORDS) // _PAGE_WORDS * _PAGE_WORDS - _PAGE_HEADER_WORDS
-        first, end = max(low, page), min(high, page + _PAGE_WORDS)
-        index_in_page = int(words[first:end].searchsorted(term_hash))
-        if 0 < index_in_page < end - first:
-            return first + index_in_page
+        start_index, end = max(low, page), min(high, page + _PAGE_WORDS)
+        index_in_page = int(words[start_index:end].searchsorted(term_hash))
+        if 0 < index_in_page < end - start_index:
+            return start_index + index_in_page
         if index_in_page:
             low = guess = end
         else:
-            high, guess = first, first - 1
+            high, guess = start_index, start_index - 1
         if low >= high:
             return low
     return low + int(words[low:high].searchsorted(term_hash))

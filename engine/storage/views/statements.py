@@ -82,13 +82,13 @@ class StatementLines(NamedTuple):
 
 
 @entry("void(u8[::1], u8[:, ::1], b1[::1], u8[:, ::1])")
-def fill_running_totals(total: U64Array, rows: Words, debited: npt.NDArray[np.bool_], sums: Words) -> None:
+def fill_running_totals(total: U64Array, rows: Words, is_debit: npt.NDArray[np.bool_], sums: Words) -> None:
     """Fill `sums`, shape (n, 4), with an account's total debits and credits after each of `n` statement lines.
 
     `total` holds the opening totals.
     """
     for line in range(len(rows)):
-        add_to_side(total, 0 if debited[line] else 1, rows[line, 6], rows[line, 7])
+        add_to_side(total, 0 if is_debit[line] else 1, rows[line, 6], rows[line, 7])
         for word in range(4):
             sums[line, word] = total[word]
 
@@ -143,10 +143,10 @@ class BalanceAccumulator:
     def total(self, journal: Journal) -> SideTotals:
         """Read the pending journal rows, and return the total debits and credits."""
         if self._positions:
-            debited = np.concatenate(self._debited)
+            is_debit = np.concatenate(self._debited)
             amounts = journal.rows_at(np.concatenate(self._positions))[:, 6:8]
-            self.add_amounts(amounts[debited], 0)
-            self.add_amounts(amounts[~debited], 1)
+            self.add_amounts(amounts[is_debit], 0)
+            self.add_amounts(amounts[~is_debit], 1)
         return SideTotals(*self._posted)
 
     def _add_sum(self, words: U64Array, count: int) -> int:
@@ -332,16 +332,16 @@ class StatementReader:
     def _tail_lines(
         self, query: StatementQuery, time_basis: _TimeBasis, after: tuple[int, int], end_position: int
     ) -> StatementLines:
-        tail, first = self._snapshot.tail, self._snapshot.tail_position
+        tail, tail_position = self._snapshot.tail, self._snapshot.tail_position
         times, offsets = time_basis.times(tail), tail.offsets.astype(np.int64)
         is_selected = (tail.debited == query.account) | (tail.credited == query.account)
-        is_selected &= offsets < end_position - first
-        is_tied_after = (times == np.uint64(after[0])) & (offsets > after[1] - first)
+        is_selected &= offsets < end_position - tail_position
+        is_tied_after = (times == np.uint64(after[0])) & (offsets > after[1] - tail_position)
         is_selected &= ((times > np.uint64(after[0])) | is_tied_after) & (times < np.uint64(query.to_ns))
         indexes = np.flatnonzero(is_selected)
         indexes = indexes[np.argsort(times[indexes], kind="stable")][: query.limit + 1]
-        debited = (tail.debited[indexes] == query.account).astype(np.uint32)
-        return read_lines(self._journal, first, tail.offsets[indexes] << np.uint32(1) | debited, query.basis)
+        debit_bits = (tail.debited[indexes] == query.account).astype(np.uint32)
+        return read_lines(self._journal, tail_position, tail.offsets[indexes] << np.uint32(1) | debit_bits, query.basis)
 
 
 def _count_entries_before(entries: U32Array, run: ViewRunInfo, position: int) -> int:

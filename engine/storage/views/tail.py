@@ -147,8 +147,8 @@ def _collect_movements(
     accounts: Words,
     seed: np.uint64,
     offsets: npt.NDArray[np.uint32],
-    debited: npt.NDArray[np.uint32],
-    credited: npt.NDArray[np.uint32],
+    debit_accounts: npt.NDArray[np.uint32],
+    credit_accounts: npt.NDArray[np.uint32],
     amounts: Words,
     value_ns: npt.NDArray[np.uint64],
     booked_ns: npt.NDArray[np.uint64],
@@ -179,7 +179,7 @@ def _collect_movements(
         if (rows[index, 15] >> KIND_SHIFT) & BYTE_MASK == KIND_REVERSE:
             debit, credit = credit, debit
         offsets[count] = first_offset + np.uint64(index)
-        debited[count], credited[count] = debit, credit
+        debit_accounts[count], credit_accounts[count] = debit, credit
         amounts[count, 0], amounts[count, 1] = rows[index, 6], rows[index, 7]
         dated[count] = rows[index, 12] != ZERO
         booked_ns[count] = times[index] if len(times) else rows[index, 13]
@@ -199,11 +199,11 @@ def collect_movements(
     sides: Sides | None,
     offset: int,
     book: LedgerState,
-    into: Movements,
+    movements: Movements,
     count: int,
     group: int | None = None,
 ) -> int:
-    """Append a journal block's posted transfers to `into`, starting at index `count`, and return the new count.
+    """Append a journal block's posted transfers to `movements`, starting at index `count`, and return the new count.
 
     Returns -1 if an account is not visible in the ledger state yet. `offset` is the offset of the block's first row.
     `times` and `sides` come from `read_booking_times` and `read_block_sides` in `engine.storage.journal.step_rows`.
@@ -219,7 +219,7 @@ def collect_movements(
         tables.account_slots,
         tables.accounts,
         np.uint64(book.hash_seed),
-        *into,
+        *movements,
         count,
     )
 

@@ -192,27 +192,29 @@ class TransferSearcher:
 
         `account_row` is used unless the search is by reference.
         """
-        first, end = (query.from_ns, -1), (query.to_ns, -1)
+        start_key, end = (query.from_ns, -1), (query.to_ns, -1)
         if page_request.cursor is not None and page_request.newest_first:
             end = min(end, page_request.cursor)
         elif page_request.cursor is not None:
-            first = max(first, (page_request.cursor[0], page_request.cursor[1] + 1))
+            start_key = max(start_key, (page_request.cursor[0], page_request.cursor[1] + 1))
         terms, salt = [query.account], ACCOUNT_SALT
         if query.is_by_reference:
             terms, salt = [query.reference, *query.reference_forms], REFERENCE_SALT
         term_hashes = dict.fromkeys(hash_search_term(term or NO_ID, salt, self._book.hash_seed) for term in terms)
         page = _PageCollector(
-            self._journal, self._texts, query, page_request, end if page_request.newest_first else first
+            self._journal, self._texts, query, page_request, end if page_request.newest_first else start_key
         )
         if query.only_open_reservations:
             reservations = list_open_reservations(self._book, account_row, self._snapshot.covered.position)
             page.scan(
-                reservations.sublist(self._count_before(reservations, first), self._count_before(reservations, end)),
+                reservations.sublist(
+                    self._count_before(reservations, start_key), self._count_before(reservations, end)
+                ),
                 page_request.limit + 1,
             )
             return page.build_page(self._snapshot.covered)
         for segment in self._list_segments(newest_first=page_request.newest_first):
-            if segment.last_ns < first[0] or segment.first_ns > end[0]:
+            if segment.last_ns < start_key[0] or segment.first_ns > end[0]:
                 continue
             if page.is_full_before(segment):
                 break
@@ -226,7 +228,9 @@ class TransferSearcher:
                 count = page_request.limit + 1 - page.count_before(segment)
                 for candidates in candidate_lists:
                     page.scan(
-                        candidates.sublist(self._count_before(candidates, first), self._count_before(candidates, end)),
+                        candidates.sublist(
+                            self._count_before(candidates, start_key), self._count_before(candidates, end)
+                        ),
                         count,
                     )
         return page.build_page(self._snapshot.covered)
@@ -279,16 +283,16 @@ class TransferSearcher:
             if segment.first_ns >= to_ns:
                 break
             if segment.run is None:
-                first, (words, times) = self._snapshot.tail_position, self._snapshot.search_entries
+                first_position, (words, times) = self._snapshot.tail_position, self._snapshot.search_entries
                 selected_indexes = np.flatnonzero(np.isin(words & HASH_MASK, hashes))
             else:
-                first, sections = segment.run.first_position, self._reader.sections(segment.run)
+                first_position, sections = segment.run.first_position, self._reader.sections(segment.run)
                 words, times = sections[_SEARCH_INDEX_SECTION], sections[RunSection.MENTION_TIMES]
                 selected_indexes = concatenate_ranges(
                     np.searchsorted(words, hashes), np.searchsorted(words, hashes | LOW_32_MASK, "right")
                 )
             selected_indexes = selected_indexes[times[selected_indexes] < np.uint64(to_ns)]
-            position_arrays.append(((words[selected_indexes] & LOW_32_MASK) >> ONE) + np.uint64(first))
+            position_arrays.append(((words[selected_indexes] & LOW_32_MASK) >> ONE) + np.uint64(first_position))
             count += len(selected_indexes)
             if count > limit:
                 return None
@@ -338,9 +342,12 @@ class TransferSearcher:
         self, segment: _Segment, term_hash: np.uint64, *, only_reported_here: bool = False
     ) -> _CandidateList:
         if segment.run is None:
-            first, (words, times) = self._snapshot.tail_position, self._snapshot.search_entries.select_term(term_hash)
+            first_position, (words, times) = (
+                self._snapshot.tail_position,
+                self._snapshot.search_entries.select_term(term_hash),
+            )
         else:
-            sections, first = self._reader.sections(segment.run), segment.run.first_position
+            sections, first_position = self._reader.sections(segment.run), segment.run.first_position
             words = sections[_SEARCH_INDEX_SECTION]
             term_slice = find_term_slice(words, term_hash)
             if term_slice.start == term_slice.stop:
@@ -349,16 +356,16 @@ class TransferSearcher:
         if only_reported_here:
             is_reported = words & ONE != 0
             words, times = words[is_reported], times[is_reported]
-        return _CandidateList(((words & LOW_32_MASK) >> ONE) + np.uint64(first), times)
+        return _CandidateList(((words & LOW_32_MASK) >> ONE) + np.uint64(first_position), times)
 
     def _count_before(self, candidates: _CandidateList, key: SearchSortKey) -> int:
         """Return how many of the candidate transfers sort before `key`, a (booking time, journal position) pair."""
         time_ns, position = key
         if candidates.times is None:
-            first = self._position_at(time_ns)
-            if position > first:  # At most one row has exactly this time.
-                first = min(position, self._position_at(time_ns + 1))
-            return int(candidates.positions.searchsorted(np.uint64(first)))
+            key_position = self._position_at(time_ns)
+            if position > key_position:  # At most one row has exactly this time.
+                key_position = min(position, self._position_at(time_ns + 1))
+            return int(candidates.positions.searchsorted(np.uint64(key_position)))
         equal_start, equal_end = (
             int(np.searchsorted(candidates.times, np.uint64(time_ns), side)) for side in ("left", "right")
         )
@@ -456,7 +463,7 @@ class _PageCollector:
                 self._limit_scan((int(rows[last_index, TIMESTAMP]), int(batch.positions[last_index])))
             size = min(4 * size, EXAMINED_ROWS_MAX)
 
-    def build_page(self, covered: ViewsProgress) -> TransferSearchPage:
+    def build_page(self, views_progress: ViewsProgress) -> TransferSearchPage:
         """Sort the collected transfers, and return the page and its cursor."""
         order = np.lexsort((self._positions, self._rows[:, TIMESTAMP]))
         if self._newest_first:
@@ -468,7 +475,9 @@ class _PageCollector:
             count = sum(self._is_within_scan(key) for key in keys)
         if count > self._limit:
             count, cursor = self._limit, keys[self._limit - 1]
-        return TransferSearchPage(rows[:count], self._stored.select(order[:count]), positions[:count], cursor, covered)
+        return TransferSearchPage(
+            rows[:count], self._stored.select(order[:count]), positions[:count], cursor, views_progress
+        )
 
     def _limit_scan(self, key: SearchSortKey) -> None:
         if self._scan_limit is None or self._is_within_scan(key):

@@ -365,8 +365,8 @@ class Views:
         try:
             reshard_history = self._book.reshard_view
             if account_id and reshard_history is not None:
-                first = reshard_history.first_reported_position(account_id_to_words(account_id))
-                snapshot = snapshot.from_position(first) if first <= row_position else snapshot
+                first_position = reshard_history.first_reported_position(account_id_to_words(account_id))
+                snapshot = snapshot.from_position(first_position) if first_position <= row_position else snapshot
             with self._store.open_reader() as reader:
                 yield snapshot, reader
         finally:
@@ -499,9 +499,9 @@ class Views:
             ):
                 time_slicer.pause_if_due()
 
-    def _publish(self, covered: ViewsProgress) -> None:
+    def _publish(self, progress: ViewsProgress) -> None:
         with self._changed:
-            self._covered = covered
+            self._covered = progress
             self._retries = 0
             if self._waiting_queries:
                 self._changed.notify_all()
@@ -576,9 +576,10 @@ class Views:
 class SearchIndexNotReady(Exception):
     """Raised if a search arrives while the search index for an earlier release's data is still being built."""
 
-    def __init__(self, done: int, runs: int) -> None:
+    def __init__(self, indexed_runs: int, runs: int) -> None:
         super().__init__(
-            f"data stored by an earlier version is still being indexed ({100 * done // runs} % done); try again later"
+            f"data stored by an earlier version is still being indexed ({100 * indexed_runs // runs} % done); "
+            "try again later"
         )
 
 
@@ -588,7 +589,7 @@ def combine_small_blocks(blocks: Iterable[Block], rows_max: int) -> Iterator[Blo
     Blocks with a payload besides their rows are never combined. A combined block has the header of its last block,
     except for the first position and the row count.
     """
-    rows, last = bytearray(), None
+    rows, last_block = bytearray(), None
 
     def as_one(last: Block) -> Block:
         words = as_words(bytes(rows))
@@ -601,14 +602,14 @@ def combine_small_blocks(blocks: Iterable[Block], rows_max: int) -> Iterator[Blo
         if is_small:
             # Copy the rows, because they are valid only until the next block is read.
             rows += block.rows.tobytes()
-            last = block
-        if last is not None and (not is_small or len(rows) >= rows_max * RECORD_BYTES):
-            yield as_one(last)
-            last = None
+            last_block = block
+        if last_block is not None and (not is_small or len(rows) >= rows_max * RECORD_BYTES):
+            yield as_one(last_block)
+            last_block = None
         if not is_small:
             yield block
-    if last is not None:
-        yield as_one(last)
+    if last_block is not None:
+        yield as_one(last_block)
 
 
 def account_id_to_words(account_id: bytes) -> Words:
