@@ -1,7 +1,7 @@
 """Kernel functions for account rows: counters, balance limits, account commands and velocity limits.
 
 Functions that work on either side of an account take word offsets. `posted` and `reserved` are that side's counters,
-`opposite` is the other side's posted counter, and `limited` is the flag that limits the side.
+`opposite_word` is the other side's posted counter, and `limit_flag` is the flag that limits the side.
 """
 
 from typing import Final
