@@ -200,6 +200,7 @@ def complete_ending_events(
         requested=tuple(
             (int(new_indexes[index]), low, high) for index, low, high in events.requested if is_wanted[index]
         ),
+        limit_commands=tuple((int(new_indexes[index]), command) for index, command in events.limit_commands),
     )
 
 
