@@ -198,9 +198,9 @@ A larger gap counts as clock skew (see `engine.service.writing.clock`).
 """
 CLOCK_POLL_INTERVAL_S: Final = 0.02
 RECENT_RESPONSE_S: Final = 1.0
-"""Time after a group's last response in which a timeout is reported as clock lag rather than as an outage.
+"""How recently a group must have responded for a timeout to be reported as clock lag rather than as an outage.
 
-In that case, waiting for the group's clock to pass the day's cutoff has used up the caller's deadline.
+Clock lag means that the caller's deadline ran out while waiting for the group's clock to pass the day's cutoff.
 """
 
 

@@ -244,10 +244,10 @@ def _describe_ledger(ledger: Ledger) -> str:
 def _require_compatible(
     ledger: Ledger, group_ledgers: GroupLedgers, group: int, first_group_ledgers: GroupLedgers
 ) -> None:
-    """Raise `CallFailed` if a group cannot adopt the first group's definition of a ledger.
+    """Raise `CallFailed` if a group cannot adopt the coordinating group's definition of a ledger.
 
-    The group may have another scale for the ledger, which only a restored backup can cause. It may also use the code
-    for another ledger, because a rename was never finished.
+    There are two possible conflicts. The group has a different scale for the ledger, which only a restored backup can
+    cause. Or the group uses the ledger's code for another ledger, because a rename was never finished.
     """
     for existing_ledger in group_ledgers.ledgers.values():
         if existing_ledger.ledger == ledger.ledger and existing_ledger.scale != ledger.scale:

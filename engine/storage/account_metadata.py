@@ -174,7 +174,10 @@ def _name_key(account: bytes, metadata: AccountMetadata) -> bytes:
 def _current_names(
     transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
 ) -> Iterator[tuple[bytes, bool]]:
-    """Yield the index keys of current account names after a cursor, each with whether it was valid at `log_index`."""
+    """Yield (index key, flag) for each current account name that starts with `prefix` and comes after `cursor`.
+
+    The flag says whether the account already had that name at `log_index`.
+    """
     for key, since_log_index in _items(transaction, _BY_NAME + prefix, cursor):
         yield key, int.from_bytes(since_log_index, "big") <= log_index
 
@@ -182,7 +185,10 @@ def _current_names(
 def _former_names(
     transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
 ) -> Iterator[tuple[bytes, bool]]:
-    """Yield the former index keys of renamed accounts after a cursor, each with whether it was valid at `log_index`."""
+    """Yield (index key, flag) for each former account name that starts with `prefix` and comes after `cursor`.
+
+    The flag says whether the account had that name at `log_index`.
+    """
     after_key = _BY_FORMER_NAME + cursor[1:] + b"\xff" * _LOG_INDEX_BYTES if cursor else b""
     for key, since_index in _items(transaction, _BY_FORMER_NAME + prefix, after_key):
         until_index = int.from_bytes(key[-_LOG_INDEX_BYTES:], "big")

@@ -157,9 +157,10 @@ class BatchLoader:
         )
 
     def _read_reservation_times(self, rows: Words, is_original: npt.NDArray[np.bool_]) -> npt.NDArray[np.uint64]:
-        """For each stored COMMIT that the batch refers to as its original transfer, return its reservation's time.
+        """Return the time of the reservation behind each stored COMMIT that a transfer in the batch refers to.
 
-        Velocity limits count a COMMIT on the day of its reservation. All other rows get 0.
+        `is_original` marks the `rows` that the batch refers to. The result is 0 for all other rows. The time is needed
+        because velocity limits count a COMMIT on the day of its reservation.
         """
         times = np.zeros(len(rows), np.uint64)
         commits = np.flatnonzero(is_original & (extract_kinds(rows[:, LAST_WORD]) == Kind.COMMIT))

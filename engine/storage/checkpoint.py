@@ -49,7 +49,8 @@ Copying that many takes a few times as long, and covers more chunks than one log
 EXTRA_COPY_STEPS: Final = 8
 """Spare rounds of incremental copying that a checkpoint gets before it copies all remaining chunks at once.
 
-They are added to the number of rounds needed if half of the chunks copied in each round change again.
+They are added to an estimate of the rounds needed. The estimate assumes that half of the chunks copied in each round
+change again.
 """
 
 
@@ -179,7 +180,7 @@ CHUNKS_COPIED_PER_RECORD: Final = 2
 CHUNKS_COPIED_PER_SAVE: Final = 8
 """Number of ledger table chunks that the apply thread copies for a checkpoint before each write to disk."""
 CHECKPOINT_INTERVAL_BYTES: Final = 64 << 20
-"""Journal growth that triggers a checkpoint, unless twice the account table is larger.
+"""Journal growth, in bytes, that triggers a checkpoint. Twice the account table's size is used if that is larger.
 
 This bounds the replay at startup, and keeps checkpoint writes to about half the volume of journal writes.
 """

@@ -143,8 +143,9 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
 def _read_verified_head(store: Store) -> JournalHead:
     """Return the stored end of the journal (log index, position and hash), after checking it against the last block.
 
-    This `JournalHead` has no checksum, and a wrong log index would skip records. If it has the last block's hash or log
-    index, it is repaired from that block. Otherwise this raises `EngineStopped(DATA_DAMAGED)`.
+    The check is needed because the stored value has no checksum, and a wrong log index would skip records. A damaged
+    value is repaired from the last block if either its hash or its log index still matches that block. If neither
+    matches, this raises `EngineStopped(DATA_DAMAGED)`.
     """
     head, last_header = store.head(), store.journal.last_header()
     expected_head = (

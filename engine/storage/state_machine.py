@@ -221,10 +221,11 @@ def load_steps(loader: BatchLoader, record: LogRecord) -> LoadedSteps:
 
 
 def preload_first_steps(loader: BatchLoader, ids: IdempotencyIndex, record: LogRecord) -> LoadedSteps | None:
-    """Stage an uncommitted log record of two-phase commit steps, without adding its ids to the Bloom filter.
+    """Preload a log record of two-phase commit steps before Raft commits it, without adding its ids to the Bloom
+    filter.
 
-    Returns None unless all steps are batched and start a transaction in this group. Steps that end a prepared
-    transaction are not worth preloading, because no caller waits for them. Raises `StepsDecodeError`.
+    Returns None unless the record uses the compact format and every step starts a transaction in this group. Steps that
+    end a prepared transaction are not worth preloading, because no caller waits for them. Raises `StepsDecodeError`.
     """
     buffer, steps, summary = _read_steps(record)
     if not steps.compact or not summary.kinds <= FIRST_STEPS:
@@ -422,10 +423,10 @@ class StateMachine:
         return block
 
     def prepare(self, record: bytes | memoryview) -> None:
-        """Preload the record that will be applied next if it is committed. Raises `EngineStopped`.
+        """Look up the stored data for the next log record before Raft commits it, so that applying it is faster.
 
-        No state changes. `begin_apply` uses the preloaded data only if it receives the same object and nothing was
-        applied in between.
+        The ledger state does not change. `begin_apply` uses the preloaded data only if it receives the same `record`
+        object and nothing was applied in between. Raises `EngineStopped`.
         """
         self._require_not_failed()
         kind, log_index = read_record_kind(record), self._head.log_index + 1

@@ -185,7 +185,7 @@ class Batcher:
     async def log_change(self, extra: bytes, identity: str, *, frees: bool = False) -> None:
         """Log a settings change requested by `identity`, and wait until it is applied. Raises `CallFailed`.
 
-        With `frees`, the change is accepted even with a nearly full disk, because other work is waiting for it.
+        Set `frees` if other work is waiting for the change. The change is then accepted even with a nearly full disk.
         """
         if self.refusal is not None and not (frees and self.refusal.reason == Reason.DISK_NEARLY_FULL):
             raise CallFailed(self.refusal)
@@ -242,8 +242,9 @@ class Batcher:
     async def log_texts(self, texts: Texts, *, frees: bool) -> None:
         """Log the descriptions and text references of transfers, and wait until they are applied. Raises `CallFailed`.
 
-        `frees` marks texts for two-phase commit steps that release money. A nearly full disk accepts only those,
-        because refused callers could otherwise fill it.
+        Set `frees` if `texts` belongs to two-phase commit steps that release money. If the disk is nearly full, all
+        other calls are refused, because callers whose transfers are refused could otherwise fill the disk with
+        descriptions.
         """
         if self.refusal is not None and not (frees and self.refusal.reason == Reason.DISK_NEARLY_FULL):
             raise CallFailed(self.refusal)

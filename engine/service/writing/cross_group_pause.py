@@ -147,10 +147,10 @@ class CrossGroupPause:
             raise CallFailed(stale_placement(_ABOUT_TO_MOVE_MESSAGE))
 
     def _may_use_old_placement(self, submission: StepSubmission, epoch: int) -> bool:
-        """Return whether a transaction involves the source group of an announced cutover and may use an outdated
-        account placement.
+        """Return whether a call's cross-group transactions may have been routed by an outdated account placement.
 
-        The source group would reject such a transaction permanently.
+        Only transactions that involve the source group of an announced resharding cutover count. That group is giving
+        up accounts, and would reject such a transaction permanently.
         """
         book = self._machine.book
         if book.pending_cutover is None or book.settings is None or epoch > book.settings.placement_epoch:
@@ -244,8 +244,9 @@ class CrossGroupPause:
         )
 
     def require_no_other_cutover(self, group: int) -> None:
-        """Raise `CallFailed` if a cutover to a different new group is in progress, because two groups added at the same
-        time would not learn of each other.
+        """Raise `CallFailed` if accounts are being moved to a new group other than `group`.
+
+        Resharding must add one group at a time, because two groups added together would not learn of each other.
         """
         pending_cutover, is_paused = (
             self._machine.book.pending_cutover,

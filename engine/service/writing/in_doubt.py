@@ -109,11 +109,11 @@ class InDoubtResolver:
         )
 
     async def resolve(self, submission: Submission, words: Words, deadline_s: float) -> None:
-        """Retry a call's transfers that are blocked by undecided transactions until each has an outcome, or give them a
-        fault at the deadline.
+        """Retry a call's transfers that undecided cross-group transactions block, until each has an outcome.
 
-        `words` holds all of the call's transfer rows, shape (n, 16). A batch that several callers share gets its faults
-        early so that the other callers are not delayed, and the affected callers retry.
+        Transfers that are still blocked at the deadline get a fault. `words` holds all of the call's transfer rows,
+        shape (n, 16). If several callers share the batch, the deadline is shortened so that one blocked transfer does
+        not delay the other callers. The affected callers then retry.
         """
         rows, since_s = _find_in_doubt_rows(submission), asyncio.get_running_loop().time()
         if submission.caller.is_shared:
@@ -168,12 +168,12 @@ def _find_in_doubt_rows(submission: Submission) -> npt.NDArray[np.int64]:
 
 
 def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> Words:
-    """For each blocked transfer or linked chain, return the id of the account whose limit check depends on an undecided
-    transaction.
+    """Return the ids of the accounts whose limit checks are waiting for undecided cross-group transactions.
 
-    The result has shape (blocked, 2). `words` holds the rows of the blocked transfers, with complete chains. Their
-    results carry the index of the blocked leg in `position` and the reason in `timestamp`. A result without a reason
-    only waits for an earlier transfer, and is skipped.
+    The result has one id per blocked transfer or linked chain, shape (blocked, 2). `words` holds the rows of the
+    blocked transfers, with complete chains. In `results`, the `position` field holds the index of the blocked leg and
+    the `timestamp` field holds the reason. A transfer without a reason only waits for an earlier transfer, and is
+    skipped.
     """
     starts = chain_starts(words)
     starts = starts[results["timestamp"][starts] != 0]

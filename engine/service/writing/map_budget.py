@@ -30,20 +30,21 @@ class MapBudget:
         """
         self._unmeasured_bytes = 0
         self._finished_bytes = 0
-        """Size of the writes whose requests have ended since `_saving_bytes` was last set, and that no measurement of
-        the store includes yet.
+        """Size of the finished writes that no measurement of the store includes yet, apart from those in
+        `_saving_bytes`.
+
+        `record_measurement` moves this amount to `_saving_bytes` after the earlier writes are saved.
         """
         self._saving_bytes, self._saving_index = 0, 0
-        """The size of the finished writes that wait to be saved, and the log index after whose save the store includes
-        them.
+        """The size of the finished writes that wait to be saved, and the log index that must be saved to include them
+        all.
         """
 
     @property
     def shortage(self) -> str:
-        """The message with which to refuse all new writes because the store's memory map is nearly full, or an empty
-        string.
+        """The error message for refusing new writes if the store's memory map is nearly full, or else an empty string.
 
-        In a large map, the store's own free-space check has a larger reserve than this one.
+        In a large map, the store's own free-space check has a larger reserve than this check.
         """
         return _FULL_MESSAGE if self._free_bytes < self._reserve_bytes else ""
 

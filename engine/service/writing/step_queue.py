@@ -525,10 +525,10 @@ class StepQueue:
 
 
 def validates_exempt_transfer(steps: StepRecord | SingleStep) -> bool:
-    """Return whether any two-phase commit step validates a LIMIT_EXEMPT transfer, which older engine versions would
-    validate differently.
+    """Return whether any two-phase commit step validates a transfer that is exempt from velocity limits.
 
-    Later steps do not count, because they change velocity limits only after a RESERVE in the same log.
+    Older engine versions would validate such a LIMIT_EXEMPT transfer differently. Only RESERVE, DECIDE and ABORT steps
+    count, because the other steps change velocity limits only after a RESERVE in the same log.
     """
     if isinstance(steps, SingleStep):
         return bool(steps.row[_FLAGS_BYTE] & _LIMIT_EXEMPT)

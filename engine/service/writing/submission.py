@@ -57,8 +57,9 @@ class Caller(msgspec.Struct, frozen=True):
     placement.
     """
     names_limits: bool = False
-    """Whether any account command in the batch sets velocity limits, in which case older engine versions must stop at
-    its log record.
+    """Whether any account command in the batch sets velocity limits.
+
+    If so, older engine versions must stop instead of applying the batch's log record.
     """
 
 
@@ -250,7 +251,7 @@ def words_of_results(results: npt.NDArray[np.void]) -> Words:
 RECORD_WAIT_S_MAX: Final = 60.0
 """Timeout after which a proposed record without a result is reported as having an unknown outcome."""
 SMALL_RECORDS_IN_FLIGHT_MAX: Final = 1
-"""Number of in-flight records from one queue at which a record less than half full must wait."""
+"""Limit on a queue's in-flight log records, at which the queue proposes only records that are at least half full."""
 OUTCOME_UNKNOWN_MESSAGE: Final = "the outcome is unknown because the log did not confirm the record; retry the same ids"
 
 Results: TypeAlias = "npt.NDArray[np.void] | StepResponses"
@@ -403,11 +404,11 @@ def count_duplicate_transfers(rows: Words, results: npt.NDArray[np.void]) -> int
 
 
 def count_duplicate_prepares(record: StepRecord, answers: npt.NDArray[np.void], group: int) -> int:
-    """Count the cross-group transfers in a record of two-phase commit steps whose responses show that they were already
-    on record.
+    """Count the retried cross-group transfers in a log record of two-phase commit steps.
 
-    Every participant except the coordinator receives a RESERVE step, and the lowest-numbered one counts the transfer. A
-    retried dependent transfer may be routed to different groups, and is then not counted.
+    A transfer is a retry if the response to its prepare (RESERVE) step shows that it was already stored. Every
+    participant except the coordinator receives that step, so only the lowest-numbered of those groups counts the
+    transfer. A retried dependent transfer may be routed to different groups, and is then not counted.
     """
     steps, is_on_record = record.steps, answers["flags"] & (ON_RECORD | OTHER_TRANSACTION) == ON_RECORD
     repeated_steps = steps[is_on_record & (steps["step"] == Step.RESERVE) & (answers["state"] != State.NONE)]

@@ -133,8 +133,9 @@ WAIT_S_MIN: Final = 0.001
 WAIT_S_MAX: Final = 0.02
 """Longest time for which queued transfers wait for just-answered callers to post again and share their log record."""
 RETURN_RATE_MIN: Final = 0.5
-"""Minimum ratio of promptly arriving transfers to just-answered transfers at which it pays to delay a log record for
-callers that post again.
+"""Threshold for delaying a log record so that just-answered callers can add their next transfers to it.
+
+It is the minimum ratio of transfers that arrive soon after a record is answered to the transfers in that record.
 """
 AVERAGING_WINDOW_RECORDS: Final = 8
 """Approximate number of log records over which the leader averages how many callers post again right after their

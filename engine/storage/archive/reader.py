@@ -246,9 +246,9 @@ class _GroupDependencies(NamedTuple):
 
 
 def compute_restore_limits(archive: Path, manifest: ArchiveManifest, tails: Tails, moment_ns: int) -> dict[int, int]:
-    """Return, for each group, the latest time to which it can be restored without depending on a lost record.
+    """Return, for each group, the latest time to which it can be restored without depending on a lost log record.
 
-    `moment_ns` is the last time that all groups have. Raises `EngineStopped(DATA_DAMAGED)`.
+    `moment_ns` is the latest time up to which all groups are archived. Raises `EngineStopped(DATA_DAMAGED)`.
     """
     dependencies_by_group = {
         archived_group.group: _collect_group_dependencies(

@@ -144,7 +144,10 @@ def _extend_group(group: ArchivedGroup, records: Sequence[TailRecord]) -> Archiv
 
 
 def read_record_times(logged: TailRecord) -> tuple[int, int]:
-    """Return a log record's time, and the time of the latest record of another group that it depends on, or 0."""
+    """Return a log record's own timestamp and the latest timestamp that it carries from another group.
+
+    The second value is 0 if the record depends on no other group's record.
+    """
     record, steps = decode_tail_record(logged)
     return record.timestamp_ns, 0 if steps is None else int(read_remote_times(steps).max(initial=0))
 

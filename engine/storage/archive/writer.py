@@ -305,7 +305,7 @@ class ArchiveWriter:
         return self._groups.keys() | self._cutovers.keys()
 
     def has_group(self, group: int) -> bool:
-        """Return whether the archive has a group's journal up to a time at which the group already owned accounts."""
+        """Return whether a group's archived journal reaches the point at which the group started to own accounts."""
         committed_groups = {archived_group.group for archived_group in self.manifest.groups}
         return group in committed_groups or (group in self._groups and self._groups[group].archived.own_ns > 0)
 

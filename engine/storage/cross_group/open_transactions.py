@@ -127,10 +127,11 @@ class AccountTransactionFinder:
         """Keep references to the ledger state and the journal, which change only between calls."""
         self._book, self._journal = book, journal
         self._spans = np.zeros((0, _SPAN_COLUMNS), np.int64)
-        """For each row of the open transaction table, where the accounts of its multi-leg transaction are cached.
+        """Locates the cached accounts of each open multi-leg transaction, with one row per row of the transaction
+        table.
 
-        The columns are the journal position plus 1 of the transaction last seen in that row, and the start and end of
-        its accounts in `_leg_accounts`.
+        The first column is the journal position, plus 1, of the transaction last seen in that row. The other two are
+        the start and end of that transaction's accounts in `_leg_accounts`.
         """
         self._leg_accounts, self._leg_accounts_end = np.empty(0, np.int64), 0
         """The account table indexes of the cached transactions' legs, and the number of array elements in use."""

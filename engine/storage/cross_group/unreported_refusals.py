@@ -47,7 +47,10 @@ class UnreportedRefusals:
     def __init__(self) -> None:
         """Allocate an empty ring buffer."""
         self._entries, self._times = np.zeros((REFUSALS_MAX, ENTRY_WORDS), np.uint64), np.zeros(REFUSALS_MAX, np.uint64)
-        """The time of each refusal in ns, or 0 if the slot is empty or the coordinator has been informed."""
+        """The ring buffer's entries, and the time of each refusal in ns.
+
+        The time is 0 if the entry is unused or the coordinator has been informed.
+        """
         self._count = 0
         """The number of refusals recorded since the process started."""
 

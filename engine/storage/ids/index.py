@@ -221,9 +221,10 @@ class IdempotencyIndex:
     def find_and_register(self, batch: Words, skipped_rows: npt.NDArray[np.bool_] | None = None) -> BatchLookup:
         """Look up the ids of the batch that is applied next, and add them to the Bloom filter in the same pass.
 
-        The ids of `skipped_rows` must already be in the filter, and `BatchLookup.keys` still includes them. In a batch
-        of cross-group steps, each step must have exactly one row, which carries the transaction id, and must be a
-        RESERVE, DECIDE, ABORT, COMMIT, HOLD or RELEASE.
+        The ids of `skipped_rows` must already be in the filter, and `BatchLookup.keys` still includes them.
+
+        If the batch comes from two-phase commit steps, each step must have exactly one row, which carries the
+        transaction id. Only RESERVE, DECIDE, ABORT, COMMIT, HOLD and RELEASE steps are allowed.
         """
         own_keys, original_keys = np.empty(len(batch), np.uint64), np.empty(len(batch), np.uint64)
         dependent_count, create_count = fingerprint_batch(batch, self._seed, own_keys, original_keys)
@@ -270,7 +271,7 @@ class IdempotencyIndex:
     def read_committed_amounts(self, ids: Words) -> Words:
         """Return the total committed amount, shape (n, 2), of each reservation in `ids`, shape (n, 2).
 
-        Commits that an early release indexed are not included.
+        The total omits commits that were indexed by an early version of the engine.
         """
         keys = self._fingerprint_ids(ids)
         _convert_to_committed_keys(keys)
@@ -468,9 +469,9 @@ def _list_later_steps(
 def _clear_found_keys(
     key_indexes: npt.NDArray[np.int64], entries: Words, end_position: np.uint64, is_missed: npt.NDArray[np.bool_]
 ) -> int:
-    """Clear the `is_missed` flag of each search key that matched an index entry whose position lies within the journal.
+    """Clear `is_missed` for each search key that matched an id index entry, and return the number still missed.
 
-    Return the number of keys that are still missed.
+    A match counts only if its journal position is before `end_position`, the end of the journal.
     """
     missed_count = len(is_missed)
     for match in range(len(key_indexes)):

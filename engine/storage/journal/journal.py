@@ -464,10 +464,11 @@ class Journal:
         locate_block: Callable[["lmdb.Cursor", int, npt.NDArray[np.uint64]], tuple[BlockLayout, memoryview]]
         | None = None,
     ) -> None:
-        """Call `visit` with the slice of journal positions that must be read from LMDB, and then with the cached slice.
+        """Split `sorted_positions` into journal positions that must be read from LMDB and cached ones, and visit each
+        set.
 
-        Each call also receives a function that locates a position's block. `locate_block` overrides how blocks are
-        located in LMDB.
+        `visit` is called for each nonempty set, LMDB first. It receives a function that locates a position's block, and
+        the set's slice of `sorted_positions`. `locate_block` overrides how blocks are located in LMDB.
         """
         locate_block = locate_block or self._locate_block
         cached_blocks = self.recent.cached

@@ -72,7 +72,7 @@ class TrialBalance(NamedTuple):
 
     @property
     def is_even(self) -> bool:
-        """Whether debits equal credits, for both posted and reserved amounts (I1)."""
+        """Whether debits equal credits, for both posted and reserved amounts (invariant I1)."""
         return self.debits_posted == self.credits_posted and self.debits_reserved == self.credits_reserved
 
     def matches_reserved_total(self, explained_total: int) -> bool:
@@ -230,8 +230,8 @@ def prepared_totals(
 ) -> dict[int, int]:
     """Return the total amount that prepared cross-group transactions reserve in this group, by ledger.
 
-    `legacy_states` holds the transactions that log records before version 3 prepared, which reserved by different
-    rules.
+    `legacy_states` holds the transactions prepared by log records older than format version 3. Their reserved amounts
+    follow different rules.
     """
     totals = defaultdict[int, int](int)
     for uses_peak, state in (
