@@ -60,7 +60,8 @@ class SlotCutover(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The replicated settings of a cluster.
 
-    Every group logs its own copy, in which `changes` is specific to the group.
+    Every group logs its own copy. The `changes` field differs between the copies, because it holds positions in that
+    group's journal.
     """
 
     cluster_id: str

@@ -220,7 +220,10 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
 
 
 def record_change_position(before: Settings | None, after: Settings, position: int) -> Settings:
-    """Return the new settings with the journal position at which they take effect added to their change history."""
+    """Return the new settings (`after`) with `position` appended to their change history.
+
+    `position` is the journal position at which the new settings take effect.
+    """
     # The source group's own log determines the cutover's position.
     if after.cuts and not after.cuts[-1].position:
         after = msgspec.structs.replace(

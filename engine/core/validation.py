@@ -18,7 +18,7 @@ class FaultText(NamedTuple):
     reason: str
     """The name of the validation error, which is sent as gRPC `ErrorInfo.reason`."""
     field: str
-    """The API field that is invalid, or an empty string if the fault concerns the whole item."""
+    """The API field that is invalid, or an empty string if the error concerns the whole transfer or command."""
     message: str
     """A one-sentence explanation for the caller."""
 

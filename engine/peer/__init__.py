@@ -1,1 +1,1 @@
-"""What routers and nodes say among themselves: generated code in `v1`, see `proto/engine/peer`."""
+"""The internal gRPC API between routers and nodes. The code in `v1` is generated from `proto/engine/peer`."""

@@ -26,7 +26,10 @@ FAST_JOBS_AFTER_SLOW_JOB: Final = 16
 This applies at startup and after a slow job.
 """
 FAST_JOBS_AFTER_MEDIUM_JOB: Final = 2
-"""Number of fast disk jobs required before one may run on the event loop again, after a medium-speed job."""
+"""Number of fast disk jobs required after a medium-speed job before a job may run on the event loop again.
+
+A medium-speed job takes between `FAST_JOB_S_MAX` and `SLOW_JOB_S_MIN`.
+"""
 DISK_IDLE_S_MIN: Final = 0.0005
 """Minimum idle time of the disk before a disk job may run on the event loop instead of the worker thread.
 

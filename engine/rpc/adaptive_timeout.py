@@ -1,8 +1,8 @@
 """Timeouts that adapt to a peer's response time, and that double after each missed response.
 
-With a fixed timeout, a peer that is always slower than the timeout is never heard. A fixed timeout may therefore only
-decide which response is sent first or which route is taken. Code that abandons a request and retries it must use an
-`AdaptiveTimeout`.
+With a fixed timeout, no response is ever received from a peer that is always slower than the timeout. A fixed timeout
+may therefore only decide which response is sent first or which route is taken. Code that abandons a request and retries
+it must use an `AdaptiveTimeout`.
 """
 
 from typing import Final

@@ -293,7 +293,7 @@ NOT_FROZEN: Final = refused(
 CALLER_CANCELLED: Final = Fault(
     status_code_number(grpc.StatusCode.CANCELLED), "GIVEN_UP", "the caller stopped waiting for the response"
 )
-"""The fault of a request that its caller cancelled. It is only passed to this server's observers, never sent."""
+"""The fault of a request that its caller cancelled. It is used only inside this server, and is never sent."""
 INTERNAL_ERROR: Final = outcome_unknown("the server has a bug; retry with the same ids")
 
 

@@ -172,7 +172,7 @@ class ResponsivenessTracker:
     """Tracks whether one group responds to this process, and logs when that changes."""
 
     def __init__(self, group: int, timeout_s: Callable[[float], float] = lambda least_s: least_s) -> None:
-        """Track `group`. `timeout_s` takes a minimum timeout and raises it if the group is known to be slow."""
+        """Track whether `group` responds. `timeout_s(minimum)` returns a timeout, which is longer for a slow group."""
         self._group, self._timeout_s = group, timeout_s
         self._since_s: float | None = None
         """Monotonic time at which the first unanswered request was sent, or None if the latest request got a
@@ -538,9 +538,10 @@ class GroupClient:
             raise TransportCallFailed(None) from None
 
     async def _verify_cluster(self, address: str, timeout_s: float) -> None:
-        """Check that the server at `address` no longer belongs to another cluster, which would book our transfers.
+        """Check that the server at `address` belongs to this cluster, after it earlier reported another cluster's id.
 
-        Raises `TransportCallFailed` if the check fails. The request has not been sent in that case.
+        A server of another cluster would book this cluster's transfers. Raises `TransportCallFailed` if the check
+        fails. The request has not been sent in that case.
         """
         try:
             await self.describe(address, min(timeout_s, self.probe_timeout_s(address, LEADER_QUERY_TIMEOUT_S)))

@@ -103,9 +103,10 @@ _LIMIT_CONFLICT_OUTCOMES: Final = dict.fromkeys(
     ),
     outcomes.Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT,
 )
-"""Maps three "id reused with a different field" outcomes to "id reused with a different amount".
+"""Maps three ID_REUSED_WITH_DIFFERENT_* outcomes to ID_REUSED_WITH_DIFFERENT_AMOUNT, for account commands.
 
-This applies to account commands, which store their velocity limits in those three transfer fields.
+Those commands store their velocity limits in three transfer fields: the credit account, the original transfer's id and
+the effective time.
 """
 
 

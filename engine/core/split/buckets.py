@@ -20,9 +20,10 @@ from engine.core.records import AccountFlag, Kind
 INTERNAL_PREFIX: Final = b"\xff" * 8
 """The first eight bytes of the id of every system-owned account."""
 SHARE_KIND: Final = 2
-"""The value in bytes 8 and 9 of an id that marks a share account, which books moves between a split account's buckets.
+"""The marker in bytes 8 and 9 of a share account's id.
 
-Transit accounts have the value 1.
+A share account is a system-owned account that books moves between the buckets of a split account. Transit accounts have
+the marker 1.
 """
 BUCKET_COPIED_FLAGS: Final = (
     AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
@@ -89,8 +90,9 @@ on both sides together. `epoch` is the journal position of the BUCKET record tha
 
 
 def share_id(group: int, row: int) -> bytes:
-    """Return the id of a share account, which books a bucket's moves, from its group and its row in the account
-    table.
+    """Return the id of the share account at `row` of the account table in `group`.
+
+    A share account is a system-owned account that books a bucket's moves to and from other buckets.
     """
     return INTERNAL_PREFIX + SHARE_KIND.to_bytes(2, "little") + group.to_bytes(2, "little") + row.to_bytes(4, "little")
 
@@ -154,8 +156,9 @@ class AccountPlacement(NamedTuple):
 def route_transfer(debit: AccountPlacement, credit: AccountPlacement) -> LegGroups:
     """Return the groups that run the debit side and the credit side of a transfer.
 
-    If neither account is split, each side runs in its home group. Otherwise the whole transfer runs in the home group
-    of the account that is not split, or that was split later, and uses the other account's bucket there.
+    If neither account is split, each side runs in its home group. If one account is split, the whole transfer runs in
+    the home group of the unsplit account. If both are split, it runs in the home group of the account that was split
+    later. In both cases the transfer uses the other account's bucket in that group.
     """
     if debit.split_epoch is None and credit.split_epoch is None:
         return LegGroups(debit.home, credit.home)
@@ -164,9 +167,10 @@ def route_transfer(debit: AccountPlacement, credit: AccountPlacement) -> LegGrou
 
 
 def choose_anchor_account(debit: AccountPlacement, credit: AccountPlacement) -> int:
-    """Return whose home group runs a transfer with a split account: 0 for the debit account, 1 for the credit account.
+    """Choose the account in whose home group a transfer with a split account runs.
 
-    That is the account that is not split, or the one that was split later.
+    Returns 0 for the debit account and 1 for the credit account. An unsplit account is preferred. If both are split,
+    the account that was split later is chosen.
     """
     if debit.split_epoch is None or credit.split_epoch is None:
         return int(debit.split_epoch is not None)

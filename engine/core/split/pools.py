@@ -12,7 +12,10 @@ from typing import Final, NamedTuple
 from engine.core.records import AccountFlag
 
 SURPLUS_DIVISOR: Final = 2
-"""A move that funds a bucket also takes the source bucket's surplus divided by this number, so that moves are rare."""
+"""Determines how much extra money a move adds when it funds an underfunded bucket.
+
+The extra amount is the source bucket's surplus divided by this number. It makes further moves rare.
+"""
 
 
 class AccountCounters(NamedTuple):
@@ -36,8 +39,9 @@ class BucketBalances(NamedTuple):
     """The bucket's totals from moves of money between the buckets of the split account."""
     overdraft: int = 0
     given_back: int = 0
-    """The total that callers' ended reservations on this bucket have returned, on the debit and credit side
-    together.
+    """The total amount that callers' reservations returned to this bucket when they ended.
+
+    Debit and credit reservations are added together.
     """
 
 
@@ -80,10 +84,10 @@ def total_spendable(buckets: BucketReading, side: AccountSide) -> int:
 
 
 def can_gather(buckets: BucketReading, side: AccountSide, group: int, amount: int) -> bool:
-    """Return whether moves between buckets can give the bucket in `group` the `amount` on one side (debit or credit).
+    """Return whether moves between buckets can supply `amount` to the debit or credit `side` of the bucket in `group`.
 
-    No bucket may end up negative on that side. If the account has its limit on the opposite side, an amount on this
-    side is a debt. A debt needs an overdraft, which only the home bucket has.
+    No bucket may end up negative on that side. If the account has its balance limit on the opposite side, an amount on
+    this side is a debt. A debt needs an overdraft, which only the bucket in the account's home group has.
     """
 
     def spendable_max(bucket: BucketBalances) -> int:
@@ -114,8 +118,9 @@ def cumulative_outflow(bucket: BucketBalances, side: AccountSide) -> int:
 
 
 def readings_agree(first: BucketReading, second_reading: BucketReading) -> bool:
-    """Return whether no caller's transfer changed any bucket between two reads, which makes the reads a true
-    snapshot.
+    """Return whether two reads of a split account's buckets show the same totals from callers' transfers.
+
+    If so, no caller's transfer changed any bucket in between, and the reads form a true snapshot.
     """
     return _caller_totals(first) == _caller_totals(second_reading)
 

@@ -17,9 +17,10 @@ MOVE_INTERVAL_NS_MIN: Final = 60 * 10**9
 UNDERFUNDED_DIVISOR: Final = 2
 """Rebalancing gives a bucket money only if it has less than its target amount divided by this number."""
 SMALLEST_MOVE_DIVISOR: Final = 8
-"""A rebalancing move must bring at least the receiving bucket's target amount divided by this number.
+"""Sets the smallest rebalancing move: the receiving bucket's target amount divided by this number.
 
-A smaller move is not worth the minute for which both buckets are then excluded from further moves.
+A bucket's target is its part of the account's funds, in proportion to its demand. A smaller move is not worth the
+minute for which both buckets are then excluded from further moves.
 """
 RECEIVERS_MAX: Final = TRANSACTION_GROUPS_MAX - 1
 """The maximum number of buckets that receive money from one source, so that the move fits in one chain."""
@@ -60,7 +61,10 @@ class RebalanceMove(NamedTuple):
 
 
 class _Donor(NamedTuple):
-    """A bucket with more money than its share of the demand calls for, and the amounts that it is planned to send."""
+    """A bucket that has surplus money, with the amounts that it is planned to send to other buckets.
+
+    The surplus is the money above the bucket's target, which is proportional to its demand.
+    """
 
     group: int
     surplus: int
@@ -109,9 +113,10 @@ def _runway(bucket: BucketDemand) -> tuple[int, int]:
 
 
 def _allocate_to_receiver(donors: list[_Donor], receiver: BucketDemand, target: int) -> list[_Donor]:
-    """Plan a move from the bucket with the largest surplus that fills `receiver` up to `target`.
+    """Plan a move that fills the `receiver` bucket up to `target`, as far as one other bucket can pay.
 
-    Returns the updated list of buckets with a surplus.
+    The money comes from the bucket in `donors` with the largest surplus. Returns the updated list of buckets with a
+    surplus.
     """
     available_donors = [candidate for candidate in donors if len(candidate.allocations) < RECEIVERS_MAX]
     if not available_donors:

@@ -1,7 +1,8 @@
-"""Opens a replica's Raft log, and checks its owner, its integrity and its consistency with the store (flaw 9).
+"""Opens a replica's Raft log, and checks its owner, its integrity and its consistency with the ledger store.
 
 Two dangerous states are refused. A replica with a trimmed log and no store could become leader while missing applied
-state. A replica with a store and a wiped log could vote twice in the same term.
+state. A replica with a store and a wiped log could vote twice in the same term. See PySyncObj flaw 9 in
+`engine.replication.raft`.
 """
 
 import asyncio

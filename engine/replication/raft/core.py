@@ -419,13 +419,23 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         return self.random_timeout_s()
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        """Disable PySyncObj's compaction (flaws 8 to 11). `RaftLog.truncate_below` trims the log instead."""
+        """Disable PySyncObj's compaction, which can lose data. `RaftLog.truncate_below` trims the log instead.
+
+        See PySyncObj flaws 8 to 11 in `engine.replication.raft`.
+        """
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
-        """Disable PySyncObj's dump files (flaws 9 and 10). The `snapshot` module replaces them."""
+        """Disable PySyncObj's dump files, which it loads unsafely. The `snapshot` module replaces them.
+
+        See PySyncObj flaws 9 and 10 in `engine.replication.raft`.
+        """
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
-        """Disable PySyncObj's command queue (flaw 16). `RaftLog.propose` appends or refuses a record immediately."""
+        """Disable PySyncObj's command queue, which may run a command after reporting that it failed.
+
+        `RaftLog.propose` appends or refuses a record immediately instead. See PySyncObj flaw 16 in
+        `engine.replication.raft`.
+        """
 
     def _state_changed(self, old: int, new_state: int) -> None:
         self._owner.role_changed(ROLES[new_state])

@@ -1,6 +1,7 @@
 """The follower's side of replication: acknowledgements, staleness tracking and state hash comparison.
 
-An acknowledgement covers only durable records (flaw 5) and carries its term (flaw 4).
+An acknowledgement covers only durable records and carries its Raft term. PySyncObj's own acknowledgements do neither
+(flaws 5 and 4 in `engine.replication.raft`).
 """
 
 from collections import OrderedDict
@@ -39,8 +40,8 @@ class AckTracker:
     def record_match(self, leader: str, term: int, log_index: int) -> None:
         """Record that this log matches the leader's up to `log_index`.
 
-        New records are acknowledged only after they are durable, because an earlier response would cost the leader a
-        turn and report no progress. A heartbeat gets an immediate response, even if the disk is slow.
+        New records are acknowledged only after they are durable. An earlier response would report no progress and cost
+        the leader a pass of its Raft event loop. A heartbeat gets an immediate response, even if the disk is slow.
         """
         if (leader, term) != self._matched[:2]:
             self._matched, self._acknowledged_index, self._response_due = (

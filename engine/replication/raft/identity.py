@@ -47,8 +47,8 @@ IDENTITY_VERSION: Final = 1
 FEATURE_TAGS: Final = (CLOCKS_FEATURE_TAG, VOTERS_FEATURE_TAG, ADDRESSES_FEATURE_TAG, PROGRESS_FEATURE_TAG)
 """Tags for the optional replication features that this release advertises in its handshake.
 
-They are listed in the order in which they appear from the end of the `Hello.boot` field backwards. Each release
-supports all features of earlier releases.
+The first tag is at the very end of the handshake's `boot` field, and each further tag precedes the previous one. Each
+release supports all features of earlier releases.
 """
 _FEATURE_SUFFIXES: Final = tuple(accumulate(FEATURE_TAGS, lambda end, word: word + end))
 CHECKSUM_BYTES: Final = 4
@@ -170,9 +170,10 @@ class Membership:
         """Per peer, the `boot` field of its last handshake message, which lists the features that the peer supports."""
         self._blank_peers: set[str] = set()
         self.provisional_peers: dict[str, Hello] = {}
-        """The handshakes of peers that connected with a replacement data folder that is not yet stored as theirs.
+        """The handshakes of peers whose replacement data folder is accepted only provisionally.
 
-        Until it is stored in the identity file, the peer's previous folder may still return.
+        The replacement is not yet stored in this replica's identity file, so the peer may still return with its
+        previous folder.
         """
         if len(self._members) == 1 and not identity.voter:
             self._become_voter()

@@ -29,7 +29,10 @@ from engine.replication.transport.messages import (
 )
 
 UNCONFIRMED_S_MAX: Final = 1e9
-"""The time since its last confirmation by a majority that a leader reports if no majority has confirmed it yet."""
+"""Upper limit on the seconds that a leader reports as having passed since a majority last confirmed it.
+
+A leader that no majority has confirmed yet reports this value.
+"""
 
 
 def _is_from_blank_replica(message: AnyMessage) -> bool:
@@ -102,9 +105,9 @@ class MessageDispatcher:
         return confirmation_times_s[-peers_needed] if peers_needed else self._components.now()
 
     def _note_committed(self, commit_index: int, at_s: float) -> None:
-        """Pass a commit index to the staleness tracker, if it covers a record of the current term.
+        """Pass a commit index to the staleness tracker, if a record of the current term is committed at that index.
 
-        Until then, a new leader does not know everything that its predecessors committed.
+        A new leader does not know everything that its predecessors committed until it commits a record of its own term.
         """
         if self.freshness.would_record(at_s):
             wal = self._components.wal

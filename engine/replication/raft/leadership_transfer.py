@@ -79,8 +79,9 @@ class ApplyProgress:
 
     @property
     def unapplied(self) -> tuple[int, int] | None:
-        """The last log index that the service has applied and the last one passed to it, or None if it has
-        caught up.
+        """The pair (last log index applied by the service, last log index passed to the service).
+
+        It is None if the service has applied every record that it received.
         """
         return (self._store_index, self._delivered_index) if self._store_index < self._delivered_index else None
 
@@ -177,9 +178,10 @@ Load that slows all replicas equally does not trigger this. The time is counted 
 which the process gets no CPU.
 """
 STALL_BACKOFF_WINDOW_S: Final = 600.0
-"""Period for which each leadership transfer caused by a stalled apply thread doubles the stall timeout.
+"""How long a leadership transfer that was caused by a stalled apply thread is remembered.
 
-Leadership would otherwise rotate endlessly if the workload stalls whichever replica leads.
+Each remembered transfer doubles the stall timeout. Leadership would otherwise rotate endlessly if the workload stalls
+whichever replica leads.
 """
 
 log = logging.getLogger(__name__)
@@ -218,8 +220,9 @@ class LeadershipTransfer:
         self._stuck: tuple[int, int] | None = None
         """The last applied and last delivered log indexes at the time when this leader last applied a record."""
         self._stuck_s = 0.0
-        """Seconds for which this leader has applied no log record while a follower has already applied the waiting
-        ones.
+        """Seconds for which this leader has applied none of its waiting log records.
+
+        Time is counted only while a follower has already applied those records.
         """
         self._stall_transfer_times_s: list[float] = []
 
@@ -264,10 +267,10 @@ class LeadershipTransfer:
         self._deadline_s = self._disk_lag = self._inherited_backlog = self._stuck = None
 
     def step(self) -> None:
-        """Check the leader's health, and send `TimeoutNow` once the successor has the whole log.
+        """Check the leader's health, and ask the next leader to campaign (`TimeoutNow`) once it has the whole log.
 
-        An attempt that has timed out is abandoned. Call this on the leader once per tick, and once per turn during a
-        transfer.
+        A leadership transfer that has timed out is abandoned. Call this on the leader once per timer tick. During a
+        transfer, call it on every pass of the Raft event loop.
         """
         self._check_disk_lag()
         self._check_inherited_backlog()

@@ -86,7 +86,10 @@ class MessageFilter:
 
     @staticmethod
     def counts_ack(ack: Ack, current_term: int) -> bool:
-        """Return whether an acknowledgement belongs to the current term. Others must be ignored (flaw 4)."""
+        """Return whether an acknowledgement belongs to the current term.
+
+        Acknowledgements from other terms must be ignored (PySyncObj flaw 4 in `engine.replication.raft`).
+        """
         return ack.term == current_term
 
     def filter_append(self, peer: str, append: Append, records: list[ReceivedRecord]) -> FilteredAppend:

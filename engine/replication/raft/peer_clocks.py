@@ -82,9 +82,10 @@ class PeerClocks:
                 self.send_request(peer)
 
     def earliest_send_time_s(self, peer: str) -> float:
-        """Return a lower bound on the monotonic time at which the contents of `peer`'s current message were up to date.
+        """Return a lower bound on how recent the message being handled from `peer` is, as a monotonic time.
 
-        For a peer that does not support clock messages, the best available estimate is the current time.
+        The message's contents were up to date at that time or later. For a peer that does not support clock messages,
+        the best available estimate is the current time.
         """
         if self._clock is None or not self._is_supported_by(peer):
             return self._now()
@@ -98,7 +99,8 @@ class PeerClocks:
     def handle_response(self, peer: str, response: ClockResponse, unconfirmed_s: float) -> None:
         """Pass a peer's clock readings to the service, and update the bound on the age of that peer's messages.
 
-        For `unconfirmed_s`, see `ReplicaProgress.unconfirmed_ms`.
+        `unconfirmed_s` is the time since a majority last confirmed the peer as leader. It is added to the age (see
+        `ReplicaProgress.unconfirmed_ms`).
         """
         if self._clock is not None:
             now_s = self._now()

@@ -142,7 +142,9 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         raise EngineStopped(ExitCode.FAILED, "the Raft library wants to trim the log: report this as a bug")
 
     def clear(self) -> None:
-        """Raise `EngineStopped`, because the log must never be cleared (flaw 9)."""
+        """Raise `EngineStopped`, because the log must never be cleared (PySyncObj flaw 9 in
+        `engine.replication.raft`).
+        """
         raise EngineStopped(ExitCode.FAILED, "the Raft library wants to clear the log: report this as a bug")
 
     def __getitem__(self, item: int | slice) -> JournalRow | list[JournalRow]:

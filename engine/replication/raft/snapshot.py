@@ -150,7 +150,7 @@ class SnapshotSender:
         self._snapshot: Snapshot | None = None
         self._creation_task: asyncio.Task[None] | None = None
         self._creation_base_index = 0
-        """The index just before the oldest retained log record at the time when the pending snapshot was requested.
+        """The log index just before the oldest retained record, noted when the pending snapshot was requested.
 
         The snapshot will be at or after this index.
         """

@@ -228,9 +228,9 @@ class ReplicaProgress(Message, tag=19, forbid_unknown_fields=False):
     trouble: str = ""
     """The description of the sender's health problem (`interface.ReplicaHealth`), whose severity is in `grade`."""
     unconfirmed_ms: Count = 0
-    """Milliseconds since a majority last confirmed the sending leader, during which another leader may have existed.
+    """Milliseconds since a majority last confirmed the sender as leader. Another leader may have existed since then.
 
-    A leader sends this just before a `ClockResponse` if it and the receiver do not form a majority.
+    A leader sends this just before a `ClockResponse`, unless the leader and the receiver together form a majority.
     """
     format_level: Count = 0
     """The log format version that the sender can apply (`interface.FORMAT_LEVEL`).

@@ -269,9 +269,10 @@ class AsyncioTransport:
         return self._handshake.validate_hello(hello)
 
     def _is_authorised(self, connection: PeerConnection, replica: str | None = None) -> bool:
-        """Return whether the connection's certificate is valid for `replica`, or by default for its accepted peer.
+        """Return whether the connection's TLS certificate is valid for `replica`.
 
-        Accepted peers are checked repeatedly, because a certificate can be revoked.
+        `replica` defaults to the peer that was accepted on this connection. Accepted peers are checked repeatedly,
+        because a certificate can be revoked.
         """
         peer = replica or connection.peer
         return self._security is None or peer is None or self._security.authorise(connection.certificate(), peer)

@@ -377,7 +377,8 @@ def _iter_records(files: SegmentFiles, segment: _Segment, limit: int) -> Iterato
 def _check_tail(files: SegmentFiles, segments: list[_Segment], end: int) -> DiscardedTail:
     """Count the valid records that remain on disk after position `end`, where the recovered log ends.
 
-    Raises DATA_DAMAGED if one of them proves that the data at `end` had been synced, and is therefore corrupt.
+    Raises DATA_DAMAGED if one of those records proves that the data at `end` had been synced. The invalid data there is
+    then corruption and not an interrupted write.
     """
     records, size = 0, 0
     end_number, end_offset = unpack_position(end)

@@ -59,7 +59,7 @@ class MetricsServer:
         self._connections = 0
 
     async def start(self, *, joins: bool = False) -> None:
-        """Start listening. Raises `EngineStopped(ADDRESS_IN_USE)`. `joins` shares the port, as in `sockets.listen`."""
+        """Start listening. Raises `EngineStopped(ADDRESS_IN_USE)`. With `joins`, another process may share the port."""
         host, port = split_address(self._address)
         tls, takes_plain = (None, True) if self._security is None else self._security.listener_settings
         self._server = await sockets.listen(

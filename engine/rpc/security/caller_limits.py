@@ -18,7 +18,7 @@ from engine.rpc.process.metrics import PREFIX, counter
 from engine.rpc.security.access import AccessControl
 
 TRACKED_CALLERS_MAX: Final = 4096
-"""Number of callers with tracked usage above which the callers that have no calls in flight are forgotten."""
+"""Size at which the table of usage per caller is pruned. Pruning drops the callers that have no calls in flight."""
 
 RETRY_DELAY_STEPS: Final = 5
 """Number of distinct retry delays, so that callers that were rejected together do not retry together."""
