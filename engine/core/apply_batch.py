@@ -86,8 +86,8 @@ def stage_batch(batch: Words, preloaded_rows: PreloadedRows, in_order: Words = N
     """Scan a batch and allocate the work arrays for `apply_staged_batch`.
 
     `batch` has shape (n, 16) and must be C-contiguous and writable. This function changes neither `batch` nor
-    `preloaded_rows`, and both must still be current when the batch is applied. `in_order` is
-    `LogRecord.ordered_ranges`.
+    `preloaded_rows`, and both must still be current when the batch is applied. `in_order` lists the ranges of transfers
+    that must be applied in their caller's order (`LogRecord.ordered_ranges`).
     """
     unknown_count, accounts_max, reservations_max, velocity_rows_max, legs_max = scan_batch(batch)
     return StagedBatch(

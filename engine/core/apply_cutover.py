@@ -30,7 +30,8 @@ _DEBITS, _CREDITS, _DEBITS_RESERVED, _CREDITS_RESERVED = 2, 4, 6, 8
 _OVERDRAFT: Final = slice(10, 12)
 """The position of the overdraft limit in an account row.
 
-The internal share account of a split account's bucket uses this field for the total that reservations have returned.
+A share account, which books money moved between the buckets of a split account, reuses this field. There it holds the
+total amount that was reserved and then returned.
 """
 _LEDGER_WORD: Final = 13
 _FLAGS_WORD: Final = 14
@@ -70,9 +71,10 @@ def can_apply_cutover(ledger_state: LedgerState, cutover: SlotCutover) -> bool:
 
 
 def apply_slot_cutover(ledger_state: LedgerState, cutover: SlotCutover, time_ns: int) -> None:
-    """Apply a cutover to accounts and reservations. Call this before adopting the settings that result from it.
+    """Apply a resharding cutover to this group's accounts and reservations.
 
-    `time_ns` and the ledger state's next position belong to the journal row that marks the cutover.
+    Call this before adopting the settings that result from the cutover. `time_ns` and the ledger state's next position
+    belong to the journal row that marks the cutover.
     """
     if ledger_state.group != cutover.source:
         _apply_as_other_group(ledger_state, cutover, time_ns)
@@ -322,8 +324,8 @@ def _recreate_share_accounts(ledger_state: LedgerState, group: int, time_ns: int
 def _clear_accounts(accounts: Words, is_foreign: Mask) -> None:
     """Zero the balances of accounts that belong to another group.
 
-    The version is also reset. If such an account is split later, its row becomes this group's bucket, and must accept
-    the home group's flags as newer.
+    Each account's version is also reset, because the account may be split across groups later. Its row then becomes
+    this group's bucket, and must accept the flags from the account's home group as newer.
     """
     accounts[is_foreign, _COUNTERS] = 0
     is_foreign &= accounts[:, _FLAGS_WORD] & (_TRANSIT | _SHARE | _BUCKET) == 0

@@ -181,9 +181,9 @@ class StepBatchResult(NamedTuple):
     responses: StepResponses
     """One response per two-phase commit step in the log record, in order.
 
-    The response to an ignored step has `ON_RECORD` set, and its `position` points at a stored row of the transaction
-    whose state must be returned (`NO_POSITION` if this group has none). Storage completes these responses, and those to
-    EXPIRE, in the same way as for an ASK step.
+    The response to an ignored step is incomplete, and has the `ON_RECORD` flag. Its `position` points at a journal row
+    of the transaction whose state must be returned, or is `NO_POSITION` if this group has no such row. The storage
+    layer completes these responses, and those to EXPIRE steps, as it does for a state query (ASK step).
     """
     changed: npt.NDArray[np.bool_]
     """For each of the `s` two-phase commit steps in the record, whether it changed its transaction's state.

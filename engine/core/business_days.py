@@ -96,16 +96,16 @@ class SetCalendar(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="
 
 
 class DayEnds(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set day ends"):
-    """The end times of a calendar's days, which the leader resolved with its time zone database.
+    """A logged change with the end times of business days, which the leader computed from its time zone database.
 
-    They are logged because applying a record must not read a host's time zone database. The leader logs them only if
-    the group has velocity limits, and the change writes no journal row. Until then, days end in UTC.
+    The times are logged because applying a record must not read a host's time zone database. The leader logs them only
+    if the group has velocity limits, and the change writes no journal row. Until the times are logged, days end in UTC.
     """
 
     shifts: tuple[tuple[int, int], ...]
     """The end times of business days, as ascending pairs (day ordinal, seconds).
 
-    From that day on, each day ends that many seconds after 00:00 UTC of its date.
+    Each pair applies from its day onward. A day ends the pair's number of seconds after 00:00 UTC of that day's date.
     """
 
 
@@ -143,9 +143,10 @@ def find_day_start(days: CalendarState, day_ends: DayEnds | None, time_ns: int) 
 
 
 def find_month_end(days: CalendarState, day_ends: DayEnds | None, until_ns: int) -> int:
-    """Return the end, under the current calendar, of the month that ended at `until_ns` under an earlier calendar.
+    """Return the new end of a business month after the calendar has changed.
 
-    The month is identified by its middle, on which both calendars agree.
+    `until_ns` is the month's end under the earlier calendar. The month is identified by its middle, on which both
+    calendars agree.
     """
     if until_ns <= days.last_closed.cut_ns:
         return until_ns

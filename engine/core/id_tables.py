@@ -207,8 +207,8 @@ def _record_groups(
 ) -> int:
     """Cache the groups to which each new transfer id is sent, and return the number of ids that appear to be reused.
 
-    A transfer is suspect if it does not involve the credit account's group that was cached for its id. Its index is
-    written to `suspect_rows`.
+    An id appears reused if the credit group cached for it owns neither account of the new transfer. The index of each
+    such transfer is written to `suspect_rows`.
     """
     count = 0
     for row_index in range(len(rows)):

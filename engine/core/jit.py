@@ -72,7 +72,10 @@ class _EntryLibrary(JITCodeLibrary):
 
 
 class _LargeEntryLibrary(_EntryLibrary):
-    """An entry point library in which inlining is only a hint, so that LLVM decides which helpers to inline."""
+    """A Numba code library for a large kernel function that Python calls.
+
+    LLVM decides which helper functions to inline.
+    """
 
     def _optimize_final_module(self) -> None:
         text = str(self._final_module).replace(" alwaysinline ", " inlinehint ")

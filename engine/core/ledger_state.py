@@ -273,11 +273,11 @@ class LedgerState:
         expiries_per_record_max: int = EXPIRIES_PER_RECORD_MAX,
         future_groups: tuple[int, ...] = (),
     ) -> None:
-        """Create the empty state of `group`, with the given row capacities. It has no ledgers until settings are
-        applied.
+        """Create the empty ledger state of `group`, with the given row capacities.
 
-        `future_groups` is set while a new group copies its source group's journal. It lists the groups whose identity
-        this state takes at successive cutovers (`engine.core.reshard_history`).
+        The state has no ledgers until settings are applied. `future_groups` is set while resharding copies an existing
+        group's journal to a new group. It lists the group numbers that this state takes at successive cutovers
+        (`engine.core.reshard_history`).
         """
         self.group, self.future_groups, self._log_group = group, future_groups, group
         # Set after a cutover, to map old journal rows to the groups that own their accounts now.
@@ -677,11 +677,13 @@ class LedgerState:
         )
 
     def group_at(self, position: int) -> int:
-        """Return the group whose log produced the journal row at `position`. Before a new group's cutover, that is its
-        source.
+        """Return the group whose log produced the journal row at `position`.
 
-        Other threads may call this while a cutover is being applied. At that time `group` has already changed, but the
-        settings do not yet record the cutover's position.
+        Resharding creates a new group as a copy of a source group, so rows before the cutover came from the source
+        group.
+
+        Other threads may call this while a cutover is being applied. At that time `self.group` has already changed, but
+        the settings do not yet record the cutover's position.
         """
         # The order of these reads matters, because `adopt_settings` writes them in the opposite order.
         log_group, reshard_view = self._log_group, self.reshard_view

@@ -77,10 +77,10 @@ _DUPLICATES_OFFSET: Final = HEADER_BYTES - DUPLICATES.size
 DUPLICATES_NOT_COUNTED: Final = bytes(DUPLICATES.size)
 NO_DUPLICATES: Final = DUPLICATES.pack(0, 0, 1)
 CALLER: Final = struct.Struct("<IIHHIQ")
-"""One entry of the caller table.
+"""The binary layout of one entry in a log record's caller table, which says who submitted each range of rows.
 
-Its fields are the first row, the row count, the attempt, the size of the identity, 1 if the rows must stay in order
-(from version 6 on), and the time at which the request was first seen (ns UTC).
+Its fields are the first row, the row count, the request's attempt number, the size of the caller's identity, 1 if the
+rows must stay in order (from version 6 on), and the time at which the request was first seen (ns UTC).
 """
 NO_ORDERED_RANGES: Final[Words] = np.empty((0, 2), np.uint64)
 
@@ -117,7 +117,7 @@ class Caller(NamedTuple):
     first_seen_ns: int
     attempt: int = 1
     is_in_order: bool = False
-    """Whether the caller's transfers must wait behind any of its earlier transfers that awaits a cross-group
+    """Whether the caller's transfers must stay in order, even if an earlier one has to wait for a cross-group
     decision.
     """
 

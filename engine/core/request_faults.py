@@ -1,4 +1,7 @@
-"""Faults, which are errors visible in the request alone. A faulty item is not logged, so its id stays unused."""
+"""Faults: the errors in a transfer or account command that can be detected from the request alone.
+
+A faulty transfer or command is not logged, so its id stays unused.
+"""
 
 from enum import IntEnum
 from typing import Final
@@ -99,4 +102,7 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     Fault.CHAIN_INVALID: ("", "Another leg of the chain is invalid: see the error of that leg."),
     Fault.LEDGER_ZERO: ("ledger", "The ledger is zero: name the ledger of the accounts."),
 }
-"""Maps each fault to the API field that it concerns (empty for the whole item) and a one-sentence message."""
+"""Maps each fault to the API field that it concerns and a one-sentence message.
+
+The field name is empty if the fault concerns the whole transfer or account command.
+"""

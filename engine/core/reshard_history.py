@@ -131,11 +131,14 @@ class _CutoverView(NamedTuple):
     group: int
     slots: npt.NDArray[np.bool_]
     end: int
-    """The journal position from which rows already take the resharding cutover into account."""
+    """The journal position of the resharding cutover.
+
+    Rows from this position on already use the new account placement.
+    """
     is_own: bool
     """Whether this group lost or gained accounts in the resharding cutover, at journal position `end`.
 
-    That is the case if its journal was the source group's journal up to the cutover.
+    This is true if the group shares its journal, up to the cutover, with the group that gave up the accounts.
     """
 
 
@@ -177,10 +180,10 @@ class ReshardView:
         return row_groups
 
     def first_reported_position(self, account: Words) -> int:
-        """Return the first journal position from which this group, and not another, reports an account's entries.
+        """Return the first journal position from which this group is responsible for reporting an account's entries.
 
-        Earlier entries are reported by the group that kept or received the account, or its bucket, at a resharding
-        cutover. `account` is the account's id, shape (1, 2).
+        After resharding, two groups hold copies of the earlier entries. Only the group that kept or received the
+        account (or its bucket) at the cutover reports them. `account` is the account's id, shape (1, 2).
         """
         first_position, slot = 0, compute_account_slots(account, 0, self._seed, self._hash_version)[0]
         for cutover_view in self._cutovers:

@@ -41,10 +41,11 @@ They hold the version, the coordinator, the leg count and both groups.
 """
 _FAMILY_KINDS: Final = (Kind.POST, Kind.RESERVE, Kind.REVERSE, Kind.RELEASE)
 RETURNS_FUNDS_FAMILY: Final = 3
-"""The first index into `BatchedTable` for a transfer for which the coordinator returned part of a reservation.
+"""The first index into the `BatchedTable` lookup tables, if the coordinator freed reserved money for a transfer.
 
-Only the coordinator's response reveals this (`TransactionState.given_back`). Until then a RELEASE uses the index of
-POST and a COMMIT that of REVERSE, which is safe because all of them are sent the same steps.
+Only the coordinator's response reveals that money was freed (`TransactionState.given_back`). Until that response, a
+RELEASE uses the same index as a POST, and a COMMIT the same as a REVERSE. This is safe because all these transfers are
+sent the same two-phase commit steps.
 """
 _KIND_OFFSET: Final = 122
 
@@ -53,8 +54,8 @@ class BatchedTable(NamedTuple):
     """Lookup tables that give the next two-phase commit step of one transfer between two groups, and when to respond.
 
     The tables are indexed by [family, participant's state, coordinator's state]. A *family* is a set of transfer kinds
-    that behave alike (see `batched_families`). Both states must belong to the transfer's own plan. Amounts and reasons
-    are passed from one group to the other unchanged.
+    that behave alike (see `batched_families`). Both states must refer to this transfer, with the same assignment to
+    groups. Amounts and refusal reasons are passed from one group to the other unchanged.
     """
 
     step: npt.NDArray[np.uint8]

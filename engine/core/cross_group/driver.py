@@ -95,9 +95,10 @@ def next_steps(
 ) -> tuple[StepCommand, ...]:
     """Return the two-phase commit steps to send next, in order, or nothing if the driver must wait or has finished.
 
-    `own` is the transaction as the driver planned it, or as the worker's group has it on record. `states` maps each
-    group to its latest known state for the transaction's id, even if that state has another plan or different rows.
-    Groups without a known state are left out.
+    The driver is the router or recovery worker that runs the transaction. `own` is the transaction as the driver
+    planned it, or as the worker's group has logged it. `states` maps each group to its latest known state for the
+    transaction's id. That state may describe different transfers, or a different assignment to groups. Groups without a
+    known state are left out.
     """
     return tuple(
         command
@@ -107,10 +108,11 @@ def next_steps(
 
 
 def _plans_to_drive(own: PlannedTransaction, states: Mapping[int, TransactionState]) -> list[PlannedTransaction]:
-    """Return each version of the transaction that a group has logged under this id, and `own` if it is still needed.
+    """Return the transactions that must be driven to completion under the id of transaction `own`.
 
-    `own` is left out if the same transfers are already logged under any plan (assignment of legs to groups). A
-    transaction that has this id only in a later leg is left to its own drivers, because `states` does not describe it.
+    These are all versions that any group has logged under the id, plus `own`. `own` is left out if its transfers are
+    already logged, with any assignment of legs to groups. A transaction that uses the id only in a later leg is left to
+    its own router or recovery workers, because `states` does not describe it.
     """
     transactions = {states[group].transaction.digest: states[group].transaction for group in sorted(states)}
     on_record = [
@@ -220,10 +222,10 @@ def _before_decision(
 
 
 def _may_be_decided(chain_id: bytes, states: Mapping[int, TransactionState]) -> bool:
-    """Return whether a transaction on record under this id can still be decided by its coordinator.
+    """Return whether a logged, undecided transaction with the id `chain_id` can still be decided by its coordinator.
 
-    That is the case if none of its groups is known to have a different transaction. Conflicting transactions wait for
-    it, because their ABORT could otherwise reach its coordinator first.
+    That is the case if none of its groups is known to have a different transaction. Conflicting transactions must wait
+    for the decision, because their ABORT could otherwise reach that coordinator first.
     """
     undecided_transactions = [
         logged_state.transaction
@@ -259,9 +261,11 @@ def first_refusal(refusals: Iterable[tuple[int, int]]) -> tuple[int, int]:
 def _should_query_coordinator(
     transaction: PlannedTransaction, states: Mapping[int, TransactionState], context: DriverContext
 ) -> bool:
-    """Return whether to query the coordinator after a participant was found to be finished or to have another plan.
+    """Return whether to query the coordinator after a participant reported a finished or differently routed
+    transaction.
 
-    A recovery worker whose group only has a caller's reservation that is not yet due has no reason to query.
+    A router always queries. A recovery worker queries only if its group has prepared the transaction, or holds an
+    amount that is past its deadline. A caller's reservation that is not yet due is no reason to query.
     """
     return (
         context.worker_group is None
@@ -309,8 +313,9 @@ def _after_decision(
 def reportable_decision(own: PlannedTransaction, states: Mapping[int, TransactionState]) -> TransactionState | None:
     """Return the logged decision of a cross-group transaction if it may be reported, or None if the caller must wait.
 
-    `leg_outcomes` converts the state into one outcome per leg. An attempt that took effect wins, even if another
-    attempt was refused elsewhere because it did not find the original transfer.
+    `leg_outcomes` converts the decision into one outcome per leg. The same transfers may have been attempted in
+    different groups. An attempt that took effect wins, even if another was refused because the transfer to commit,
+    release or reverse was not found.
     """
     transactions = _plans_to_drive(own, states)
     posted_transactions = [
@@ -386,11 +391,13 @@ def _reportable_decision_for_plan(
 def _find_id_owner(
     transaction: PlannedTransaction, decided: TransactionState, states: Mapping[int, TransactionState]
 ) -> TransactionState:
-    """Return the state of the transfer that owns a contested id.
+    """Return the logged state to report if several different transfers have used the same id.
 
-    The owner is a decided transfer with different rows that was not itself refused as a conflict. If there is none, the
-    others may have been refused because of `transaction`. If a participant refused `transaction` for a reason of its
-    own, that refusal is then returned.
+    The id belongs to a decided transfer that differs from `transaction` and was not itself refused as an id conflict.
+    That transfer's state is returned if it exists.
+
+    Otherwise the other transfers may have been refused because of `transaction`. If `decided` is an id conflict, a
+    participant's refusal of `transaction` for any other reason is preferred. The fallback is `decided`.
     """
     conflicting_states = [
         states[group] for group in sorted(states) if states[group].transaction.rows != transaction.rows

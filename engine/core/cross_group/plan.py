@@ -133,11 +133,12 @@ class PlannedTransaction:
     participants: tuple[int, ...]
     """All groups of the transaction except the coordinator."""
     first_participants: tuple[int, ...]
-    """The participants to prepare first, while no group has logged the transaction. Not part of the digest.
+    """The participants to prepare first, while no group has logged the transaction. This field is not hashed into
+    `digest`.
 
-    Normally these are all participants. A commit, release or reversal starts in the group that `plan_in_one_group`
-    would choose, if that group is a participant, so that it excludes an attempt that did not find the original
-    transfer.
+    Normally these are all participants. A commit, release or reversal starts in the home group of its last credit
+    account, if that group is a participant. An attempt that did not find the original transfer goes to the same group
+    (`plan_in_one_group`), so the two attempts exclude each other.
     """
     credited_groups: frozenset[int]
     """The participants in which this transaction delivers money or ends a reservation.
@@ -189,8 +190,8 @@ def plan_transaction(
 def plan_in_one_group(rows: bytes, sides: Sequence[LegGroups]) -> PlannedTransaction | PlanFault:
     """Assign every leg of a transaction to the home group of its last credit account.
 
-    This is used if the transfer to commit, release or reverse is unknown. The group either refuses the transaction
-    because that original is missing, or responds with the original's plan.
+    This is used if the original transfer, which a leg commits, releases or reverses, is unknown. The group either
+    refuses the transaction because the original is missing, or responds with the original's groups and coordinator.
     """
     group = sides[-1].credit
     plan = TransactionPlan((LegGroups(group, group),) * len(sides), group)
@@ -383,8 +384,9 @@ def originals_within_chain(rows: bytes) -> dict[int, int]:
 def contains_original(other: PlannedTransaction, own: PlannedTransaction) -> bool:
     """Return whether transaction `other` contains a transfer that `own` commits, releases or reverses.
 
-    The result is false if the two transactions share an id. A group responds with such a transaction if `own` assumed
-    the wrong groups for the original transfer. The group then logs nothing and has no state for `own`.
+    The result is false if the two transactions share an id. If `own` assumed the wrong groups for its original
+    transfer, a group responds with the transaction that contains the original. The group then logs nothing and has no
+    state for `own`.
     """
     other_ids = set(leg_ids(other))
     return other_ids.isdisjoint(leg_ids(own)) and not other_ids.isdisjoint(original_ids(own.rows).values())

@@ -67,10 +67,10 @@ class ResolvedOutcome(NamedTuple):
     """The index of the most authoritative record, which supplies the transfer's fields."""
     certainty: OutcomeCertainty
     still_reserved_index: int | None
-    """For an expired reservation that may still hold money in some group, the index of the group record with that
-    amount.
+    """The index of the group record that gives the amount that an expired reservation may still hold.
 
-    If it equals `best`, the amount is the one that the expiry returned. None if no money can still be held.
+    A group may still hold the money if it is unresponsive or has not applied the expiry. If the index equals `best`,
+    use the amount that the expiry returned. None if no money can still be held.
     """
     other_posted: tuple[int, ...]
     """The indexes of the records of different transfers that took effect under the same id."""

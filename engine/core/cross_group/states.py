@@ -211,8 +211,8 @@ class StepCommand(NamedTuple):
     reason: int = 0
     """For ABORT, the `Outcome` of the refusal.
 
-    For a balancing transfer whose amount the router measured across a split account's buckets, it is the `Outcome` to
-    report if this group's bucket is underfunded.
+    The field is also set if the router computed a balancing transfer's amount from all buckets of a split account. It
+    then holds the `Outcome` to report if this group's bucket is underfunded.
     """
     leg: int = 0
     """For ABORT, the index of the leg that failed. For EXPIRE, the index of the leg whose reservation expired."""
@@ -297,10 +297,11 @@ def get_reservation(logged: TransactionState, leg: int) -> ReservationState:
 def reduce_reservation(
     logged: TransactionState, leg: int, step: Step, *, moved: int = 0, given_back: int = 0, keeps_rest: bool = False
 ) -> TransactionState:
-    """Return the state after a COMMIT, RELEASE or EXPIRE took `moved + given_back` from one reservation.
+    """Return a transaction's state after a COMMIT, RELEASE or EXPIRE took `moved + given_back` from a leg's
+    reservation.
 
-    The amounts come from the coordinator, so they may reach a participant in any order. The reservation is empty after
-    the last of them has arrived.
+    The coordinator decides these amounts, and its decisions may reach a participant in any order. The reservation is
+    empty after the last decision has arrived.
     """
     reservation = get_reservation(logged, leg)
     remaining_amount = reservation.remaining - moved - given_back

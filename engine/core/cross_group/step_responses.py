@@ -77,8 +77,8 @@ ON_RECORD: Final = 1
 OTHER_TRANSACTION: Final = 2
 """Response flag: the group has logged a different transaction, and the response includes its encoding.
 
-That transaction has the same id with other transfers or other groups, shares a leg's id, or contains the original
-transfer under a plan that the step did not expect.
+There are three cases. The logged transaction has the same id, but other transfers or other groups. Or it shares the id
+of one leg. Or it contains the transfer to commit, release or reverse, in groups that the request did not expect.
 """
 SHORT: Final = 4
 """Response flag: this group's bucket of a split account cannot cover `leg`, although other buckets might.
@@ -198,15 +198,17 @@ def join_step_responses(parts: Sequence[StepResponses]) -> StepResponses:
 
 
 def _section_offsets(responses: StepResponses, field: str) -> npt.NDArray[np.int64]:
-    """Return where each response's entries start in the variable-length section that `field` counts.
+    """Return the offset of each response's entries in one variable-length section of `responses`.
 
-    The section's length follows as the last element, so `s` responses give shape (s + 1,).
+    `field` names the response field that holds the number of entries. The section's length follows as the last element,
+    so `s` responses give shape (s + 1,).
     """
     return np.concatenate(([0], np.cumsum(responses.entries[field].astype(np.int64))))
 
 
 def batched_amounts(responses: StepResponses, requested: Words) -> tuple[Words, Words]:
-    """Return the amounts that `s` one-leg transactions moved, and returned from reservations, according to a response.
+    """Return the amounts moved and the amounts freed from reservations, from the responses for `s` one-leg
+    transactions.
 
     Both results have shape (s, 2). `requested` has the same shape and holds the amounts that the callers requested.
     """

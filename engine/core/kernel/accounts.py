@@ -182,9 +182,10 @@ def sum_used(accounts: Words, account_row: I64, posted: I64, reserved: I64) -> t
 
 @helper
 def overflows(accounts: Words, account_row: I64, posted: I64, reserved: I64, low: U64, high: U64, rules: U64) -> bool:
-    """Return whether adding an amount would raise an account side to 2^127 or more.
+    """Return whether adding an amount would raise an account's posted plus reserved debits (or credits) to 2^127 or
+    more.
 
-    From format version 2 on, transit accounts never overflow, because their counters wrap around.
+    From log format version 2 on, transit accounts never overflow, because their counters wrap around.
     """
     used_low, used_high = sum_used(accounts, account_row, posted, reserved)
     _, sum_high = add(used_low, used_high, low, high)
@@ -617,8 +618,8 @@ def has_velocity_limits(tables: LedgerTables, account_row: I64) -> bool:
 def detach_velocity_rows(tables: LedgerTables, account_row: I64) -> None:
     """Remove an account's velocity limit tracking before the account is split across groups.
 
-    This is necessary because a split account needs the `partner` field, which otherwise locates the velocity limit
-    rows.
+    The two features share the account's `partner` field. It either locates the velocity limit rows, or links the two
+    accounts that form a split account's bucket.
     """
     for side in range(2):
         velocity_row = find_velocity_row(tables.accounts, account_row, side)

@@ -90,8 +90,8 @@ usage.
 WAIT_RANGE_END: Final = 8
 """The index in `WorkArrays.counts` of the batch position up to which transfers may have to wait for an earlier one.
 
-It is the end of the latest range of transfers that must stay in order and in which a transfer awaits a cross-group
-decision. The value is 0 if there is no such range.
+A caller can require that a range of transfers is applied in order. If one of them must wait for a cross-group decision,
+this value is set to the end of its range. The value is 0 until that happens.
 """
 WORK_COUNT_WORDS: Final = 9
 

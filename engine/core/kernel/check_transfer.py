@@ -272,7 +272,9 @@ def _explain_mismatch(
 ) -> U64:
     """Choose the refusal reason for a commit, release or reversal whose fields do not match its original transfer.
 
-    If a differing account is unknown here or in another ledger, that reason takes precedence, even for a remote side.
+    The transfer may name an account that the original does not. If that account belongs to this group but is unknown or
+    in another ledger, that reason takes precedence. This holds even if another group was assigned to book that side of
+    the transfer.
     """
     if (
         work.counts[RULES_VERSION] < RULES_2

@@ -230,8 +230,9 @@ def mark_update_in_doubt(tables: LedgerTables, work: WorkArrays, account_row: I6
 def activate_wait_table(work: WorkArrays, start: I64) -> bool:
     """Start tracking which later transfers must wait behind the deferred transfer at batch index `start`.
 
-    The transfer was deferred because its outcome depends on an undecided cross-group transaction. Returns False, and
-    does nothing, unless it is in a range of the batch that must stay in order.
+    The transfer was deferred because its outcome depends on an undecided cross-group transaction. Tracking applies only
+    within a range of the batch that must stay in order. Outside such a range, this function does nothing and returns
+    False.
     """
     record_index, counts = np.uint64(start), work.counts
     if record_index < counts[WAIT_RANGE_END]:

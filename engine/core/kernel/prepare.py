@@ -175,9 +175,9 @@ def adjust_prepared_needs(
 ) -> None:
     """Reserve or free the funds that a cross-group transaction with several transfers (legs) needs on each account.
 
-    The legs are the `leg_count` records from `first_record` on, stored from `first_row` on. With `uses_peak_need`, the
-    need is the maximum after any leg, and returned reservations count. Before format version 3, only the final need
-    counted.
+    The `leg_count` legs start at batch index `first_record`, and their journal rows start at `first_row`. If
+    `uses_peak_need` is set, each account needs its largest running total after any leg, counting money that legs free
+    from reservations. Before log format version 3, only the total after the last leg counted.
     """
     account_entry_count = np.int64(0)
     for leg in range(leg_count):
@@ -301,8 +301,8 @@ def _adjust_prepared_account(
 ) -> I64:
     """Reserve or free the largest debit and credit totals that a cross-group transaction needs on one account.
 
-    The difference between the two is added to a per-ledger total, whose entry in `steps.nets` follows the account
-    entries. Returns the new number of ledger entries.
+    The debit total minus the credit total is added to a running sum for the account's ledger. The scratch array
+    `steps.nets` holds these sums after its per-account entries. Returns the new number of per-ledger sums.
     """
     nets, account_row = steps.nets, np.int64(steps.nets[entry_index, 0])
     outflow_low, outflow_high = nets[entry_index, _PEAK_OUTFLOW], nets[entry_index, _PEAK_OUTFLOW + 1]

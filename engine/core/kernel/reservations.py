@@ -113,7 +113,7 @@ def pop_deadline(tables: LedgerTables, heap: U64Array, counter: I64) -> None:
 
 @helper
 def is_stale(tables: LedgerTables, heap: U64Array, heap_index: I64) -> bool:
-    """Return whether a heap entry's reservation has already ended."""
+    """Return whether an entry in an expiry heap refers to a reservation that has already ended."""
     reservation_row = heap[heap_index, 2]
     return bool(
         tables.reservations[reservation_row, _OPEN_WORD] == ZERO

@@ -50,7 +50,7 @@ _SHIFT_48: Final = np.uint64(48)
 _BELOW_INCREMENT_MASK: Final = np.uint64((1 << TIME_INCREMENT_SHIFT) - 1)
 _ONE_LEG: Final = np.uint64(1 << 32)
 _ONE_LEG_MASK: Final = np.uint64(0xFF00_FFFF_FFFF_0000)
-"""The mask of the reserved byte, leg count and leg number in a two-phase commit step's `_META` word.
+"""The mask of the reserved byte, leg count and leg number, which share one 64-bit word of a two-phase commit step.
 
 It is used to check that the step's transaction has exactly one transfer.
 """

@@ -1,7 +1,7 @@
 """Reads stored records, writes a batch's journal rows and results, and detects id conflicts.
 
-A stored record is either preloaded from storage or was written earlier in this batch. `WorkArrays` explains the stored
-index that identifies both.
+A stored record is either preloaded from storage or was written earlier in this batch. A *stored index* identifies
+either kind. It counts the preloaded journal rows first, and then the rows that this batch has written.
 """
 
 from typing import Final

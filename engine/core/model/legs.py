@@ -119,8 +119,8 @@ class LegRules(LedgerRules):
     def is_usable_original(self, event: Event, original: StoredRecord) -> bool:
         """Return whether an original transfer can be committed, released or reversed.
 
-        A leg of a released transaction cannot. A leg that is only prepared can be reversed, but not committed or
-        released.
+        The result is False if the original's cross-group transaction was prepared and then aborted (state RELEASED). An
+        original that is only prepared can be reversed, but not committed or released.
         """
         if original.placement is None or not took_effect(original.outcome):
             return took_effect(original.outcome)

@@ -81,8 +81,9 @@ class Model(LedgerRules):
         self._rows: list[bytes] = []
         self._requested_amounts: dict[int, int] = {}
         self._waiting_events: list[Event] = []
-        """The transfers and commands that await a cross-group decision, among those that the current caller wants kept
-        in order.
+        """The deferred transfers and account commands in the current ordered range of the batch.
+
+        They await a cross-group decision. An ordered range holds records that their caller wants applied in order.
         """
 
     # ---- One log record ----
@@ -271,7 +272,9 @@ class Model(LedgerRules):
     def _take_snapshot(
         self, events: list[Event]
     ) -> tuple[dict[bytes, ModelAccount], list[tuple[StoredRecord, StoredRecord]]]:
-        """Copy the accounts and original transfers that a chain may change, for `_restore`."""
+        """Copy the accounts and original transfers that a chain of linked transfers may change, so that it can be
+        rolled back.
+        """
         account_ids = {
             entry_id for event in events for entry_id in (event.debit, event.credit) if entry_id in self.accounts
         }
@@ -351,11 +354,11 @@ class Model(LedgerRules):
     def _find_retried_chain(
         self, events: list[Event], stored_records: list[StoredRecord | None]
     ) -> RecordedChain | None:
-        """Return the stored chain of which these records are an exact retry, or None if there is none.
+        """Return the stored chain of linked transfers that this request retries exactly, or None if there is none.
 
-        Only the newest matching chain can qualify, because a chain is stored after any id that it conflicted with. Its
-        legs must appear in the request in the same order and with the same fields. They must be all legs of the
-        request, unless the chain had a conflict and stored only its new ids.
+        Only the newest chain that holds one of the ids can qualify, because a chain is stored after any id that it
+        conflicted with. That chain's legs must appear in the request in the same order and with the same fields. The
+        request may have further legs only if the chain had an id conflict, and so stored only its new ids.
         """
         stored_legs = [stored_record for stored_record in stored_records if stored_record is not None]
         if len(stored_legs) < len(events):

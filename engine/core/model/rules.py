@@ -239,8 +239,9 @@ class LedgerRules:
     def _explain_mismatch(self, event: Event, original: StoredRecord) -> Outcome | None:
         """Check that a commit, release or reversal matches its original transfer's kind, ledger and accounts.
 
-        If a differing account is unknown here or in another ledger, that reason takes precedence, even for a remote
-        side.
+        The transfer may name an account that the original does not. If that account belongs to this group but is
+        unknown or in another ledger, that reason takes precedence. This holds even if another group was assigned to
+        book that side of the transfer.
         """
         refusal = self._check_matches_original(event, original)
         if refusal is None or self.rules < RULES_2:

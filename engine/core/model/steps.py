@@ -183,8 +183,9 @@ class StepModel(LegRules, Model):
     def _apply_step(self, decoded_step: DecodedStep) -> TransactionState | int | ReportedState:
         """Apply one two-phase commit step, and return its transaction's new state.
 
-        For an ignored step, return the journal position of a row of the transaction whose state applies. If a leg is in
-        doubt or underfunded, return the response that says so.
+        If the step is ignored, return a journal position instead. The row there belongs to the transaction whose state
+        must be reported. If a leg depends on an undecided transaction or an underfunded bucket, return the response
+        that says so.
         """
         if decoded_step.step in (Step.RESERVE, Step.DECIDE, Step.ABORT):
             return self._apply_first_step(decoded_step)
@@ -383,8 +384,8 @@ class StepModel(LegRules, Model):
     def _compute_expected_return(self, leg: StepLeg, is_coordinator: bool) -> int | None:
         """Return the amount that a participant expects a commit or release to free, which later transfers may spend.
 
-        Returns None if the amount is uncertain. In a participant, another open transaction may use the same
-        reservation. In the coordinator, less may remain than the participant expected.
+        Returns None if the amount is uncertain. In a participant, that happens if another open transaction may use the
+        same reservation. In the coordinator, it happens if the transfer would free less than the participant expected.
         """
         event, accounts = leg.event, self.find_leg_accounts(leg.event, leg.side)
         if self.rules < RULES_3 or event.kind not in _ENDING_KINDS or (accounts is None and not is_coordinator):
