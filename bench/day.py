@@ -200,7 +200,9 @@ async def _post_bulk(address: str) -> None:
 
 
 async def _close_days(address: str, days: Sequence[str]) -> list[tuple[float, float]]:
-    """Close each business day after a short pause, and return the start and end time of each call."""
+    """Close each business day after a short pause, and return the monotonic start and end time of each
+    `CloseDay` call.
+    """
     calls = []
     async with open_channel(address) as channel:
         stub: Any = AdminServiceStub(channel)

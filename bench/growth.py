@@ -25,7 +25,10 @@ from bench.usage import resident_mb
 
 SEED: Final = 1
 EXPECTED_BALANCES_FILE: Final = "expected.npy"
-"""File next to the cluster that holds the expected balances, followed by the number of batches posted."""
+"""Name of the file in which a run saves its progress next to the cluster.
+
+It holds the expected balances, followed by the number of batches posted.
+"""
 
 
 class GrowthSample(NamedTuple):

@@ -169,7 +169,8 @@ class RecordedCall:
     result: Any = None
     """The call's result, or None if there was none.
 
-    It has one item per posted transfer, requested account or reservation, statement line or event.
+    Depending on the operation, the result has one item per posted transfer, per requested account or reservation, per
+    statement line, or per event.
     """
     fault: str = ""
     unknown: bool = True

@@ -1,7 +1,8 @@
-"""Suggests ledger entries for a statement line that no reference links: entries that add up to the line, or that its
-text mentions loosely.
+"""Suggests ledger entries for a bank statement line that could not be matched by its reference.
 
-`SumSearch` and `LooseReferenceIndex` find likely matches. Only `ExhaustiveSumSearch` can prove that no sum exists.
+A suggestion is either a set of entries that add up to the line's amount, or an entry whose reference the line's text
+spells loosely. `SumSearch` and `LooseReferenceIndex` find likely matches. Only `ExhaustiveSumSearch` can prove that no
+sum exists.
 """
 
 import re
@@ -19,7 +20,9 @@ import numpy.typing as npt
 from apps.matching.entries import WORD_CHARACTERS_MIN, EntryTable, ReferenceKey
 
 SUGGESTION_WINDOW_DAYS: Final = 10
-"""Most days between a statement line and a ledger entry that are suggested as a match by their amount alone."""
+"""A match that is based only on the amount is suggested if the statement line and the ledger entry are at most this
+many days apart.
+"""
 RUN_DAYS_MAX: Final = 31
 """Most consecutive days whose amounts may be booked as one sum, such as a month of provider fees."""
 DEDUCTION_PERCENT_MAX: Final = 3
@@ -176,11 +179,11 @@ class SumSearch:
         return SumSearch(day_totals)
 
     def build_close_sums(self, amount: int, day: int) -> "SumSearch":
-        """Return a new `SumSearch` whose candidates are sums of same-signed unmatched amounts, dated up to `day`, that
-        come within 10% of `amount`.
+        """Return a new `SumSearch` whose candidates are sums that come within 10% of `amount`, because a bulk payment
+        may be such a sum plus a charge.
 
-        A bulk payment may be such a sum plus a charge. The total is always tried, and subsets only if there are few
-        amounts.
+        The sums are built from the unmatched amounts in the date window that have the sign of `amount` and are dated up
+        to `day`. The total of those amounts is always tried. Their subsets are tried only if there are few amounts.
         """
         start, end = self._window_bounds(day)[0], bisect_right(self._days, day)
         if self._steps_left < end - start:

@@ -40,10 +40,9 @@ class BrokerSink(Sink, Generic[Log]):
     """
 
     _published_digests: set[bytes] | None = None
-    """Hashes of the messages that are already on the broker and whose events the engine will redeliver, or None before
-    the broker has been scanned.
+    """Hashes of the messages on the broker that must not be published again when the engine redelivers their events.
 
-    `open` resets this to None.
+    This is None until the broker has been scanned, and `open` resets it to None.
     """
     _failed_scans = 0
 

@@ -84,7 +84,10 @@ def get_event_balances(event: Event) -> dict[str, int]:
 
 
 def get_changed_limits(event: Event) -> dict[str, dict[str, int | None]]:
-    """Return the velocity limits that an account event sets, by debit and credit side. None marks a removed limit."""
+    """Return the velocity limits that an account event sets, under the keys `debit_limits` and `credit_limits`.
+
+    None marks a removed limit.
+    """
     sides = {"debit_limits": event.debit_limits, "credit_limits": event.credit_limits}
     return {
         side: {

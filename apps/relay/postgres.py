@@ -118,7 +118,7 @@ NAME_LOOKUP_TIMEOUT_S: Final = 15.0
 GROUP_INDEX: Final = TRANSFER_COLUMNS.index("group")
 TIME_COLUMNS_SLICE: Final = slice(TRANSFER_COLUMNS.index("timestamp"), TRANSFER_COLUMNS.index("effective_at") + 1)
 UPDATABLE_FLAGS: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
-"""The flags that an account update replaces."""
+"""The account flags that an account update event overwrites in the `accounts` table."""
 
 
 class IdDumper(Dumper):
@@ -442,10 +442,10 @@ class PostgresSink(Sink):
         return SinkUnavailable(f"another relay is writing to schema {self._schema}, so this relay stands by")
 
     def _write_settings(self) -> None:
-        """Copy the engine's ledgers and closed business days to their tables.
+        """Copy the engine's ledgers and closed business days to their PostgreSQL tables.
 
-        The server that responds may not have the latest change yet. It will have it by the first event in a new ledger,
-        which triggers another call.
+        The engine server that responds may not know a newly added ledger yet. The first event in a new ledger triggers
+        another call, and the server knows the ledger by then.
         """
         ledgers = self._client.ledgers()
         try:

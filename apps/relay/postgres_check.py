@@ -252,10 +252,11 @@ def _find_creation_mismatches(
 
 
 def _select_matching_row(event: Event, rows: Iterable[tuple[Any, ...]]) -> tuple[Any, ...] | None:
-    """Return the PostgreSQL `transfers` row that best matches an event, among the rows with its transfer id.
+    """Return the PostgreSQL `transfers` row that best matches an event, among the rows with the event's transfer id.
 
-    An id has several rows if callers reused it in two groups. The debit account is the fallback, because after
-    resharding a different group may report a reservation's expiry.
+    An id has several rows if callers reused it in two groups. A row from the event's group is preferred, and then a row
+    with the event's debit account. The second rule is needed because, after resharding, a different group may report a
+    reservation's expiry.
     """
     return max(
         rows, key=lambda row: (row[GROUP_INDEX] == event.group, row[DEBIT_ACCOUNT_INDEX] == event.debit), default=None

@@ -107,8 +107,9 @@ class Relay:
     ) -> None:
         """Set up the relay, which starts at `begin` if the sink has no cursor yet.
 
-        `fetch_cluster_id` returns the cluster's id, or raises `EngineStopped`. Its argument is true if the relay starts
-        at the present unless the engine has stored a cursor. `report` prints a status line for the operator.
+        `fetch_cluster_id` returns the cluster's id, or raises `EngineStopped`. Its argument says whether the relay
+        would start with new events only, should the engine have no stored cursor. `report` prints a status line for the
+        operator.
         """
         self._fetch_cluster_id = fetch_cluster_id
         self._client, self._sink, self._begin, self._report, self._event_options = client, sink, begin, report, options

@@ -75,10 +75,10 @@ def build_closed_period(
     first: date, business_days: BusinessDays, earlier_days: Sequence[BusinessDay] = ()
 ) -> StatementPeriod:
     """Return the statement period (business days and cutoff times) of the month that starts on `first`. Raise
-    `EngineStopped` unless all of its business days are closed.
+    `EngineStopped` unless all of the month's business days are closed.
 
-    `earlier_days` holds the business days before the first closed one. Without them, everything posted before that day
-    belongs to its month.
+    `earlier_days` holds the business days before the first day that was ever closed. If they are omitted, all earlier
+    postings belong to the month of that first closed day.
     """
     last_day = month_end(first)
     if date.fromisoformat(business_days.next.date) <= last_day:
@@ -231,10 +231,10 @@ class ValueDates:
     """Computes the value dates of entries from the closed business days, and from the calendar for later days."""
 
     def __init__(self, business_days: BusinessDays, earlier_days: Sequence[BusinessDay] = ()) -> None:
-        """Index the business days.
+        """Index the past business days and their cutoff times.
 
-        `earlier_days` holds those before the first closed one. Without them, entries of that time keep their given
-        date.
+        `earlier_days` holds the business days before the first day that was ever closed. If they are omitted, the
+        entries from those days keep their `effective_at` unchanged.
         """
         past_days = [*earlier_days, *business_days.closed]
         self._days = [date.fromisoformat(business_day.date).toordinal() for business_day in past_days]

@@ -310,7 +310,7 @@ class _StatementPdf(FPDF):
         return float(sum(widths) * self.font_size / 1000)
 
     def _draw(self, text: str, left_mm: float, top_mm: float) -> None:
-        """Draw a text vertically centred in its line, as `cell` would."""
+        """Draw a text vertically centred in its line, as fpdf2's `cell` method would."""
         if text:
             self.text(left_mm, top_mm + LINE_MM / 2 + 0.3 * self.font_size, text)
 

@@ -24,7 +24,9 @@ EMPLOYER: Final = 2
 DRAINED_ACCOUNT: Final = 3
 BANK: Final = 4
 SPECIAL_ACCOUNT_COUNT: Final = 5
-"""Number of special accounts at the start: fee collector, payer, employer, drained account and funding bank."""
+"""Number of special accounts, which have the lowest account indexes: fee collector, hot payer, employer, drained
+account and funding bank.
+"""
 LIMITED_ACCOUNTS: Final = (PAYER, EMPLOYER, DRAINED_ACCOUNT)
 MERCHANTS: Final = 100
 CREATED_S_MAX: Final = 90.0

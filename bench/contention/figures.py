@@ -1,4 +1,7 @@
-"""Builds the metrics of the JSON line. A suffix marks those measured before accounts were split."""
+"""Builds the metrics that the contention benchmark prints as one line of JSON.
+
+The suffix `_without_buckets` marks metrics that were measured before the hot accounts were split into buckets.
+"""
 
 import statistics
 from typing import Final

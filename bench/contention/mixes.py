@@ -110,11 +110,14 @@ class MixGenerator:
         return np.stack((self._draw_counterparties(FEES, count), np.full(count, FEES)), axis=1)
 
     def hot_debit(self, count: int) -> IntArray:
-        """Draw account pairs that all debit the payer account."""
+        """Draw (debit, credit) pairs of account indexes that all debit the same hot payer account."""
         return np.stack((np.full(count, PAYER), self._draw_counterparties(PAYER, count)), axis=1)
 
     def _choose_payees(self, debit: IntArray) -> IntArray:
-        """Choose a payee for each payer, in the same or another group according to the configured share."""
+        """Choose a payee for each payer.
+
+        `MixShares.crossing` sets the fraction of payees that are in a different group than their payer.
+        """
         crossing_modes = self._draw_crossing(len(debit), self._shares.crossing)
         credit = (debit + 1 + self._rng.integers(0, len(self._groups) - 1, len(debit))) % len(self._groups)
         for _ in self._bounded_attempts():

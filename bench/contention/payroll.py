@@ -73,7 +73,7 @@ class PayrollResult(NamedTuple):
     late_s: float
     """Delay from the scheduled start of the last wage batch to its response."""
     payrolls: float
-    """Number of complete payrolls paid, including a fraction for the last one."""
+    """Number of times that the entire payroll was paid. An unfinished last payroll counts as a fraction."""
     sent_again: int
 
     def percentile_ms(self, phase: str, percent: float) -> float:
@@ -175,7 +175,10 @@ class PayrollRun:
         ]
 
     async def _pay(self, wages: list[Words], start: float) -> tuple[SliceResult, float]:
-        """Post the wage batches on schedule. Return the result and the delay of the last response."""
+        """Post the wage batches on schedule.
+
+        Return their result, and the seconds from the last batch's scheduled start to its response.
+        """
         await asyncio.sleep(start - time.perf_counter())
         rate = self._options.payroll_per_s
         wages_result = await post_all(self._sender, wages, in_flight=BATCHES_IN_FLIGHT_MAX, rate=rate)

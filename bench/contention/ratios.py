@@ -27,8 +27,10 @@ WARM_UP_BATCHES: Final = 4
 SLICE_BATCHES_MIN: Final = 3
 SLICE_BATCHES_MAX: Final = 64
 SURPLUS_DIVISOR: Final = 2
-"""The hot payer account, which cannot be overdrawn, is funded with its planned spending plus about that amount divided
-by this number, so that it never runs out during the timed rounds.
+"""Sets the surplus funding of the hot payer account, which cannot be overdrawn and must not run out during the timed
+rounds.
+
+The surplus is about the account's planned spending divided by this number.
 """
 LAST_STRETCH_PART: Final = 2
 """In the benchmark's final phase, the hot payer account is funded for only about one in this many transfers, so that it

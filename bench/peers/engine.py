@@ -106,7 +106,7 @@ class StandardGrpcPeer(EnginePeer):
 
     @contextmanager
     def blocking_caller(self) -> Iterator[BlockingPoster]:
-        """Open a channel and post by the generated stub."""
+        """Open a gRPC channel, and yield a blocking caller that posts through the generated stub."""
         credentials = self._credentials()
         new_channel = (
             grpc.insecure_channel(self._address)

@@ -1,4 +1,6 @@
-"""Builds the metrics of the JSON line, as medians over all rounds for each mix and system."""
+"""Builds the metrics that the comparison benchmark prints as one line of JSON. They are medians over all rounds, per
+workload and ledger system.
+"""
 
 import statistics
 from collections.abc import Callable, Mapping, Sequence

@@ -1,4 +1,6 @@
-"""Measures one mix on one system: first at full speed, then at rising rates until the system falls behind."""
+"""Measures one workload on one ledger system: first at full speed, then at rising rates until the system cannot keep
+up.
+"""
 
 import asyncio
 import time

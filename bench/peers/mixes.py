@@ -66,7 +66,7 @@ class PeerWorkload(NamedTuple):
 
 
 BULK_ROWS: Final = 8189
-"""The largest batch that all compared systems accept."""
+"""Number of transfers in a bulk batch. This is the largest batch that all compared ledger systems accept."""
 MIXES: Final = {
     "bulk": PeerWorkload("8189 a call, 4 in flight", BULK_ROWS, 4, 20),
     "hot": PeerWorkload("the same, all to one account", BULK_ROWS, 4, 20, is_hot=True),

@@ -12,7 +12,7 @@ Work = TypeVar("Work")
 
 
 class ScheduledWork(NamedTuple, Generic[Work]):
-    """A piece of work and its scheduled start."""
+    """A benchmark request and the time at which it is scheduled to be sent."""
 
     begins_s: float
     work: Work
@@ -50,10 +50,10 @@ class LoadResult(NamedTuple):
     """Measurements of the callers for one load phase."""
 
     steps: tuple[int, ...]
-    """For each caller process, or once for all asyncio callers, how many of its assigned steps were completed, counted
-    from the first.
+    """The number of completed steps per caller process. All asyncio callers share a single count.
 
-    A step is one call, or a reserve call and its commit call.
+    A step is one call, or a reserve call and its commit call. A count of N means that the first N assigned steps were
+    completed.
     """
     seconds: float
     latencies: HdrHistogram

@@ -1,4 +1,4 @@
-"""Renders the comparison report as an HTML page, with a table and a plot for each mix."""
+"""Renders the comparison report as an HTML page, with a table and a plot for each workload."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final

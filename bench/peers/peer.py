@@ -1,4 +1,4 @@
-"""The interfaces that each system implements for the comparison benchmark."""
+"""The interfaces through which the comparison benchmark starts and calls each ledger system."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager

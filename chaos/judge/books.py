@@ -1,4 +1,5 @@
-"""Checks that the final statements contain each successful payment once per side, and nothing else.
+"""Checks that each successful payment appears once in the final statements of its debit and credit accounts, and that
+the statements contain nothing else.
 
 The check needs a statement for every account, read after all payments were answered. The last statement of each account
 is used. Historical reads made during the run must agree with these statements.

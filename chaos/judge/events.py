@@ -10,8 +10,9 @@ from chaos.judge.promises import CheckFindings, Promise
 
 EXPIRE: Final = "EXPIRE"
 FIRST_ATTEMPTS_MIN: Final = 10
-"""Minimum number of responses to first attempts that a workload scenario needs before the checker tests whether too
-many were flagged as `replayed`.
+"""Minimum sample size for the check that new payments are not wrongly flagged as `replayed`.
+
+The check skips a workload scenario if fewer than this many of its first attempts received a response.
 """
 
 JournalLocation = tuple[int, int]

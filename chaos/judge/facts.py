@@ -104,7 +104,9 @@ class HistoryFacts:
             for name, balance in zip(call.names, call.result, strict=True)
             if balance.overdraft
         }
-        """The accounts that were given an overdraft from outside the run."""
+        """The accounts whose balance reads showed an overdraft limit, which someone other than the chaos workload must
+        have set.
+        """
         booked_ids = (line.id for call in self.answered_calls(STATEMENT) for line in call.result)
         self.unrecorded_ids = (
             {id for id in booked_ids if id not in self.by_id} if history.was_interrupted else set[str]()

@@ -12,7 +12,9 @@ EXPIRY_DELAY_S_MAX: Final = 60
 ENDED_BY: Final = {"COMMITTED": "COMMIT", "RELEASED": "RELEASE", "EXPIRED": ""}
 """Maps each final reservation state to the transfer kind that causes it. Expiry needs no transfer."""
 CLOCK_SLOWDOWN_FACTOR: Final = 2
-"""Factor by which expiry may be slower than real time, because a group corrects its clock at half speed."""
+"""A reservation may take up to this many times its nominal lifetime to expire, because a group's clock runs at half
+speed while it is being corrected.
+"""
 
 
 def check_reservations(facts: HistoryFacts, findings: CheckFindings) -> None:
@@ -156,8 +158,9 @@ def _check_end_state(
 
 
 def would_end_reservation(hold: RecordedLeg, kind: str, followers: list[RecordedLeg]) -> bool:
-    """Return whether the commits or releases of the given `kind` among `followers` would end the reservation if they
-    all took effect.
+    """Return whether a reservation would end if all its transfers of one `kind` (commit or release) took effect.
+
+    `followers` holds the transfers that refer to the reservation.
     """
     ending_legs = [leg for leg in followers if leg.kind == kind]
     return any(not leg.keep_rest for leg in ending_legs) or 0 < hold.amount <= sum(leg.amount for leg in ending_legs)

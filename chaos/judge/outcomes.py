@@ -109,9 +109,10 @@ def _must_share_timestamp(first: LegResult, later: LegResult) -> bool:
 
 
 def _comparable_outcomes(results: list[LegResult]) -> list[str]:
-    """Return the outcomes that a retry must repeat.
+    """Return a response's outcomes in the form that a retry of the payment must repeat.
 
-    All reused-id outcomes count as equal, because they are not stored and may name a different field each time.
+    All refusals for a reused id count as equal, because the engine does not store them and may name a different
+    mismatched field each time.
     """
     outcomes = [result.outcome for result in results]
     return [ID_REUSED_PREFIX] if any(outcome.startswith(ID_REUSED_PREFIX) for outcome in outcomes) else outcomes

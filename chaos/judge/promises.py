@@ -1,4 +1,6 @@
-"""The promises that a chaos run checks, and the collection of violations found in a history."""
+"""The ledger guarantees ("promises") that a chaos run checks, and the violations found in the run's recorded
+history.
+"""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -6,7 +8,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 SAMPLES_MAX: Final = 5
-"""Maximum number of example violations kept per promise. Further violations are only counted."""
+"""Maximum number of example violations kept per ledger guarantee. Further violations are only counted."""
 
 
 class Promise(StrEnum):
@@ -34,7 +36,7 @@ class Promise(StrEnum):
 
 
 class Violation(NamedTuple):
-    """One violation of a promise."""
+    """One violation of a ledger guarantee."""
 
     promise: Promise
     description: str
@@ -52,7 +54,7 @@ class CheckFindings:
     """One sentence for each condition that could not be verified."""
 
     def add(self, promise: Promise, sentence: str, at_ns: int) -> None:
-        """Record a violation of a promise."""
+        """Record a violation of a ledger guarantee."""
         self.broken[promise] += 1
         if self.broken[promise] <= SAMPLES_MAX:
             self.samples.append(Violation(promise, sentence, at_ns))

@@ -41,10 +41,10 @@ OPERATIONS_BY_PROMISE: Final = {
     Promise.PAST: (PAST,),
     Promise.TOLD: (EVENTS,),
 }
-"""For each ledger guarantee, the read operations of which at least one must have a response for the guarantee to count
-as checked.
+"""Maps a ledger guarantee to the read operations that test it.
 
-Guarantees that are not listed need a response to a post.
+The guarantee counts as checked only if at least one of those operations received a response. Guarantees that are not
+listed need a response to a post.
 """
 
 
@@ -61,9 +61,9 @@ class CheckResult(NamedTuple):
 
     verdict: Verdict
     broken: dict[Promise, int]
-    """The number of violations per promise, most serious promise first."""
+    """The number of violations per ledger guarantee, most serious guarantee first."""
     samples: list[Violation]
-    """Example violations of each broken promise, in chronological order."""
+    """Example violations of each broken ledger guarantee, in chronological order."""
     unverified: list[str]
     """One sentence for each condition that could not be verified and therefore prevents a pass."""
     facts: HistoryFacts
@@ -82,7 +82,10 @@ class CheckResult(NamedTuple):
 
 
 def judge(history: History) -> CheckResult:
-    """Check a history against the promises. If the history is incomplete, only the checks that remain valid run."""
+    """Check a chaos run's recorded history against the ledger guarantees.
+
+    If the history is incomplete, only the checks that remain valid run.
+    """
     facts, findings = HistoryFacts(history), CheckFindings()
     checks = [
         check_outcomes,

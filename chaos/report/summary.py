@@ -28,7 +28,7 @@ class FaultImpact:
     under_way: int
     """The number of payments in flight at the time of the fault.
 
-    For a note written by hand, the count one second later is used if it is higher.
+    If a tester noted the fault by hand, the payments are also counted one second later, and the higher count is used.
     """
     longest_wait_s: float | None
     """The longest wait after the fault among payments in flight or sent within the next second.
@@ -181,7 +181,7 @@ def _format_statistics(summary: RunSummary) -> Iterator[str]:
 
 
 def _format_findings(judgement: CheckResult) -> Iterator[str]:
-    """Yield the example violations of each broken promise, then the conditions that could not be verified."""
+    """Yield the example violations of each broken ledger guarantee, then the conditions that could not be verified."""
     for promise, times in judgement.broken.items():
         yield f"BROKEN {times} times: {promise}"
         for finding in judgement.samples:

@@ -42,9 +42,10 @@ Scenario = Callable[[], Awaitable[None]]
 
 
 def build_run_accounts(run: str, day_max: int = 0) -> dict[str, RunAccount]:
-    """Return a run's accounts. `day_max` is each wallet's daily limit.
+    """Return the accounts of a chaos run by name. `day_max` is each wallet's daily debit limit.
 
-    On the command line, an account can be addressed as `name:chaos-RUN-NAME`.
+    On the command line, an account can be addressed as `name:chaos-RUN-NAME`, where RUN is the run's name and NAME is
+    the account's.
     """
     limited_names = [PAYROLL, *(f"wallet-{account_number}" for account_number in range(1, WALLET_COUNT + 1))]
     unlimited_names = [BANK, FEES, *(f"shop-{account_number}" for account_number in range(1, SHOP_COUNT + 1))]

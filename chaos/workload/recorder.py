@@ -34,7 +34,10 @@ ReadResult = TypeVar("ReadResult")
 NS_PER_S: Final = 10**9
 PAGE_LINES: Final = 4000
 SUBSCRIPTION_DURATIONS_S: Final = (0.5, 5.0, 20.0)
-"""The successive durations for which a subscriber uses one server before resuming on the next from its cursor."""
+"""The successive durations, in seconds, for which an event subscriber stays with one server.
+
+It then resumes from its cursor on the next server.
+"""
 PAUSE_S: Final = 0.5
 _CONSISTENCIES: Final = {
     BALANCES: Consistency.LINEARIZABLE,

@@ -46,9 +46,10 @@ from postingengine.v1.admin_service_pb2 import (
 # Analysis of which accounts cause cross-group transfers.
 
 PARTNERS_MAX: Final = 100
-"""Maximum number of counterparties for which it is advisable to place them all in an account's group.
+"""Threshold for the advice on reducing an account's cross-group transfers.
 
-An account with more should be split across groups, because they would overload one group.
+Up to this many counterparties can be placed in the account's own group. An account with more should be split across
+groups, because its counterparties would overload one group.
 """
 
 
@@ -291,7 +292,11 @@ def advise(server: Server, begin: int | None, most: int, as_json: bool) -> None:
 def _count_unsplit_crossings(
     client: Client, pairs: list[tuple[bytes, bytes]], group_of: Callable[[bytes], int]
 ) -> CrossingSummary:
-    """Count cross-group transfers, ignoring those of split accounts because they stay within one group."""
+    """Count the cross-group transfers among (debit account, credit account) pairs.
+
+    Transfers of an account that is split into buckets are not counted as cross-group, because they stay within one
+    group.
+    """
     busiest = Counter(account for pair in pairs if group_of(pair[0]) != group_of(pair[1]) for account in pair)
     account_ids = [account for account, _ in busiest.most_common(IDS_MAX)]
     try:

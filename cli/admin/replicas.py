@@ -253,11 +253,11 @@ def _require_electable_majority(group: int, replica: str, others: list[ReplicaDe
 
 
 def _choose_config_path(folder: Path, config_path: Path) -> Path:
-    """Choose the cluster.yml to use from `--config` and `--folder`.
+    """Choose which cluster.yml to use, given the `--config` and `--folder` options.
 
-    An explicit option wins. Otherwise the default folder's file is used if `up` is running it or the default `--config`
-    file does not exist. The order matters because a checkout has an example ./cluster.yml that names the same data
-    folders.
+    An explicit option wins. Otherwise the file in the default folder is used in two cases: `up` is running that
+    cluster, or the default `--config` file does not exist. The order matters because a source checkout has an example
+    ./cluster.yml that names the same data folders.
     """
     context = click.get_current_context()
     if context.get_parameter_source("config_path") is not ParameterSource.DEFAULT:

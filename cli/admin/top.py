@@ -119,7 +119,7 @@ class ClusterOverview(msgspec.Struct):
     on_its_way: list[TransactionOverview]
     holds: list[ReservationOverview]
     more_open: bool
-    """Whether there are more open transactions or reservations than those listed, which are the oldest."""
+    """Whether some open cross-group transactions or reservations are not listed. The lists hold only the oldest."""
     not_told: list[str] = []
     """Names of the sections of the `top` display that are incomplete, because a request timed out or the caller is
     missing the required role.

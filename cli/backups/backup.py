@@ -51,7 +51,7 @@ RETRIED_EXIT_CODES: Final = frozenset({ExitCode.UNREACHABLE, ExitCode.REFUSED})
 back.
 """
 FALLBACK_EXIT_CODES: Final = frozenset({ExitCode.DISK_FULL, ExitCode.UNREACHABLE})
-"""Exit codes of the failures to start a new archive after which the backup extends the previous archive instead.
+"""If starting a new archive fails with one of these exit codes, the backup extends the previous archive instead.
 
 A new archive starts with complete journals, so it needs more disk space and more available replicas.
 """
@@ -234,7 +234,7 @@ def _summarize_backup(archive: Path, result: "BackupResult") -> str:
 
 
 def explain_shortfall(result: "BackupResult") -> str:
-    """Explain why the archive does not reach the present, or return an empty string if it does."""
+    """Explain why the archive cannot restore the cluster's latest state, or return an empty string if it can."""
     manifest = result.manifest
     if result.without_leader:
         group, reason = next(iter(result.without_leader.items()))

@@ -190,8 +190,10 @@ class JournalCopier:
             pass
 
     async def _locate_added_groups(self, group_numbers: Collection[int]) -> list[GroupDescription]:
-        """Wait until the cluster describes groups that resharding has just added, connect to them, and return those
-        found before the deadline.
+        """Connect to the groups that resharding has just added, and return their descriptions.
+
+        Waits until the cluster's description lists all these groups. At the deadline, only the groups listed so far are
+        returned.
         """
         deadline_s = time.monotonic() + self._deadline_s
         while True:

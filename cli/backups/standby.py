@@ -293,7 +293,10 @@ def _require_primary_lost(archive_root: Path) -> None:
 
 
 def _load_standby_archive(folder: Path, config: ClusterConfig) -> tuple[Path, "ArchiveManifest"]:
-    """Return the standby's archive and its manifest. Raises `EngineStopped` unless both have the same groups."""
+    """Return the path and manifest of the archive that the standby follows.
+
+    Raises `EngineStopped` unless the standby and the archive have the same groups.
+    """
     from engine.storage.archive.manifest import is_archive, newest_archive, read_manifest
 
     archive_root = Path(config.standby or "")
@@ -377,10 +380,10 @@ def _finish_promotion(folder: Path, text: str) -> None:
 
 
 def _begin_promotion(folder: Path, until_ns: int, group_states: Mapping[int, "StoreProgress"]) -> PromotionMarker:
-    """Record the start of a promotion, or resume an interrupted one.
+    """Record the start of a standby's promotion, or resume an interrupted promotion.
 
-    The original point in time is kept if any group already has the new cluster id. Otherwise a new one is chosen,
-    because the standby may have applied more of the archive in the meantime.
+    A resumed promotion keeps its original point in time if any group already has the new cluster id. Otherwise it uses
+    `until_ns`, because the standby may have applied more of the archive in the meantime.
     """
     path, cluster_id = folder / PROMOTING_FILE, secrets.token_hex(16)
     if path.exists():

@@ -164,9 +164,9 @@ def count_usable_cpus(quota: Path = _CPU_QUOTA_PATH) -> int:
 
 
 def _run_compile_worker(parent: int, modules: Iterable[str]) -> None:
-    """Compile `modules` in a worker process.
+    """Compile the Numba kernels of `modules` in a worker process.
 
-    A failure recurs, and is reported, in the process that needs the module.
+    If compilation fails here, it fails again in the process that needs the module, and that process reports the error.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
     exit_with_parent(parent)

@@ -131,7 +131,9 @@ def _check_address_changes(config: ClusterConfig, running: RunningCluster) -> It
 
 
 def _check_disk_space(config: ClusterConfig, groups: Iterable[GroupConfig]) -> Iterator[str]:
-    """Yield a problem for each replica with too little disk space, because it could not cover for a restarting peer."""
+    """Yield a problem for each replica that has too little disk space to keep its group serving while another replica
+    restarts.
+    """
     for group in groups:
         for replica in group.replicas:
             folder = Path(replica.folder).absolute()

@@ -110,9 +110,7 @@ class RepairCheck(NamedTuple):
     description: str
     probe: RepairProbe
     requires_change: bool = True
-    """Whether the probed state must differ from the state in which the replica failed before the replica counts as
-    repaired.
-    """
+    """Whether the replica counts as repaired only after the probe's result has changed since the failure."""
 
 
 _FOLDER_REPLACED: Final = RepairCheck("its folder was replaced", _probe_replacement)
@@ -240,7 +238,8 @@ RELOAD: Final = RELOAD_SIGNAL
 HEALTH_CHECK_TIMEOUT_S: Final = 5.0
 """Timeout for a health check of a busy process.
 
-A process that does not know a new group by then is restarted, and one that does not respond counts as down.
+A process that does not respond in time counts as down. After a reload adds a group, a process that does not know the
+new group within this time is restarted.
 """
 SPARE_REPLICA_TIMEOUT_S: Final = 30.0
 """How long a rolling restart waits until the next replica can stop without costing its group the majority."""
@@ -392,8 +391,8 @@ class Supervisor:
     async def wait_until_stopped(self) -> None:
         """Wait until `request_stop` is called or the cluster has failed. A failure raises `EngineStopped`.
 
-        The cluster has failed if every node stays down. During startup, it has also failed if all nodes of one group or
-        all routers stay down.
+        The cluster has failed if every node is down and will not be restarted. During startup, it has also failed if
+        that is true of all nodes of one group, or of all routers.
         """
         await self._stop_requested.wait()
         if self._failure is not None:

@@ -196,7 +196,9 @@ async def _wait_for_exit(pid: int) -> None:
 
 
 class Host(msgspec.Struct, frozen=True):
-    """The environment in which a process runs: a command prefix, for example to enter a namespace, and variables."""
+    """The environment in which a process runs: a prefix for its command line, for example to enter a network namespace,
+    and environment variables.
+    """
 
     before: list[str] = []
     environment: dict[str, str] = {}
