@@ -96,10 +96,10 @@ class RenameLedger(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=
 
 
 class SetRoles(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set roles"):
-    """A logged change that replaces the roles if the new roles have a higher version.
+    """A logged change that replaces the callers' role grants if the new grants have a higher version.
 
-    Writers take the next version from the first group. If two writers race, the later change is ignored there, and its
-    writer must read the roles again.
+    Writers take the next version from the first group, which coordinates role changes. If two writers race, that group
+    ignores the later change, and its writer must read the roles again.
     """
 
     roles: Roles

@@ -1,8 +1,8 @@
 """Creates, writes and recycles the segment files of one log.
 
 In the log folder, `segment-<number>` holds records, `scrap-<number>` is an old segment that is waiting to be reused,
-and `new_path` is a segment being created. A file is renamed to `segment-<number>` only after its header and size are
-durable. An invalid segment header therefore always indicates corruption and cannot result from a crash.
+and the file `new` is a segment being created. A file is renamed to `segment-<number>` only after its header and size
+are durable. An invalid segment header therefore always indicates corruption and cannot result from a crash.
 """
 
 from collections.abc import Iterable, Sequence
