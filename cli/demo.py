@@ -139,7 +139,10 @@ EXAMPLE_S_MAX: Final = 120
 VERIFY_S_MAX: Final = 300
 TRANSACTIONS_MIN: Final = 1000
 LEADER_LOOKUP_FRACTION: Final = 0.4
-"""Fraction of acknowledged transfers at which the demo looks up the leaders, shortly before the first kill."""
+"""Fraction of all transfers that must be acknowledged before the demo looks up the leaders.
+
+The first leader is killed shortly afterwards.
+"""
 FIRST_KILL_FRACTION: Final = 0.5
 KILL_INTERVAL_FRACTION: Final = 0.15
 """Fraction of all transfers that is acknowledged between killing one leader and killing the next.

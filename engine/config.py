@@ -115,7 +115,8 @@ _SHELL_VARIABLE: Final = re.compile(r"\$[\w{(]")
 SEGMENT_BYTES_MAX: Final = (1 << 32) - 1
 """Upper bound of `segment_bytes`.
 
-A log offset is a segment number plus 32 bits, so a larger segment would overlap the next segment.
+A log offset consists of a segment number and a 32-bit position within the segment, so a larger segment would overlap
+the next segment.
 """
 STORE_MAP_BYTES_MAX: Final = 1 << 45
 """Upper bound of `store_map_bytes_max`.
@@ -518,11 +519,11 @@ def load_config(path: Path) -> ClusterConfig:
 
 
 def resolve_config_folder(path: Path) -> Path:
-    """Return the folder at which the relative paths in a cluster.yml start: the file's folder, after following
+    """Return the base folder for the relative paths in a cluster.yml. It is the file's folder, after following
     symlinks.
 
-    Kubernetes is the exception. It links the file from a hidden subfolder whose name changes with each edit, and no
-    volume is mounted there, so the folder of the symlink is used.
+    A file that Kubernetes mounts is the exception: the symlink's own folder is used. The symlink points into a hidden
+    subfolder whose name changes with each edit, and no volume is mounted there.
     """
     link_folder, target_folder = path.parent.resolve(), path.resolve().parent
     return link_folder if target_folder.parent == link_folder and target_folder.name.startswith("..") else target_folder

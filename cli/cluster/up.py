@@ -180,7 +180,9 @@ def _require_not_half_promoted(folder: Path, config: ClusterConfig) -> None:
 
 @contextlib.contextmanager
 def _clear_ready_file(ready_file: Path | None) -> Iterator[None]:
-    """Delete the ready file before and after a run, so that a waiting script never sees the file of an earlier run."""
+    """Delete the `--ready-file` before the cluster starts and after it stops, so that a waiting script never sees a
+    stale file.
+    """
 
     def remove() -> None:
         with contextlib.suppress(OSError):
@@ -294,7 +296,7 @@ def _load_or_create_config(
 
 
 def _announce_ready(supervisor: Supervisor, path: Path) -> None:
-    """Print that the cluster is serving, then any differences between its settings and cluster.yml."""
+    """Print that the cluster is serving. Then print any differences between the cluster's settings and cluster.yml."""
     _print_safely(_format_ready_message(supervisor, path))
     asyncio.get_running_loop().run_in_executor(
         None, _print_setting_differences, _choose_entry_point(supervisor).address, supervisor.credentials

@@ -217,7 +217,10 @@ def _parse_version(version: str) -> tuple[int, ...]:
 def _restart_all(
     server: Server, target: ClusterTarget, config: ClusterConfig, command: list[str], installed: str
 ) -> None:
-    """Restart every process through the `--restart` command, for a cluster that another supervisor runs."""
+    """Restart every process by running the operator's `--restart` command.
+
+    This is for a cluster that `posting-engine up` does not supervise.
+    """
     for section in config.groups:
         names = [member.id for member in section.replicas]
         restarted_names: list[str] = []

@@ -106,8 +106,10 @@ def _match_accounts_at_cutoff(
 def _iter_statement_accounts(
     server: Server, client: Client, ledger: Ledger, cutoff_ns: int
 ) -> Iterator[tuple[StatementLedger, Side]]:
-    """Yield the stored bank statement data of each account that had statements in `ledger` at the cutoff, with the side
-    (debit or credit) on which the account receives money.
+    """Yield a pair for each account that had bank statements at the day's cutoff: its stored statement data, and the
+    side (debit or credit) on which it receives money.
+
+    `ledger` is the internal ledger that stores the statements.
     """
     list_entries = partial(server.call, server.posting.ListEntries)
     for account in client.find_accounts(ledger=ledger.ledger, with_kept=True):

@@ -95,13 +95,14 @@ _EXPIRED: Final = "EXPIRED"
 def build_report(
     date: str, known_at: str, groups: Sequence[GroupDay], current_ledgers: Mapping[int, Ledger]
 ) -> DayReport:
-    """Combine the groups' data for a day into one report.
+    """Combine the groups' data for a business day into one report.
 
-    `current_ledgers` is the fallback for groups that do not report the ledgers as of that day. If groups closed the day
-    on both sides of a ledger change, the first group's version is used.
+    `current_ledgers` supplies the ledger definitions if the groups do not report them as of that day. Groups may report
+    different definitions if a ledger changed while they were closing the day. The first group's definition is then
+    used.
 
-    The ledgers in which `match` stores bank statements are left out of the counts and the trial balance, because they
-    are not business activity. They must still balance.
+    The internal ledgers in which the `match` command stores bank statements are left out of the counts and the trial
+    balance, because they are not business activity. They must still balance.
     """
     ledgers = {**current_ledgers, **{ledger.ledger: ledger for group in reversed(groups) for ledger in group.ledgers}}
     statement_ledgers = {ledger_number for ledger_number, ledger in ledgers.items() if is_statement_ledger(ledger.code)}

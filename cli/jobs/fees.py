@@ -132,8 +132,9 @@ def command(
 
 
 async def _require_uncharged(client: AsyncClient, first_month_jobs: Sequence[Job], month: str) -> None:
-    """Raise `EngineStopped` if an older version already charged the per-payment fees for `month` together with those of
-    the first closed month.
+    """Raise `EngineStopped` if the per-payment fees for `month` were already charged by an older version.
+
+    When older versions billed the first closed month, they also charged for all earlier payments.
     """
     for note in await client.accounts([job.derive_key(INPUT_NOTE) for job in first_month_jobs]):
         match = _LEGACY_NOTE_PATTERN.search(note.description) if note else None

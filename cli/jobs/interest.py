@@ -155,8 +155,10 @@ def load_accruals(server: Server, product: InterestProduct, days: Sequence[date]
 
 
 def load_product(server: Server, ledger: int, code: int) -> InterestProduct:
-    """Load the interest product for the accounts with one account code, by reading the notes in the ledger that record
-    its terms and capitalisations.
+    """Load the interest product, meaning the interest terms and capitalisations, for the accounts with one account
+    code.
+
+    Both are stored in the ledger as notes, which are the descriptions of special accounts.
     """
     product = InterestProduct(ledger, code)
     while True:
@@ -198,8 +200,8 @@ def append_note(server: Server, product: InterestProduct, note: ProductNote) -> 
 def build_accruals(server: Server, product: InterestProduct, days: Sequence[date], before: Accruals) -> JobPostings:
     """Build one transfer per closed day for the interest that was earned through that day and is not accrued yet.
 
-    Days up to the last accrual in `before` are skipped. If some of those days were refused, the latest of them gets a
-    single transfer for everything that is missing.
+    `before` holds the earlier accruals. Days up to the last posted accrual are skipped. If the accruals of some skipped
+    days were refused, one transfer for the latest refused day makes up the entire missing amount.
     """
     last_accrued_day = max((*before.amounts, product.terms[0].since - timedelta(days=1)))
     days_to_accrue = {closed_day: closed_day for closed_day in days if closed_day > last_accrued_day}
@@ -248,8 +250,8 @@ def build_interest_credits(server: Server, product: InterestProduct, until: date
 
 
 def _load_account_sums(server: Server, product: InterestProduct, day: date) -> bytes:
-    """Return, for each account, its interest-weighted sum of entries through `day` and the interest already credited to
-    it, packed as bytes for `compute_due`.
+    """Return two totals per account, packed as bytes for `compute_due`: the sum of its entries through `day`, weighted
+    by the interest that they earn, and the interest already credited to it.
     """
     request = SumEntriesRequest(
         date=str(day),
@@ -296,10 +298,10 @@ def _load_day_sums(server: Server, product: InterestProduct, days: Sequence[date
 
 
 def _sum_all_groups(server: Server, request: SumEntriesRequest) -> list[SumEntriesResponse]:
-    """Send a request to sum account entries to all groups concurrently, and return all response pages.
+    """Send a `SumEntriesRequest` to all groups concurrently, and return all response pages.
 
-    Start over if a group was added meanwhile, because it may hold some of the entries. Also start over if the paid
-    amounts changed between two pages.
+    Start over if a group was added meanwhile, because it may hold some of the entries. Also start over if the amounts
+    of interest already paid changed between two pages.
     """
     timeout_s = max(server.deadline_s, SUM_TIMEOUT_S)
     deadline_s = time.monotonic() + timeout_s

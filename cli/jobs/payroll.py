@@ -216,8 +216,8 @@ async def _require_unpaid(
     That is the case if the file shares any payment with an unfinished payroll, or most of its payments with a payroll
     of the same day.
 
-    `ignore_earlier` skips unfinished payrolls with the same name and an earlier day. It is set if --late is given
-    although the day does not need it.
+    `ignore_earlier` skips unfinished payrolls with the same name and an earlier day. It is set if the user passes
+    --late for a day that does not require that option.
     """
     if await has_posted(client, job, lines):
         return

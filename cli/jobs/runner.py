@@ -72,16 +72,17 @@ class JobPostings(NamedTuple):
 
 
 class JobInput(NamedTuple):
-    """The description of a job's input that is recorded at its first start.
+    """A description of a batch job's input, which is stored when the job first starts.
 
-    A different input is refused from then on.
+    A rerun of the job with a different input is refused.
     """
 
     summary: str
     """A short description of the input, for the user."""
     parts: Sequence[bytes]
-    """The byte strings that are hashed into the fingerprint by which a rerun detects that the job's input has
-    changed.
+    """The job's input as byte strings.
+
+    They are hashed into a fingerprint, so that a rerun can detect a changed input.
     """
     jobs: Sequence[Job] = ()
     """The jobs for which this input's fingerprint is stored. If empty, it is stored only for the job being run."""
@@ -179,8 +180,8 @@ def run_postings(
 ) -> None:
     """Post a job's transfers and report the results. Raise `EngineStopped` if some were refused.
 
-    `job_input` is None if the transfers follow from closed days alone. `summary` formats the posted totals for the
-    user.
+    `job_input` is None if the transfers are computed only from closed business days. `summary` formats the posted
+    totals for the user.
     """
 
     async def run(client: AsyncClient) -> JobResults:
@@ -232,7 +233,10 @@ def run_postings(
 
 
 def build_unserved_error(job_kind: str, unserved: list[dict[str, str]], payment_count: int) -> EngineStopped:
-    """Build the error for a job that left payments unpaid, with a warning if an id was already used."""
+    """Build the error for a job that left payments unpaid.
+
+    It includes a warning if a payment's transfer id was already used for a different transfer.
+    """
     message = (
         f"{len(unserved)} of {payment_count} could not be served: "
         "fix the reasons, and run the same command again to pay the rest"

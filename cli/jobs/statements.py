@@ -233,9 +233,10 @@ async def _write_all(
 async def _read_account_pages(
     client: AsyncClient, period: StatementPeriod, selection: AccountSelection, ledgers: Mapping[int, Ledger]
 ) -> AsyncIterator[list[AccountState]]:
-    """Yield pages of the selected accounts that existed at the end of the period.
+    """Yield pages of the selected accounts that existed at the end of the statement period.
 
-    Accounts that `match` created are included only if their ledger is selected explicitly.
+    The internal accounts in which the `match` command stores bank statements are included only if their ledger is
+    selected explicitly.
     """
     if not selection.accounts:
         excluded_ledgers = {

@@ -135,7 +135,8 @@ def read_accounts(
 def require_all_available(server: Server, answers: Sequence[AccountAnswer], ids: Sequence[bytes] = ()) -> None:
     """Raise `EngineStopped` if any account could not be read because its group is unavailable.
 
-    `ids` are the requested accounts in the order of `answers`. A search has none, so its error gives only a count.
+    `ids` are the requested account ids, in the order of `answers`. After a search, `ids` is empty, so the error gives
+    only the number of accounts.
     """
     faults = [answer.fault for answer in answers if answer.HasField("fault")]
     if faults:

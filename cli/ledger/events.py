@@ -155,7 +155,10 @@ def _get_account_ids(event: Event) -> tuple[bytes, ...]:
 def _follow_events(
     client: Client, begin: Begin, event_filter: Wanted, limit: int | None, names: _AccountNameCache | None
 ) -> Generator[Event, None, None]:
-    """Yield live events, and acknowledge each one after it has been printed, including the last one before `limit`."""
+    """Yield live events, up to `limit`.
+
+    Mark each event as processed after the caller has printed it, including the final event.
+    """
     numbers = itertools.count(1)
     with closing(client.event_batches(begin, **event_filter)) as batches:
         for batch in batches:
@@ -172,7 +175,7 @@ def _follow_events(
 def _limit_events(
     stream: Iterator[Event], limit: int | None, names: _AccountNameCache | None, *, follow: bool
 ) -> Iterator[tuple[Event, bool]]:
-    """Yield each event with a flag that is true if the limit hides later events.
+    """Yield (event, flag) pairs. The flag is true if `limit` cuts off the events after this event.
 
     With `follow` the flag is always false, because looking ahead would delay each event until the next one arrives.
     """

@@ -95,10 +95,10 @@ def format_requester(stored: StoredTransfer, history: GetTransferHistoryResponse
 
 
 def format_proof_rows(history: GetTransferHistoryResponse) -> list[tuple[str, str]]:
-    """Return a table row per group with the `verify` arguments that prove offline that the group's journal contains the
-    transfer's history.
+    """Return one table row per group with arguments for `posting-engine verify`. That command proves offline that the
+    group's journal contains the transfer's history.
 
-    The last block is enough, because each journal block's hash covers all earlier blocks.
+    Only the journal block of the group's last event is named, because each block's hash covers all earlier blocks.
     """
     last_event_by_group = {
         event.group: event for event in sorted(history.events, key=lambda event: event.log_index) if event.block_hash

@@ -43,17 +43,18 @@ from postingengine import Fault
 POLL_INTERVAL_S: Final = 1.0
 RETRY_DELAY_S: Final = 5.0
 INCOMPLETE_FILE_WAIT_S: Final = 300
-"""How long to wait for a CSV file whose last row has no line end.
+"""How long to wait before importing a CSV statement whose last row has no line ending.
 
-It may still be uploading, and no balance would reveal a cut-off amount.
+The file may still be uploading, and it states no balance that would reveal a truncated amount.
 """
 PAUSE_FACTOR: Final = 2
 """The pause after each poll of the statement folder is at least this multiple of the poll's duration, which limits the
 load from a busy account.
 """
 STATEMENT_VERSION_SLICE: Final = slice(-2, None)
-"""Selects the elements of the change-detection tuple from `_load_version` that change if another process imports or
-withdraws statement files.
+"""Selects the statement-related values of the tuple that the folder watcher polls to detect changes.
+
+These values change if another process imports or withdraws statement files.
 """
 FileStamp = tuple[int, int]
 """A file's modification time in nanoseconds and its size in bytes."""

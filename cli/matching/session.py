@@ -140,11 +140,11 @@ def count_by_state(reconciliation: Reconciliation) -> dict[str, dict[str, int]]:
 
 
 def compare_balances(reconciliation: Reconciliation) -> dict[str, dict[str, int]]:
-    """Return the account's balance according to the bank and according to the ledger, at the first statement and now,
-    in minor units.
+    """Return the bank's balance and the ledger's balance for the account, in minor units. Both are given as of the
+    start of the first statement and as of now.
 
-    The result is empty without bank statements. A difference between the opening balances does not appear as an open
-    item.
+    The result is empty without bank statements. A difference between the opening balances does not appear as an
+    unmatched item.
     """
     bank_lines = [line for line in reconciliation.lines if is_bank_line(line)]
     states = zip(reconciliation.entries.amounts, reconciliation.decision.entries, strict=True)
@@ -372,8 +372,8 @@ def _build_item_row(reconciliation: Reconciliation, item: OpenItem) -> list[str]
 
 
 SIDE_CHECK_LINES_MAX: Final = 200
-"""Maximum number of lines of the first imported statement that are matched to verify whether incoming money debits or
-credits the account.
+"""Maximum number of statement lines that the first import matches as a trial, to verify whether incoming money debits
+or credits the account.
 """
 RESERVATIONS_CHECKED_MAX: Final = 100_000
 """Maximum number of open reservations that are checked for the same payment before an unmatched amount is posted as a
@@ -444,9 +444,10 @@ class MatchingSession:
         self.clear_entries()
         self.read_lines()
         self.batches: dict[str, int] = {}
-        """The payment provider's payout batches in the files that this session imported.
+        """Maps each payout batch that this session imported from a payment provider to the total of its non-sale
+        payments.
 
-        Each value is the total of the batch's rows that are stored as payments although they are not sales.
+        A non-sale payment is a row that is stored as a payment although it is not a sale.
         """
 
     def read_lines(self) -> None:
@@ -594,7 +595,8 @@ class MatchingSession:
     def _import_statements(self, statements: list[ParsedStatement]) -> list[StoredLine]:
         """Import the bank statements of one file, and return the statement lines that were not imported before.
 
-        Lines are posted before the notes that describe them.
+        The lines are posted first. Facts about them, such as their file, daily balances and statement numbers, are
+        stored afterwards.
         """
         account, withdrawn = self.statement_ledger.statements, self.statement_ledger.withdrawn
         account_number = check_account_number(
@@ -667,9 +669,10 @@ class MatchingSession:
             raise MatchingError(f"{message}: say --money-in {opposite_side}, or reverse what was posted wrongly")
 
     def _require_no_concurrent_import(self, new_lines: Sequence[StoredLine]) -> None:
-        """Detect a concurrent import, which may have posted the same statement with different wording.
+        """Detect whether another process imported bank statements at the same time. It may have posted the same
+        statement with different wording.
 
-        If some of the new bank lines were posted after lines that this session has not seen, withdraw them and raise
+        If any of `new_lines` were posted after that process's lines, withdraw those new lines and raise
         `MatchingError`.
         """
         if not is_bank_line(new_lines[0]) or self.statement_ledger.load_turnover() == sum(
@@ -748,12 +751,14 @@ class MatchingSession:
         checked: bool = False,
         dated: bool = False,
     ) -> Transfer:
-        """Post a correcting transfer against the account `other` for an unmatched item's difference between bank and
-        ledger, and return the transfer.
+        """Post a transfer that corrects an unmatched item's difference between bank and ledger, and return the
+        transfer. `other` is the counter account.
 
-        Raise `MatchingError` if the amount may already be booked. `anyway` skips all such checks, and `checked` skips
-        those that found no specific lookalike. `dated` gives the transfer the item's date, even on a closed day. Raise
-        `EngineStopped` if the engine refuses the transfer.
+        Raise `MatchingError` if the amount may already be booked. `anyway` skips all checks for this. `checked`
+        overrides only a check that cannot rule out an earlier booking but found no specific likely match.
+
+        `dated` gives the transfer the item's date, even on a closed day. Raise `EngineStopped` if the engine refuses
+        the transfer.
         """
         suggestion = (
             None

@@ -217,7 +217,10 @@ def find_problem(folder: Path, cluster_id: str, spec: CertificateSpec) -> Certif
 
 
 def _has_identity(cert: Path, cluster_id: str, spec: CertificateSpec) -> bool:
-    """Return whether a certificate names its owner under the current cluster id, which promotion changes."""
+    """Return whether a certificate contains the expected SPIFFE identity.
+
+    The identity includes the cluster id, which changes when a standby is promoted.
+    """
     return spiffe_uri(cluster_id, spec.name) in (str(name.value) for name in _read_alternative_names(cert))
 
 

@@ -1,4 +1,7 @@
-"""The `certs` command, and helpers that enable TLS in cluster.yml and keep copies of a secure cluster secure."""
+"""The `certs` command, and helpers that enable TLS in cluster.yml.
+
+The helpers also ensure that a restored or standby copy of a secure cluster stays secure.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -73,9 +76,10 @@ def append_security_section(text: str) -> str:
 
 
 def was_secure(archive: Path | None, settings: Settings) -> bool:
-    """Return whether the cluster that is being copied authenticated its callers.
+    """Return whether the source cluster of a restore or standby authenticated its callers.
 
-    That is the case if it used TLS, or used roles, which require TLS. `archive` is None if the archive is lost.
+    That is the case if it used TLS, or used roles, which require TLS. `archive` is None if the source cluster's archive
+    is lost.
     """
     from engine.storage.archive.manifest import is_secure
 
@@ -245,10 +249,10 @@ def _check_without_authority_key(folder: Path, cluster_id: str, specs: "list[Cer
 
 
 def _describe_result(paths: list[Path], advice: str, problems: str, plain: Path | None) -> Iterator[str]:
-    """Yield messages about the files created and the next steps.
+    """Yield messages about the certificate files that were created and what the operator should do next.
 
-    `problems` describes the certificates that could not be reissued.
-    `plain` is the cluster.yml if it does not enable TLS yet.
+    `problems` describes the certificates that could not be reissued. `plain` is the path of cluster.yml if that file
+    does not enable TLS yet, and otherwise None.
     """
     if paths:
         subject = paths[0].name if len(paths) == 1 else f"{len(paths)} files"

@@ -275,7 +275,7 @@ class Left(NamedTuple):
     limit: str
     """Name of the `Limits` field whose limit refused the transfer.
 
-    It is also "month_max" if the month limit allows no more than the day limit.
+    If the day limit refused it but the month limit has no more room left than the day limit, this is "month_max".
     """
     most: int
     """The maximum amount of the velocity limit that refused the transfer, in minor units."""

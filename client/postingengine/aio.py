@@ -62,9 +62,9 @@ def not_found(what: str, id: Id) -> NotFound:
 
 
 def original_of(stored: StoredTransfer, debit: Id | None, credit: Id | None, ledger: int | None) -> Transfer:
-    """Select the transfer to reverse.
+    """Select the transfer to reverse from the result of a lookup by id.
 
-    If several transfers share the id, the caller's accounts and ledger choose among them.
+    If several transfers share the id, return the transfer that matches `debit`, `credit` and `ledger`.
     """
     candidates = [stored.transfer, *(duplicate.transfer for duplicate in stored.duplicates)]
     matches = [
@@ -480,7 +480,8 @@ class AsyncClient(Posting):
     async def history(
         self, transfer: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
     ) -> TransferHistory:
-        """Read the audit trail of a transfer: each group's steps, the callers, and its commits, releases and reversals.
+        """Read the audit trail of a transfer: how each group processed it, who requested it, and its commits, releases
+        and reversals.
 
         Raises `NotFound` if no transfer has this id.
         """

@@ -112,7 +112,8 @@ def chosen(
 ) -> Shown | None:
     """Combine a client's TLS arguments into one object, or return None if there are none.
 
-    Raises ValueError if `credentials` is combined with the other arguments, and as `credentials_of` does.
+    Raises ValueError if `credentials` is combined with the other arguments, or if the certificate files are unreadable
+    or invalid.
     """
     channel_credentials = credentials_of(ca, cert, key)
     if credentials is not None and channel_credentials is not None:

@@ -164,11 +164,12 @@ class EventStreams:
                 self._subscriptions.discard(subscription)
 
     async def _resume_cursor(self, stored: Mapping[int, Place], begin: Begin, wanted: Wanted) -> str:
-        """Return the cursor from which a named subscription resumes, given the journal positions that the engine stored
-        for it.
+        """Return the cursor from which a named subscription resumes. `stored` holds the journal position that the
+        engine saved for each group.
 
-        A group has no stored position if the first subscriber stopped before saving to every group. That group starts
-        at `begin`, or else at the time that the other groups have reached. Starting it now would skip events.
+        A group has no stored position if the first subscriber stopped before saving to every group. That group's events
+        start at `begin`. Without `begin`, they start at the time that the other groups have reached, because starting
+        at the present would skip events.
         """
         request = request_of(None, wanted)
         _add_places(request, {group: place for group, place in stored.items() if group in (request.groups or stored)})
@@ -241,7 +242,8 @@ class EventStreams:
     ) -> AsyncGenerator[EventBatch, None]:
         """Yield event batches from a server, reconnecting after failures.
 
-        If `was_answered` is set, a server is known to exist, so `wait_s` also applies to the first connection.
+        `wait_s` limits how long to keep reconnecting. It also applies to the first connection if `was_answered` is set,
+        which means that a server has responded before.
         """
         places: Mapping[int, Place] = {}
         failures, until_s = 0, self._now_s() + max(self._timeout_s, wait_s if was_answered else 0.0)

@@ -84,7 +84,7 @@ class TransferHistory(NamedTuple):
     events: tuple[TransferEvent, ...]
     """The processing steps of the transfer and of its commits, releases and reversals, in time order."""
     waits_for: tuple[int, ...]
-    """Groups whose decision on a cross-group transfer other groups are still waiting for."""
+    """For a cross-group transfer, the groups whose decision is still awaited by other groups."""
     missing: tuple[int, ...]
     """Groups that did not respond, so their entries are missing from the audit trail."""
 

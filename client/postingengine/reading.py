@@ -92,7 +92,10 @@ class ClientReader:
     """Runs the reads of one client. Deadlines use the event loop's clock, and failures raise `Fault`."""
 
     def __init__(self, endpoints: Endpoints, own_writes: Callable[[], Mapping[int, int]]) -> None:
-        """`own_writes` returns, for each group, the highest log index of a write acknowledged to this client."""
+        """Create a reader.
+
+        The function `own_writes` returns, for each group, the highest log index of a write acknowledged to this client.
+        """
         self._endpoints, self._own_writes = endpoints, own_writes
         self.known_ledgers: Ledgers = {}
         self._slots_by_method = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(CONCURRENT_READS_MAX))

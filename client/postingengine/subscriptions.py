@@ -59,10 +59,11 @@ class Subscription:
         was_answered: bool = False,
         timeout_s: float = 0.0,
     ) -> None:
-        """Prepare the lease. No request is sent before `__aenter__`.
+        """Prepare the subscription's lease. No request is sent before `__aenter__`.
 
-        `wait_s` limits the wait for another instance, and for a server that has responded before. Waiting also ends
-        when `is_closed` returns True. `timeout_s` is the client's timeout for one call.
+        `wait_s` limits the wait for another subscriber to release the lease. It also limits the wait for an unavailable
+        server, if a server has responded before. Waiting ends early when `is_closed` returns True. `timeout_s` is the
+        client's timeout for one call.
         """
         self._call_s = max(CALL_S, min(timeout_s, CALL_S_MAX))
         self._is_closed, self._was_answered = is_closed, was_answered
@@ -127,8 +128,9 @@ class Subscription:
     async def _positions_to_save(self) -> dict[int, Place]:
         """Return, by group, the journal positions that the engine must store for this subscription. May raise `Fault`.
 
-        If the subscription was deleted, all positions need saving. The lowest-numbered group reveals a deletion only in
-        a call that sends it no position, so such a call is made first.
+        If the subscription was deleted, all positions must be saved again. The lowest-numbered group reports a deletion
+        only if the request has no position for that group. So before that group's position is saved, a request without
+        positions checks for a deletion.
         """
         changed_places = self._changed_positions()
         if changed_places.keys() & {*sorted(self.places)[:1]} and not await self._call_keep_place(_KEEP, {}):

@@ -246,7 +246,7 @@ class Client:
     def _fail_inbox(self) -> None:
         """Fail the posts that were submitted while the background event loop was stopping.
 
-        Clearing `_is_woken` makes later posts fail too.
+        Later posts fail too, because this method resets the flag that says the loop has already been woken.
         """
         self._is_woken = False
         with suppress(IndexError):

@@ -1,8 +1,8 @@
 """Validates and encodes the descriptions and text references of transfers and accounts.
 
-A record has only 16 bytes for its reference, so texts are represented there by a digest: a version 8 UUID (RFC 9562)
-made from the first 16 bytes of a SHA-256. The digest never changes, so a retry with the same texts produces an
-identical record.
+A packed record has only 16 bytes for its reference, so it stores a hash in place of these strings. The hash is a
+version 8 UUID (RFC 9562) made from the first 16 bytes of a SHA-256. It never changes, so a retry with the same
+description and reference produces an identical record.
 """
 
 import hashlib
@@ -136,7 +136,10 @@ def is_text(reference: Reference) -> bool:
 
 
 def reference_told(reference: bytes, text: str) -> IdBytes:
-    """Decode the reference fields of a response."""
+    """Decode a reference from a response.
+
+    Return a `TextReference` if it was given as text, and otherwise its 16-byte id.
+    """
     return TextReference(reference, text) if text else IdBytes(reference or NO_ID)
 
 

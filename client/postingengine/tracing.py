@@ -59,7 +59,10 @@ class ClientTracing:
         return context if context.is_valid and context.trace_flags.sampled else None
 
     def begin(self, path: str, caller_spans: "Sequence[SpanContext]") -> RequestSpan:
-        """Start the span for a call to `/service/method`, as a child of the first span and linked to the rest."""
+        """Start the span for a call to `path`, which has the form `/service/method`.
+
+        The new span is a child of the first span in `caller_spans`, and links to the others.
+        """
         parent = self._api.set_span_in_context(self._api.NonRecordingSpan(caller_spans[0]))
         span = self._tracer.start_span(
             path[1:],

@@ -15,11 +15,13 @@ from postingengine.shared import accept_older_pickles
 from postingengine.texts import Record, Reference, is_text, with_texts
 
 RECORD: Final = struct.Struct("<16s16s16sQQ16s16sQQIIHBBI")
-"""Record layout: id, debit, credit, amount (low, high), followed, reference, effective_at, zero, ledger, timeout_s,
-code, kind, flags, zero.
+"""Layout of a packed transfer: id, debit, credit, amount (low, high), followed (the original transfer's id), reference,
+effective_at, zero, ledger, timeout_s, code, kind, flags, zero.
 """
 EVENT_RECORD: Final = struct.Struct("<16s16s16sQQ16s16sQQIIHBBHH")
-"""Layout of a journal record, which adds the booking time, the outcome and the index within the chain."""
+"""Layout of a journal record: a packed transfer plus its booking time, its outcome and its index within a chain of
+linked transfers.
+"""
 RECORD_BYTES: Final = 128
 REFERENCE_AT: Final = 80
 FLAGS_AT: Final = 123
@@ -288,9 +290,9 @@ def _is_linked(packed: bytes | bytearray, row: int) -> bool:
 def time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:
     """Convert a time to nanoseconds since the Unix epoch. Raise `InvalidItem` if it is invalid.
 
-    An int that looks like current Unix seconds or milliseconds is rejected, because it would mean the first hours of
-    1970. With `is_of_old` it only causes a warning. That is for arguments that earlier releases accepted, because a
-    payment must be retried with identical fields.
+    An int that looks like current Unix seconds or milliseconds is rejected, because as nanoseconds it would mean the
+    first hours of 1970. With `is_of_old`, such an int only causes a warning. Set `is_of_old` where earlier releases
+    accepted such values, because a payment must be retried with identical fields.
     """
     if isinstance(value, datetime):
         if value.tzinfo is None:

@@ -118,8 +118,9 @@ class Coalescer:
         self._send_soon()
 
     def take_over(self, batch: Batch, address: str, response: PostTransfersResponse | Told) -> None:
-        """Finish a batch whose first attempt the blocking client sent from the caller's thread, given that attempt's
-        response or failure status.
+        """Finish posting a batch after the blocking client made the first attempt from the caller's thread.
+
+        `response` is that attempt's response or failure status.
         """
         self._rows += len(batch)
         batch.attempts = 1
@@ -177,7 +178,9 @@ class Coalescer:
         return self._filling
 
     def _send_soon(self) -> None:
-        """Schedule a send for the end of this loop iteration, so that everything submitted in it shares a call."""
+        """Schedule a send for the end of this event loop iteration, so that all transfers submitted during the
+        iteration share one call.
+        """
         if not self._send_is_due and len(self._sending) < self._calls_max:
             self._send_is_due = True
             self._sender = self._loop.create_task(self._send())

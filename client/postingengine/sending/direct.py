@@ -63,7 +63,7 @@ Longer chains go through the background batcher (`Coalescer`).
 IDLE_S_MAX: Final = 10.0
 """A connection that was idle for this long is replaced, because no keepalive pings were exchanged on it."""
 POLL_AFTER_IDLE_S: Final = 0.01
-"""After this much idle time, check that the server has not ended the call before posting."""
+"""Idle time after which the next post first checks that the server has not ended the stream."""
 HEADERS_WAIT_S_MAX: Final = 0.25
 """How long a post waits for the response headers of a new stream. A buffering proxy never forwards them."""
 
@@ -417,7 +417,10 @@ class Submission(NamedTuple):
     """The caller's context variables, if tracing is enabled."""
 
     def submit_to(self, submit: Submit) -> bool:
-        """Call `submit` with these records in the caller's context, and return its result."""
+        """Pass these packed transfers to `submit` and return its result.
+
+        If tracing is enabled, `submit` runs with the context variables of the thread that posted them.
+        """
         if self.context is None:
             return submit(self.records, self.futures, self.timeout_s)
         return self.context.run(submit, self.records, self.futures, self.timeout_s)

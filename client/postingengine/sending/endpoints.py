@@ -116,7 +116,10 @@ GRPC_PROXY: Final = "grpc_proxy"
 STREAM_PAUSE_FIRST_S: Final = 0.1
 STREAM_PAUSE_S_MAX: Final = 30.0
 STREAM_DOUBLINGS_MAX: Final = 9
-"""Most doublings of the pause before reopening a stream. It doubles each time a stream ends without a response."""
+"""Maximum number of times that the pause before reopening a stream is doubled.
+
+The pause doubles each time a stream ends without a response.
+"""
 _CONNECT_FAILURE_PREFIXES: Final = ("failed to connect to all addresses", "DNS resolution failed")
 """Prefixes of gRPC's error text when it had no connection on which to send a call."""
 _CLOSED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the connection was closed before the answer")

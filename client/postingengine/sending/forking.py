@@ -118,7 +118,10 @@ os.register_at_fork(before=_forks.before, after_in_parent=_forks.after_in_parent
 
 
 async def wait_for_calls_to_end() -> None:
-    """Wait until no gRPC call on this event loop references its channel. Cancelled calls do so briefly."""
+    """Wait until no gRPC call on this event loop still holds a reference to a channel.
+
+    A cancelled call keeps its reference for a short time.
+    """
     until_s = time.monotonic() + DISCONNECT_S_MAX
     while time.monotonic() < until_s and any(
         _CALL in getattr(task.get_coro(), "__qualname__", "") for task in asyncio.all_tasks()

@@ -20,7 +20,10 @@ from typing import Final, NamedTuple, TypeVar
 from postingengine.sending.http2 import RESPONSE_BYTES_MAX, CallEnded, left_s
 
 PORT_KEY: Final = "postingengine-link"
-"""Metadata key for the router's binary transport port and the cluster id that both sides send as a greeting."""
+"""gRPC metadata key under which a router announces its binary transport port and the cluster id.
+
+Client and server send that id in their greetings.
+"""
 LEADERS_KEY: Final = "postingengine-leaders"
 """Metadata key for the comma-separated host:port addresses at which replicas accept posts while they lead."""
 POSTS_BEFORE_UPGRADE: Final = 16
@@ -36,7 +39,9 @@ LEADERS_PAUSE_FIRST_S: Final = 1.0
 LEADERS_PAUSE_S_MAX: Final = 600.0
 """Longest pause before looking for a leader again. The pause doubles after each failure."""
 LEADERS_STEADY_S: Final = 10.0
-"""A leader connection that lasts this long resets the pause to its initial value."""
+"""If a direct connection to a leader lasts this long, the backoff between searches for a leader returns to its initial
+value.
+"""
 _GREETING: Final = struct.Struct("<8sI32s")
 _MAGIC: Final = b"PE-LINK1"
 _ROUTER: Final = (1 << 32) - 1
@@ -206,8 +211,11 @@ class TransportUpgrader:
             pending_connection.add_done_callback(close_abandoned)
 
     def _select_upgrade(self, offer: TransportOffer, is_linked: bool) -> TransportOffer | None:
-        """Return the announced router port and leader addresses that would be faster than the current connection and
-        are due to be tried, or None if there are none.
+        """Return the part of the server's announcement that is worth connecting to now: its router port, its leader
+        addresses or both.
+
+        Addresses are omitted if they are no faster than the current connection, or are in backoff after a failure.
+        Return None if none remain.
         """
         now_s = time.monotonic()
         port = 0 if is_linked or now_s < self._resume_s else offer.port

@@ -20,7 +20,10 @@ PUSHBACK_S_MAX: Final = 5.0
 ATTEMPT_S_MAX: Final = 3.0
 """Initial timeout for one attempt. After it, the client tries the next server with a longer timeout."""
 ATTEMPT_S_MIN: Final = 0.01
-"""No attempt starts with less time than this left, because it would only make the outcome unknown."""
+"""Minimum time that must remain before the deadline for an attempt to start.
+
+A shorter attempt would only make the outcome unknown.
+"""
 ATTEMPT_MAX: Final = 65535
 
 
