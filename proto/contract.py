@@ -132,7 +132,7 @@ def generate(contract: Path, root: Path) -> None:
 
 
 def generate_package(contract: Path, package: Path, home: Path, files: list[FileDescriptorProto]) -> None:
-    """Write the code of one package below `home`."""
+    """Generate the Python code of one protobuf package below the folder `home`, replacing earlier generated files."""
     target = home / package
     target.mkdir(parents=True, exist_ok=True)
     for path in list_generated_files(target):
@@ -180,7 +180,10 @@ def read_generated_files(root: Path) -> dict[str, bytes]:
 
 
 def buf(*arguments: str) -> None:
-    """Run buf on both packages with `buf.yaml`. Raise `ContractError` with its output if a rule is violated."""
+    """Run buf with `buf.yaml` on the public and the peer protobuf package.
+
+    Raise `ContractError` with buf's output if a rule is violated.
+    """
     binary = Path(sys.executable).parent / "buf"
     paths = [argument for package in OUTPUT_FOLDERS for argument in ("--path", str(package.parent))]
     run([str(binary), *arguments, "--config", str(PROTO / "buf.yaml"), *paths])
@@ -204,7 +207,7 @@ def write_baseline(contract: Path, baseline: Path = BASELINE) -> None:
 
 
 def descriptors(contract: Path) -> Iterator[FileDescriptorProto]:
-    """Yield the compiled files of our packages."""
+    """Yield the descriptor of each .proto file in the public and the peer package, without third-party imports."""
     with tempfile.TemporaryDirectory() as folder:
         files = FileDescriptorSet.FromString(compile_image(contract, Path(folder)).read_bytes())
     yield from (file for file in files.file if any(is_in_package(file, package) for package in OUTPUT_FOLDERS))
@@ -278,7 +281,7 @@ def servicer_method(method: MethodDescriptorProto) -> list[str]:
 
 
 def message(type_name: str) -> str:
-    """Return the Python name of a message of the same file."""
+    """Return the name by which a generated `.pyi` stub refers to a protobuf message from its own .proto file."""
     return f"messages.{type_name.rsplit('.', 1)[-1]}"
 
 

@@ -49,7 +49,10 @@ PLACEMENT_RETRY_PAUSE_S: Final = 0.05
 CLOCK_SKEW_NS_MAX: Final = 1_000_000_000
 """How far a requested time may be ahead of this machine's clock and still count as being in the past."""
 SLOW_GROUP_FACTOR: Final = 10
-"""A timeout is blamed on a group that was called earlier if it took over this many times as long as the last group."""
+"""The ratio of waiting times above which a timeout is blamed on a slow group that the request called earlier.
+
+The time spent on the slowest group is compared with the time spent on the group whose call timed out.
+"""
 _SPENT_S: Final = ContextVar[defaultdict[int, float] | None]("spent", default=None)
 """The time that the current request has spent waiting for each group, in seconds."""
 
@@ -222,7 +225,10 @@ class GroupFanOut:
     async def _explain_failure(
         self, client: GroupClient, fault: Fault, caller: CallerContext, wait_policy: WaitPolicy, started_s: float
     ) -> Fault:
-        """Return a fault that explains why a group did not respond. A read never has an unknown outcome."""
+        """Return a fault that explains why a group did not respond.
+
+        An "outcome unknown" fault is replaced, because it does not apply to a read.
+        """
         if wait_policy is WAIT_UNTIL_DEADLINE:
             if fault.reason != Reason.FATE_UNKNOWN:
                 return fault

@@ -25,8 +25,9 @@ RETRY_PAUSE_S: Final = 0.02
 RETRY_RESERVE_S: Final = 0.05
 """No retry starts this close to the deadline, because a response with faults is better than no response."""
 LONG_WAIT_S_MIN: Final = 1.0
-"""The minimum time, both elapsed and remaining, for retrying a post after its group gave up waiting for another
-group.
+"""The time threshold for retrying a post that failed because its group gave up waiting for another group.
+
+The failed attempt must have taken at least this long, and at least this much time must remain until the deadline.
 """
 _PACKED_TAG: Final = b"\x12"
 _ATTEMPT_TAG: Final = b"\x18"

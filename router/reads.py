@@ -220,8 +220,8 @@ class ReadHandlers:
         """Query all groups for transfers once, and merge their records.
 
         A stored record takes precedence over "not found". An unresponsive group is not awaited if the coordinators have
-        reported every outcome, or, in a stale read, if any group has. With `partial`, as in a stale read, a transfer is
-        returned even if an unresponsive group may know more.
+        reported every outcome. In a stale read, an outcome from any group is enough. If `partial` is true or the read
+        is stale, a transfer is returned even if an unresponsive group may know more.
         """
         is_stale = query.consistency.WhichOneof("level") == "stale"
         partial = partial or is_stale

@@ -75,8 +75,8 @@ class _TransferCursor(NamedTuple):
     last_id: bytes = b""
     """The id of the last transfer that was returned to the caller, if the group's next page may repeat it.
 
-    An id is used instead of a count, because transfers may have been added to or removed from the list since. In a
-    cursor at the end, the value is `_MISSED` or empty.
+    An id is used instead of a count, because transfers may have been added to or removed from the list since. After the
+    group's list has ended, the value is empty, or the marker `_MISSED` if the group was unavailable.
     """
 
     def build_request(self, query: finding_pb2.ListTransfersRequest) -> finding_pb2.ListTransfersRequest:
@@ -257,9 +257,9 @@ class SearchHandlers:
     ) -> tuple[list[transfer_pb2.StoredTransfer], set[int]]:
         """Replace each transfer with its coordinator's record, and also return the coordinators that could not be read.
 
-        A refusal that only records the retry of a transfer that had taken effect is dropped. Other refusals keep the
-        listing group's timestamp, because each group lists them by its own time and paging must not skip any. If
-        `snapshot_ns` is not 0, later commits, releases and reversals are hidden.
+        A refusal is dropped if it only records a retry of a transfer that had already taken effect. Other refusals keep
+        the timestamp from the group that listed them, because each group orders refusals by its own time and paging
+        must not skip any. If `snapshot_ns` is not 0, commits, releases and reversals after that time are hidden.
         """
         remote_indexes, retry_refusals = (
             [index for index, transfer in enumerate(transfers) if transfer.coordinator != transfer.group],
@@ -553,7 +553,7 @@ async def _fetch_pages(
     """Fetch each group's page of transfers.
 
     In a search by reference, a transfer is listed by its coordinator. The participants list it instead if the
-    coordinator is unavailable or an earlier page `missed` it.
+    coordinator is unavailable now or is in `missed`, the groups that were unavailable for an earlier page.
     """
     if not query.return_partial_success:
         requests = {group: _fetch_page(group, cursor, query, size, call_group) for group, cursor in open_cursors}

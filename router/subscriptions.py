@@ -253,8 +253,9 @@ class _GroupEventStream:
 
     @property
     def start_allowance_s(self) -> float:
-        """The extra time that slow replicas may need to report the starting cursor, allowing for a follower and the
-        leader.
+        """The extra time that slow replicas may need to report the starting cursor.
+
+        It is twice the longest probe timeout of the group's replicas, to allow for both a follower and the leader.
         """
         return 2 * max(self._client.probe_timeout_s(address, 0.0) for address in self._client.addresses)
 

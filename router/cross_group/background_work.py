@@ -160,8 +160,8 @@ class BackgroundWork:
     def find_running(self, transfers: Words, attempt: int) -> "dict[int, BackgroundRow]":
         """Return the background work that earlier attempts started for a retried batch, keyed by index in the batch.
 
-        Only complete chains are included. A first attempt gets nothing, because it is a different request and must be
-        served from the groups' records.
+        Only complete chains are included. The result is empty if `attempt` is 1, because a first attempt is a new
+        request even if it repeats an id. Its outcomes must come from the groups' records.
         """
         if not self._rows_by_id:
             return {}

@@ -36,7 +36,8 @@ class BatchResults:
         one.
         """
         self.newly_logged: set[int] = set()
-        """The indexes of the transfers that this request had a group log before their routing proved to be outdated.
+        """The indexes of the transfers that a group first logged for this request, before their routing proved
+        outdated.
 
         They must not be reported as replays after they are posted again.
         """

@@ -63,8 +63,9 @@ class IdClaimRegistry:
     def _find_conflicts(self, claim: "IdClaim") -> dict[int, set[int]]:
         """Examine the transfers whose ids were already in use, and return those that have a real conflict.
 
-        An id is claimed after all if every other holder is the identical transfer or shares a group, because that group
-        detects the duplicate. A transfer that repeats a contested id within this batch always counts as a conflict.
+        Another use of an id is harmless if it is for the identical transfer. It is also harmless if the two transfers
+        share a group, because that group detects the duplicate. An id with only harmless uses is claimed for this batch
+        too. If several of the examined transfers have the same id, all but the first always count as conflicts.
         """
         refused_rows = np.flatnonzero(claim.hashes & CLAIM_REFUSED)
         contested_hashes, numbers = np.unique(claim.hashes[refused_rows] & ~CLAIM_REFUSED, return_inverse=True)
@@ -200,7 +201,7 @@ async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, I
 
 
 def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:
-    """Of the states that several groups have logged under one id, return that of the transfer that owns the id.
+    """Return the state of the transfer that owns an id, given the states that several groups have logged under that id.
 
     If all states are refusals for a conflict, the first is returned, because it also proves that the id is taken.
     """

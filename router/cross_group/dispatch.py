@@ -67,7 +67,10 @@ FEW_ROWS_MAX: Final = 8
 A transfer that is alone in its pair can then take the single-transfer path, which is cheaper than the vectorized path.
 """
 PLAN_ATTEMPTS_MAX: Final = 8
-"""The maximum number of attempts to assign a transaction to groups, as they reveal where its original transfers ran."""
+"""The maximum number of attempts to assign a transaction's legs to groups.
+
+Another attempt is needed if a group reveals that a transfer being committed, released or reversed ran elsewhere.
+"""
 NS_PER_S: Final = 1_000_000_000
 CONFLICT_POLL_S_MIN: Final = 0.005
 CONFLICT_POLL_S_MAX: Final = 0.1
@@ -107,8 +110,9 @@ class BatchDispatcher:
     ) -> None:
         """Work out the groups of each transfer without sending anything.
 
-        `deadline_s` is on the event loop's clock. `recent`, `claims`, `unfinished` and `runs` are shared by all batches
-        of the router.
+        `deadline_s` is on the event loop's clock. All batches of the router share four objects: `recent` caches the
+        groups of recent ids, `claims` holds the ids in use, `unfinished` tracks background work, and `runs` merges the
+        cross-group transfers of different calls.
         """
         remaining_s = deadline_s - asyncio.get_running_loop().time()
         self._deadline_s = deadline_s
@@ -423,9 +427,9 @@ class BatchDispatcher:
     ) -> RowIndexes:
         """Return the indexes in `rows` that may still be sent under this batch's map of split accounts.
 
-        `checked` are the transfers that a group would validate against its own bucket alone, without reporting the
-        bucket as underfunded. Such a transfer is marked stale if one of its accounts was split after the map was read.
-        It gets a fault if the lookup fails.
+        The transfers in `checked` are compared with the newest map, because a group would validate them against its own
+        bucket alone and would not report that bucket as underfunded. Such a transfer is marked for rerouting if one of
+        its accounts was split after the batch's map was read. It gets a fault if the newest map cannot be fetched.
         """
         rows_to_check = np.intersect1d(rows, checked)
         try:
@@ -660,11 +664,11 @@ class BatchDispatcher:
         raise CallFailed(ORIGINAL_CHANGING)
 
     async def _move_legs_to_original_buckets(self, rows: RowIndexes, planner: TransactionPlanner) -> None:
-        """Move a chain's legs onto the split-account buckets that were used by the transfers it commits, releases or
-        reverses.
+        """Move a chain's legs to the split-account buckets that its original transfers used.
 
-        The legs stay in their home groups if a home group that the new plan omits already has one of the ids, from
-        another transfer or from an earlier attempt. Raises `CallFailed`.
+        An original transfer is one that the chain commits, releases or reverses. The move can remove home groups from
+        the transaction. If such a group already has one of the chain's ids, from another transfer or an earlier
+        attempt, the legs stay in their home groups. Raises `CallFailed`.
         """
         accounts_off_home = planner.accounts_off_home()
         planner.moved_legs = (

@@ -99,20 +99,20 @@ class GeneralDriver:
         self._has_lost_response = False
         """Whether a two-phase commit step got no response, so that its group may have logged it."""
         self.mismatched_leg: int | None = None
-        """The index of a leg that names different accounts than its original transfer, but runs in the original's
-        groups.
+        """The index of a leg whose accounts differ from those of the transfer that it commits, releases or reverses.
 
-        If such an account has moved, a third group rejects the plan as stale however often it is rebuilt. The driver
-        then has the coordinator refuse the transaction.
+        The leg still runs in that original transfer's groups. If one of the leg's accounts has moved, a third group
+        rejects the assignment of legs to groups as stale, however often it is rebuilt. The driver then has the
+        coordinator refuse the transaction.
         """
         self.on_logged: Callable[[int], None] = _ignore_group
         """Called with a group's number whenever that group reports a state for the transaction."""
         self.log_indexes: dict[int, int] = {}
         self.measured = dict[int, tuple[int, Ruling]]()
-        """For a balancing transfer on a split account, the amount that all buckets together allow, by group.
+        """The amount that a balancing transfer may move, as measured across all buckets of a split account.
 
-        Each value pairs the outcome to report if the group's bucket is underfunded with the decision that holds the
-        amount.
+        Each key is a group, and each value is a pair: the outcome to report if that group's bucket is underfunded, and
+        the decision that contains the measured amount.
         """
         self._transactions_by_digest = {own.digest: own}
         self._sender_of, self._sent_as, self._deadline_ns = sender_of, sent_as, deadline_ns
@@ -380,9 +380,10 @@ class TransactionPlanner:
         return plan_for_refusal(self.rows, self._sides)
 
     def accounts_off_home(self) -> list[bytes]:
-        """Return the accounts for which an original transfer ran outside the account's home group.
+        """Return the accounts that an original transfer used outside their home groups.
 
-        The result is empty if every leg is a commit, release or reversal, or if the chain is certain to be refused.
+        An original transfer is one that this chain commits, releases or reverses. The result is empty if every leg is a
+        commit, release or reversal, or if the chain is certain to be refused.
         """
         if len(self._originals) + len(self._originals_within_chain) == self.leg_count or (
             self.missing_leg,

@@ -159,10 +159,12 @@ class LocalDriver:
     async def _apply_funding_decisions(
         self, group: int, units: Sequence[Unit], verdicts: Sequence[Ruling]
     ) -> list[Unit]:
-        """Have `group` refuse each underfunded transfer or chain, or post the amount measured across the buckets.
+        """Have `group` refuse each underfunded transfer or chain, or post it with the amount measured across all
+        buckets.
 
-        `verdicts` holds the decision for each. Returns those that are still underfunded. `group` is used instead of the
-        current placement, because a dependent transfer runs where its original ran.
+        `verdicts` holds the decision for each entry of `units`. Returns the entries that are still underfunded. `group`
+        is used instead of the current placement, because a commit, release or reversal runs where its original transfer
+        ran.
         """
         single_refusals = [
             unit

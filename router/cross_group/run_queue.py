@@ -37,7 +37,10 @@ limit exceeds half of a full batch, because every extra log record has a high fi
 MERGED_CALL_ROWS_MAX: Final = 1000
 """A call with more transfers than this is not merged with other calls, because it fills its own requests."""
 RUNS_IN_FLIGHT_MAX: Final = 2
-"""While this many vectorized drivers are busy with calls of one merge key, further such calls wait and are merged."""
+"""The number of busy vectorized drivers per merge key at which further calls wait to be merged.
+
+Calls have the same merge key if their transfers may be driven together (see `build_merge_key`).
+"""
 MERGE_WAIT_S_MAX: Final = 0.02
 """The longest time for which a call's cross-group transfers wait to be merged with those of other calls."""
 MERGE_TIMEOUT_S_MIN: Final = 1.0
@@ -60,8 +63,9 @@ class RunPart(NamedTuple):
     sides: Sides
     reroutes: RerouteCheck
     on_settled: Callable[[RowIndexes, VectorizedDriver, RowIndexes], None]
-    """Called when transfers get their results, with their indexes in `transfers`, the driver, and their indexes
-    in it.
+    """The callback for transfers that have got their results.
+
+    Its arguments are the transfers' indexes in `transfers`, the vectorized driver, and their indexes in that driver.
     """
 
 

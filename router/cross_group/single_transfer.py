@@ -24,9 +24,9 @@ TABLE: Final[BatchedTable] = build_batched_table()
 _STEPS: Final[list[list[list[int]]]] = TABLE.step.tolist()
 _CAN_RESPOND: Final[list[list[list[bool]]]] = TABLE.can_respond.tolist()
 _FAMILIES: Final = {int(Kind.RESERVE): RESERVE_FAMILY, int(Kind.REVERSE): 2, int(Kind.COMMIT): 2}
-"""For each transfer kind, the first index into the next-step lookup table, as in `batched_families`.
+"""Maps a transfer kind to its section of the lookup table that gives the next two-phase commit step.
 
-Kinds that are not listed have index 0.
+The section numbers match those of `batched_families`. Kinds that are not listed use section 0.
 """
 _RESERVE, _DECIDE = int(Step.RESERVE), int(Step.DECIDE)
 _SUCCESS_STATES: Final[dict[int, tuple[int, ...]]] = {

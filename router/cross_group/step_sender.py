@@ -35,7 +35,10 @@ NEW_TRANSACTION_REQUESTS_MAX: Final = 4
 Under load, new transactions then wait in the router, where they reserve no money, and open transactions finish quickly.
 """
 NEW_TRANSACTION_ROWS_MAX: Final = 10_000
-"""No further request starts new cross-group transactions in a group while such requests carry this many transfers."""
+"""The limit on transfers in flight to one group in requests that start new cross-group transactions.
+
+At this limit, further requests of that kind wait.
+"""
 REQUEST_ROWS_TARGET: Final = 3072
 """No more two-phase commit steps are added to a request after it carries this many transfers.
 

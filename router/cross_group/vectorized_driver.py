@@ -48,7 +48,10 @@ The wait equals the time that the first response took, but is at least `ROUND_WA
 PARTICIPANT: Final = 0
 COORDINATOR: Final = 1
 RESERVE_FAMILY: Final = 1
-"""The first index into the next-step lookup table for transfers of kind RESERVE (see `batched_families`)."""
+"""The section for RESERVE transfers in the lookup table that gives the next two-phase commit step.
+
+See `batched_families`.
+"""
 _GOES_TO_COORDINATOR: Final = np.zeros(len(Step), np.bool_)
 _GOES_TO_COORDINATOR[[Step.DECIDE, Step.ABORT, Step.ASK]] = True
 _NONE, _RESERVE, _DECIDE, _ABORT = (np.uint8(step) for step in (Step.NONE, Step.RESERVE, Step.DECIDE, Step.ABORT))
@@ -293,10 +296,10 @@ class VectorizedDriver:
         ]
 
     def _plan_requests(self, rows: RowIndexes) -> list[_Request]:
-        """Divide transfers into one request per destination group and `_Action`.
+        """Divide transfers into one request per destination group and kind of request (`_Action`).
 
-        The transfers of one pair of groups stay together and in order, because the log stores such a sequence
-        compactly.
+        Starting a transaction at a participant, continuing it there and calling the coordinator are separate kinds. The
+        transfers of one pair of groups stay together and in order, because the log stores such a sequence compactly.
         """
         if not len(rows):
             return []
@@ -395,9 +398,10 @@ class VectorizedDriver:
         return np.where(aborts, self._reasons[source, rows], _NO_REASON) if aborts.any() else 0
 
     def _step_times(self, rows: RowIndexes, steps: npt.NDArray[np.uint8]) -> int | npt.NDArray[np.uint64]:
-        """Return the `time` field of each two-phase commit step, as `step_time_ns` computes it.
+        """Return the time that each two-phase commit step carries: the abort deadline, prepare time or decision time.
 
-        The one difference is that the DECIDE steps of transfers with the same participant share their latest time.
+        The times match `step_time_ns`, except that the DECIDE steps of transfers with the same participant all carry
+        the latest of their prepare times.
         """
         reserves = steps == _RESERVE
         if reserves.all():

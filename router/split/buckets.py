@@ -225,8 +225,9 @@ class BucketManager:
     ) -> SplitState:
         """Read a split account's bucket from all groups concurrently.
 
-        See `read_group` for `whole`. If `late` is given, slow groups are left out and their responses are saved in
-        `late` for the next call. Raises `CallFailed`.
+        If `whole` is not None, each group first waits for the account's open cross-group transactions, except those
+        whose ids are in `whole`. If `late` is given, slow groups are left out and their responses are saved in `late`
+        for the next call. Raises `CallFailed`.
         """
         groups, placement = self._directory.groups, self._directory.placement
         read_bucket = partial(self.read_group, accounts=[account], deadline_s=deadline_s, whole=whole)
@@ -379,11 +380,11 @@ class BucketManager:
     async def post_moves(
         self, state: SplitState, side: AccountSide, moves: Sequence[BucketMove], deadline_s: float
     ) -> int:
-        """Post moves between buckets, and return how many took effect. A failed move is not an error, because callers
-        retry.
+        """Move money between the buckets of a split account, and return how many of the moves took effect.
 
-        On a side without a limit the moves are balancing transfers, because two routers could otherwise both take the
-        same money from a bucket.
+        A failed move is not an error, because callers retry. If the account has no balance limit on `side` (debit or
+        credit), the moves are balancing transfers, because two routers could otherwise both take the same money from a
+        bucket.
         """
         nonce, flags = secrets.token_bytes(NONCE_BYTES), Flag.NONE if state.is_limited(side) else BALANCES[side]
         return sum(
@@ -421,8 +422,9 @@ class BucketManager:
         """Post one 128-byte transfer between the system-owned accounts of two buckets, and return whether it took
         effect.
 
-        See `SplitState.ends_open` for `ends_open`. With `waits_for_debit`, this returns only after the debit side is
-        posted too. Raises `CallFailed` if the outcome is unknown.
+        Set `ends_open` if an open transaction waits for this transfer, which then skips the placement epoch check (see
+        `SplitState.ends_open`). With `waits_for_debit`, this returns only after the debit side is posted too. Raises
+        `CallFailed` if the outcome is unknown.
         """
         transaction = plan_transaction(row, [groups])
         if isinstance(transaction, PlanFault):

@@ -655,10 +655,12 @@ async def _read_snapshot(
 
 
 def _is_unchanged(before: Mapping[K, _BalanceResponse], after: Mapping[K, _BalanceResponse]) -> bool:
-    """Return whether two reads are equal because nothing changed between them.
+    """Return whether two reads of the same accounts prove that nothing changed between them.
 
-    Posted totals only grow, but a reservation can open and end between two reads. That takes two log records, so one
-    new record per group is allowed, because it may only have advanced the group's time.
+    Equal posted totals rule out new postings, because those totals only grow. Equal reserved amounts can hide a change,
+    because a reservation can open and end between the reads. That takes two log records, so if any amount is reserved,
+    each group may have logged at most one new record. One record is allowed because it may only have advanced the
+    group's time.
     """
     if not _has_equal_values(before, after):
         return False

@@ -54,7 +54,11 @@ logger = logging.getLogger(__name__)
 
 
 class BucketHistory:
-    """One bucket's totals from the previous round, its smoothed demand and the time of its last move."""
+    """The rebalancer's record of one bucket of a split account.
+
+    It holds the bucket's totals from the previous maintenance round, its smoothed outflow per round (`demand`), and the
+    time at which a move of money to or from another bucket was last seen.
+    """
 
     def __init__(self, outflow: int, share: AccountCounters) -> None:
         self.outflow, self.share = outflow, share
@@ -62,7 +66,9 @@ class BucketHistory:
         self.moved_at_ns: int | None = None
 
     def update(self, outflow: int, share: AccountCounters, now_ns: int) -> None:
-        """Update the demand and the time of the last move from the bucket's current totals."""
+        """Update the bucket's smoothed outflow from its current totals, and record the time if it was part of a
+        move.
+        """
         self.demand = smooth_demand(self.demand, max(0, outflow - self.outflow))
         if share != self.share:
             self.moved_at_ns = now_ns
@@ -126,7 +132,7 @@ class Rebalancer:
                 await self._buckets.sync_buckets(group, [account], deadline_s)
 
     async def rebalance(self, state: SplitState, now_ns: int, deadline_s: float) -> None:
-        """Post the moves that bring one account's buckets in line with demand. Failed moves are only logged."""
+        """Move money between a split account's buckets to match their recent outflows. Failed moves are only logged."""
         side = limited_side(next(bucket.flags for bucket in state.buckets))
         if side is None:
             return  # Without a limit, no bucket is ever underfunded.

@@ -131,10 +131,11 @@ class DateSumCache:
     def compute_sums(
         self, journal: Journal, book: LedgerState, account_count: int, end: int, calendar: ClosedDayArrays
     ) -> tuple[dict[DateSumKey, int], int]:
-        """Return the net totals by account code and date for all closed days, and the journal position they reach.
+        """Return the net totals by account code and date for all closed days, and the first journal position not
+        summed.
 
-        Further entries may follow from that position. `calendar` must list all closed days. Only blocks that are not
-        cached yet are read, up to position `end`, for the first `account_count` accounts.
+        The journal may hold further entries from that position on. `calendar` must list all closed days. Only blocks
+        that are not cached yet are read, up to position `end`. Only the first `account_count` accounts are summed.
         """
         with self._lock:
             cache_file = self._load(journal)

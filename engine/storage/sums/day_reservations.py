@@ -151,7 +151,7 @@ def find_ending_events(events: JournalEvents) -> npt.NDArray[np.int64]:
 
 
 def read_ended_reservations(loader: BatchLoader, events: JournalEvents, ending_indexes: npt.NDArray[np.int64]) -> Words:
-    """Return the original reservation for each release or expiry event, with its amount set to the uncommitted rest.
+    """Return the original reservation for each release or expiry event, with its amount set to what was not committed.
 
     `ending_indexes` holds the indexes of those `k` events, and the result holds their RESERVE rows, shape (k, 16). The
     amount is 0 if the reservation was logged before the id index stored committed amounts. Call this on the apply

@@ -160,9 +160,10 @@ TotalsByKey = npt.NDArray[np.object_]
 
 
 class ReportWindow(NamedTuple):
-    """The business day to report on, the closed day before it, and the last day whose backdated bookings count.
+    """The three business days that define a day's report.
 
-    That last day is `known`.
+    `day` is the day to report on, and `previous_day` is the closed day before it. Transfers that were backdated to
+    `day` or earlier count only if they were booked by the cutoff of `known`.
     """
 
     previous_day: ClosedDay
@@ -431,7 +432,8 @@ class _DayAccumulator:
 def _is_dated_by(movements: Movements, day: ClosedDay) -> npt.NDArray[np.bool_]:
     """Return which posted transfers have a caller-supplied value date in or before the closed business day `day`.
 
-    The rule is the same as in `ClosedDay`.
+    A value time at exactly midnight UTC is compared with the day's date, and any other with the day's cutoff.
+    `ClosedDay` uses the same rule.
     """
     latest_ns = np.where(movements.value_ns % np.uint64(DAY_NS) == 0, np.uint64(day.date_ns), np.uint64(day.cut_ns))
     is_dated_by_day: npt.NDArray[np.bool_] = movements.dated & (movements.value_ns <= latest_ns)

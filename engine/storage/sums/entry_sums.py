@@ -80,7 +80,8 @@ class EntryWeighting(NamedTuple):
     paid_by: npt.NDArray[np.uint64]
     """The id of the account that pays interest, as two 64-bit words, or zeros if there is none. Shape (2,).
 
-    Its transfers are also summed separately, and keep their own dates.
+    That account's transfers are also summed separately. Their caller-supplied value dates are not moved to the next
+    business day.
     """
 
 
@@ -199,8 +200,9 @@ def add_entries(
 ) -> BoolArray:
     """Add the weighted debits and credits of posted transfers to `sums`. Raises `SumsTooLarge`.
 
-    Each transfer's journal row is in `rows` at its offset. If `is_final` is false, entries that count fully only for a
-    later day are skipped, and the returned mask marks them.
+    `movements.offsets` gives each transfer's index in the journal rows `rows`. If `is_final` is false, a transfer is
+    skipped if its booking time or value date is after the days being summed. The returned mask marks the skipped
+    transfers.
     """
     is_deferred = np.zeros(0 if is_final else len(movements.offsets), np.bool_)
     if not len(movements.offsets):

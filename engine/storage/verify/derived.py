@@ -174,7 +174,7 @@ class IdIndexChecker:
 
 
 def _read_original_ids(part: MappedWords) -> list[bytes]:
-    """Return the ids of the transfers whose commits, releases or reversals are recorded in one stored id index part."""
+    """Return the ids of the transfers that one stored part of the id index lists as committed, released or reversed."""
     width = ENTRY_WORDS[EntryFamily.FOLLOWED]
     words = np.ctypeslib.as_array((ctypes.c_uint64 * (part.entries * width)).from_address(part.address))
     return [transfer_id.tobytes() for transfer_id in words.reshape(-1, width)[:, 1:3]]

@@ -171,9 +171,9 @@ class OutcomeChecker:
     def _add_bucket_amounts(self, steps: StepRecord, block: Block) -> StepRecord:
         """Return the two-phase commit steps with the available amounts filled in for refused balancing transfers.
 
-        A balancing transfer moves as much as is available, here in this group's bucket of a split account. The journal
-        keeps only the requested amount, for which the bucket would be underfunded. The engine validated the transfer
-        anyway once no other bucket had funds, using the amount that was available here.
+        A balancing transfer moves as much as is available. For a split account, the engine validates it against the
+        amount in this group's bucket after no other bucket has funds. The journal keeps only the requested amount, for
+        which the bucket would be underfunded, so the available amount is taken from the reference model.
         """
         outcomes = extract_outcomes(block.rows[len(block.rows) - len(steps.rows) :, 15])
         has_reported_amount = np.repeat(
@@ -280,7 +280,8 @@ def _is_measured_elsewhere(row: npt.NDArray[np.uint64], side: list[int], coordin
 def _group_into_chains(block: Block) -> tuple[list[list[Event]], set[int]]:
     """Group a journal block's requests into chains of linked transfers, and find the chains that reused a stored id.
 
-    Returns the chains and the indexes of the latter, which are recognized by having only CHAIN_FAILED legs.
+    Returns all chains, and the indexes of those that reused an id. Such a chain is recognized because every leg has the
+    outcome CHAIN_FAILED.
     """
     chains: list[list[Event]] = []
     conflicting_chains: set[int] = set()

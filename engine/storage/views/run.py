@@ -70,7 +70,9 @@ class RunSection(IntEnum):
 JOURNAL_ORDER: Final = 0
 VALUE_ORDER: Final = RunSection.VALUE_ACCOUNTS - RunSection.ACCOUNTS
 BOOKED_ORDER: Final = RunSection.BOOKED_ACCOUNTS - RunSection.ACCOUNTS
-"""Offset from a `RunSection` that lists entries in journal order to its counterpart in booking time order."""
+"""The number to add to the `RunSection` key of an array in journal order to get its counterpart in booking time
+order.
+"""
 _TIMES_SECTION: Final = RunSection.VALUE_TIMES - VALUE_ORDER
 
 RunSections: TypeAlias = dict[RunSection, npt.NDArray[Any]]

@@ -52,7 +52,7 @@ ACCOUNT_SALT: Final = 0x6E616D6564206279
 ORIGINAL_SALT: Final = 0x666F6C6C6F776564
 """Hash salt for indexing a commit, release or reversal under the id of the transfer that it refers to.
 
-Each kind of search term has its own salt, so that one index serves all four.
+Each of the four kinds of search term has its own salt, so that they can share one index.
 """
 ENTRIES_PER_ROW_MAX: Final = 4
 NEVER_NS: Final = (1 << 63) - 1

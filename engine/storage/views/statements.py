@@ -1,8 +1,8 @@
 """Computes account statements and past balances from the statement index and the journal.
 
-The index consists of immutable runs on disk and an in-memory tail for the newest rows. A page costs one lookup per run,
-because a whole run contributes a single stored sum to a balance. It also reads its own lines, and at most 255 journal
-rows for each run that the time boundary splits.
+The index consists of immutable segments on disk, called *runs*, and an in-memory part for the newest rows. A statement
+page costs one lookup per run, because a complete run contributes a single stored sum to a balance. The page's lines are
+read from the journal. If the time of a balance falls inside a run, at most 255 more journal rows are read for that run.
 """
 
 from typing import Final, NamedTuple

@@ -1,8 +1,8 @@
-"""Searches transfers by account or by reference, ordered by booking time and then by position.
+"""Searches transfers by account or by reference, ordered by booking time and then by journal position.
 
-Each run and the tail list their transfers in that order. The other filters are applied to the journal rows, and a page
-reads a bounded number of rows. A page may therefore be short and still return a cursor. Transfers that are booked
-between two requests sort after all earlier ones, so they do not shift the pages.
+Each segment of the index, on disk or in memory, lists its transfers in that order. The other filters are applied to the
+journal rows, and a page reads a bounded number of rows. A page may therefore be short and still return a cursor.
+Transfers that are booked between two requests sort after all earlier ones, so they do not shift the pages.
 """
 
 from collections.abc import Iterable, Sequence
@@ -383,7 +383,9 @@ class TransferSearcher:
 
 
 class _PageCollector:
-    """Collects matching transfers from several index segments until one page of search results is certain."""
+    """Collects matching transfers from several index segments until no further segment can change the page of
+    results.
+    """
 
     def __init__(
         self,

@@ -256,8 +256,8 @@ class Views:
     ) -> tuple[SideTotals, ViewsProgress] | None:
         """Return an account's posted totals up to and including `time_ns`, or None if the account does not exist.
 
-        `row_position` is the position of a row whose balance is wanted. It may precede the cutover from which this
-        group reports the account.
+        To get the balance for a specific journal row, pass that row's position as `row_position`. The row may precede
+        the resharding cutover from which this group reports the account.
         """
         account = self._find_account_row(account_id)
         if account is None:
@@ -483,7 +483,7 @@ class Views:
         return self._tail_rows_missing(rows) <= 0
 
     def _tail_rows_missing(self, rows: int) -> int:
-        """Return how many more journal rows the in-memory part of the statement index needs until it covers `rows`."""
+        """Return the number of journal rows that the in-memory statement index must still add to hold `rows` rows."""
         return rows - (self._tail.end_position - self._tail.first_position)
 
     def _pace_blocks(self, blocks: Iterable[Block]) -> Iterator[Block]:
