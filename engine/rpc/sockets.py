@@ -95,8 +95,9 @@ def format_socket_address(name: tuple[Any, ...]) -> str:
 def configure_socket(raw_socket: socket.socket | None, *, pings: bool = False) -> None:
     """Turn off Nagle's algorithm, and make the kernel close connections to machines that are gone.
 
-    Pass `pings` if both ends detect that themselves, because the kernel's timeout would also close a slow connection
-    whose window stays full. Buffer sizes are left alone, because setting one turns off the kernel's autotuning.
+    Set `pings` if both ends detect dead peers with their own pings. This turns off the kernel's timeout, which would
+    also close a slow connection whose TCP window stays full. Buffer sizes are left alone, because setting one turns off
+    the kernel's autotuning.
     """
     if raw_socket is None or raw_socket.family not in {socket.AF_INET, socket.AF_INET6}:
         return

@@ -43,7 +43,10 @@ class StepReplies(NamedTuple):
     answers: StepResponses
     """The group's response to each two-phase commit step, in request order."""
     log_index: int
-    """The log index by which the group had applied every transaction state that it reports, or 0 if it reports none."""
+    """The log index that the responses reflect, or 0 if they report no transaction state.
+
+    The group had applied every reported state by this index.
+    """
 
 
 def has_reserve_step(record: StepRecord) -> bool:

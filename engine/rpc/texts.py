@@ -151,9 +151,10 @@ def compute_text_key(value: bytes) -> bytes:
 
 
 def expand_texts(message: MessageWithTexts, texts_by_key: Mapping[bytes, ResolvedReference]) -> None:
-    """Fill in a response message's text reference and description, if its 16-byte reference is the key of any.
+    """Fill in the text reference and description of a response message, in place.
 
-    The key is then replaced with the original binary reference.
+    If the message's 16-byte `reference` is a key in `texts_by_key`, both are copied from that entry, and `reference`
+    gets the original binary reference back. Otherwise the message is unchanged.
     """
     texts = texts_by_key.get(message.reference)
     if texts is not None:

@@ -47,10 +47,10 @@ def outdated_replicas(replica: Replica) -> list[str]:
 async def log_created_metadata(
     replica: Replica, accounts: Sequence[Account], results: Sequence[AccountResult], identity: str, deadline_s: float
 ) -> None:
-    """Log the metadata of newly created accounts. Raises `CallFailed`.
+    """Log the metadata, such as names, of newly created accounts. Raises `CallFailed`.
 
-    During a rolling upgrade the metadata is dropped, because everyday commands name accounts and must neither fail nor
-    stop an old replica.
+    During a rolling upgrade the metadata is dropped, because its log record would stop a replica of an earlier release.
+    The request does not fail, because everyday commands give names to the accounts that they create.
     """
     values = [
         (account.id, AccountMetadata(FIRST_VERSION, normalize_account_name(account.name), account.kept_by))

@@ -30,8 +30,8 @@ LOG: Final = logging.getLogger(__name__)
 async def ensure_day_ends_logged(replica: Replica, identity: str, deadline_s: float) -> None:
     """Log the end times of the business days, unless the log already has them. Raises `CallFailed` at the deadline.
 
-    If this host does not know the calendar's zone, the logged times stay in force, because a request such as revoking a
-    role must not fail for that reason.
+    If this host does not know the business calendar's time zone, the logged times stay in force and only a warning is
+    logged. An unknown zone must not fail an unrelated request, such as revoking a role.
     """
     calendar, book = replica.settings().days.calendar, replica.machine.book
     if calendar.zone == "UTC" and book.day_ends is None:

@@ -207,9 +207,9 @@ class Replica:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica believes that it leads and its group owns accounts.
+        """Whether this replica believes that it is the leader of a group that owns accounts.
 
-        False while a new group is copying.
+        False while a group added by resharding is still copying its source group's journal.
         """
         return self._role is Role.LEADER and not self.machine.book.is_source_copy
 

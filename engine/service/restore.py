@@ -106,10 +106,11 @@ def prepare_standby(
 def order_intact_first(
     manifest: ArchiveManifest, layout: DataFolderLayout, *, furthest: bool = False
 ) -> tuple[DataFolderLayout, dict[int, StoreProgress]]:
-    """Reorder a standby's folders so that each group's first one is intact, and return the state of those folders.
+    """Reorder each standby group's data folders so that an intact folder comes first.
 
-    The other folders are later copied from the first. With `furthest`, the most advanced intact folder is chosen. No
-    process may have the folders open. Raises `EngineStopped` if a group has no intact folder.
+    Returns the new layout and the state of each group's first folder. The other folders are later copied from the
+    first. With `furthest`, the most advanced intact folder is chosen. No process may have the folders open. Raises
+    `EngineStopped` if a group has no intact folder.
     """
     ordered_layout, states_by_group = dict[int, dict[str, Path]](), dict[int, StoreProgress]()
     for archived_group in manifest.groups:

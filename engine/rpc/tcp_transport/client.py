@@ -38,7 +38,10 @@ A slower replica is reached by gRPC, whose overhead is then negligible.
 RECONNECT_DELAY_S_MIN: Final = 0.05
 RECONNECT_DELAY_S_MAX: Final = 1.0
 UNRESPONSIVE_S_MAX: Final = 4.0
-"""When a call times out, its connection is aborted if the replica has sent nothing for this long since the request."""
+"""How long a replica may send nothing after a request before its connection is aborted.
+
+This is checked only when a call times out.
+"""
 _METHOD_NUMBERS: Final = {name: number for number, name in enumerate(METHODS)}
 _READS: Final = frozenset(READ_METHODS)
 _CALL_NUMBER_MODULUS: Final = 1 << 32

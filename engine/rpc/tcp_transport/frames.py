@@ -206,9 +206,9 @@ class FrameProtocol(asyncio.BufferedProtocol):
     def write(self, head: bytes, data: bytes, *, is_alone: bool = True) -> None:
         """Send one frame, either immediately or together with the frames of the next event loop iterations.
 
-        The frame is sent immediately if it is small, `is_alone` is true and no other frame is queued. Coalescing pays
-        because each write wakes the peer and costs more than processing most frames, and because requests that arrive
-        together are logged together.
+        A small frame is sent immediately if `is_alone` is true and no other frame is queued. Other frames are batched,
+        because each write wakes the peer and costs more than processing most frames. Batching also lets the peer log
+        several requests together.
         """
         if self._transport is None:
             return

@@ -297,7 +297,7 @@ class AdminServicer:
         return await self._entry_sums.read_page(request, deadline_s(context, self._default_timeout_s))
 
     async def ReadSettings(self, _: ReadSettingsRequest, context: Context) -> ReadSettingsResponse:  # noqa: N802
-        """Read the settings of this group's log, and their history."""
+        """Read this group's replicated settings and the history of their changes."""
         return await read_settings(self._replica, deadline_s(context, self._default_timeout_s))
 
     def _build_change_context(self, context: Context) -> tuple[str, list[int], SendSettingsRequest]:

@@ -229,10 +229,11 @@ def missing_buckets(book: LedgerState, rows: Words, *, is_shared: bool) -> list[
 async def defer_cross_group_retries(
     replica: Replica, words: Words, answered: BatchResponse, deadline_s: float
 ) -> BatchResponse:
-    """Withhold the outcomes of retried transfers, shape (n, 16), that crossed groups before their account was split.
+    """Withhold the outcomes of retried cross-group transfers, so that the router finishes those transfers.
 
-    The other group may not have applied the decision yet, and every kind except POST must wait for that, so the router
-    finishes these transfers. Raises `CallFailed` at `deadline_s` (event loop time).
+    This concerns transfers that crossed groups before their account was split into buckets. The other group may not
+    have applied the decision yet, and the response to every kind except POST must wait until it has. `words` holds the
+    batch's transfer rows, shape (n, 16). Raises `CallFailed` at `deadline_s` (event loop time).
     """
     results = answered.results
     if not (results["flags"] & ResultFlag.REPLAYED).any():

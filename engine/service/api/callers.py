@@ -115,17 +115,18 @@ def _parse_metadata(metadata: Metadata) -> RequestMetadata:
 # twice or not at all.
 
 EPOCH_WAIT_S_MAX: Final = 2.0
-"""How long a read waits for this group to reach the sender's placement epoch.
+"""How long a read waits for this group to learn the version of the account placement that the sender used.
 
-A group that is still behind after that serves the read anyway. Its own accounts have not moved, because it would have
-known of that immediately.
+After this time the group serves the read anyway. That is safe because a group knows immediately if its own accounts
+move.
 """
 EPOCH_POLL_INTERVAL_S: Final = 0.01
 
 
 def with_placement_check(replica: Replica, wrap: HandlerDecorator) -> HandlerDecorator:
-    """Extend the RPC handler wrapper `wrap`, so that a read is repeated or refused if resharding moves accounts during
-    it.
+    """Extend the RPC handler decorator `wrap` to protect reads from concurrent resharding.
+
+    If accounts move between groups during a read, the read is repeated or refused.
     """
     return lambda path, handler: wrap(path, _wrap_read(replica, handler) if is_read_only(path) else handler)
 

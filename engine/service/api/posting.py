@@ -173,9 +173,10 @@ def index_faults_by_item(faults: list[Fault]) -> dict[int, Fault]:
 # the open ones have finished. Its timestamp is no earlier than any transfer on the account.
 
 FREEZE_TIMES_MAX: Final = 4096
-"""Maximum number of delayed freezes whose completion time is remembered for retries.
+"""Maximum number of account freezes whose completion time is remembered for retries.
 
-For older freezes, and after a leader change, a retry gets the log record's time.
+Only freezes that had to wait for open cross-group transfers are remembered. For older freezes, and after a leader
+change, a retry gets the timestamp of the freeze's log record.
 """
 _FROZEN_OR_CLOSED: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
 _POSITION_COLUMN: Final = 1
@@ -230,10 +231,11 @@ class FreezeWaiter:
         return [with_item_index(NOT_FROZEN, item) for item in await replica.applier.run(split_and_open)]
 
     async def wait_for_freezes(self, rows: Words, answered: BatchResponse, deadline_s: float) -> BatchResponse:
-        """Wait for transfers that were open before these updates, shape (n, 16), froze or closed their accounts, and
-        return the final results.
+        """Delay the results of account freezes and closures until earlier cross-group transfers on those accounts
+        finish.
 
-        At `deadline_s` (event loop time), an unfinished update gets a fault that names the blocking group.
+        `rows` holds the account updates, shape (n, 16). Returns their final results. At `deadline_s` (event loop time),
+        an update that is still waiting gets a fault that names the blocking group.
         """
         is_freeze_or_close = (rows.view(RECORD_DTYPE).reshape(-1)["flags"] & _FROZEN_OR_CLOSED) != 0
         items = np.flatnonzero(is_freeze_or_close & (answered.results["outcome"] == Outcome.ACCOUNT_UPDATED))

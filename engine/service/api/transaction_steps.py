@@ -69,7 +69,10 @@ class StepBatchResult(NamedTuple):
 
     answers: StepResponses
     log_index: int
-    """A log index by which every transaction state in the responses has been applied, or 0 if they report no state."""
+    """The log index that the responses reflect, or 0 if they report no transaction state.
+
+    Every reported state has been applied by this index.
+    """
 
 
 async def handle_steps(
@@ -206,11 +209,11 @@ async def _end_overdue(replica: Replica, accounts: Words) -> None:
 
 
 async def _find_greatest_blockers(replica: Replica, accounts: Words) -> list[BlockingTransaction | None]:
-    """For deadlock detection, return the blocking transaction with the greatest digest (hash) for each pair of debit
-    and credit accounts.
+    """Return one blocking transaction per pair of debit and credit accounts, for deadlock detection.
 
-    `accounts` has shape (n, 4). Every pair is examined, because a deadlock could otherwise stay hidden behind other
-    waiters. See `engine.service.recovery.outbox`.
+    Of several blocking transactions, the one with the greatest digest (hash) is chosen. `accounts` has shape (n, 4).
+    Every pair is examined, because a deadlock could otherwise stay hidden behind other waiters. See
+    `engine.service.recovery.outbox`.
     """
     machine, deadlocks, blockers = replica.machine, replica.deadlock_detector, list[BlockingTransaction | None]()
 
@@ -231,8 +234,9 @@ async def _find_greatest_blockers(replica: Replica, accounts: Words) -> list[Blo
 
 
 def _oldest_ids_by_digest(book: LedgerState, open_transactions: OpenReferences) -> dict[bytes, bytes]:
-    """Return the ids of the oldest of these open cross-group transactions, keyed by the hash of each one's transfers
-    and routing plan.
+    """Return the ids of the `BLOCKERS_MAX` oldest transactions in `open_transactions`, keyed by digest.
+
+    A digest is the hash of a cross-group transaction's transfers and of the groups that take part in it.
     """
     oldest_indexes = open_transactions[
         np.argsort(open_transactions[:, RESERVED_NS_COLUMN], kind="stable")[:BLOCKERS_MAX], 0
@@ -312,8 +316,8 @@ _CARRIES_ALL_LEGS[list(STEPS_WITH_ALL_LEGS)] = True
 
 
 def validate_steps(record: StepRecord, group: int) -> bool:
-    """Validate two-phase commit steps, and return whether each belongs to a single-transfer transaction in batched
-    form.
+    """Validate a batch of two-phase commit steps, and return whether every step belongs to a single-transfer
+    transaction.
 
     Raises `CallFailed` (INVALID_ARGUMENT) unless `group` may log every step.
     """
@@ -388,8 +392,9 @@ def _require_plans(record: StepRecord, is_complete: Flags, group: int) -> None:
 
 
 def _require_complete_chains(record: StepRecord, is_complete: Flags) -> None:
-    """Raise `CallFailed` unless each step that carries its whole transaction holds one properly linked chain of
-    transfers of an allowed length.
+    """Check the linked transfers in each two-phase commit step that carries all transfers of its transaction.
+
+    Raises `CallFailed` unless they form one properly linked chain of an allowed length.
     """
     steps = record.steps
     is_within_limit = ~is_complete | (steps["rows"] <= STEP_ROWS_MAX)
@@ -442,8 +447,10 @@ def _require_digests(record: StepRecord, is_complete: Flags) -> None:
 
 
 def _has_batched_digests(record: StepRecord, batched_mask: Flags) -> Flags:
-    """For each single-transfer step that `batched_mask` selects, return whether its digest is the hash of its
-    transfer and routing plan.
+    """Verify the digests of the single-transfer two-phase commit steps that `batched_mask` selects.
+
+    Returns one boolean per selected step. A correct digest is the hash of the transfer and of the groups that take part
+    in it.
     """
     selection = batched_mask if not batched_mask.all() else slice(None)  # mostly all: nothing is copied
     steps = record.steps[selection]

@@ -37,7 +37,7 @@ _WEIGHT: Final = 2
 _DEBITS: Final = 3
 _CREDITS: Final = 4
 _CROSS_GROUP_ENTRIES: Final = 5
-"""Word indexes in a counter.
+"""Indexes of the 64-bit words in one account's counter.
 
 Words 0 and 1 hold the account id. They are followed by the weight, the debits, the credits, and the number of entries
 whose other account is in another group. The counts start when the account last entered the table.

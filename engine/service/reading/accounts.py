@@ -46,7 +46,7 @@ from postingengine.v1.types_pb2 import ReadPoint
 IDS_PER_JOB_MAX: Final = 1024
 """Maximum ids that one job on the apply thread looks up in the journal, so that a large read does not delay posting."""
 SHORT_IDS_MAX: Final = 64
-"""A read of at most this many ids counts as a short job."""
+"""Maximum number of ids in a short read, which may run on the event loop while the apply thread is idle."""
 _RESERVED_WORD: Final = 6
 """Index of the first 64-bit word of the reserved amounts in an account's row of the account table.
 
@@ -78,7 +78,10 @@ class AccountSnapshot(NamedTuple):
     and high, then credits low and high.
     """
     creations: Words
-    """The journal rows that created the next chunk of accounts in the response, shape (accounts, 16)."""
+    """The journal row that created each account, shape (accounts, 16).
+
+    A large response is built in chunks, and this field covers only the accounts of the next chunk.
+    """
     read_at: ReadPoint
     limits: dict[int, list[velocity_limits.VelocityLimit]]
     """The debit and credit velocity limits, by index in `rows`, of the accounts that have any."""
@@ -190,9 +193,10 @@ def copy_without_prepared_funds(book: LedgerState, accounts: npt.NDArray[np.int6
 
 
 def _locate_accounts(replica: Replica, request: GetAccountsRequest, ids: Words) -> npt.NDArray[np.int64]:
-    """Return each id's row in the account table, or a negative number.
+    """Return each id's row in the account table, or a negative number. Runs on the apply thread.
 
-    Share accounts are visible only if the request sets `with_buckets`. Runs on the apply thread.
+    Share accounts, the internal accounts paired with the buckets of split accounts, are visible only if the request
+    sets `with_buckets`.
     """
     book = replica.machine.book
     row_indexes = book.locate_accounts(ids)
@@ -234,7 +238,7 @@ def _copy_accounts(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], 
 def _without_undecided(limit: velocity_limits.VelocityLimit) -> velocity_limits.VelocityLimit:
     """Return a velocity limit whose spent totals exclude undecided cross-group transactions.
 
-    These started after the read arrived, and balances exclude them too.
+    Those transactions started after the read request arrived, and the reported balances exclude them too.
     """
     return subtract_from_limit(limit, limit.undecided, limit.day.since_ns)
 

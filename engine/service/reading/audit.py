@@ -1,5 +1,7 @@
-"""Audits one group: its trial balances, its transit balances, and the amounts that open cross-group transactions will
-add (I9).
+"""Audits one group's trial balances and transit account balances.
+
+The audit also reports the amounts that open cross-group transactions will add to the transit accounts. Those
+transactions must explain the transit balances (invariant I9).
 """
 
 from collections import defaultdict
@@ -32,8 +34,9 @@ _TRANSIT_TAG: Final = np.uint64(1)
 _SYSTEM_ID_PREFIX: Final = np.uint64((1 << 64) - 1)
 _LOCAL_DEBIT_PLACEHOLDER: Final = b"1"
 _LOCAL_CREDIT_PLACEHOLDER: Final = b"2"
-"""Placeholder for this group's account when single-transfer cross-group transactions are summed, because the totals do
-not depend on the actual account.
+"""Placeholder id for a credit account in this group, used when the audit sums single-transfer transactions.
+
+The totals do not depend on the actual account.
 """
 _LEDGER: Final = 13
 """Index of the 64-bit word that holds the ledger number in a row of the account table."""

@@ -76,11 +76,11 @@ async def reservation_ages(
     bounds: tuple[int, int],
     deadline_s: float,
 ) -> list[tuple[int, int]]:
-    """Count, by age, the reservations that this group decided and that were open at the end of a business day.
+    """Count, by age, the reservations that were open at the end of a business day.
 
-    Returns (minimum age in days, count) pairs. `bounds` is (the day's cutoff in ns, the journal position at which to
-    stop reading). `still_open` holds the journal positions of the reservations that were still open at that stopping
-    point. Raises `CallFailed`.
+    Only reservations that this group decided are counted. Returns (minimum age in days, count) pairs. `bounds` is (the
+    day's cutoff in ns, the journal position at which to stop reading). `still_open` holds the journal positions of the
+    reservations that were still open at that stopping point. Raises `CallFailed`.
     """
     machine = replica.machine
     (cut_ns, end), position_chunks = bounds, [still_open]
@@ -177,10 +177,11 @@ async def report_day(
 async def _copy_accounts_and_reservations(
     replica: Replica, day: ClosedDay, deadline_s: float
 ) -> tuple[AccountTotalsCopy, npt.NDArray[np.uint64]]:
-    """Copy the accounts, and the positions of the open reservations that were made before the day's cutoff.
+    """Copy the account totals and find the open reservations for a business day's report.
 
-    The copy is made in small jobs, because posts wait while a job runs. Changes between the jobs can be reconstructed
-    from the journal, up to the position of the last account chunk.
+    Returns the totals, and the journal positions of the open reservations that were made before the day's cutoff. The
+    copy is made in small jobs, because posts wait while a job runs. Changes between the jobs can be reconstructed from
+    the journal, up to the position at which the last accounts were copied.
     """
     position_chunks, account_chunks, is_last = list[npt.NDArray[np.uint64]](), list[AccountTotalsCopy](), False
     while not is_last:
@@ -243,7 +244,11 @@ def _build_counts(counts_by_key: Mapping[tuple[int, int, int], int]) -> list[Day
 
 
 def _find_closing_block(journal: Journal, settings: Settings, window: ReportWindow) -> tuple[Block, tuple[Ledger, ...]]:
-    """Return the journal block that closed the reported day, and the ledgers as of the close of the `known_at` day."""
+    """Return the journal block that closed the reported business day, and the ledgers to use in its report.
+
+    The ledgers are those at the close of the request's `known_at` day, the last day whose backdated transfers the
+    report covers.
+    """
     closing_block = None
     for block, settings_after in replay_settings(journal, (0, *settings.changes)):
         if closing_block is None and window.day in settings_after.days.closed[-1:]:

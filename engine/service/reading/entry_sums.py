@@ -60,7 +60,7 @@ class _SumQuery(NamedTuple):
     ledger: int
     code: int
     closed: ClosedDayArrays
-    """All closed business days, including the days before the first close."""
+    """All business days that have ended, including those before the first day that was explicitly closed."""
     calendar: ClosedDayArrays
     """The business days up to and including the requested day."""
     first_date: int
@@ -72,12 +72,15 @@ class _SumQuery(NamedTuple):
     An empty array requests sums by date instead of weighted sums by account.
     """
     paid_by: Words
-    """The request's `paid_by` account id as two 64-bit words, shape (2,), or zeros if the request has none."""
+    """The id of the account that pays interest, as two 64-bit words, shape (2,), or zeros if the request names none."""
     merged_days: int
     """The number of leading booking days that are reported as a single total."""
 
     def with_earlier_days(self, earlier_days: ClosedDayArrays) -> "_SumQuery":
-        """Return a copy of the query with the days before the first close prepended to both calendars."""
+        """Return a copy of the query with `earlier_days` prepended to both `closed` and `calendar`.
+
+        `earlier_days` holds the business days before the first day that was explicitly closed.
+        """
         closed_days, calendar = (
             ClosedDayArrays(
                 np.concatenate((earlier_days.cutoffs_ns, days.cutoffs_ns)),
@@ -306,7 +309,10 @@ def _parse_query(request: SumEntriesRequest, settings: Settings) -> _SumQuery:
 
 
 def _count_merged_days(request: SumEntriesRequest, settings: Settings, closed: list[ClosedDay]) -> int:
-    """Return the number of closed days that are reported as a single total: those up to and including `apart_from`."""
+    """Return how many closed business days are reported as a single total instead of day by day.
+
+    These are the days up to and including the request's `apart_from` date, or all days in `closed` if it is empty.
+    """
     if not request.apart_from:
         return len(closed)
     last_merged_day = require_closed_day(settings.days, request.apart_from, "apart_from")

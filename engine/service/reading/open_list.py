@@ -51,11 +51,15 @@ class _OpenItemsPage(NamedTuple):
     transactions: list[OpenTransaction]
     reservations: Words
     next_cursor: tuple[int, int] | None
-    """Where the next page starts, as (list, last journal position returned), or None on the last page."""
+    """Where the next page starts, or None on the last page.
+
+    The pair holds the list to continue (`TRANSACTIONS` or `RESERVATIONS`) and the last journal position returned.
+    """
     read_at: ReadPoint
     pending_scan: tuple[int, int] | None = None
-    """Set if the page's reservations have yet to be found: the journal position to start after, and how many to
-    find.
+    """The scan of the reservation table that must still run to fill this page, or None if no scan is needed.
+
+    The pair holds the journal position to start after and the number of reservations to find.
     """
 
 

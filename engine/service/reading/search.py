@@ -188,9 +188,10 @@ def _find_transfer_page(
 async def _load_matching_transfers(
     replica: Replica, matches: TransferSearchPage, criteria: TransferSearchQuery, moment_ns: int, deadline_s: float
 ) -> list[StoredTransfer]:
-    """Return the matching transfers as they stood at `moment_ns`, each with its booking time.
+    """Return the transfers that a search found, as they stood at `moment_ns`, each with its booking time.
 
-    A refusal is omitted if its id was already on record and was only sent again in another chain.
+    A refused transfer is omitted if it only repeats an id that was already on record, as part of another chain of
+    linked transfers.
     """
     rows = matches.rows
     if not len(rows):

@@ -46,10 +46,11 @@ FIRST_JOB_ROWS: Final = 64
 JOB_ROWS_MAX: Final = 4096
 """Maximum journal rows that one job on the apply thread examines. The first job examines `FIRST_JOB_ROWS`."""
 NEXT_BOOKING_GAP_NS_MAX: Final = REMOTE_TIME_AHEAD_NS_MAX // 2
-"""Maximum gap between the snapshot time and the next booking on the requested accounts.
+"""Maximum gap between the time of a snapshot read and the next booking on the requested accounts.
 
-With a larger gap, the snapshot time may come from a clock that lags too far to follow this group's time, and such a
-group books its side of a transfer earlier. If the snapshot time is merely old, a retry with a newer time succeeds.
+A larger gap fails the read, because the snapshot time may come from a group whose clock lags too far to follow this
+group's time. That group would book its side of a cross-group transfer earlier than this group does. If the snapshot
+time is merely old, a retry with a newer time succeeds.
 """
 _CLOCK_BEHIND: Final = (
     "this group's clock is behind another group's: retry with a longer deadline, and synchronize the clocks"
@@ -71,8 +72,8 @@ class AccountChange(NamedTuple):
     delta: AccountCounters | None
     """The change to the account's posted and reserved totals, or None if the journal row cannot be undone.
 
-    That applies to an account update, and to the end of a reservation stored by an engine version that did not record
-    committed amounts.
+    An account update cannot be undone. Neither can the end of a reservation, if an older engine version stored the
+    reservation without recording committed amounts.
     """
     counted_since_ns: int = 0
     """For an account with velocity limits, the time at which the original payment started to count against them."""
@@ -289,10 +290,10 @@ def _reservation_deadline_ns(machine: StateMachine, expiry: Event) -> int:
 
 
 def _counted_since_ns(machine: StateMachine, event: Event) -> int:
-    """Return when the payment behind `event` started to count against velocity limits.
+    """Return the time at which the original payment of `event` started to count against velocity limits.
 
-    That is the time of this group's first journal row for the POST or RESERVE that `event` belongs to or depends on.
-    Return 0, which is before every day and month, if that transfer is exempt from limits.
+    The original payment is the POST or RESERVE that `event` belongs to or depends on. It counts from its first journal
+    row in this group. If it is exempt from limits, the result is 0, which is before every day and month.
     """
     if event.flags & Flag.LIMIT_EXEMPT:
         return 0

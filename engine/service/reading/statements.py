@@ -72,8 +72,9 @@ THREADS: Final = 4
 READS_MAX: Final = 256
 """Maximum number of statement reads in progress, including those that wait for a thread."""
 WAIT_SLICE_S: Final = 0.25
-"""Maximum time that a read waits for the read models in one go, so that waiting does not block the installation of a
-snapshot for longer.
+"""Longest single wait for the read models to catch up.
+
+A read waits in short slices, because each wait blocks the installation of a snapshot.
 """
 NS_PER_MS: Final = 10**6
 _TOO_MANY: Final = "too many statements are being read; retry later"
@@ -95,8 +96,9 @@ class _ReadScope(NamedTuple):
 
 
 class _FinalPoint(NamedTuple):
-    """A time up to which no more transfers can be booked, and the log index that the read models need for a read at
-    that time.
+    """A point in time up to which bookings are final, so that a statement up to that time can no longer change.
+
+    It includes the log index that the read models must reach before they can serve such a read.
     """
 
     log_index: int

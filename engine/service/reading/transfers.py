@@ -116,7 +116,7 @@ class _TransferSnapshot(NamedTuple):
     reservations: dict[int, ReservationAmounts]
     """The remaining and committed amounts of each successful reservation, keyed by its index in `columns`."""
     overdue: OpenReferences
-    """Overdue reservations on the accounts of the open reservations that were read.
+    """The overdue reservations that share an account with one of the requested open reservations.
 
     Their coordinator has expired them or is about to.
     """
@@ -162,10 +162,10 @@ async def read_transfers(
     deadline_s: float,
     preloaded_transfers: PreloadedTransfers | None = None,
 ) -> tuple[list[StoredTransfer | None], list[ReadPoint]]:
-    """Return the transfers with `ids`, shape (n, 2), and the read point of each chunk of ids.
+    """Return the transfers with `ids`, shape (n, 2), and the log index and time at which they were read.
 
-    A transfer that this group does not store is None. Raises `CallFailed` if this replica cannot provide the requested
-    consistency.
+    The ids are read in chunks of `IDS_PER_JOB_MAX`, and the second list has one `ReadPoint` per chunk. A transfer that
+    this group does not store is None. Raises `CallFailed` if this replica cannot provide the requested consistency.
     """
     transfers, points = list[StoredTransfer | None](), list[ReadPoint]()
     for start_index in range(0, len(ids), IDS_PER_JOB_MAX):

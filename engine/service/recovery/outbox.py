@@ -59,8 +59,9 @@ DIGEST_BYTES: Final = 16
 
 
 class BlockingTransaction(NamedTuple):
-    """A deadlock detection probe: the greatest digest (hash) among the transactions that one transaction waits for, and
-    the number of times that the probe has been forwarded.
+    """A deadlock detection probe, which names one of the transactions that a waiting transaction is blocked by.
+
+    `digest` is the greatest hash among the blocking transactions. `hops` counts how often the probe has been forwarded.
     """
 
     digest: bytes
@@ -187,8 +188,8 @@ class Outbox:
         self._reserving: deque[PendingCommand] = deque()
         """The queued commands that reserve money.
 
-        They alternate with the other commands, because a slow group always has more of those waiting and would
-        otherwise starve this queue.
+        Requests alternate between these commands and all other commands. Otherwise this queue would starve, because a
+        slow group always has other commands waiting.
         """
         self._commands_max = {False: REQUEST_COMMANDS_MAX, True: REQUEST_COMMANDS_MAX}
         """Maximum number of commands in the next request, keyed by whether the request reserves money.

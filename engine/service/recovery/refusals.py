@@ -101,11 +101,12 @@ class RefusalReporter:
         )
 
     def _list_unconfirmed(self) -> tuple[RefusalSlots, Words, RefusalSlots]:
-        """List the refusals that no coordinator has confirmed and that are past the grace period in which routers
-        deliver them.
+        """List the cross-group transactions that this group refused and whose coordinator has not confirmed the
+        refusal.
 
-        Returns their table indexes, table entries and coordinator groups. Until a refusal's coordinator has been read
-        from the journal, it is assumed to be the home group of the last credit account.
+        Refusals within the grace period are omitted, because routers deliver those. Returns the table indexes, table
+        entries and coordinator groups. Until a coordinator has been read from the journal, it is assumed to be the
+        group that the transaction's last credit account hashes to.
         """
         book = self._replica.machine.book
         indexes, entries = self._refused.list_refusals(book.first_own_position, self._replica.now_ns() - self._grace_ns)
@@ -152,8 +153,10 @@ class RefusalReporter:
         return transactions
 
     async def _may_be_posted(self, logged: TransactionState) -> bool:
-        """Return whether a retry of a refused commit, release or reversal could succeed, because the coordinator has
-        the original transfer that this group is missing.
+        """Return whether a refused commit, release or reversal could succeed on a retry.
+
+        That is the case if this group refused it because the original transfer was missing, but that transfer took
+        effect at the coordinator.
         """
         if logged.reason != Outcome.FOLLOWED_MISSING:
             return False

@@ -107,7 +107,10 @@ class _RecoveryAttempt:
         self.outstanding = 0
         self.waits_for: set[int] = set()
         self.unheard: set[int] = set()
-        """Groups whose status query must be answered or fail before any other command is sent."""
+        """The groups with an outstanding status query.
+
+        No other command is sent until each query is answered or fails.
+        """
 
     def status_queries(self) -> list[StepCommand]:
         """Return the status queries to send before aborting an overdue transaction.
@@ -403,8 +406,9 @@ grace period.
 It bounds the recovery delay after a router crashes under load.
 """
 STALL_NS: Final = 1_000_000_000
-"""How long the oldest open transaction may outlast the recovery worker's minimum grace period before its router is
-presumed to have abandoned it.
+"""Time after which a router is presumed to have abandoned the oldest open transaction.
+
+Only time beyond the recovery worker's minimum grace period counts.
 """
 SCAN_GAP_NS_MAX: Final = 500_000_000
 """Longest gap between two recovery scans at which the worker can still estimate how long a transaction took.
@@ -459,7 +463,10 @@ class GracePeriod:
         self._watched = self._oldest_within_grace(rows, now_ns)
 
     def _is_stalled(self, rows: Words, now_ns: int) -> bool:
-        """Return whether the same transaction has been the oldest one past the minimum grace period for `STALL_NS`."""
+        """Return whether the oldest open transaction appears to have been abandoned by its router.
+
+        Only transactions past the minimum grace period count. One of them must have remained the oldest for `STALL_NS`.
+        """
         overdue = rows[rows[:, TIMESTAMP_COLUMN].astype(np.int64) <= now_ns - self._grace_ns_min]
         oldest_position = int(overdue[:, POSITION_COLUMN].min()) if len(overdue) else -1
         if oldest_position != self._oldest:

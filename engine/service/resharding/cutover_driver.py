@@ -31,9 +31,10 @@ RETRY_BACKOFF_RANGE_S: Final = (1.0, 30.0)
 """Initial and maximum backoff after a failed cutover attempt."""
 
 COPY_LAG_RECORDS_MAX: Final = 1 << 8
-"""Number of log records by which the new group's copy of the source group's journal may lag when a cutover starts.
+"""Largest lag, in log records, at which a new group may start a cutover.
 
-The margin covers records that arrive while earlier ones are being saved and sent.
+The lag is how far the new group's journal copy is behind the source group. The margin covers records that arrive while
+earlier ones are being saved and sent.
 """
 BACKGROUND_TIMEOUT_S: Final = 20.0
 """Timeout for cutover requests that do not block client traffic."""
@@ -165,10 +166,10 @@ class CutoverDriver:
         return True
 
     def _plan_cutover(self) -> SlotCutover | None:
-        """Choose the account hash slots to move: the upper half of the source group's, except those that hold a split
-        account's bucket.
+        """Choose the account hash slots to move to the new group, or return None if there is nothing to move.
 
-        Returns None if there is nothing to move. Runs on the apply thread.
+        The upper half of the source group's slots moves. A slot stays if it holds a bucket of a split account. Runs on
+        the apply thread.
         """
         book = self._replica.machine.book
         settings, rows = book.settings, book.account_rows()

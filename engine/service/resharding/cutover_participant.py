@@ -1,7 +1,8 @@
-"""An existing group's side of resharding: its leader logs the announcement, the cutover or the end of an attempt.
+"""Handles resharding on an existing group, whose leader logs each cutover attempt's announcement and outcome.
 
-The source group decides the outcome. It logs each attempt before the other groups agree to wait for it, and it logs the
-end of an attempt before it reports that nothing has moved. `tests/model/cuts.py` shows why each rule is needed.
+The source group, which gives up accounts to the new group, decides the outcome. It logs each attempt before the other
+groups agree to wait for that attempt. It also logs the end of an attempt before it reports that no accounts have moved.
+`tests/model/cuts.py` shows why each rule is needed.
 """
 
 import asyncio
@@ -113,10 +114,11 @@ async def log_cutover(
 
 
 def _require_same_cutover(replica: Replica, change: MoveSlots) -> None:
-    """Raise `CallFailed` if the cutover in this group's log moved other account hash slots than the requested cutover.
+    """Raise `CallFailed` if this group has already logged a cutover that moved different account hash slots to the new
+    group.
 
-    An earlier leader of the new group may have requested other slots. After a success, the caller would pass its own
-    version of the cutover on to the other groups.
+    This can happen if an earlier leader of the new group requested other slots. The request must fail, because the
+    caller would otherwise pass its own list of slots on to the other groups.
     """
     if any(
         cutover.group == change.cut.group and cutover.slots != change.cut.slots for cutover in replica.settings().cuts

@@ -62,9 +62,10 @@ class SourceJournalPage(NamedTuple):
     """Complete journal blocks, possibly followed by a partial block. Empty if the source group has nothing new."""
     saved_log_index: int
     path: tuple[int, ...] = ()
-    """The groups whose journals make up the source group's journal, in order, ending with the source group.
+    """The lineage of the source group's journal, as group numbers in order, ending with the source group.
 
-    Only the first page carries this field.
+    A group that resharding created starts with a copy of another group's journal. Only the first page carries this
+    field.
     """
     saved_position: int = 0
 

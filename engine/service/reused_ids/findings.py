@@ -71,8 +71,9 @@ class ReusedIdFindings:
         return listed_pairs
 
     def refresh_pairs(self, other: int, pairs: Collection[ReusedId]) -> None:
-        """Update the listed pairs of transfers that share an id with the group `other`, and drop those that are missing
-        from `pairs`.
+        """Update the listed pairs of transfers that share an id, after rechecking them against the group `other`.
+
+        A listed pair that involves `other` is replaced with its entry in `pairs`, or dropped if it has none.
         """
         pairs_by_key = {_pair_key(pair): pair for pair in pairs}
         remaining_pairs = [pairs_by_key.get(_pair_key(pair), pair) for pair in self.report.reused_ids]

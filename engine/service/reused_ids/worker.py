@@ -305,8 +305,9 @@ class ReusedIdDetector:
                     LOG.warning(format_reused_id_warning(pair))
 
     async def _find_pairs(self, other: int, ids: Sequence[bytes]) -> list[ReusedId]:
-        """Return both groups' transfers for each of these ids under which this group and `other` each have a transfer
-        in effect.
+        """Return a pair of transfers for each id in `ids` that both this group and the group `other` used.
+
+        An id counts only if both transfers took effect and neither has been fully undone.
         """
         remote_transfers = {
             transfer_id: stored_transfer
@@ -325,7 +326,10 @@ class ReusedIdDetector:
 
 @asynccontextmanager
 async def _throttled() -> AsyncIterator[None]:
-    """Sleep after a successful block for `THROTTLE_MULTIPLIER` times its duration."""
+    """Throttle the body of an `async with` statement by sleeping for `THROTTLE_MULTIPLIER` times its duration.
+
+    There is no sleep if the body raises an exception.
+    """
     loop = asyncio.get_running_loop()
     started_s = loop.time()
     yield

@@ -62,7 +62,7 @@ T = TypeVar("T")
 READER_THREADS: Final = 2
 """Size of the thread pool that all subscribers share. It is small so that posting keeps its share of the CPUs."""
 RESERVATION_LOOKUP_TIMEOUT_S: Final = 5.0
-"""Timeout for looking up the reservations that were committed, released or expired by a page of events."""
+"""Timeout for looking up reservation details, for the commit, release and expiry events on one page."""
 _STORE_UNAVAILABLE_MESSAGE: Final = (
     "this replica is installing a snapshot or stopping; retry on another replica, or here later"
 )

@@ -56,7 +56,8 @@ IDLE_SHARE_MIN: Final = 0.15
 SATURATION_WINDOW_SAMPLES: Final = 8
 """Number of CPU samples averaged to detect saturation.
 
-The window outlasts background work that fills the CPUs for two seconds even at half load.
+The window is longer than a burst of background work, which can fill the CPUs for two seconds even at half the posting
+load.
 """
 RECOVERY_IDLE_SHARE_MIN: Final = 0.25
 """Fraction of idle CPU time at which the throttling of event streams ends.
@@ -123,9 +124,9 @@ class CpuThrottle:
         self._idle_ticks, self._total_ticks, self._own_s = idle, total_ticks, own_s
 
     def _measure_headroom(self, passed_s: float) -> float:
-        """Estimate the spare posting capacity from the current rate of journal rows.
+        """Estimate the spare posting capacity, as a fraction of the recent peak rate of journal rows.
 
-        Returns how far that rate is below `LOADED_RATE_SHARE` of its recent peak, as a fraction of that peak.
+        The result is `LOADED_RATE_SHARE` minus the ratio of the current rate to the peak rate.
         """
         rows, self._rows = self._rows, self._count_rows()
         per_s = (self._rows - rows) / passed_s if rows and passed_s else 0.0
@@ -255,10 +256,11 @@ class EventPublisher:
         return await self._verify_cursor(subscription.start)
 
     async def _catch_up(self) -> None:
-        """Apply everything committed so far, if the leader reports its commit index soon.
+        """Apply all committed records before a subscription's start time is converted to a cursor.
 
-        Events that arrive later but predate the start time are filtered out of this call. A subscriber that resumes
-        from the first cursor in another call would receive them.
+        The wait for the leader's commit index is brief, so events that predate the start time may still arrive later.
+        The current Subscribe call filters them out. A subscriber that resumes from its first cursor in a new call would
+        receive them.
         """
         loop = asyncio.get_running_loop()
         started_s = loop.time()

@@ -196,8 +196,9 @@ INLINE_RECORD_BYTES_MAX: Final = 64 << 10
 INLINE_DURATION_S_MAX: Final = 0.002
 """Duration above which work on the event loop counts as slow, if it also read from disk."""
 INLINE_BACKOFF_RECORDS: Final = 16
-"""Number of small log records or reads that go to the apply thread, instead of running on the event loop, after one of
-them was slowed by a disk read.
+"""Number of small log records or reads that are sent to the apply thread after a disk read slowed the event loop.
+
+Such work otherwise runs directly on the event loop.
 """
 PACK_DELAY_S_MAX: Final = 0.001
 """Longest delay between returning a log record's results and encoding its rows for the journal."""
@@ -457,9 +458,9 @@ class Applier:
         """Number of saves that have started and whose completion has not been processed."""
         self._delivery = DeliveryTracker(machine.applied_index, loop)
         self._applied_before = 0
-        """The log index just before the latest record that arrived at a fully caught-up state machine.
+        """A log index up to which nothing is left to apply, even if the last entries are Raft no-ops.
 
-        Nothing up to this index is left to apply, even if it belongs to a no-op log entry.
+        When a record arrives and all earlier records are applied, this is set to that record's index minus one.
         """
         self._thread = threads.create_thread("apply", self._run)
         self._saves_soon_until_s = 0.0
