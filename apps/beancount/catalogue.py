@@ -100,7 +100,8 @@ class ImportCatalogue:
     async def add_start_accounts(self, accounts: Iterable[bytes]) -> None:
         """Record the accounts as starting points from which a later import finds this file's transactions.
 
-        Record numbers that a concurrent import has used are skipped.
+        Each account is stored in a numbered record. If a concurrent import has taken a number, the next number is
+        tried.
         """
         for account in accounts:
             while not await self._create_record(self._start_id(len(self._starts)), account):

@@ -79,8 +79,8 @@ class ImportComparison:
     ) -> ImportChanges:
         """Return the postings and reversals that bring the cluster in line with the Beancount file.
 
-        `plan` is the plan for a cluster without earlier imports. Raise `EngineStopped` if the file seems to be a
-        different Beancount ledger from the one imported before.
+        `plan` holds the accounts and transfers that the file would need if nothing had been imported yet. Raise
+        `EngineStopped` if the file seems to be a different Beancount ledger from the one imported before.
         """
         exchanges = {AccountKey(account_name, code) for account_name in (TRADING, ROUNDING) for code in self._ledgers}
         shared_accounts = {plan_account(key, self._book.name).id for key in exchanges}
@@ -138,11 +138,11 @@ class ImportComparison:
     async def _require_same_book(
         self, live: Mapping[bytes, ImportedLegs], removed_legs: Mapping[bytes, ImportedLegs]
     ) -> None:
-        """Raise `EngineStopped` if the file may not be the Beancount ledger that was imported before, because its
-        missing transactions would be reversed.
+        """Raise `EngineStopped` if the file may be a different Beancount ledger from the one imported before.
 
-        One such case is a ledger that was imported from several files. The other is a file at a new path that is
-        missing the earliest transactions or most of them.
+        Importing the wrong ledger would reverse every earlier transaction that the file does not contain. The file is
+        refused if the ledger was imported from several files. A file at a new path is also refused if it is missing the
+        earliest imported transactions, or more than half of all imported transactions.
         """
         from_here, from_several = await self.catalogue.load_origins()
         first_ns = min(legs[0].effective_at_ns for legs in live.values())

@@ -43,8 +43,9 @@ class ImportReport(NamedTuple):
     reversed: int
     """The number of transfers that were reversed because the file no longer contains them."""
     held_back: int
-    """The number of new transactions that were not posted, because the reversal of transactions that they may replace
-    was refused.
+    """The number of new transactions that were not posted because a reversal was refused.
+
+    Each of them may replace an earlier transaction that could not be reversed.
     """
     unknown_then_asked_again: int
     assertions: int

@@ -33,9 +33,9 @@ ACCOUNT_CODE_BY_ROOT: Final = {
 """The account code for each root account name. Other root names get the code 0."""
 ID_BYTES: Final = 16
 _HASH_PERSONALIZATION: Final = b"pe-beancount-1"
-"""The BLAKE2 personalization that separates these ids from all others.
+"""The BLAKE2 personalization that keeps the ids of Beancount imports distinct from all other ids.
 
-A changed derivation needs a new number, so that it cannot collide with old imports.
+If the derivation of ids changes, increase the trailing number, so that new ids cannot collide with old imports.
 """
 
 

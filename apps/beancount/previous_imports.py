@@ -87,11 +87,12 @@ class PreviousImports:
     def align_with_posted(
         self, parent: bytes, chain: Sequence[PlannedTransfer], *, late: bool
     ) -> tuple[PlannedTransfer, ...]:
-        """Return the planned transfers with the descriptions and flags of those already posted, because the engine
-        would refuse the same ids with different values.
+        """Return the planned transfers, copying the description and the `late` flag from each one that is already
+        posted.
 
-        `parent` is the hash from which the transfers' ids are derived, and must have been looked up. `late` applies to
-        transfers that are not posted yet.
+        The engine would refuse the same id with different values. `late` applies only to transfers that are not posted
+        yet. `parent` is the hash from which the transfers' ids are derived, and its transfers must already be in this
+        cache.
         """
         posted_legs = {leg.id: leg for leg in self._legs_by_reference[parent]}
         return tuple(

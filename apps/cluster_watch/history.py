@@ -28,9 +28,9 @@ PLOT_LINES_MAX: Final = 8
 MS_PER_S: Final = 1000
 TRANSFER_KINDS: Final = ("post", "reserve", "commit", "release", "reverse")
 DECIDING_STEPS: Final = ("local", "decide")
-"""The values of the journal metric's `step` label under which a group decides a transfer's outcome.
+"""The values of the journal metric's `step` label that count transfers whose outcome the reporting group decided.
 
-Under other values, the group only participates in a transfer that another group decides.
+Other values count transfers in which the group participates while another group decides the outcome.
 """
 POSTING_METHODS: Final = ("PostTransfers", "StreamTransfers")
 

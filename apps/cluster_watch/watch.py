@@ -257,7 +257,10 @@ class _MetricsRequest(asyncio.Protocol):
 
 
 REQUEST_TIMEOUT_S: Final = 1.5
-"""Timeout for one admin request: a second for an unresponsive replica, plus time to combine the responses."""
+"""Timeout for one admin request.
+
+It allows one second of waiting for an unresponsive replica, plus time to combine the responses.
+"""
 POLL_TIMEOUT_S: Final = 2.0
 REQUEST_THREADS: Final = 8
 """Number of request threads, including spare threads for abandoned requests that are still waiting."""
@@ -288,7 +291,7 @@ class ConfiguredTopology(NamedTuple):
     """The groups and routers of a cluster, as configured in cluster.yml."""
 
     description: DescribeClusterResponse
-    """The description to use until a node responds."""
+    """The cluster description that is built from cluster.yml. It is used until a node responds."""
     routers: RouterEndpoints
 
 

@@ -85,7 +85,8 @@ def read_names(accounts: Iterable[bytes], read: ReadNames) -> dict[bytes, str]:
 def with_names(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[list[str]]:
     """Return table rows with account names in place of account ids.
 
-    In a two-column table, a row's first cell may label its second cell as an account.
+    Ids are replaced in the columns named in `ACCOUNT_COLUMNS`. In a two-column table of labels and values, they are
+    also replaced in each row whose label is one of those names.
     """
     cells = [list(row) for row in rows]
     account_columns = [column_index for column_index, column in enumerate(columns) if column in ACCOUNT_COLUMNS]

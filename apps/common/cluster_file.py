@@ -154,17 +154,17 @@ def parse_ledgers(texts: Sequence[str]) -> tuple[Ledger, ...]:
 
 
 PORT_OFFSET_MAX: Final = 100
-"""Maximum distance between the router port that the user requested and the first of the consecutive ports chosen for
-the rest of the cluster.
-"""
+"""How far above the requested router port the cluster's other ports may start, before random ranges are tried."""
 
 
 def find_free_ports(count: int, taken_ports: Collection[int] = (), after: int | None = None) -> list[int]:
     """Return `count` consecutive ports that are currently free and not in `taken_ports`.
 
-    The ports are consecutive so that a cluster created while one process of this cluster is down does not fit into that
-    process's ports. Ranges just above the port `after` are tried first, which makes the ports predictable. Raises
-    `EngineStopped` if no range is free.
+    A process that is down leaves only a few ports free. A cluster created in the meantime cannot take them, because it
+    needs a longer consecutive range.
+
+    Ranges just above the port `after` are tried first, which makes the ports predictable. Raises `EngineStopped` if no
+    range is free.
     """
     for first_port in () if after is None else range(after + 1, min(after + PORT_OFFSET_MAX, 65536 - count) + 1):
         if _are_free(ports := range(first_port, first_port + count), taken_ports):
@@ -202,7 +202,8 @@ def format_group_section(
 ) -> str:
     """Return a group's section of cluster.yml.
 
-    `splits` is the source group for resharding (see `GroupConfig`). `keys` names the ports of each replica.
+    `splits` is the group from which this group takes over accounts during resharding (see `GroupConfig`). `keys` lists
+    the cluster.yml keys under which each replica gets an address.
     """
     header_lines = [f"  - group: {group}", *([] if splits is None else [f"    splits: {splits}"]), "    replicas:"]
     return "\n".join(

@@ -419,9 +419,9 @@ class AllGroupsServer(Server):
 AVAILABILITY_CHECK_DELAY_S: Final = 0.1
 """Time to wait for a response before checking whether a group is unavailable."""
 AVAILABILITY_CHECK_TIMEOUT_S: Final = 1.5
-"""Time to wait for the check of whether a group is unavailable.
+"""How long a slow read waits for the concurrent check that looks for unavailable groups.
 
-After this time, the check is abandoned as soon as the original request completes.
+After this time, the check is abandoned as soon as the read completes.
 """
 DEGRADED_TIMEOUT_S: Final = 0.7
 """Request timeout after a group is found to be unavailable. Available groups respond within this time."""

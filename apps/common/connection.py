@@ -503,10 +503,10 @@ class LimitedListing(Generic[T]):
 
 
 def record_stalest_read(points: dict[int, ReadPoint], point: ReadPoint) -> None:
-    """Keep the stalest read point of each group in `points`, replacing it if `point` is staler. A read point states how
-    current a group's response was.
+    """Store `point` in `points`, unless its group already has a read point there that is at least as stale.
 
-    The point is copied, because a reference to a submessage keeps the entire response in memory.
+    A read point states how current a group's response was. The point is copied, because a reference to a submessage
+    keeps the entire response in memory.
     """
     stalest = points.get(point.group)
     if stalest is None or _stale_ms(point) > _stale_ms(stalest):
@@ -589,10 +589,10 @@ def format_age(age_ms: int) -> str:
 
 
 def require_complete(missing: Collection[UnreachableGroup], read_at: Iterable[ReadPoint] = ()) -> None:
-    """Raise `EngineStopped` if the printed result is incomplete because groups were unavailable.
+    """Raise `EngineStopped` if the printed result is incomplete because the groups in `missing` were unavailable.
 
-    `read_at` holds the read points of the result. An unavailable group may still have contributed stale data through a
-    replica that responded without a majority.
+    `read_at` states how current each group's data in the result is. The error uses it to distinguish groups whose data
+    is absent from groups whose stale data came from one replica without a majority.
     """
     if not missing:
         return

@@ -21,8 +21,8 @@ from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscriptionAction
 def merge_by_time(batches: Iterable[EventBatch], end: Mapping[int, int]) -> Iterator[Event]:
     """Merge the groups' events in time order, up to each group's journal position in `end`.
 
-    An event is yielded as soon as no group can still deliver an earlier event. Each event's cursor resumes after that
-    event in the merged order.
+    An event is yielded as soon as no group can still deliver an earlier event. A consumer can use any event's cursor to
+    resume the merged stream after that event.
     """
     groups = dict[int, _GroupEventBuffer]()
     for batch in batches:

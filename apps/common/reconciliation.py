@@ -42,10 +42,10 @@ class GroupPairBalance(NamedTuple):
     """
     higher: int | None
     on_its_way: int | None
-    """The amount that cross-group transactions will still add to the two transit balances, because they are posted but
-    not finished in both groups.
+    """The amount that unfinished cross-group transactions will still add to the two transit balances.
 
-    None if a group or a coordinator did not respond.
+    It counts transactions that are posted but not yet finished in both groups. None if a group or a coordinator did not
+    respond.
     """
     undecided: int | None
     """Number of open transactions that the coordinator has not posted, and that have therefore moved no money.
@@ -217,8 +217,9 @@ class AuditSnapshot(NamedTuple):
 
     @property
     def pairs(self) -> list[GroupPairBalance]:
-        """The comparison of transit balances for each pair of groups between which a responding group reported
-        transfers.
+        """The comparison of transit balances for each pair of groups.
+
+        A pair is included only if a responding group reported transfers between the two.
         """
         return reconcile_pairs(self.audits, self.chains, self.missing)
 

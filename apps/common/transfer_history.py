@@ -63,8 +63,8 @@ def funds_at_refusal(
 ) -> PayerFunds | None:
     """Return the payer's funds at the time that a transfer was refused with INSUFFICIENT_FUNDS.
 
-    Returns None for other outcomes, and if the funds do not explain the refusal. That happens if earlier legs of the
-    chain had spent money, or if cross-group transactions had prepared the remainder.
+    Returns None for other outcomes, and if the funds do not explain the refusal. Earlier transfers of the same chain
+    may have spent the money, or open cross-group transactions may have set it aside.
     """
     transfer, outcome = stored.transfer, int(ClientOutcome.INSUFFICIENT_FUNDS)
     refusal_events = [

@@ -160,10 +160,10 @@ def parse_time(text: str) -> int:
 
 
 def describe_restored_data(until_ns: int, *, beyond: bool) -> str:
-    """Describe for the user how much data a cluster contains after a restore from its archive up to the time
-    `until_ns`.
+    """Describe for the user which data a cluster contains after it was restored from its archive.
 
-    `beyond` means that later records were also restored if they depend on no lost record (see `archive.beyond`).
+    All data up to the time `until_ns` was restored. If `beyond` is set, so were the later records that do not depend on
+    a lost record (see `archive.beyond`).
     """
     later_records_note = ", plus each group's later records that depend on no lost record" if beyond else ""
     return f"all data up to {format_timestamp(until_ns)}{later_records_note}"

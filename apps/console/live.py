@@ -168,7 +168,7 @@ def _account_ids(snapshot: ClusterSnapshot) -> Iterator[bytes]:
 # The console's connections to routers and group leaders.
 
 REQUEST_TIMEOUT_S: Final = 1.3
-"""Timeout for one request. It is short because a page may make two requests in sequence."""
+"""Timeout for one request to the cluster. It is short because a console page may make two requests in sequence."""
 
 
 class ServerPool:

@@ -62,9 +62,9 @@ All entries within this interval are read, however many there are.
 
 
 StartListEntries = Callable[[str, ListEntriesRequest, ListEntriesResponse], Callable[[], ListEntriesResponse]]
-"""Starts an RPC and returns a function that waits for the response.
+"""A function that starts an RPC to list entries, given the method name, the request and a fallback response.
 
-That function returns the third argument instead if a group is unavailable.
+It returns another function, which waits for the response and returns the fallback if a group is unavailable.
 """
 
 
@@ -227,8 +227,9 @@ class TransferDetails(NamedTuple):
     stored: list[StoredTransfer]
     life: GetTransferHistoryResponse
     funds: list[PayerFunds | None]
-    """For each stored transfer, the payer's balance at the time if it explains a refusal for insufficient funds, and
-    otherwise None.
+    """The payer's funds at the time of refusal, with one element per stored transfer.
+
+    An element is None unless the transfer was refused for insufficient funds and those funds explain the refusal.
     """
     accounts: dict[bytes, AccountMessage]
     """The payer and payee accounts that could be read, by id."""

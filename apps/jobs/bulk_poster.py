@@ -36,9 +36,9 @@ _RESULT_DTYPE: Final = np.dtype(
 
 RowIndexes = npt.NDArray[np.intp]
 TextsByReference = Mapping[bytes, bytes]
-"""Maps each 16-byte reference in a job's transfer rows to the packed description and text reference that it stands for.
+"""The description and text reference of a job's transfers, packed as a `postingengine.texts.Record`.
 
-See `postingengine.texts.Record`.
+The key is the 16-byte reference that a transfer row holds in place of these two strings.
 """
 
 
@@ -107,9 +107,9 @@ class JobResults(NamedTuple):
         return int((self.states == state).sum())
 
     def as_sole_run(self) -> "JobResults":
-        """Return the results with the transfers that the engine reported as already posted counted as paid by this run.
+        """Return a copy of the results in which transfers reported as already posted count as paid by this run.
 
-        Use this only if no other run of the job exists.
+        Use this only if the job has never been run by another process or at another time.
         """
         states = np.where(self.states == PaymentState.PAID_BEFORE, np.uint8(PaymentState.PAID), self.states)
         return self._replace(states=states)
@@ -211,11 +211,12 @@ class _BulkPoster:
         )
 
     async def _prepare_retries(self, indexes: RowIndexes) -> RowIndexes:
-        """Give a new derived id to each of these transfers that an earlier run had refused, and return their indexes so
-        that they are posted again.
+        """Prepare to retry the transfers at `indexes` that an earlier run of the job posted and the engine refused.
 
-        If an id belongs to a stored transfer with different fields, a user corrected and retried the payment. The
-        outcome of that stored transfer then decides.
+        Give each a new derived id, and return their indexes so that they are posted again.
+
+        An id may belong to a stored transfer with different fields, which means that a user corrected and retried the
+        payment. Such a payment is retried only if the stored transfer was refused too.
         """
         outcomes = self._outcomes[indexes]
         is_conflict = (outcomes >= CONFLICT_MIN) & (outcomes <= CONFLICT_MAX)

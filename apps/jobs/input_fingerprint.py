@@ -37,9 +37,9 @@ end of a payroll, and the replacement of a payroll's payment list.
 """
 
 RETRY_THRESHOLD_S: Final = 1.0
-"""If recording a job's first start took at least this long, the client is assumed to have retried the request.
+"""The duration from which the request that records a job's first start is assumed to have been retried.
 
-A result that says "already created" then comes from this run rather than from a concurrent one.
+If such a slow request returns "already created", this run is assumed to have created the record, not a concurrent run.
 """
 DATE_DISTANCE_DAYS_MAX: Final = 31
 """Most days between today and a job's date before starting the job needs confirmation."""
@@ -87,10 +87,11 @@ async def mark_list_replaced(client: AsyncClient, job: Job) -> None:
 
 
 async def require_refused_payments(client: AsyncClient, job: Job, transfers: IdArray, accounts: IdArray) -> None:
-    """Raise `MatchingError` unless a file with a `transfer` column really lists refused payroll payments.
+    """Raise `MatchingError` unless a payroll file's `transfer` column really holds the ids of refused payroll payments.
 
-    If the column held a spreadsheet's own numbers, they would repeat next month and count as already paid. If the file
-    listed refused fees, the payroll would credit the accounts that owe them.
+    This check prevents two mistakes. A spreadsheet's own numbers in that column would repeat next month, and those
+    lines would count as already paid. A list of refused fees, run as a payroll, would credit the accounts that owe the
+    fees.
     """
     stored_transfers = await client.transfers([id.tobytes() for id in transfers[:IDS_PER_READ_MAX]])
     if any(

@@ -57,11 +57,12 @@ class InterestDue(NamedTuple):
 
 
 def compute_weights(terms: Sequence[InterestTerms], last: date) -> list[int]:
-    """Return, for each date from the start of the first terms through `last`, the factor that turns an amount booked on
-    that date into its interest through `last`.
+    """Return one interest factor per date, from the start of `terms[0]` through `last`.
 
-    The factor is rate × days, scaled by `WEIGHTED_UNITS_PER_MINOR_UNIT`. `terms` must be in ascending order. Each
-    applies until the day before the next one starts.
+    Multiplying an amount by the factor of its booking date gives its interest through `last`. The factor is rate ×
+    days, scaled by `WEIGHTED_UNITS_PER_MINOR_UNIT`.
+
+    `terms` must be in ascending order of date. Each element applies until the day before the next one starts.
     """
     date_weights = [0] * ((last - terms[0].since).days + 1)
     ends = [*(period.since for period in terms[1:]), last + _DAY]

@@ -119,9 +119,11 @@ class Payroll(NamedTuple):
     """The number of the line that holds the total and is not a payment, if there is one."""
 
     def format_amount(self, amount: str) -> str:
-        """Format an amount so that it can be read back with the same options.
+        """Format an amount with the payroll file's decimal separator, so that it can be read back with the same
+        options.
 
-        A fourth decimal is added to three, because three digits could be mistaken for thousands.
+        An amount with exactly three decimals gets a trailing zero, because its separator could otherwise be mistaken
+        for a thousands separator.
         """
         integer_part, _, decimals = amount.partition(".")
         padding = "0" if len(decimals) == THOUSAND_DIGITS else ""
@@ -329,8 +331,9 @@ def _clean_cell(title: str, cell: str) -> str:
 
 
 def _add_total_label(cells: dict[str, str], all_cells: Iterable[str]) -> dict[str, str]:
-    """If a cell of the payroll line is a label such as "Total", return the cells with that label as the account, so
-    that the line is recognized as the total.
+    """Return a payroll line's cells, replacing the account with a label such as "Total" if any cell holds one.
+
+    The line is then recognized as the total rather than as a payment.
     """
     label = next((cell for cell in all_cells if TOTAL_LABEL.fullmatch(cell)), None)
     return cells | {"account": label} if label else cells
@@ -475,9 +478,11 @@ def _pack_texts(number: int, texts: tuple[str, str], default_description: str) -
 
 
 def _unescape_cell(line: PayrollLine, title: str) -> str:
-    """Return a cell without the apostrophes that protect it from spreadsheets.
+    """Return a cell's text without the apostrophes that were added to keep spreadsheets from evaluating it as a
+    formula.
 
-    Apostrophes inside a text are removed only in a file that `--unserved` wrote. In any other file they are the user's.
+    Apostrophes inside the text are removed only in a file that `--unserved` wrote. In any other file, they are part of
+    the user's text.
     """
     cell = line.cells.get(title, "")
     return unescape_formulas(cell) if TRANSFER in line.cells else unescape_start(cell)

@@ -140,11 +140,11 @@ async def may_exempt(client: AsyncClient, rows: Words) -> bool:
 
 
 async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -> Words:
-    """Return a job's transfer rows, shape (n, 16), with the LIMIT_EXEMPT flag (bypass velocity limits) set or cleared
-    on those that are still to be posted.
+    """Return a job's transfer rows, shape (n, 16), with the LIMIT_EXEMPT flag set according to `is_exempt`.
 
-    The flag is part of a transfer's identity, and an earlier run may have chosen differently. A transfer that is posted
-    or undecided therefore keeps its stored flag, so that it is replayed. A refused transfer moves on to its next id.
+    The flag bypasses velocity limits. It is part of a transfer's identity, and an earlier run of the job may have set
+    it differently. A transfer that is posted or undecided therefore keeps its stored flag, so that it is replayed. A
+    refused transfer gets a new id from `derive_retry_id`.
     """
     rows, exempt = rows.copy(), np.full(len(rows), is_exempt)
     for start in range(0, len(rows), IDS_PER_READ_MAX):

@@ -36,8 +36,9 @@ accounts.
 The same payments may then be run as a new payroll.
 """
 CLOCK_SKEW_NS_MAX: Final = 3600 * 10**9
-"""Largest clock difference that is allowed for between the group that recorded a payroll's start and the group that
-holds the payer's account.
+"""The largest clock difference between two groups that the search for a payroll's transfers tolerates.
+
+The search begins at the payroll's recorded start time, which may come from another group than the payer's.
 """
 _INPUT_NOTE_PATTERN: Final = re.compile(
     r"payroll (?:(?P<name>.+) )?of (?P<day>[0-9]{4}-[0-9]{2}-[0-9]{2}): (?P<count>[0-9]+) payments of (?P<sum>[0-9.]+)"
@@ -224,8 +225,8 @@ async def load_payroll_results(
 ) -> PayrollResults:
     """Load the results of a started payroll without its input file, by recognizing its transfers from their ids.
 
-    `payments` is an upper bound on its number of lines. If `known` gives some of its transfers, the search stops after
-    `payments` are found.
+    `payments` is an upper bound on the number of lines in the payroll. `known` holds transfers of the payroll that the
+    caller has already read. If it is given, the search stops after that many payments are found in total.
     """
     first_attempts = {as_id(attempt.transfer.id): attempt for attempt in known or ()}
     if known is None or len(first_attempts) < payments:
@@ -286,8 +287,8 @@ def _is_finished(other: StartedPayroll, record: PayrollResults, day: date) -> bo
 def _has_paid(other: StartedPayroll, record: PayrollResults, lines: Sequence[Payment]) -> bool:
     """Return whether another payroll has made or still owes any of the payments in `lines`.
 
-    The result is also true if the payments to the accounts that it has not paid add up to its unpaid total. `lines` is
-    then the same payroll with all of its paid amounts corrected.
+    Also return True if `lines` looks like that payroll with different amounts for the payees that were already paid.
+    This is assumed if the amounts in `lines` for the remaining payees add up to the other payroll's unpaid total.
     """
     if not set(lines).isdisjoint([*record.paid.values(), *record.owed.values()]):
         return True
@@ -300,12 +301,14 @@ def _has_paid(other: StartedPayroll, record: PayrollResults, lines: Sequence[Pay
 def assign_corrected_ids(
     job: Job, rows: Words, lines: Sequence[Payment], record: PayrollResults
 ) -> list[tuple[bytes, Payment]]:
-    """Assign transfer ids for a corrected payroll file, so that no payment is made twice.
+    """Write transfer ids into the `rows` of a corrected payroll file, so that no payment is made twice.
 
-    Payments that were already made keep their ids and are replayed. A payee whose earlier payment is no longer listed
-    and is not reversed keeps that id too. All other payments get ids that have paid nothing.
+    A payment that was already made keeps its id and is replayed. A payee may also have received a payment that the file
+    no longer lists. Unless that payment was reversed, the payee's new line takes its id. All other payments get ids
+    that have moved no money.
 
-    Return the transfer id and the payment of everything that was paid, is not reversed, and is no longer in the file.
+    Return the transfer id, payee and amount of each payment that was made and not reversed, but is no longer in the
+    file.
     """
     ids_by_payment: dict[Payment, list[bytes]] = defaultdict(list)
     for id, payment in sorted(record.paid.items(), key=lambda item: record.unreversed[item[0]][1]):
@@ -336,10 +339,11 @@ def assign_corrected_ids(
 
 
 def _reuse_refused_ids(ids: list[bytes], lines: Sequence[Payment], record: PayrollResults) -> list[bytes]:
-    """Give the new payments of a corrected payroll the transfer ids of refused payments that it no longer lists,
-    preferring equal amounts.
+    """Return `ids` with the new payments of a corrected payroll reusing the ids of refused payments.
 
-    A payment whose account is corrected both here and in the `--unserved` file is then a single transfer.
+    Only refused payments that the payroll no longer lists are used, and those with an equal amount are preferred. A
+    user may correct a payee's account both in the payroll and in the file that `--unserved` wrote. The shared id makes
+    the two corrections a single transfer.
     """
     dropped_by_amount: dict[int, list[bytes]] = defaultdict(list)
     for id in sorted(record.owed.keys() - set(ids)):

@@ -24,7 +24,10 @@ _FORMATTED_COUNTER: Final = re.compile(r"([0-9]{1,3}(?:[., '’][0-9]{3})+|[0-9]
 DECIMAL_SEPARATORS: Final = (".", ",")
 THOUSAND_DIGITS: Final = 3
 _FIRST_GROUP: Final = re.compile(r"[1-9][0-9]{0,2}", re.ASCII)
-"""Matches the digits before the first thousands separator. In `0,123` and `1234,567`, the comma cannot be one."""
+"""Matches the digits that may precede an amount's first thousands separator.
+
+In `0,123` and `1234,567`, the digits do not match, so the comma must be a decimal separator.
+"""
 _AMBIGUITY_ADVICE: Final = "write it with two decimals, or say --decimal . or --decimal ,"
 _CURRENCY: Final = re.compile(r"[A-Z]{3}")
 _PLAIN_SIGNED: Final = re.compile(r"[-+0-9.,]*", re.ASCII)
@@ -135,7 +138,9 @@ class AmountParser:
         """
         example_by_separator: dict[str, tuple[int, str]] = {}
         decimals = set[str]()
-        """Separators that are known to be followed by three or more decimals."""
+        """The characters (`.` or `,`) that the file unambiguously uses as a decimal separator before three or more
+        digits.
+        """
         ambiguous: dict[str, tuple[int, str]] = {}
         """Separators that are followed by exactly three digits and so could be thousands separators, each with an
         example cell.

@@ -50,8 +50,9 @@ class CsvRow(NamedTuple):
     length: int
     """The number of cells in the original row, including empty cells beyond the last title."""
     label: str = ""
-    """The label, such as "total", that the caller searched for and that equals one of this row's cells, or empty if
-    none does.
+    """The marker word, such as "total", that one of this row's cells holds, or empty if there is none.
+
+    The caller of `read_data_rows` chooses the words to search for.
     """
 
     def cell(self, title: str) -> str:

@@ -138,10 +138,10 @@ def iterate_lines(statements: Iterable[ParsedStatement]) -> Iterator[StoredLine]
 def list_numbered_lines(
     account: bytes, statements: Iterable[ParsedStatement], withdrawn: Collection[bytes] = ()
 ) -> list[StoredLine]:
-    """Return the lines of statements that the bank has numbered, each with an id derived from its contents and its
-    statement's number and date.
+    """Return the lines of bank statements that have a statement number, with the ids that they would get if imported
+    next.
 
-    These are the ids that the lines get if these statements are imported next.
+    Each id is derived from the line's contents and from the statement's number and date.
     """
     keyed_lines = (
         (f"{statement.last_day} {statement.sequence}", line)
@@ -174,7 +174,8 @@ def build_opening_lines(first: ParsedStatement) -> list[StoredLine]:
 def is_opening_balance(account: bytes, first: ParsedStatement, remaining: Sequence[StoredLine]) -> bool:
     """Return whether `remaining` consists only of the synthetic line for the first statement's opening balance.
 
-    Earlier versions always dated that line on the statement's first day, so both dates are accepted.
+    Earlier versions always dated that line on the statement's first day. That date is accepted as well as the date that
+    this version uses.
     """
     variants, digests = (
         (first, first._replace(is_first_day_over=False)),
@@ -275,8 +276,9 @@ def _require_same_batches(
 
 
 def _had_balances(running_balances: Sequence[int], opening: int, closing: int) -> bool:
-    """Return whether the imported running balance ever equalled `opening`, and equalled `closing` at that point or
-    later.
+    """Return whether the running balance of the imported lines reaches `opening` and then `closing`.
+
+    Both may be reached at the same point.
     """
     return opening in running_balances and closing in running_balances[running_balances.index(opening) :]
 
@@ -392,7 +394,10 @@ def _count_digests(account: bytes, lines: Iterable[StoredLine]) -> Counter[bytes
 def _search_lines(
     account: bytes, digests: Counter[bytes], withdrawn_digests: set[bytes], imported_lines: Sequence[StoredLine]
 ) -> _FileSearch:
-    """Search the imported lines for a file's lines, which are given as counts of their hashes."""
+    """Search the imported statement lines for the lines of one file.
+
+    `digests` maps the hash of each line in the file to the number of times that the line occurs.
+    """
     unmatched_counts = digests.copy()
     lines, other_lines = list[StoredLine](), list[StoredLine]()
     for stored_line in imported_lines:

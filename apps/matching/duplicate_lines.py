@@ -190,7 +190,8 @@ def _starts_within_imported(
 ) -> bool:
     """Return whether the file's first statement overlaps the bank statements that are already imported.
 
-    If its opening balance also allows it to be the next statement, its statement number decides.
+    Its opening balance may fit both an overlap and the next statement in sequence. The bank's statement numbers and
+    their dates then settle the question.
     """
     balance = sum(stored_line.amount for stored_line in imported_lines if is_bank_line(stored_line))
     own_numbers, last_number = collect_statement_numbers(statements[:1]), max(numbers, default=None)

@@ -290,7 +290,9 @@ class EntryTable:
         return key in self._by_id or key in self._by_key
 
     def list_dependent_pairs(self) -> Iterator[tuple[int, int]]:
-        """Yield (entry, original) index pairs in which the entry reverses, commits or refers to the original."""
+        """Yield an (entry index, original index) pair for each ledger entry that reverses, commits or refers to another
+        entry.
+        """
         for index, original in self.original_ids.items():
             yield from ((index, entry) for entry in self.find_by_key(original) if entry != index)
         for key in self._by_key:

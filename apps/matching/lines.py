@@ -170,7 +170,10 @@ class ParsedStatement(NamedTuple):
     sequence: int | None = None
     """The statement number that the bank assigned."""
     is_first_day_over: bool = False
-    """Whether the opening balance is dated at the end of `first_day`, as the previous statement's closing balance."""
+    """Whether the opening balance applies at the end of `first_day` rather than at its start.
+
+    Such a balance repeats the previous statement's closing balance.
+    """
     currency_mismatch: CurrencyMismatch | None = None
     """The error to report if the statement's currency is not the account's, otherwise None.
 
@@ -360,9 +363,10 @@ def assign_ids_per_statement(
 
 
 def first_unspent_id(id: bytes, spent_ids: Collection[bytes]) -> bytes:
-    """Return `id` if it is not in `spent_ids`, the ids of reversed transfers.
+    """Return `id`, or a deterministic replacement if a reversed transfer has already used it.
 
-    Otherwise hash it repeatedly, and return the first result that is not.
+    `spent_ids` holds the ids of reversed transfers. The replacement is found by hashing `id` repeatedly until the
+    result is unused.
     """
     while id in spent_ids:
         id = _derive_next_id(id)

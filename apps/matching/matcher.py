@@ -1,7 +1,8 @@
-"""Decides which statement lines and ledger entries belong together.
+"""Decides which bank statement lines and ledger entries describe the same payment.
 
-References decide and amounts only suggest. The result is deterministic: the same lines and entries give the same
-states. Lines and entries are identified by their index in the input.
+Matches are based on payment references. An equal amount alone only produces a suggestion. The result is deterministic:
+the same lines and entries give the same reconciliation states. Lines and entries are identified by their index in the
+input.
 """
 
 from array import array
@@ -61,11 +62,11 @@ def index_accepted_pairs(
 def inherit_repairs(
     lines: Sequence[StoredLine], entries: EntryTable, withdrawn: Iterable[StoredLine]
 ) -> Iterator[tuple[int, int]]:
-    """Yield (line index, entry index) pairs that hand the repair transfer of a withdrawn statement line over to the
-    line that replaces it.
+    """Link the correcting transfers of withdrawn statement lines to the lines that replace them.
 
-    The replacement is dated within `NEAR_DAYS` of the withdrawn line. It has the same reference or, if there is no
-    reference, the same date and text.
+    A line is withdrawn if its import was undone. Its replacement is dated within `NEAR_DAYS` of it, and has the same
+    reference or, without a reference, the same date and text. Yield (replacement line index, correcting entry index)
+    pairs.
     """
     repaired_lines = [candidate for candidate in withdrawn if candidate.id in entries]
     if not repaired_lines:
@@ -103,8 +104,9 @@ def link_by_reference(
 ) -> tuple[list[Component], list[int]]:
     """Group statement lines and ledger entries into sets that are linked by references or by accepted matches.
 
-    Return those sets, which also include each line of a provider's batch, and the indexes of the remaining lines.
-    Entries that are linked to nothing appear in neither result. `accepted` holds (line index, entry index) pairs.
+    Return the sets and the indexes of the lines that are in no set. A line of a payment provider's batch is always in a
+    set, even if nothing links to it. Entries that are linked to nothing appear in neither result. `accepted` holds
+    (line index, entry index) pairs.
     """
     links = _UnionFind()
     payouts, accepted_lines = _index_payouts(lines), {line for line, _ in accepted}
@@ -414,9 +416,9 @@ class MatchResult(NamedTuple):
     lines: list[MatchState]
     entries: list[MatchState]
     linked_items: list[OpenItem]
-    """The discrepancies that involve a statement line or that a reference links.
+    """The discrepancies that contain a statement line, or ledger entries that are linked by a reference.
 
-    `items` adds those that consist of one unlinked ledger entry.
+    The `items` method also yields the discrepancies that consist of a single unlinked ledger entry.
     """
     suggested: AmountSuggestions
     amounts: Sequence[int]
@@ -428,12 +430,13 @@ class MatchResult(NamedTuple):
     that payout as a single entry.
     """
     sum_lines_by_entry: Mapping[int, Sequence[int]]
-    """Maps each ledger entry that may be part of a combined payment to the statement lines that could be that
-    payment.
+    """Maps the index of a ledger entry to the indexes of the statement lines that may pay it together with other
+    entries.
     """
     candidate_count: int
-    """The number of unmatched ledger entries that could be part of a statement line whose search for a sum was
-    inconclusive, or 0 if no search was.
+    """The number of unmatched ledger entries that could be part of a combined payment that was not identified.
+
+    It is 0 unless the search for entries that add up to a statement line was inconclusive for some line.
     """
 
     def items(self) -> Iterator[OpenItem]:
@@ -508,9 +511,10 @@ def _flatten_indexes(parts: Iterable[SumTerm]) -> tuple[int, ...]:
 
 
 def _find_with_deduction(sums: Iterable[SumSearch], amount: int, day: int) -> tuple[int, ...] | None:
-    """Return the indexes of ledger entries whose total equals the amount plus a small deduction, such as a bank charge.
+    """Return the indexes of ledger entries whose total equals `amount` plus a small deduction, such as a bank charge.
 
-    Return None if so many entries are close to the amount that one fits by chance.
+    Return an empty tuple if there are none. Return None if so many entries are close to `amount` that a match could be
+    a coincidence.
     """
     near_matches = [(search, terms) for search in sums if (terms := search.find_with_deduction(amount, day))]
     return (
@@ -627,7 +631,8 @@ class _Matcher:
     def _compute_missing_amounts(self) -> dict[int, int]:
         """Return the amount that the ledger has not booked yet for each statement line, keyed by line index.
 
-        This covers open lines, and payouts of which no part is booked, because such a payout may be booked as one sum.
+        The result covers the lines of discrepancies. It also covers a payment provider's payout if none of its payments
+        is booked, because the ledger may have booked the payout as one sum.
         """
         missing_amounts = {item.lines[0]: item.difference for item in self._open_items if item.lines}
         open_by_batch = Counter[str]()
@@ -654,11 +659,12 @@ class _Matcher:
     def _add_combinations(
         self, items: Sequence[OpenItem], free_entries: Sequence[int], suggestions: AmountSuggestions
     ) -> list[OpenItem]:
-        """Return the discrepancies, each with a combination of ledger entries that could explain its statement line if
-        no single entry does.
+        """Return the discrepancies, adding a combination of ledger entries to each statement line that no single entry
+        explains.
 
-        A repair of such a line would book the money twice. `free_entries` are the entries that belong to no line. An
-        entry that is linked to a smaller line takes part with its remaining amount.
+        If such a combination exists, posting a correction for the line would book the money twice. `free_entries` are
+        the entries that belong to no line. An entry that is already linked to a smaller line can contribute its
+        remaining amount to a combination.
         """
         amounts, days = self._entries.amounts, self._entries.days
         differing_items = [open_item for open_item in items if open_item.lines and open_item.entries]
@@ -793,10 +799,10 @@ class _Matcher:
         open_parts: Sequence[SumTerm],
         suggestions: AmountSuggestions,
     ) -> Iterator[tuple[int, tuple[int, ...] | None]]:
-        """Yield each unexplained statement line that could be a sum of unmatched ledger entries, or that could add up
-        to an entry together with other lines.
+        """Yield the index of each unexplained statement line that may be a combined payment or an instalment.
 
-        Each line comes with the entries, or with None if the search could not identify them.
+        A combined payment is a sum of unmatched ledger entries. An instalment adds up to one entry together with other
+        lines. Each index is paired with the indexes of the entries, or with None if the search could not identify them.
         """
         if not unexplained_items:
             return
@@ -925,11 +931,13 @@ class _Matcher:
         same_amount.entries[:] = [index for index in same_amount.entries if not self._is_matched(~index)]
 
     def _settle_if_balanced(self, remainder: Component, *, is_booked: bool = False) -> Component:
-        """Mark a set of statement lines and ledger entries as reconciled if both have the same total, and return an
-        empty set. Otherwise return the set unchanged.
+        """Mark a set of statement lines and ledger entries as reconciled if the lines and the entries have the same
+        total.
 
-        Lines without entries are not reconciled just because they add up to zero. That happens only if the payout that
-        they itemize `is_booked`, or if they are the bank's and the provider's line for the same payout.
+        Return an empty set if they were reconciled, and otherwise the unchanged set.
+
+        Lines that add up to zero without any entry are reconciled in only two cases. Either they itemize a payout that
+        the ledger has booked (`is_booked`), or they are the bank's and the provider's line for the same payout.
         """
         if self._difference(remainder) or not (remainder.lines or remainder.entries):
             return remainder
@@ -962,10 +970,11 @@ class _Matcher:
         return sum(self._lines[index].amount for index in remainder.lines) - entry_total
 
     def _close_batches(self, remainders: Iterable[tuple[Component, Component]]) -> None:
-        """Mark the unmatched lines of a payment provider's batch as reconciled if they add up, as they do if the ledger
-        booked the payout as one sum.
+        """Reconcile the unmatched lines of each payment provider batch together, if their total equals that of their
+        ledger entries.
 
-        `remainders` pairs each linked set of lines and entries with its unmatched part.
+        This happens if the ledger booked the batch's payout as one sum. `remainders` pairs each linked set of lines and
+        entries with its unmatched part.
         """
         batches: dict[str, list[Component]] = defaultdict(list)
         booked_batches = set[str]()

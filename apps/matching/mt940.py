@@ -114,7 +114,10 @@ def read_mt940(text: FileText, account_currency: AccountCurrency) -> Iterator[Pa
     if "@@" in (start := get_first_chunk(text)) and "\n:" not in start:
         text = "".join(split_into_chunks(text)).replace("@@", "\n")  # An old German line terminator.
     frames: list[list[_Field]] = []
-    """Each statement's fields except its bookings, which are parsed after the balances and the line width are known."""
+    """The MT940 fields of each statement, without its bookings.
+
+    The bookings are parsed in a second pass, after the balances and the width of wrapped lines are known.
+    """
     width = detect_wrap_width(_scan_fields(_read_fields(text), frames))
     if not frames:
         raise MatchingError("it has no statement")

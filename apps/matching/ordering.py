@@ -129,10 +129,10 @@ def last_covered_day(imported_numbers: Iterable[StatementNumber]) -> date | None
 def find_next_statements(
     statements: Sequence[ParsedStatement], imported_numbers: Collection[StatementNumber]
 ) -> Sequence[ParsedStatement]:
-    """Return the statements at the end of a file whose bank-assigned numbers come after those of all imported
-    statements.
+    """Return the statements at the end of a file that are newer than all imported statements, judging by the bank's
+    statement numbers.
 
-    Return nothing if any statement before them in the file has not been imported.
+    Return nothing if the file also has an older statement that has not been imported.
     """
     last_number, index = max(imported_numbers, default=None), len(statements)
     while (

@@ -168,7 +168,9 @@ def _is_balance(rows: Sequence[Sequence[str]], net: int, index: int) -> bool:
 
 
 def _is_money(rows: Sequence[Sequence[str]], column: int) -> bool:
-    """Return whether the column holds a currency and is followed by gross, fee and net columns that add up."""
+    """Return whether a CSV column holds currency codes, and the next three columns hold amounts for which gross + fee =
+    net.
+    """
     with_net = [row for row in rows if row[column + 3]]  # Cart items have no net amount.
     return (
         bool(with_net)
@@ -301,10 +303,10 @@ def _compute_balance_changes(rows: Sequence[PayPalRow]) -> dict[int, int | None]
 
 
 def _find_holds(rows: Sequence[PayPalRow], unmoved_indexes: set[int]) -> set[int]:
-    """Return the indexes of holds and their releases.
+    """Return the indexes of the PayPal rows that place or release a temporary hold on funds.
 
-    In any language, a hold refers to an authorization and has the same pending status. The payment refers to the
-    authorization too, but has the status of completed rows.
+    Holds can be recognized in any language. A hold refers to an authorization and has the same pending status as that
+    authorization. The actual payment refers to the authorization too, but has the status of completed rows.
     """
     moving_rows = {index: row for index, row in enumerate(rows) if index not in unmoved_indexes}
     ids = {row.id for row in moving_rows.values()}

@@ -45,7 +45,8 @@ REFERENCE_TAGS: Final = ("EREF", "KREF")
 ALL_REFERENCE_TAGS: Final = frozenset({*REFERENCE_TAGS, "PREF", "BREF", "RREF", "MREF", "MARF"})
 """All remittance tags whose value is a payment reference.
 
-An unknown four-letter tag ends such a value, but in other text it may be a word.
+After one of these tags, an unknown four-letter tag ends the value. Elsewhere, the same four letters may be an ordinary
+word.
 """
 REFERENCE_PLACEHOLDERS: Final = frozenset(
     {"", "NONREF", "NOTPROVIDED", "NOT PROVIDED", "EREF", "KREF", "PREF", "MARF", "CREF", "OTHR"}

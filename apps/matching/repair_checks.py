@@ -41,14 +41,16 @@ from apps.matching.suggestions import (
 from postingengine.ids import IdBytes
 
 REPAIRED_PARTS_MAX: Final = 8
-"""Most already repaired statement lines, nearest date first, that are tested as instalments of one ledger entry.
+"""The maximum number of already corrected statement lines that are tested as instalments of one ledger entry.
 
-With more, some would add up by chance.
+The lines with the nearest dates are used. With more lines, some would add up to the entry by chance.
 """
 SUM_RATIO_MAX, FEE_ESTIMATE_RATIO_MAX = 100, 2
-"""The largest ratio between a combined payment and an unmatched amount that is assumed to be part of it.
+"""How many times larger than an unmatched amount a combined payment may be, and still be assumed to contain that
+amount.
 
-The second limit is for a bank's fee or interest, which may be booked as an estimate.
+`FEE_ESTIMATE_RATIO_MAX` applies instead of `SUM_RATIO_MAX` to a bank's fee or interest, which the ledger may have
+booked as an estimate.
 """
 SIMILAR_AMOUNT_RATIO_MAX: Final = 10
 """Unmatched amounts up to this many times a discrepancy's amount are assumed to be possible parts of the same combined
@@ -238,11 +240,13 @@ def _find_entries_in_transit(
 
 
 def _find_possible_counterparts(subject: OpenAmount, others: Iterable[OpenAmount]) -> list[OpenAmount]:
-    """Return the unmatched amounts that could contain some or all of the same money as `subject`: ledger amounts for a
-    statement line, and the reverse.
+    """Return the unmatched amounts that could contain some or all of the same money as `subject`.
 
-    All amounts in the same direction qualify, with two exceptions. One is an amount with another number of the same
-    reference series. The other is an amount that dwarfs `subject` even after similar amounts are added to it.
+    If `subject` is a statement line, the candidates are ledger amounts, and vice versa. They must move money in the
+    same direction as `subject`.
+
+    A candidate is excluded if its reference is another number of the same series, such as INV-1002 for INV-1001. It is
+    also excluded if it is far larger than `subject` and the similar unmatched amounts together.
     """
     same_direction = [candidate for candidate in others if candidate.amount * subject.amount > 0]
     same_side = (

@@ -96,10 +96,10 @@ class ColumnMapping(NamedTuple):
     """Whether the column mapping declares that no CSV column holds our bank account number."""
 
     def resolve_titles(self, titles: Collection[str]) -> "ColumnMapping":
-        """Return a copy of the column mapping that uses, of each field's alternative titles, the one in this file's
-        header.
+        """Return a copy of the column mapping that uses the column titles found in this file's header.
 
-        `titles` must be in lower case.
+        A field may have several alternative titles, and the first that appears in `titles` is chosen. `titles` must be
+        in lower case.
         """
         chosen_titles = {
             name: next(
@@ -638,8 +638,8 @@ def _analyze_paypal_rows(
 ) -> tuple[set[int], list[CsvRow], str]:
     """Find the rows of a PayPal report that are not real payments, and check its running balance for missing rows.
 
-    Return the line numbers of rows that moved no money, those of these rows that still changed our balance, and a
-    message if rows are missing.
+    Return three values. The first holds the line numbers of the rows that are not payments. The second lists those rows
+    that changed the PayPal balance anyway, such as holds. The third is a message if rows are missing.
     """
 
     def units(row: CsvRow, title: str) -> int | None:

@@ -44,7 +44,10 @@ _REVERSAL_HASH_PREFIX: Final = b"posting-engine taken back\0"
 _NOTE_HASH_PREFIX: Final = b"posting-engine number of a statement\0"
 _FILE_NOTE_HASH_PREFIX: Final = b"posting-engine lines of a file\0"
 SPANS_PER_NOTE_MAX: Final = 5
-"""Most id ranges in one transfer's description, when recording which statement lines a file contains."""
+"""The maximum number of id ranges in the description of one metadata transfer.
+
+These ranges record which statement lines an imported file contains.
+"""
 LEDGER_SUFFIX: Final = "-STATEMENTS"
 _BANK_ACCOUNT_NOTE_PREFIX: Final = "account "
 """Description prefix of the metadata transfer that stores the account's number at the bank."""
@@ -455,10 +458,10 @@ class StatementLedger:
         return 0 if balance is None else balance.credits_posted + balance.debits_posted
 
     def load_version(self) -> tuple[object, ...]:
-        """Return a value for detecting changes to the reconciliation data. It changes with each new ledger entry,
-        accepted match or imported file.
+        """Return a tuple that changes with each new ledger entry, accepted match or imported file.
 
-        An imported file changes only the last two elements.
+        Compare two results to detect changes to the reconciliation data. Importing a file changes only the last two
+        elements of the tuple.
         """
         balances = self._client.balances([self.account, self._matches_account, self.statements, self._notes_account])
         return tuple(
@@ -688,9 +691,9 @@ def preview_accept(
 
 
 def _find_sum_item(decision: MatchResult, item: OpenItem) -> OpenItem | None:
-    """Return the discrepancy of a statement line that may be a combined payment involving `item`.
+    """Return the discrepancy whose statement line may be a combined payment that includes the ledger entries of `item`.
 
-    That may be `item` itself. Return None if there is none.
+    If there is no such other discrepancy, return `item` if its own line may be a combined payment, and otherwise None.
     """
     other_lines = (
         line for entry in item.entries for line in decision.sum_lines_by_entry.get(entry, ()) if line not in item.lines
@@ -718,11 +721,13 @@ def list_reserved_amounts(
 def find_matching_reservations(
     line: StoredLine, missing_amount: int, reservations: Sequence[OpenAmount], *, free_amounts: Iterable[int]
 ) -> list[bytes] | None:
-    """Return the ids of the open reservations that a statement line refers to, or that add up to the part of its amount
-    that the ledger has not booked.
+    """Return the ids of the open reservations that may explain a statement line.
 
-    Return None if there are too many reservations to rule that out. `free_amounts` are the amounts of open entries,
-    which may supply the remainder of a sum.
+    These are the reservations that the line refers to or, failing that, reservations that add up to `missing_amount`.
+    That is the part of the line's amount that the ledger has not booked. `free_amounts` are the amounts of unmatched
+    ledger entries, which may make up part of the sum.
+
+    Return None if there are too many reservations to rule out such a sum.
     """
     line_keys = {
         *derive_reference_keys(line.reference),
