@@ -344,9 +344,9 @@ test("what would be dropped or misread is refused by name", async () => {
     await assert.rejects(call, /reference is "Lohn März"; it must be a UUID .*: any other text is a referenceText$/);
   }
   for (const text of ["1,000", "1e3", " 1", "-1", "", "0x10"]) {
-    assert.throws(() => minorUnits(text, 2), /no amount/);
+    assert.throws(() => minorUnits(text, 2), /is not an amount/);
   }
-  assert.throws(() => minorUnits(1.5 as unknown as string, 2), /no amount/);
+  assert.throws(() => minorUnits(1.5 as unknown as string, 2), /is not an amount/);
   assert.throws(() => minorUnits("0.125", 2), /not exact/);
   assert.throws(() => minorUnits("-0.01", 2), /below zero: to move money back, swap debit and credit account$/);
   assert.throws(() => minorUnits("9".repeat(39), 0), /out of range/);
