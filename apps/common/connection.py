@@ -534,7 +534,11 @@ def warn_if_range_empty(from_ns: int, to_ns: int, amount_min: int = 0, amount_ma
 def mark_last_entry(
     entries: Sequence[dict[str, object]], *, more_follow: bool, read_at: Iterable[ReadPoint] = ()
 ) -> list[dict[str, object]]:
-    """Return JSON list entries, adding `more_follow` and `stale_ms` to the last entry where they apply."""
+    """Return the entries of a JSON list, with facts about the whole list added to the last entry.
+
+    `more_follow` is added if the list was cut short. `stale_ms`, the maximum age of the data, is added after a stale
+    read.
+    """
     age_ms = staleness_ms(read_at)
     marks = ({"more_follow": True} if more_follow else {}) | ({} if age_ms is None else {"stale_ms": age_ms})
     return [*entries[:-1], entries[-1] | marks] if entries and marks else list(entries)

@@ -312,7 +312,9 @@ def find_complete_file(
 
 
 class _FileSearch(NamedTuple):
-    """The result of searching the imported statement lines, from some index onwards, for the lines of one file."""
+    """Which lines of one statement file were found among the lines imported earlier, in a search from one start
+    index.
+    """
 
     lines: list[StoredLine]
     others: list[StoredLine]

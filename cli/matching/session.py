@@ -751,14 +751,13 @@ class MatchingSession:
         checked: bool = False,
         dated: bool = False,
     ) -> Transfer:
-        """Post a transfer that corrects an unmatched item's difference between bank and ledger, and return the
-        transfer. `other` is the counter account.
+        """Post and return a transfer that corrects an unmatched item's difference between bank and ledger.
 
-        Raise `MatchingError` if the amount may already be booked. `anyway` skips all checks for this. `checked`
-        overrides only a check that cannot rule out an earlier booking but found no specific likely match.
+        `other` is the counter account. `dated` gives the transfer the item's date, even on a closed day.
 
-        `dated` gives the transfer the item's date, even on a closed day. Raise `EngineStopped` if the engine refuses
-        the transfer.
+        Raise `MatchingError` if the amount may already be booked, because the repair would then book it twice. Set
+        `checked` to post when an earlier booking is merely possible and no specific one was found. Set `anyway` to post
+        in either case. Raise `EngineStopped` if the engine refuses the transfer.
         """
         suggestion = (
             None

@@ -91,7 +91,7 @@ class NewGroupLog:
     def barrier(self, callback: ProposalCallback) -> None:
         """Request a barrier for a linearizable read.
 
-        `callback` receives the log index with the new group's offset added.
+        `callback` receives the log index shifted upwards, like every log index of a group that resharding created.
         """
         self._log.barrier(self._wrap_callback(callback))
 

@@ -83,7 +83,7 @@ class _Action(IntEnum):
     DECIDE = 2
     """Send a step to the coordinator."""
     WAIT = 3
-    """Send nothing, because the table has no step for the row's states."""
+    """Send nothing, because the protocol has no next step for the states that the two groups reported."""
 
 
 class _Request(NamedTuple):

@@ -130,7 +130,7 @@ class AddressExchange:
             self._transport.send(peer, AddressAnnouncement(list(self._addresses.own)))
 
     def forget(self, peer: str) -> None:
-        """Notify the service that a peer has disconnected."""
+        """Tell the listener that tracks the peers' announced addresses that a peer has disconnected."""
         if self._addresses is not None:
             self._addresses.on_peer_disconnected(peer)
 

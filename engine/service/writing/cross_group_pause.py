@@ -307,7 +307,8 @@ class CrossGroupPause:
     def resume(self) -> None:
         """Resume new cross-group transactions.
 
-        Those with the source group stay blocked while a cutover is announced.
+        During resharding, transactions with the group that gives up accounts stay blocked while its cutover is
+        announced.
         """
         self._paused_until_s = 0.0
         self._resumed.set()

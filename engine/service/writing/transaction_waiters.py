@@ -188,4 +188,7 @@ class TransactionWaiter:
 
 
 def _skip_recovery(_: list[OpenTransaction]) -> None:
-    """Leave the transactions to their routers. This is the default recovery callback."""
+    """Do nothing, so that each open cross-group transaction is finished by the router that began it.
+
+    This is the default recovery callback.
+    """
