@@ -34,7 +34,7 @@ NAMES: Final = re.compile(r"\b(?:posting_engine|process)_[a-z_]+")
 OF_HISTOGRAMS: Final = re.compile(r"_(bucket|sum|count)$")
 WAIT_S_MAX: Final = 60.0
 SCRAPE_S: Final = 0.2
-MAY_BE_EMPTY: Final = {"Requests that failed", "Hot accounts", "Subscriptions behind"}
+MAY_BE_EMPTY: Final = {"Failed requests", "Hot accounts", "Subscription lag"}
 """Panels without figures while nothing of the kind happened."""
 
 
