@@ -75,7 +75,7 @@ class SupervisedCluster:
         return InjectableFault("restart all", "", CLUSTER_SCOPE, restart_all)
 
     async def replace(self, node: str) -> str:
-        """Delete a node's data folder and run `posting-engine replace` for it.
+        """Delete a node's data folder and run the `replace` command for it.
 
         Return an error message, or an empty string on success.
         """

@@ -95,7 +95,7 @@ def format_requester(stored: StoredTransfer, history: GetTransferHistoryResponse
 
 
 def format_proof_rows(history: GetTransferHistoryResponse) -> list[tuple[str, str]]:
-    """Return one table row per group with arguments for `posting-engine verify`. That command proves offline that the
+    """Return one table row per group with arguments for the `verify` command. That command proves offline that the
     group's journal contains the transfer's history.
 
     Only the journal block of the group's last event is named, because each block's hash covers all earlier blocks.
