@@ -35,6 +35,8 @@ def _render_command(command: click.Command, name: str, parent: click.Context | N
 def _with_relative_paths(command: click.Command) -> click.Command:
     """Return a copy of a command whose options' help does not depend on the location of the checkout."""
     portable = copy.copy(command)
+    # Click caches the help option of the first context that used the command, and that context may have lacked `-h`.
+    portable._help_option = None
     portable.params = [copy.copy(parameter) for parameter in command.params]
     for parameter in portable.params:
         if isinstance(parameter, click.Option) and parameter.help:

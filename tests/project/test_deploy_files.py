@@ -114,7 +114,7 @@ def test_the_secure_variant_has_no_probe_that_needs_plain_text(name: str) -> Non
 def test_the_secure_variant_still_waits_until_a_replica_has_caught_up() -> None:
     (container,) = secure_variant("group-0.yaml")["spec"]["template"]["spec"]["containers"]
     _, _, name, *arguments = shlex.split(container["readinessProbe"]["exec"]["command"][-1])
-    command = posting_engine.get_command(click.Context(posting_engine), name)
+    command = posting_engine.get_command(click.Context(posting_engine, **posting_engine.context_settings), name)
     assert name == "probe" and command is not None
     parameters = command.make_context(name, arguments).params
     assert parameters == {"config_path": Path("/etc/posting-engine/cluster.yml"), "group": 0, "replica": "$POD"}
@@ -154,7 +154,7 @@ def test_an_archive_follows_as_a_service_on_machines_and_in_kubernetes() -> None
     containers = (one["spec"]["template"]["spec"]["containers"][0] for one in resources("Deployment"))
     (pod,) = (one["args"] for one in containers if "--follow" in one["args"])
     for name, *arguments in (started.split(), pod):
-        command = posting_engine.get_command(click.Context(posting_engine), name)
+        command = posting_engine.get_command(click.Context(posting_engine, **posting_engine.context_settings), name)
         assert name == "backup" and command is not None
         taken = command.make_context(name, arguments).params
         assert taken["follow"] and taken["archive"].is_absolute()
@@ -165,7 +165,7 @@ def test_a_lost_volume_is_replaced_where_its_replica_looks_for_it() -> None:
     (job,) = resources("Job")
     spec = job["spec"]["template"]["spec"]
     name, *arguments = spec["containers"][0]["args"]
-    command = posting_engine.get_command(click.Context(posting_engine), name)
+    command = posting_engine.get_command(click.Context(posting_engine, **posting_engine.context_settings), name)
     assert command is not None
     asked = command.make_context(name, arguments).params
     (node,) = (one for one in resources("StatefulSet") if one["metadata"]["name"] == f"group-{asked['group']}")

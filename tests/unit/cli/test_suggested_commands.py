@@ -50,7 +50,11 @@ NAMED = named()
 
 @pytest.mark.parametrize("words", sorted(NAMED))
 def test_a_command_that_is_named_can_be_given(words: str) -> None:
-    command, context, left = posting_engine, click.Context(posting_engine), shlex.split(words)
+    command, context, left = (
+        posting_engine,
+        click.Context(posting_engine, **posting_engine.context_settings),
+        shlex.split(words),
+    )
     while isinstance(command, click.Group) and left[:1] != ["--help"]:
         if not left and command.invoke_without_command:
             return
@@ -80,7 +84,7 @@ def test_each_command_of_operators_is_offered_in_each_state_in_words_that_it_tak
     for name in ("none", "nowhere"):
         (tmp_path / name).mkdir()
     (tmp_path / "cluster.yml").touch()
-    context, reached = click.Context(posting_engine), set[click.Command]()
+    context, reached = click.Context(posting_engine, **posting_engine.context_settings), set[click.Command]()
     for words in states.COMMANDS:
         command, left = posting_engine, states.arguments_of(words, tmp_path)
         while isinstance(command, click.Group) and not left[0].startswith("-"):
