@@ -465,7 +465,7 @@ class ClusterConfig(_Section, frozen=True):
     hash_seed: int
     """A number from 0 to 2^64-1 that seeds account placement and every hash table of ids.
 
-    Choose it at random, so that nobody can craft colliding ids. This is an initial setting, so never change it.
+    Choose it at random, so that callers cannot craft colliding ids. This is an initial setting, so never change it.
     """
     ledgers: tuple[Ledger, ...]
     """The currencies and assets, each with a number (`ledger`), a `code` and its decimal places (`scale`).
