@@ -173,6 +173,11 @@ class PackedBlock(NamedTuple):
     log_index: int
     data: bytes | memoryview
     """The block's bytes, which must not be modified."""
+    settled_ranges: npt.NDArray[np.uint64] | None = None
+    """The RESERVE rows that the block's last rows commit, as (first journal position, row count). Shape (k, 2).
+
+    The journal may store these ranges in place of the COMMIT rows. The RESERVE rows must lie in earlier blocks.
+    """
 
 
 class CachedBlocks(NamedTuple):
