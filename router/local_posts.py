@@ -12,9 +12,9 @@ from google.rpc.status_pb2 import Status
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import Words
 from engine.rpc import faults
-from engine.rpc.batch import encode_varint
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
 from engine.rpc.group_client import RETRY_ELSEWHERE_REASONS, SPLIT_EPOCH_KEY, GroupClient, epoch_metadata
+from engine.rpc.message_parts import encode_varint
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, Metadata
 from engine.rpc.texts import NO_TEXTS, Texts, packed_texts, select_referenced_texts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse

@@ -32,7 +32,6 @@ Clients and routers encode such a request this way. The attempt number follows t
 """
 _SINGLE_RECORD_OFFSET: Final = len(_SINGLE_RECORD_PREFIX)
 _SINGLE_RECORD_REQUEST_BYTES: Final = _SINGLE_RECORD_OFFSET + RECORD_BYTES + 2
-_BYTES: Final = tuple(bytes((byte,)) for byte in range(256))
 _WORD: Final = np.dtype("<u8")
 ATTEMPT_MAX: Final = 65535
 SHARED_BATCH_GRACE_S: Final = 0.05
@@ -133,15 +132,6 @@ def clamp_attempt(attempt: int) -> int:
     if 1 <= attempt <= ATTEMPT_MAX:
         return attempt
     return ATTEMPT_MAX if attempt else 1
-
-
-def encode_varint(number: int) -> bytes:
-    """Return a non-negative number as protobuf's varint."""
-    varint_bytes = b""
-    while number > 0x7F:
-        varint_bytes += _BYTES[number & 0x7F | 0x80]
-        number >>= 7
-    return varint_bytes + _BYTES[number]
 
 
 def _parse_with_generated_class(data: bytes) -> Batch:

@@ -20,6 +20,7 @@ from engine.config import ClusterConfig, GroupConfig
 from engine.rpc import faults
 from engine.rpc.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX, AdaptiveTimeout
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
+from engine.rpc.message_parts import MessageParts, join_parts
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.security.certificates import Security
 from engine.rpc.sockets import open_channel
@@ -364,11 +365,13 @@ class GroupClient:
         finally:
             self._pending_count -= 1
 
-    async def call(self, method: str, request: bytes, deadline_s: float, metadata: Metadata = ()) -> bytes:
+    async def call(self, method: str, request: MessageParts, deadline_s: float, metadata: Metadata = ()) -> bytes:
         """Send a request to the group's leader, retrying until the deadline, and return only the response bytes."""
         return (await self.request(method, request, deadline_s, metadata)).data
 
-    async def request(self, method: str, request: bytes, deadline_s: float, metadata: Metadata = ()) -> LeaderResponse:
+    async def request(
+        self, method: str, request: MessageParts, deadline_s: float, metadata: Metadata = ()
+    ) -> LeaderResponse:
         """Send a request to the leader, retrying until `deadline_s` on the monotonic clock, and return the response.
 
         Raises `CallFailed` with the group's fault if that fault is final. Otherwise it raises shortly before the
@@ -516,12 +519,12 @@ class GroupClient:
         return self._channels[address]
 
     def _send(
-        self, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata
+        self, address: str, method: str, request: MessageParts, timeout_s: float, metadata: Metadata
     ) -> Coroutine[None, None, bytes]:
         connection = None if self._links is None else self._links.get_ready_connection(address, method)
         if connection is not None:
             return connection.call(method, request, timeout_s, metadata)
-        return self._send_by_grpc(address, method, request, timeout_s, metadata)
+        return self._send_by_grpc(address, method, join_parts(request), timeout_s, metadata)
 
     async def _send_by_grpc(
         self, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata

@@ -10,8 +10,8 @@ import numpy.typing as npt
 from engine.core import outcomes
 from engine.core.batch_io import NO_POSITION, RESULT_DTYPE
 from engine.core.outcomes import ResultFlag
-from engine.rpc.batch import encode_varint
 from engine.rpc.faults import Fault, fault_to_status
+from engine.rpc.message_parts import encode_varint
 from postingengine.v1.account_pb2 import AccountResult
 from postingengine.v1.fault_pb2 import ItemFault
 from postingengine.v1.outcome_pb2 import Outcome

@@ -16,7 +16,7 @@ import msgspec
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from engine.rpc.batch import encode_varint, read_fields
+from engine.rpc.batch import read_fields
 from engine.rpc.faults import (
     INTERNAL_ERROR,
     CallFailed,
@@ -29,6 +29,7 @@ from engine.rpc.faults import (
     unavailable,
     unreadable,
 )
+from engine.rpc.message_parts import encode_varint
 from engine.rpc.server import CallLimiter, Context, RequestObserver
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.posting_service_pb2 import StreamTransfersRequest, StreamTransfersResponse

@@ -9,6 +9,7 @@ from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import decode_steps
 from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.group_client import GroupClient, LeaderResponse
+from engine.rpc.message_parts import MessageParts, join_parts
 from engine.rpc.process.tracing import Tracing, get_traceparent
 from engine.rpc.tcp_transport.client import ReplicaConnectionPool
 from engine.rpc.tcp_transport.frames import STEP, Metadata
@@ -33,13 +34,15 @@ class TracedGroupClient(GroupClient):
         super().__init__(group, addresses, links, credentials)
         self._tracing = tracing
 
-    async def request(self, method: str, request: bytes, deadline_s: float, metadata: Metadata = ()) -> LeaderResponse:
+    async def request(
+        self, method: str, request: MessageParts, deadline_s: float, metadata: Metadata = ()
+    ) -> LeaderResponse:
         """Send a request to the leader, inside a span if the request's metadata carries a trace."""
         if not get_traceparent(metadata):
             return await super().request(method, request, deadline_s, metadata)
         attributes: dict[str, str | int] = {GROUP_ATTRIBUTE: self.group}
         if method == STEP:
-            attributes[STEPS_ATTRIBUTE] = format_step_names(request)
+            attributes[STEPS_ATTRIBUTE] = format_step_names(join_parts(request))
 
         return await self._tracing.send_traced(
             method,

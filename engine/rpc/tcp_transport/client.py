@@ -14,6 +14,7 @@ from google.rpc.status_pb2 import Status
 from engine.config import split_address
 from engine.rpc import sockets
 from engine.rpc.faults import Fault, fault_from_status
+from engine.rpc.message_parts import MessageParts
 from engine.rpc.tcp_transport.frames import (
     ANNOUNCEMENT_CALL,
     BASE_METHOD_COUNT,
@@ -163,7 +164,7 @@ class _ReplicaConnection(FrameProtocol):
         self.greeting_done: asyncio.Future[None] = self._loop.create_future()
         """Resolved after the replica's greeting arrives or the connection closes."""
 
-    async def call(self, method: str, request: bytes, timeout_s: float, metadata: Metadata) -> bytes:
+    async def call(self, method: str, request: MessageParts, timeout_s: float, metadata: Metadata) -> bytes:
         """Send a request, without retries, and return the serialized response. Raises `TransportCallFailed`."""
         self._last_call = call = (self._last_call + 1) % _CALL_NUMBER_MODULUS or ANNOUNCEMENT_CALL + 1
         response: asyncio.Future[bytes] = self._loop.create_future()

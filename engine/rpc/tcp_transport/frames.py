@@ -26,6 +26,7 @@ import msgspec
 import numpy as np
 
 from engine.rpc import sockets
+from engine.rpc.message_parts import MessageParts, count_bytes
 
 POST_TRANSFERS: Final = "/postingengine.v1.PostingService/PostTransfers"
 STEP: Final = "/engine.peer.v1.PeerService/Step"
@@ -106,13 +107,13 @@ def encode_greeting(cluster_id: str, group: int) -> bytes:
     return GREETING.pack(_MAGIC, group, cluster_id.encode())
 
 
-def encode_request(call: int, method: int, left_ms: int, metadata: Metadata, data: bytes) -> bytes:
+def encode_request(call: int, method: int, left_ms: int, metadata: Metadata, data: MessageParts) -> bytes:
     """Return the header and metadata of a request frame. The caller sends `data` after them unchanged.
 
     Metadata entries with binary values are dropped.
     """
     encoded_metadata = _encode_metadata(metadata)
-    length = _REQUEST_HEADER.size - _LENGTH.size + len(encoded_metadata) + len(data)
+    length = _REQUEST_HEADER.size - _LENGTH.size + len(encoded_metadata) + count_bytes(data)
     return _REQUEST_HEADER.pack(length, call, method, len(encoded_metadata), left_ms) + encoded_metadata
 
 
@@ -178,7 +179,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self._small_buffer = memoryview(bytearray(self.receive_bytes))
         self._large_buffer: memoryview | None = None
         self._filled_bytes = 0
-        self._unsent: list[bytes] = []
+        self._unsent: list[bytes | memoryview] = []
 
     # -- hooks for subclasses
 
@@ -203,7 +204,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
 
     # -- for subclasses
 
-    def write(self, head: bytes, data: bytes, *, is_alone: bool = True) -> None:
+    def write(self, head: bytes, data: MessageParts, *, is_alone: bool = True) -> None:
         """Send one frame, either immediately or together with the frames of the next event loop iterations.
 
         A small frame is sent immediately if `is_alone` is true and no other frame is queued. Other frames are batched,
@@ -212,8 +213,11 @@ class FrameProtocol(asyncio.BufferedProtocol):
         """
         if self._transport is None:
             return
-        frame = (head + data,) if len(data) <= LARGE_FRAME_BYTES else (head, data)
-        if is_alone and not self._unsent and len(data) <= IMMEDIATE_SEND_BYTES_MAX:
+        if isinstance(data, tuple):
+            frame, size = (head, *filter(len, data)), count_bytes(data)
+        else:
+            frame, size = (head + data,) if len(data) <= LARGE_FRAME_BYTES else (head, data), len(data)
+        if is_alone and not self._unsent and size <= IMMEDIATE_SEND_BYTES_MAX:
             self._transport.writelines(frame)
             return
         if not self._unsent:

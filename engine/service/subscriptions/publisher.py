@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 
 from engine.core.record_objects import Event
 from engine.core.velocity_limits import decode_limits
-from engine.rpc.batch import encode_varint
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.message_codec import ID_BYTES
+from engine.rpc.message_parts import encode_varint
 from engine.rpc.server import Context
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.service.reading.atomic_reads import CURRENT_STATE

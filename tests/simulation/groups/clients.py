@@ -7,8 +7,8 @@ import numpy as np
 
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import RECORD_BYTES
-from engine.rpc.batch import encode_varint
 from engine.rpc.faults import INVALID_ARGUMENT, fault_from_rpc_error, fault_from_status
+from engine.rpc.message_parts import encode_varint
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from tests.simulation.groups.plan import (
     OTHER_BODIES,

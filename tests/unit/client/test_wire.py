@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.rpc.batch import encode_varint
+from engine.rpc.message_parts import encode_varint
 from engine.rpc.responses import BatchResponse, serialize_post_response
 from postingengine.results import PACKED_RESULT
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse

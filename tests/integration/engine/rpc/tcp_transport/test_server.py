@@ -88,6 +88,13 @@ async def test_what_goes_by_link_comes_back_whole(size: int) -> None:
         assert await asyncio.gather(*(client.call(POST_TRANSFERS, one, soon()) for one in asked)) == asked
 
 
+@pytest.mark.parametrize("size", [1, 1000, 100_000])
+async def test_a_request_in_several_buffers_arrives_as_one_message(size: int) -> None:
+    async with serving() as address, linked(address) as client:
+        body = np.random.default_rng(size).bytes(size)
+        assert await client.call(STEP, (b"head", memoryview(body), b"", b"tail"), soon()) == b"head" + body + b"tail"
+
+
 class Writes(asyncio.Transport):
     """Remembers what was written at once."""
 

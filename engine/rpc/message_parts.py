@@ -1,0 +1,69 @@
+"""Writes and reads a protobuf message's one large `bytes` field without copying that field.
+
+The generated classes copy such a field on every assignment, serialization, parse and access. Protobuf allows fields in
+any order, so a sender can instead put the large field first and append the other fields, serialized as usual. The
+result is an ordinary message, which receivers of any release can parse.
+
+The binary transport aligns a large request's leading field in memory, so that NumPy can use the field in place.
+"""
+
+from typing import Any, Final, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+MessageParts: TypeAlias = bytes | tuple[bytes | memoryview, ...]
+"""A serialized message, either complete or as consecutive byte buffers that are sent without being joined.
+
+The buffers must never be modified afterwards, because a socket may still be sending them after the call has ended.
+"""
+JOINED_FIELD_BYTES_MAX: Final = 16 << 10
+"""A field of at most this size is copied into its message, because that is cheaper than sending separate buffers."""
+_LENGTH_DELIMITED: Final = 2
+_LENGTH_BYTES_MAX: Final = 5
+_BYTES: Final = tuple(bytes((byte,)) for byte in range(256))
+
+
+def encode_varint(number: int) -> bytes:
+    """Return a non-negative number as protobuf's varint."""
+    varint_bytes = b""
+    while number > 0x7F:
+        varint_bytes += _BYTES[number & 0x7F | 0x80]
+        number >>= 7
+    return varint_bytes + _BYTES[number]
+
+
+def prepend_field(number: int, array: npt.NDArray[Any], other_fields: bytes) -> MessageParts:
+    """Return a message that holds an array's bytes in the field `number`, followed by the serialized `other_fields`."""
+    header = encode_varint(number << 3 | _LENGTH_DELIMITED) + encode_varint(array.nbytes)
+    if array.nbytes <= JOINED_FIELD_BYTES_MAX:
+        return header + array.tobytes() + other_fields
+    return header, np.ascontiguousarray(array).reshape(-1).view(np.uint8).data, other_fields
+
+
+def split_leading_field(number: int, message: bytes | memoryview) -> tuple[memoryview | None, memoryview]:
+    """Return views of the `bytes` field `number` and of the rest of the message, if the message starts with that field.
+
+    Otherwise return None and the whole message. Parse the second view with the generated class, which also detects
+    malformed input. If the parsed message has the field too, that later value is the valid one.
+    """
+    view, tag = memoryview(message), encode_varint(number << 3 | _LENGTH_DELIMITED)
+    if view[: len(tag)] != tag:
+        return None, view
+    size = 0
+    for index, byte in enumerate(view[len(tag) : len(tag) + _LENGTH_BYTES_MAX]):
+        size |= (byte & 0x7F) << 7 * index
+        if byte < 0x80:
+            start = len(tag) + index + 1
+            return (view[start : start + size], view[start + size :]) if start + size <= len(view) else (None, view)
+    return None, view
+
+
+def join_parts(message: MessageParts) -> bytes:
+    """Return a message as one `bytes` object."""
+    return b"".join(message) if isinstance(message, tuple) else message
+
+
+def count_bytes(message: MessageParts) -> int:
+    """Return the size of a message in bytes."""
+    return sum(map(len, message)) if isinstance(message, tuple) else len(message)
