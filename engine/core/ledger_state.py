@@ -26,14 +26,14 @@ has not arrived yet.
 An open transaction is prepared in this group and awaits its coordinator's decision. It is also a row of sixteen words:
 
     0,1    transaction id
-    2,3    digest
+    2,3    digest; zero if a run prepared the transaction (`engine.core.runs`)
     4,5    prepared amount (single-leg transactions only)
     6      journal position of the first RESERVE row
     7      number of legs | coordinator << 16
     8      time after which the recovery worker may abort (ns; 0 means never)
     9      timestamp of the first RESERVE row (ns)
     10     debit and credit account rows, as in word 13 above (single-leg transactions only)
-    11     for a single POST of a fixed amount, a hash of its fields and groups; otherwise zero
+    11     for a single POST of a fixed amount that has a digest, a hash of its fields and groups; otherwise zero
     12-14  hashed ids of the reservations that the transaction commits or releases
     15     0 if the row is free; otherwise 1, or the log record's format version from version 3 on
 

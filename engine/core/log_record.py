@@ -38,13 +38,17 @@ The format version also selects the rules, so that a record has the same outcome
 7. Used only for records that validate a LIMIT_EXEMPT transfer, because earlier engines would check and count it. The
    rules need not test the version, because earlier leaders refuse the flag and never log it
    (`engine.core.velocity_limits`).
+8. Used only for STEPS records that hold runs and settlements (`engine.core.runs`). The caller table lists a caller's
+   settled transfers after the record's last row, because they become journal rows too.
 """
 
 import struct
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import xxhash
 
 from engine.core.records import RECORD_BYTES, Words, as_words
@@ -56,8 +60,9 @@ RULES_3: Final = 3
 RULES_5: Final = 5
 RULES_6: Final = 6
 RULES_7: Final = 7
+RULES_8: Final = 8
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
-READABLE_VERSIONS: Final = range(1, RULES_7 + 1)
+READABLE_VERSIONS: Final = range(1, RULES_8 + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")
@@ -68,6 +73,8 @@ timestamp (ns), the caller count, the sizes of names, padding and extra, the ter
 duplicate count.
 """
 HEADER_BYTES: Final = 64
+_ROW_COUNT: Final = struct.Struct("<I")
+_ROW_COUNT_OFFSET: Final = 12
 DUPLICATES: Final = struct.Struct("<QII")
 """The layout of the log record header field that counts retried transfers.
 
@@ -171,7 +178,7 @@ class LogRecordDamaged(ValueError):
 
 def encode_log_record(
     kind: RecordKind,
-    rows: bytes | memoryview,
+    rows: bytes | memoryview | Sequence[memoryview],
     *,
     timestamp_ns: int,
     callers: list[Caller],
@@ -181,8 +188,9 @@ def encode_log_record(
 ) -> bytes:
     """Encode a log record from packed 128-byte transfers or account commands.
 
-    `duplicates` is the count of retried transfers, packed with `DUPLICATES`.
+    `rows` may come in several pieces. `duplicates` is the count of retried transfers, packed with `DUPLICATES`.
     """
+    row_pieces = (rows,) if isinstance(rows, bytes | bytearray | memoryview) else rows
     table, names = bytearray(), bytearray()
     for first_row, count, identity, first_seen_ns, attempt, is_in_order in callers:
         name = identity.encode()
@@ -193,7 +201,7 @@ def encode_log_record(
         0,
         version,
         kind,
-        len(rows) // RECORD_BYTES,
+        sum(map(len, row_pieces)) // RECORD_BYTES,
         timestamp_ns,
         len(callers),
         len(names),
@@ -205,9 +213,10 @@ def encode_log_record(
     preamble = header[8:] + table + names + bytes(padding)
     checksum = xxhash.xxh3_64(preamble)
     # The parts are hashed separately, because joining them first would copy the rows twice.
-    checksum.update(rows)
+    for row_piece in row_pieces:
+        checksum.update(row_piece)
     checksum.update(extra)
-    return b"".join((checksum.intdigest().to_bytes(8, "little"), preamble, rows, extra))
+    return b"".join((checksum.intdigest().to_bytes(8, "little"), preamble, *row_pieces, extra))
 
 
 def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
@@ -262,6 +271,25 @@ def read_duplicate_count(preamble: bytes | memoryview) -> DuplicateCount | None:
     """Return the count of retried transfers in a log record's header, or None if the leader did not count them."""
     since_ns, count, is_counted = DUPLICATES.unpack_from(preamble, _DUPLICATES_OFFSET)
     return DuplicateCount(since_ns, count) if is_counted else None
+
+
+def renumber_caller_rows(preamble: bytes, row_count: int, is_skipped: npt.NDArray[np.bool_] | None) -> bytes:
+    """Return the preamble of a record of runs, changed to describe the `row_count` rows that it left in the journal.
+
+    Each of those rows can then be attributed to its caller. `is_skipped` marks the transfers that left no row, or is
+    None if there are none. The checksum stays that of the log record.
+    """
+    renumbered = bytearray(preamble)
+    _ROW_COUNT.pack_into(renumbered, _ROW_COUNT_OFFSET, row_count)
+    if is_skipped is not None:
+        caller_count = HEADER.unpack_from(preamble)[5]
+        table = np.frombuffer(renumbered, "<u4", caller_count * CALLER.size // 4, HEADER_BYTES)
+        table = table.reshape(caller_count, CALLER.size // 4)
+        stored_before = np.concatenate(([0], np.cumsum(~is_skipped)))
+        starts = stored_before.take(table[:, 0], mode="clip")
+        table[:, 1] = stored_before.take(table[:, 0] + table[:, 1], mode="clip") - starts
+        table[:, 0] = starts
+    return bytes(renumbered)
 
 
 def read_callers(preamble: bytes | memoryview) -> tuple[Caller, ...]:

@@ -57,11 +57,13 @@ class ReplicaHealth(NamedTuple):
 
 
 NEVER_HEARD_S: Final = 1e9
-FORMAT_LEVEL: Final = 1
+LIMITS_FORMAT_LEVEL: Final = 1
+RUNS_FORMAT_LEVEL: Final = 2
+FORMAT_LEVEL: Final = RUNS_FORMAT_LEVEL
 """Version number that tells peer replicas which kinds of log records this release can apply.
 
 Raise it when a release logs records that would stop earlier releases. Level 1 added LIMIT_EXEMPT transfers and the time
-zones of velocity limits.
+zones of velocity limits. Level 2 added runs and settlements (`engine.core.runs`).
 """
 
 

@@ -7,6 +7,8 @@ import grpc
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import decode_steps
+from engine.core.records import as_words
+from engine.core.runs.request import decode_runs, is_run_payload
 from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.group_client import GroupClient, LeaderResponse
 from engine.rpc.message_parts import MessageParts, join_parts
@@ -55,5 +57,8 @@ class TracedGroupClient(GroupClient):
 def format_step_names(request: bytes) -> str:
     """Return the distinct names of the two-phase commit steps in a serialized `StepRequest`, separated by commas."""
     step_request = StepRequest.FromString(request)
-    steps = decode_steps(step_request.rows, step_request.steps).steps["step"]
-    return ", ".join(Step(step).name.lower() for step in sorted(set(steps.tolist())))
+    if is_run_payload(step_request.steps):
+        steps = decode_runs(as_words(step_request.rows), step_request.steps).step_kinds
+    else:
+        steps = frozenset(decode_steps(step_request.rows, step_request.steps).steps["step"].tolist())
+    return ", ".join(Step(step).name.lower() for step in sorted(steps))

@@ -26,7 +26,7 @@ from engine.service.recovery.outbox import DeadlockDetector
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
 from engine.service.reused_ids.findings import ReusedIdFindings
 from engine.service.writing.applier import Applier
-from engine.service.writing.batcher import Batcher
+from engine.service.writing.batcher import AnyStepSubmission, Batcher
 from engine.service.writing.clock import GroupClock
 from engine.service.writing.cross_group_pause import CrossGroupPause
 from engine.service.writing.in_doubt import InDoubtResolver, InDoubtStepCache
@@ -253,14 +253,16 @@ class Replica:
 
     async def step(self, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float) -> StepSubmission:
         """Log and apply two-phase commit steps (`Batcher.step`) by `deadline_s`, which is in event loop time."""
-        settings = self.settings()
-        submission = StepSubmission(steps, caller, deadline_s, self._loop)
-        self.cross_group_pause.require_current_placement(submission, settings)
+        return await self.submit_steps(StepSubmission(steps, caller, deadline_s, self._loop))
+
+    async def submit_steps(self, submission: AnyStepSubmission) -> AnyStepSubmission:
+        """Log and apply ordinary steps or runs, unless resharding forbids them. Raises `CallFailed`."""
+        self.cross_group_pause.require_current_placement(submission, self.settings())
         if self.cross_group_pause.is_active:
             await self.cross_group_pause.wait_until_allowed(submission)
         starts_transaction = submission.starts_transaction
         expiry, in_flight_counter = (
-            self._loop.call_at(deadline_s, submission.expire),
+            self._loop.call_at(submission.deadline_s, submission.expire),
             self.cross_group_pause.count_in_flight(begins=starts_transaction),
         )
         try:

@@ -42,9 +42,13 @@ from engine.core.log_record import (
     decode_log_record,
     read_format_version,
     read_record_kind,
+    renumber_caller_rows,
 )
 from engine.core.outcomes import ResultFlag
 from engine.core.records import Words
+from engine.core.runs.apply import apply_run_record
+from engine.core.runs.request import is_run_payload
+from engine.core.runs.results import RunResults
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
@@ -60,6 +64,7 @@ from engine.storage.cross_group.open_transactions import (
     find_overdue_on,
     list_open_transaction_ages,
 )
+from engine.storage.cross_group.run_loader import list_commit_rows, load_runs
 from engine.storage.cross_group.stored_responses import StoredStateResponder, are_responses_complete
 from engine.storage.environment import write_transaction
 from engine.storage.ids.index import BatchLookup, IdempotencyIndex, LaterSteps, is_entire_batch, select_later_steps
@@ -224,9 +229,12 @@ def preload_first_steps(loader: BatchLoader, ids: IdempotencyIndex, record: LogR
     """Preload a log record of two-phase commit steps before Raft commits it, without adding its ids to the Bloom
     filter.
 
-    Returns None unless the record uses the compact format and every step starts a transaction in this group. Steps that
-    end a prepared transaction are not worth preloading, because no caller waits for them. Raises `StepsDecodeError`.
+    Returns None unless the record has ordinary steps in the compact format that each start a transaction in this group.
+    Steps that end a prepared transaction are not worth preloading, because no caller waits for them. Raises
+    `StepsDecodeError`.
     """
+    if is_run_payload(record.extra):
+        return None
     buffer, steps, summary = _read_steps(record)
     if not steps.compact or not summary.kinds <= FIRST_STEPS:
         return None
@@ -266,7 +274,7 @@ def replay_block(book: LedgerState, block: Block) -> None:
 
 UNSAVED_BYTES_MAX: Final = 16 << 20
 """If the unsaved journal blocks exceed this size, applying a log record waits until they are written to disk."""
-Results: TypeAlias = npt.NDArray[np.void] | StepResponses
+Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults
 _NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
 _OPENING_STEPS: Final = np.array([Step.RESERVE, Step.DECIDE], np.uint8)
@@ -295,6 +303,8 @@ class PendingBlock(NamedTuple):
     lookup: BatchLookup | None = None
     was_preloaded: bool = False
     """Whether the log record was loaded before Raft committed it, in which case its ids are not in the Bloom filter."""
+    settled_ranges: Words | None = None
+    """The ranges of earlier journal rows that the record's last rows commit. See `PackedBlock`."""
 
 
 class StateMachine:
@@ -368,9 +378,9 @@ class StateMachine:
     def apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
         """Apply one committed log record in memory, and return its results.
 
-        The results are one `RESULT_DTYPE` per transfer, or one response per two-phase commit step. A record that was
-        already applied, in this process or an earlier one, changes nothing and has no results. Raises `EngineStopped`,
-        after which the state machine is unusable.
+        The results are one `RESULT_DTYPE` per transfer, one response per two-phase commit step, or `RunResults`. A
+        record that was already applied, in this process or an earlier one, changes nothing and has no results. Raises
+        `EngineStopped`, after which the state machine is unusable.
         """
         results = self.begin_apply(log_index, term, record)
         self.finish_apply()
@@ -619,6 +629,8 @@ class StateMachine:
         record = self._decode(log_index, data)
         if record.kind == RecordKind.EVENTS:
             return self._apply_events(log_index, term, load_events(self.loader, self._ids, record))
+        if record.kind == RecordKind.STEPS and is_run_payload(record.extra):
+            return self._apply_runs(log_index, term, record)
         if record.kind == RecordKind.STEPS:
             with _translate_step_errors(log_index):
                 steps = load_steps(self.loader, record)
@@ -675,6 +687,21 @@ class StateMachine:
         self._report_retried_steps(steps, responses, log_index)
         return responses
 
+    def _apply_runs(self, log_index: int, term: int, record: LogRecord) -> RunResults:
+        with _translate_step_errors(log_index):
+            request, buffer, lookup, stored_rows = load_runs(self.loader, self._store.journal, record, self.book.group)
+        applied = apply_run_record(self.book, request, buffer.rows, stored_rows, record.timestamp_ns)
+        rows, ranges = applied.batch.rows, applied.settled_ranges if len(applied.settled_ranges) else None
+        stored_count = self.book.next_position - applied.results.first_position
+        record = record._replace(
+            preamble=renumber_caller_rows(record.preamble, stored_count, applied.is_skipped), extra=applied.extra
+        )
+        commits = None if is_entire_batch(rows, lookup) else list_commit_rows(rows, self.book.next_position)
+        self._pending_block = PendingBlock(
+            log_index, term, record, applied.batch, buffer, commits, lookup, False, ranges
+        )
+        return applied.results
+
     def _report_retried_steps(self, steps: npt.NDArray[np.void], responses: StepResponses, log_index: int) -> None:
         """Notify the retry callbacks of the prepare (RESERVE) and DECIDE requests that were given a stored outcome."""
         step_responses = responses.entries
@@ -692,7 +719,7 @@ class StateMachine:
 
     def _append_block(self, pending: PendingBlock) -> None:
         """Encode an applied log record as the next journal block, index its ids and advance the end of the journal."""
-        log_index, term, record, result, buffer, later_steps, lookup, was_preloaded = pending
+        log_index, term, record, result, buffer, later_steps, lookup, was_preloaded, settled_ranges = pending
         row_count, end = len(result.rows), self.book.next_position
         position = end - row_count
         data, digest = encode_block(
@@ -710,7 +737,7 @@ class StateMachine:
         self._ids.add(result.rows, position, later_steps, lookup)
         for callback in self.on_rows:
             callback(result.rows)
-        self._recent.append(PackedBlock(position, log_index, data), row_count)
+        self._recent.append(PackedBlock(position, log_index, data, settled_ranges), row_count)
         self._unsaved_bytes += len(data)
         self._head = JournalHead(log_index, term, end, digest)
 

@@ -23,9 +23,11 @@ from engine.core.cross_group.plan import (
     PlannedTransaction,
     TransactionPlan,
     build_transaction,
+    rows_as_requested,
 )
 from engine.core.cross_group.states import ReservationState, State, Step, TransactionState
-from engine.core.records import RECORD_BYTES, Kind, Words, extract_kinds
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.records import RECORD_BYTES, Kind, Words, as_words, extract_kinds
 
 _COMPILED_HASH_ROWS_MIN: Final = 8
 """Below this number of transfers, hashing them one at a time is faster than the compiled loop."""
@@ -136,6 +138,20 @@ def batched_digests(
     digests = np.empty((len(rows), 2), np.uint64)
     digest_all(heads.view(np.uint64), rows, digests)
     return digests.view(np.uint8)
+
+
+def compute_stored_digests(rows: Words, sides: npt.NDArray[np.uint16]) -> Words:
+    """Return the digests, shape (n, 2), of plain posts that runs stored without one, given their journal rows."""
+    return batched_digests(as_words(rows_as_requested(rows)), sides).view(np.uint64)
+
+
+def with_digests(record: StepRecord) -> StepRecord:
+    """Return steps that were decoded from a journal block, with their digests even if the block stores none."""
+    if record.stores_digests:
+        return record
+    steps = record.steps.copy()
+    steps["digest"] = compute_stored_digests(record.rows, record.sides).view("V16").reshape(-1)
+    return record._replace(steps=steps)
 
 
 def _digest(head: bytes, row: npt.NDArray[np.uint64]) -> bytes:

@@ -24,8 +24,12 @@ Format version 3 uses a run's last zero u16 as the time increment between its st
 then describe all decisions of one log record, although each transfer has its own timestamp. Version 3 is written only
 if a run needs it.
 
-Leaders log version 2 or 3 whenever they can. A journal block uses the version of its log record, so that all replicas
-write the same bytes. Steps travel between groups as version 1.
+Format version 4 is version 3 without digests and amounts. It holds only plain posts (`engine.core.runs`), whose digests
+can be computed from their rows. In a request or a log record it may also hold settlements, and is then read by
+`engine.core.runs.request`. In a journal block it never does, because each settled transfer has a COMMIT row there.
+
+Leaders log ordinary steps in version 2 or 3 whenever they can. A journal block uses the version of its log record, so
+that all replicas write the same bytes. Ordinary steps travel between groups as version 1.
 
 RESERVE, DECIDE, ABORT and ASK carry all legs. COMMIT, HOLD and RELEASE carry only the receiving group's legs, and
 EXPIRE carries only the leg whose reservation expired. The rows of these four steps include the leg's index, because
@@ -50,6 +54,8 @@ from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words, as_words
 STEPS_VERSION: Final = 1
 COMPACT_VERSION: Final = 2
 TIME_INCREMENT_VERSION: Final = 3
+RUNS_VERSION: Final = 4
+COMPACT_VERSIONS: Final = (COMPACT_VERSION, TIME_INCREMENT_VERSION, RUNS_VERSION)
 
 STEP: Final = np.dtype(
     [
@@ -132,6 +138,8 @@ class StepRecord(NamedTuple):
     """
     compact: bool = False
     """Whether to use run-length encoding (format version 2 or 3) if every step is for a one-leg transaction."""
+    stores_digests: bool = True
+    """False for format version 4. Its steps are decoded with digests of zero, which `with_digests` fills in."""
 
 
 def encode_steps(record: StepRecord) -> bytes:
@@ -164,6 +172,8 @@ def _encode_runs(record: StepRecord) -> bytes:
     run_count = encode_step_runs(step_words(record.steps), rows, sides, runs, digests)
     if run_count < 0:
         return b""
+    if not record.stores_digests:
+        return PAYLOAD_HEADER.pack(RUNS_VERSION, 0, run_count, count, 0) + runs[:run_count].tobytes()
     version = TIME_INCREMENT_VERSION if (runs[:run_count, 1] >> _INCREMENT_SHIFT).any() else COMPACT_VERSION
     header = PAYLOAD_HEADER.pack(version, 0, run_count, count, len(record.amounts))
     return b"".join((header, runs[:run_count].data, digests.data, record.amounts.tobytes()))
@@ -194,7 +204,7 @@ def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) 
     if len(payload) < PAYLOAD_HEADER.size:
         raise StepsDecodeError(f"a payload of {len(payload)} bytes is shorter than its header of {PAYLOAD_HEADER.size}")
     version, _, steps, count, amounts = PAYLOAD_HEADER.unpack_from(payload)
-    if version in (COMPACT_VERSION, TIME_INCREMENT_VERSION):
+    if version in COMPACT_VERSIONS:
         return _decode_runs(row_array, payload, steps, amounts)
     if version != STEPS_VERSION:
         raise StepsDecodeError(f"steps of format {version} are unknown to this engine: upgrade it")
@@ -215,15 +225,16 @@ def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) 
 
 
 def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: int) -> StepRecord:
-    """Decode run-length encoded two-phase commit steps (version 2 or 3).
+    """Decode run-length encoded two-phase commit steps (version 2, 3 or 4).
 
     The steps and sides are new, writable arrays.
     """
     count, run_bytes = len(rows), 8 * RUN_WORDS * runs
-    digests_offset = PAYLOAD_HEADER.size + run_bytes
-    amounts_offset = digests_offset + 16 * count
+    digests_offset, stores_digests = PAYLOAD_HEADER.size + run_bytes, payload[0] != RUNS_VERSION
+    amounts_offset = digests_offset + 16 * count * stores_digests
     if (
         PAYLOAD_HEADER.unpack_from(payload)[3] != count
+        or (amounts and not stores_digests)
         or len(payload) != amounts_offset + amounts * STEP_AMOUNT.itemsize
     ):
         raise StepsDecodeError(f"{runs} runs of batched steps cannot have {len(payload)} bytes and {count} rows")
@@ -231,20 +242,20 @@ def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: i
     if not decode_step_runs(
         read_runs(payload, runs),
         np.ascontiguousarray(rows),
-        _read_words(payload, 2, count, digests_offset),
+        read_words(payload, 2, count, digests_offset) if stores_digests else np.zeros((count, 2), np.uint64),
         steps,
         sides,
     ):
         raise StepsDecodeError(f"the runs of batched steps do not have one step for each of {count} rows")
     amount_entries = np.frombuffer(payload, STEP_AMOUNT, amounts, amounts_offset)
-    record = StepRecord(rows, steps.reshape(-1).view(STEP), sides, amount_entries, compact=True)
+    record = StepRecord(rows, steps.reshape(-1).view(STEP), sides, amount_entries, True, stores_digests)
     _check_amounts(record)
     return record
 
 
 def read_runs(payload: bytes | memoryview, runs: int) -> Words:
-    """Return the run-length encoded entries of a version 2 or 3 STEPS payload, as three 64-bit words each."""
-    run_words = _read_words(payload, RUN_WORDS, runs, PAYLOAD_HEADER.size)
+    """Return the run-length encoded entries of a STEPS payload of version 2 or later, as three 64-bit words each."""
+    run_words = read_words(payload, RUN_WORDS, runs, PAYLOAD_HEADER.size)
     if runs == 1 and payload[_FIRST_INCREMENT_OFFSET : _FIRST_INCREMENT_OFFSET + 2] == b"\0\0":  # The usual case.
         return run_words
     if payload[0] == COMPACT_VERSION and (run_words[:, 1] >> _INCREMENT_SHIFT).any():
@@ -252,7 +263,8 @@ def read_runs(payload: bytes | memoryview, runs: int) -> Words:
     return run_words
 
 
-def _read_words(payload: bytes | memoryview, width: int, count: int, offset: int) -> Words:
+def read_words(payload: bytes | memoryview, width: int, count: int, offset: int) -> Words:
+    """Return `count` entries of `width` 64-bit words from a payload, as a view unless they are misaligned."""
     words = np.frombuffer(payload, "<u8", width * count, offset).reshape(count, width)
     return words if words.flags.aligned else np.array(words)
 
@@ -469,7 +481,9 @@ def select_steps(record: StepRecord, wanted: npt.NDArray[np.bool_]) -> StepRecor
     steps["first_row"] = new_row[steps["first_row"]]
     amounts = record.amounts[row_mask[record.amounts["row"]]]
     amounts["row"] = new_row[amounts["row"]]
-    return StepRecord(record.rows[row_mask], steps, record.sides[row_mask], amounts, record.compact)
+    return StepRecord(
+        record.rows[row_mask], steps, record.sides[row_mask], amounts, record.compact, record.stores_digests
+    )
 
 
 def _add_to_field(table: npt.NDArray[np.void], field: str, offset: int) -> npt.NDArray[np.void]:

@@ -14,6 +14,7 @@ import numpy.typing as npt
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
     COMPACT_VERSION,
+    COMPACT_VERSIONS,
     PAYLOAD_HEADER,
     TIME_INCREMENT_VERSION,
     Sides,
@@ -38,7 +39,6 @@ _RUN: Final = struct.Struct("<IBBHHHHHQ")
 The fields are the step count, step, zero, coordinator, both groups, reason, time increment and first time.
 """
 _SINGLE_KIND_SETS: Final = tuple(frozenset((kind,)) for kind in range(256))
-_COMPACT_VERSIONS: Final = (COMPACT_VERSION, TIME_INCREMENT_VERSION)
 _CARRIES_DECISION_TIME: Final = np.zeros(256, np.bool_)
 _CARRIES_DECISION_TIME[[Step.COMMIT, Step.HOLD]] = True
 """Indexed by two-phase commit `Step`: whether it carries the time of the coordinator's decision."""
@@ -64,7 +64,7 @@ def summarize_steps(record: StepRecord, payload: bytes) -> StepSummary:
     """
     if len(payload) >= PAYLOAD_HEADER.size:
         version, zero, count, _, amounts = PAYLOAD_HEADER.unpack_from(payload)
-        if count == 1 and version in _COMPACT_VERSIONS:  # The usual case needs no array.
+        if count == 1 and version in COMPACT_VERSIONS:  # The usual case needs no array.
             length, kind, unused_field, *_, time_increment, _ = _RUN.unpack_from(payload, PAYLOAD_HEADER.size)
             is_canonical = (
                 not (zero or unused_field or amounts)
@@ -130,7 +130,7 @@ def _read_runs_if_compact(payload: bytes) -> Words | None:
     if len(payload) < PAYLOAD_HEADER.size:
         return None
     version, _, runs, _, _ = PAYLOAD_HEADER.unpack_from(payload)
-    if version not in _COMPACT_VERSIONS or len(payload) < PAYLOAD_HEADER.size + 8 * RUN_WORDS * runs:
+    if version not in COMPACT_VERSIONS or len(payload) < PAYLOAD_HEADER.size + 8 * RUN_WORDS * runs:
         return None
     return read_runs(payload, runs)
 

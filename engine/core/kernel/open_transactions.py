@@ -139,10 +139,26 @@ def has_transaction_id(tables: LedgerTables, transaction_row: I64, steps: Words,
 
 
 @helper
+def was_prepared_by_run(tables: LedgerTables, transaction_row: I64) -> bool:
+    """Return whether an open transaction was prepared as part of a run (`engine.core.runs`), which stores no digest."""
+    return bool(tables.transactions[transaction_row, DIGEST] | tables.transactions[transaction_row, DIGEST + 1] == ZERO)
+
+
+@helper
+def read_prepared_coordinator(tables: LedgerTables, transaction_row: I64) -> U64:
+    """Return the group that coordinates an open transaction."""
+    return (tables.transactions[transaction_row, _PLAN] >> _SHIFT_16) & _MASK_16
+
+
+@helper
 def has_same_digest(tables: LedgerTables, transaction_row: I64, steps: Words, step_index: I64) -> bool:
-    """Return whether an open transaction and a two-phase commit step have the same hash of the transaction's
-    contents.
+    """Return whether an open transaction and a two-phase commit step can have the same digest.
+
+    A transaction that a run prepared has no digest in the table, so it matches every step here. It has no field hash
+    either, and a decision for it is therefore compared with its journal row.
     """
+    if was_prepared_by_run(tables, transaction_row):
+        return True
     transaction = tables.transactions[transaction_row]
     differing_bits = (transaction[DIGEST] ^ steps[step_index, STEP_DIGEST]) | (
         transaction[DIGEST + 1] ^ steps[step_index, STEP_DIGEST + 1]
@@ -187,7 +203,7 @@ def compute_stored_field_hash(tables: LedgerTables, work: WorkArrays, record_ind
     return hash_leg_fields(tables, work, record_index)
 
 
-@outlined
+@helper
 def open_transaction(
     tables: LedgerTables,
     steps: Words,
@@ -222,7 +238,7 @@ def open_transaction(
         timestamp_ns,
         packed_accounts,
     )
-    transaction[FIELD_HASH] = field_hash
+    transaction[FIELD_HASH] = ZERO if was_prepared_by_run(tables, transaction_row) else field_hash
     for word in range(FIELD_HASH + 1, _OPEN):
         transaction[word] = ZERO
     transaction[_OPEN] = rules if rules >= RULES_3 else ONE
@@ -283,7 +299,7 @@ def is_reservation_in_use(tables: LedgerTables, work: WorkArrays, record_index: 
     return False
 
 
-@outlined
+@helper
 def close_transaction(tables: LedgerTables, transaction_row: I64) -> None:
     """Remove a transaction from the table after its coordinator's decision has been applied."""
     delete_entry(tables.transaction_slots, tables.transactions, transaction_row, tables.counters[HASH_SEED])

@@ -86,6 +86,19 @@ def _extends_run(run: npt.NDArray[np.uint64], first_word: U64, second_word: U64,
     return bool(run[2] + (run[0] & _MASK_32) * (run[1] >> _SHIFT_48) == time_ns)
 
 
+@helper
+def append_to_runs(runs: Words, run_count: I64, first_word: U64, second_word: U64, time_ns: U64) -> I64:
+    """Add one step to the first `run_count` runs, and return the new number of runs.
+
+    `first_word` and `second_word` are the step's words 0 and 1 of a run, without a step count or a time increment.
+    """
+    if run_count > 0 and _extends_run(runs[run_count - 1], first_word, second_word, time_ns):
+        runs[run_count - 1, 0] += ONE
+        return run_count
+    runs[run_count, 0], runs[run_count, 1], runs[run_count, 2] = first_word | ONE, second_word, time_ns
+    return run_count + 1
+
+
 @entry((_READ_ONLY, _READ_ONLY, _SIDES_READ_ONLY, WORDS_TYPE, WORDS_TYPE))
 def encode_step_runs(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], runs: Words, digests: Words) -> I64:
     """Run-length encode `n` two-phase commit steps, shape (n, 8), as up to `n` runs of three 64-bit words.
@@ -102,11 +115,7 @@ def encode_step_runs(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], r
         first_word = (step << _SHIFT_32) | (coordinator << _SHIFT_48)
         groups = np.uint64(sides[step_index, 0]) | (np.uint64(sides[step_index, 1]) << _SHIFT_16)
         second_word = groups | ((meta_word & _MASK_16) << _SHIFT_32)
-        if run_count > 0 and _extends_run(runs[run_count - 1], first_word, second_word, time_ns):
-            runs[run_count - 1, 0] += ONE
-        else:
-            runs[run_count, 0], runs[run_count, 1], runs[run_count, 2] = first_word | ONE, second_word, time_ns
-            run_count += 1
+        run_count = append_to_runs(runs, run_count, first_word, second_word, time_ns)
         digests[step_index, 0], digests[step_index, 1] = steps[step_index, 2], steps[step_index, 3]
     return run_count
 

@@ -7,6 +7,8 @@ from typing import Final, TypeAlias
 from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
 from engine.core.cross_group.step_responses import encode_step_responses
 from engine.core.records import RECORD_BYTES
+from engine.core.runs.request import is_run_payload
+from engine.core.runs.results import encode_results
 from engine.peer.v1.peer_service_pb2 import (
     ChangeLedgersRequest,
     ChangeLedgersResponse,
@@ -31,6 +33,7 @@ from engine.rpc.texts import read_texts
 from engine.service.api.buckets import BucketIndex, make_buckets, read_buckets
 from engine.service.api.callers import caller_identity, parse_request_metadata, require_epoch
 from engine.service.api.ledgers import change_ledgers
+from engine.service.api.runs import handle_runs
 from engine.service.api.transaction_steps import handle_steps, validate_steps
 from engine.service.replica import Replica
 from engine.service.reused_ids.worker import find_ids
@@ -66,15 +69,18 @@ class PeerServicer:
         self._require_same_cluster(request)
         if request.placement_epoch != ANY_PLACEMENT:
             require_epoch(request.placement_epoch, self._replica)
+        epoch = None if request.placement_epoch == ANY_PLACEMENT else request.placement_epoch
+        caller = Caller(caller_identity(context), clamp_attempt(request.attempt), epoch=epoch)
+        deadline = deadline_s(context, self._default_timeout_s)
+        if is_run_payload(request.steps):
+            submission = await handle_runs(self._replica, request.rows, request.steps, caller, deadline)
+            return StepResponse(answers=encode_results(submission.results), log_index=submission.log_index)
         steps: StepRecord | SingleStep | None = (
             None if request.attempt > 1 else parse_single_step(request.rows, request.steps, request.group)
         )
         if steps is None:
             record = _decode_request(request)
             steps = record._replace(compact=validate_steps(record, request.group))
-        epoch = None if request.placement_epoch == ANY_PLACEMENT else request.placement_epoch
-        caller = Caller(caller_identity(context), clamp_attempt(request.attempt), epoch=epoch)
-        deadline = deadline_s(context, self._default_timeout_s)
         result = await handle_steps(self._replica, steps, caller, deadline, check_stored_first=request.attempt > 1)
         return StepResponse(answers=encode_step_responses(result.answers), log_index=result.log_index)
 

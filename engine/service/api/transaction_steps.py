@@ -36,8 +36,8 @@ from engine.core.cross_group.step_responses import (
     join_step_responses,
     split_step_responses,
 )
+from engine.core.kernel.open_transactions import DIGEST, POSITION
 from engine.core.kernel.step_payload import are_single_transfer_steps
-from engine.core.ledger_state import LedgerState
 from engine.core.records import LINKED_BIT, RECORD_BYTES, Flag, Words, extract_flags
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
@@ -49,6 +49,7 @@ from engine.service.writing.in_doubt import accounts_in_doubt
 from engine.service.writing.step_queue import SingleStep, slice_steps, validates_exempt_transfer
 from engine.service.writing.submission import Caller, count_duplicate_prepares
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences, OpenTransaction
+from engine.storage.state_machine import StateMachine
 
 _ACCEPTED: Final = build_transition_table() != 0
 """Whether a cross-group transaction in a given state accepts a given two-phase commit step. Shape (states, steps)."""
@@ -219,7 +220,7 @@ async def _find_greatest_blockers(replica: Replica, accounts: Words) -> list[Blo
 
     def blocking(pairs: Words) -> list[dict[bytes, bytes]]:
         open_by_pair = (machine.find_transactions_on(machine.book.find_accounts(pair.reshape(2, 2))) for pair in pairs)
-        return [_oldest_ids_by_digest(machine.book, transactions) for transactions in open_by_pair]
+        return [_oldest_ids_by_digest(machine, transactions) for transactions in open_by_pair]
 
     for start_index in range(0, len(accounts), ACCOUNT_PAIRS_PER_JOB_MAX):
         for ids_by_digest in await replica.applier.run(
@@ -233,7 +234,7 @@ async def _find_greatest_blockers(replica: Replica, accounts: Words) -> list[Blo
     return blockers
 
 
-def _oldest_ids_by_digest(book: LedgerState, open_transactions: OpenReferences) -> dict[bytes, bytes]:
+def _oldest_ids_by_digest(machine: StateMachine, open_transactions: OpenReferences) -> dict[bytes, bytes]:
     """Return the ids of the `BLOCKERS_MAX` oldest transactions in `open_transactions`, keyed by digest.
 
     A digest is the hash of a cross-group transaction's transfers and of the groups that take part in it.
@@ -241,9 +242,13 @@ def _oldest_ids_by_digest(book: LedgerState, open_transactions: OpenReferences) 
     oldest_indexes = open_transactions[
         np.argsort(open_transactions[:, RESERVED_NS_COLUMN], kind="stable")[:BLOCKERS_MAX], 0
     ]
+    transactions = machine.book.tables.transactions[oldest_indexes]
+    digests = transactions[:, DIGEST : DIGEST + 2]
+    for index in np.flatnonzero(~digests.any(axis=1)).tolist():  # A run prepared it, so the table has no digest.
+        state = machine.loader.transaction_states.prepared_state_at(int(transactions[index, POSITION]))
+        digests[index] = np.frombuffer(state.transaction.digest, np.uint64)
     return {
-        transaction[2:].tobytes(): transaction[:2].tobytes()
-        for transaction in book.tables.transactions[oldest_indexes, :4]
+        digest.tobytes(): transaction[:2].tobytes() for digest, transaction in zip(digests, transactions, strict=True)
     }
 
 

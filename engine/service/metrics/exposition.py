@@ -289,10 +289,10 @@ class NodeMetrics:
         batcher = self._replica.batcher
         yield gauge("queue_rows", "Transfers waiting to be logged.", batcher.waiting_rows)
         yield gauge("queue_age_seconds", "Age of the oldest transfer waiting to be logged.", batcher.queue_age_s)
-        yield gauge("step_queue_bytes", "Bytes of cross-group steps waiting to be logged.", batcher.steps.waiting_bytes)
-        yield gauge(
-            "step_queue_age_seconds", "Age of the oldest cross-group step waiting to be logged.", batcher.steps.age_s
-        )
+        step_bytes = batcher.steps.waiting_bytes + batcher.runs.waiting_bytes
+        yield gauge("step_queue_bytes", "Bytes of cross-group steps waiting to be logged.", step_bytes)
+        step_age_s = max(batcher.steps.age_s, batcher.runs.age_s)
+        yield gauge("step_queue_age_seconds", "Age of the oldest cross-group step waiting to be logged.", step_age_s)
         yield gauge("records_in_flight", "Log records proposed but not yet applied.", batcher.in_flight)
         yield counter(
             "refused_by_admission", "Transfers refused for overload; nothing was logged.", batcher.refused_rows

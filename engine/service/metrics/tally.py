@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_responses import ON_RECORD, STEP_RESPONSE
+from engine.core.cross_group.step_responses import ON_RECORD, STEP_RESPONSE, StepResponses
 from engine.core.outcomes import Outcome, ResultFlag, is_conflict
 from engine.core.records import Kind, Words
 from engine.rpc.process.metrics import Histogram, count_distinct_values
@@ -66,7 +66,7 @@ class ApplyCounters:
         self.apply_times.observe(seconds)
         if isinstance(results, np.ndarray):
             self._buffered_results.append(words_of_results(results)[:, _OUTCOME_WORD])
-        else:
+        elif isinstance(results, StepResponses):
             self._buffered_responses.append(results.entries)
         self._buffered_records += 1
         if self._buffered_rows >= BUFFERED_ROWS_MAX or self._buffered_records >= BUFFERED_RECORDS_MAX:

@@ -12,7 +12,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, TypeVar
 
 from engine.config import LimitsConfig
 from engine.core.log_record import Caller as LoggedCaller
@@ -24,6 +24,7 @@ from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overlo
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.writing.clock import TimestampSource
 from engine.service.writing.map_budget import MapBudget
+from engine.service.writing.run_queue import RunQueue, RunSubmission
 from engine.service.writing.step_queue import StepQueue, StepSubmission
 from engine.service.writing.submission import (
     RECORD_WAIT_S_MAX,
@@ -39,6 +40,8 @@ from engine.service.writing.text_queue import TextQueue
 from engine.service.writing.transfer_queue import TransferQueue
 
 LOG: Final = logging.getLogger(__name__)
+
+AnyStepSubmission = TypeVar("AnyStepSubmission", StepSubmission, RunSubmission)
 
 APPLY_CHECK_RETRY_S: Final = 0.1
 """Delay before checking again whether a record with an unknown outcome has been applied."""
@@ -69,6 +72,7 @@ class Batcher:
         self._proposals = ProposalTracker(log, loop, self._pump_soon)
         self.duplicates = DuplicateTally()
         self.steps = StepQueue(limits, clock_ns=clock_ns, loop=loop, duplicates=self.duplicates)
+        self.runs = RunQueue(limits, clock_ns=clock_ns, loop=loop, duplicates=self.duplicates)
         self._transfers = TransferQueue(
             limits,
             clock_ns=clock_ns,
@@ -149,7 +153,7 @@ class Batcher:
             expiry.cancel()
             self.map_budget.finish(size_bytes)
 
-    async def step(self, submission: StepSubmission) -> StepSubmission:
+    async def step(self, submission: AnyStepSubmission) -> AnyStepSubmission:
         """Log and apply two-phase commit steps, and return after each has a response. Raises `CallFailed` if any step
         has none.
 
@@ -165,7 +169,10 @@ class Batcher:
         size_bytes = submission.queued_bytes
         if submission.starts_transaction:
             self.map_budget.require_room(size_bytes)
-        self.steps.admit(submission)
+        if isinstance(submission, RunSubmission):
+            self.runs.admit(submission)
+        else:
+            self.steps.admit(submission)
         self._pump_soon()
         self.map_budget.begin(size_bytes)
         try:
@@ -307,6 +314,7 @@ class Batcher:
             proposal.on_failure(fault)
         self._texts.fail_queued(fault)
         self.steps.fail_queued(fault)
+        self.runs.fail_queued(fault)
         self._transfers.fail_queued(fault)
 
     def fail_overdue(self, wait_s: float = RECORD_WAIT_S_MAX) -> None:
@@ -318,6 +326,7 @@ class Batcher:
         deadline_s = self._loop.time() + within_s
         while (
             self.steps.has_pending
+            or self.runs.has_pending
             or self._transfers.has_pending
             or self._texts.needs_flush
             or self._ready_proposals
@@ -355,10 +364,10 @@ class Batcher:
     def _next_record(self) -> Proposal | None:
         """Return the next log record to propose: one that is already built and waiting, or else a new one.
 
-        Descriptions and text references go first, then two-phase commit steps, then transfers.
+        Descriptions and text references go first, then ordinary two-phase commit steps, then runs, then transfers.
         """
         if not self._ready_proposals:
-            proposal = self.steps.next_record() or self._transfers.next_record()
+            proposal = self.steps.next_record() or self.runs.next_record() or self._transfers.next_record()
             if self._texts.has_pending and (proposal is not None or self._texts.needs_flush):
                 self._ready_proposals.extend(self._texts.take_records())
             if proposal is not None:
@@ -366,7 +375,7 @@ class Batcher:
         return self._ready_proposals.popleft() if self._ready_proposals else None
 
     def _keeps_order(self) -> bool:
-        return self.needs_ordered_record(self.steps.are_in_flight)
+        return self.needs_ordered_record(self.steps.are_in_flight or self.runs.are_in_flight)
 
     def _try_propose(self, proposal: Proposal) -> bool:
         """Propose a record, and return whether the log accepted it."""

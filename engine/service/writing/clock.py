@@ -19,6 +19,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+import numpy as np
+import numpy.typing as npt
+
 from engine.replication.interface import ClockReading
 
 NS_PER_S: Final = 10**9
@@ -51,6 +54,19 @@ class TimestampSource(Protocol):
 
     def __call__(self, remote_ns: int = 0, /) -> int:
         """Return the time to stamp the next record with."""
+
+
+def stamp_after(clock_ns: TimestampSource, remote_times: npt.NDArray[np.uint64]) -> int:
+    """Return a log record timestamp that is no earlier than the timestamps that the record carries from other groups.
+
+    Timestamps that are too far ahead are ignored.
+    """
+    remote_ns = int(remote_times.max(initial=0))
+    stamp_ns = clock_ns(remote_ns)
+    if stamp_ns < remote_ns:
+        plausible_times = remote_times[remote_times <= np.uint64(stamp_ns + REMOTE_TIME_AHEAD_NS_MAX)]
+        stamp_ns = max(stamp_ns, clock_ns(int(plausible_times.max(initial=0))))
+    return stamp_ns
 
 
 class _PeerClockSample(NamedTuple):

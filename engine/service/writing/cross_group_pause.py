@@ -15,10 +15,12 @@ import numpy as np
 from engine.config import ClusterConfig
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.log_record import RecordKind, read_record_kind
+from engine.core.runs.request import RunRequest
 from engine.core.settings import Settings
 from engine.core.settings_change import MoveSlots, PendingCutover, decode_change
 from engine.rpc.faults import CallFailed, Reason, overloaded, stale_placement, unavailable
 from engine.service.writing.applier import Applier
+from engine.service.writing.run_queue import RunSubmission
 from engine.service.writing.step_queue import StepSubmission
 from engine.storage.state_machine import StateMachine
 
@@ -128,7 +130,7 @@ class CrossGroupPause:
         self._in_flight_counters[-1][0] += begins
         return self._in_flight_counters[-1]
 
-    async def wait_until_allowed(self, submission: StepSubmission) -> None:
+    async def wait_until_allowed(self, submission: StepSubmission | RunSubmission) -> None:
         """Wait until no cutover pause keeps a request from starting its cross-group transactions.
 
         Returns immediately for two-phase commit steps that start no transaction or come from a recovery worker. Raises
@@ -146,7 +148,7 @@ class CrossGroupPause:
         if self._paused_until_s or self._may_use_old_placement(submission, submission.caller.epoch):
             raise CallFailed(stale_placement(_ABOUT_TO_MOVE_MESSAGE))
 
-    def _may_use_old_placement(self, submission: StepSubmission, epoch: int) -> bool:
+    def _may_use_old_placement(self, submission: StepSubmission | RunSubmission, epoch: int) -> bool:
         """Return whether a call's cross-group transactions may have been routed by an outdated account placement.
 
         Only transactions that involve the source group of an announced resharding cutover count. That group is giving
@@ -188,7 +190,7 @@ class CrossGroupPause:
         if pending_cutover is not None and pending_cutover.group == new_group:
             self._overdue_at_s = 0.0
 
-    def require_current_placement(self, submission: StepSubmission, settings: Settings) -> None:
+    def require_current_placement(self, submission: StepSubmission | RunSubmission, settings: Settings) -> None:
         """Raise `CallFailed` if two-phase commit steps assume a different account placement than this group has.
 
         That is the case if a transaction involves a new group whose cutover is not logged here yet, or if a step starts
@@ -204,7 +206,7 @@ class CrossGroupPause:
         if submission.starts_transaction and self._uses_old_placement(submission.record):
             raise CallFailed(stale_placement(_MOVED_MESSAGE))
 
-    def _uses_old_placement(self, record: StepRecord) -> bool:
+    def _uses_old_placement(self, record: StepRecord | RunRequest) -> bool:
         """Return whether a cross-group transaction expects an account in a group that the account left during
         resharding.
 
@@ -213,7 +215,8 @@ class CrossGroupPause:
         book = self._machine.book
         if (reshard_view := book.reshard_view) is None:
             return False
-        is_remapped = reshard_view.remap_unlogged_sides(record.rows, record.sides) != record.sides
+        sides = record.sides
+        is_remapped = reshard_view.remap_unlogged_sides(record.rows, sides) != sides
         accounts = record.rows[:, 2:6].reshape(-1, 2)[is_remapped.reshape(-1)]
         return len(accounts) > 0 and bool((book.locate_accounts(accounts) < -1).any())
 

@@ -44,7 +44,7 @@ from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
 from engine.failpoints import Failpoint
 from engine.rpc.faults import CallFailed, Fault, Logged, deadline_passed, outcome_unknown, overloaded
 from engine.rpc.steps import has_reserve_step
-from engine.service.writing.clock import REMOTE_TIME_AHEAD_NS_MAX, TimestampSource
+from engine.service.writing.clock import TimestampSource, stamp_after
 from engine.service.writing.submission import (
     OUTCOME_UNKNOWN_MESSAGE,
     Caller,
@@ -475,7 +475,7 @@ class StepQueue:
             row += len(record.rows)
         rows = np.ascontiguousarray(joined_record.rows).data.cast("B")
         encoded_steps = encode_steps(joined_record._replace(compact=True))
-        timestamp_ns = self._stamp(read_remote_times(joined_record))
+        timestamp_ns = stamp_after(self._clock_ns, read_remote_times(joined_record))
         duplicate_summary = self._duplicates.take()
         version = (
             RULES_5 if len(joined_record.amounts) and measured_step_mask(joined_record.steps).any() else FORMAT_VERSION
@@ -491,19 +491,6 @@ class StepQueue:
             version=version,
             duplicates=duplicate_summary,
         )
-
-    def _stamp(self, times: npt.NDArray[np.uint64]) -> int:
-        """Return a log record timestamp that is no earlier than the timestamps that its two-phase commit steps carry
-        from other groups.
-
-        Timestamps that are too far ahead are ignored.
-        """
-        remote_ns = int(times.max(initial=0))
-        stamp_ns = self._clock_ns(remote_ns)
-        if stamp_ns < remote_ns:
-            plausible_times = times[times <= np.uint64(stamp_ns + REMOTE_TIME_AHEAD_NS_MAX)]
-            stamp_ns = max(stamp_ns, self._clock_ns(int(plausible_times.max(initial=0))))
-        return stamp_ns
 
     # Callbacks for applied and lost records.
 

@@ -19,6 +19,7 @@ from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION,
 from engine.core.log_record import DUPLICATES, NO_DUPLICATES
 from engine.core.outcomes import ResultFlag
 from engine.core.records import LINKED_BIT, Kind, Words, extract_kinds
+from engine.core.runs.results import RunResults
 from engine.replication.interface import ReplicatedLog
 from engine.rpc.faults import Fault, outcome_unknown
 
@@ -254,9 +255,9 @@ SMALL_RECORDS_IN_FLIGHT_MAX: Final = 1
 """Limit on a queue's in-flight log records, at which the queue proposes only records that are at least half full."""
 OUTCOME_UNKNOWN_MESSAGE: Final = "the outcome is unknown because the log did not confirm the record; retry the same ids"
 
-Results: TypeAlias = "npt.NDArray[np.void] | StepResponses"
-"""The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, or one response per
-two-phase commit step.
+Results: TypeAlias = "npt.NDArray[np.void] | StepResponses | RunResults"
+"""The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, one response per
+two-phase commit step, or the results of runs.
 """
 
 

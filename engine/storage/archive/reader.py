@@ -302,7 +302,7 @@ def _scan_records(
     for tail_record in tail:
         record, steps = decode_tail_record(tail_record)
         if record.timestamp_ns > moment_ns:
-            rows = record.rows
+            rows = record.rows if steps is None else steps.rows
             yield (
                 record.timestamp_ns,
                 len(rows),

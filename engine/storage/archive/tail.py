@@ -24,6 +24,7 @@ from engine.core.log_record import (
     encode_log_record,
     read_record_kind,
 )
+from engine.core.runs.request import decode_runs, describe_as_steps, is_run_payload
 from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots, decode_change
 from engine.exit_codes import EngineStopped, ExitCode
@@ -159,6 +160,8 @@ def decode_tail_record(logged: TailRecord) -> tuple[LogRecord, StepRecord | None
     """
     try:
         record = decode_log_record(logged.record)
+        if record.kind == RecordKind.STEPS and is_run_payload(record.extra):
+            return record, describe_as_steps(decode_runs(record.rows, record.extra))
         return record, decode_steps(record.rows, record.extra) if record.kind == RecordKind.STEPS else None
     except (LogRecordDamaged, StepsDecodeError) as error:
         raise EngineStopped(ExitCode.DATA_DAMAGED, f"log record {logged.log_index} cannot be read ({error})") from error

@@ -74,7 +74,8 @@ class _StoredStep(NamedTuple):
     coordinator: int
     transaction_id: Words
     """The id of the cross-group transaction, as two 64-bit words. Shape (1, 2)."""
-    digest: bytes
+    digest: bytes | None
+    """The digest that the block stores for the step, or None if the step was part of a run."""
 
 
 class TransactionStateReader:
@@ -261,7 +262,7 @@ class TransactionStateReader:
         """
         transaction = _build_transaction(step)
         require(
-            transaction.digest == step.digest,
+            step.digest in (None, transaction.digest),
             ExitCode.DATA_DAMAGED,
             _DIGEST_MISMATCH_MESSAGE.format(step.first_position),
         )
@@ -323,7 +324,7 @@ class TransactionStateReader:
             read_row_steps(first_row),
             positions.astype(np.int64),
             step.transaction_id,
-            np.frombuffer(step.digest, np.uint64).reshape(1, 2),
+            np.zeros((1, 2), np.uint64),  # The state does not depend on the digest.
             step.sides[:1].copy(),
             np.array([step.coordinator], np.uint16),
             np.array([len(step.rows)], np.uint16),
@@ -459,7 +460,7 @@ def _extract_step(block: Block, record: StepRecord, row_index: int) -> _StoredSt
         record.sides[first_row:end],
         int(steps[step_index]["decider"]),
         ids_to_words(steps["chain_id"][step_index : step_index + 1]),
-        steps[step_index]["digest"].tobytes(),
+        steps[step_index]["digest"].tobytes() if record.stores_digests else None,
     )
 
 

@@ -22,6 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply_batch import as_kernel_array
+from engine.core.cross_group.batched_transactions import compute_stored_digests
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
     Sides,
@@ -98,7 +99,8 @@ def read_row_steps(rows: Words) -> npt.NDArray[np.uint8]:
 def decode_block_steps(block: Block) -> StepRecord | None:
     """Decode the two-phase commit steps recorded in a journal block, or return None if it has none.
 
-    The steps' rows are views of the block's last rows. Raises `EngineStopped(DATA_DAMAGED)`.
+    The steps' rows are views of the block's last rows. Their digests may be zero (`StepRecord.stores_digests`). Raises
+    `EngineStopped(DATA_DAMAGED)`.
     """
     if not block.extra or read_record_kind(block.preamble) != RecordKind.STEPS:
         return None
@@ -233,6 +235,8 @@ def _fill_from_block(
         targets,
         *output[:-1],
     )
+    if not record.stores_digests:
+        output.digest[targets] = compute_stored_digests(record.rows[row_indexes], record.sides[row_indexes])
     if len(record.amounts):
         output.released_amount[targets] = dense_amounts(record.rows[:, 6:8], record.amounts)[1][row_indexes]
 

@@ -6,11 +6,13 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.cross_group.batched_transactions import with_digests
+from engine.core.cross_group.plan import DIGEST_BYTES
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, LegValidation, State, Step
 from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, measured_step_mask
 from engine.core.cross_group.step_responses import ReportedState
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import RecordKind, read_format_version, read_record_kind
+from engine.core.log_record import RULES_8, RecordKind, read_format_version, read_record_kind
 from engine.core.model.apply_cutover import CutoverModel
 from engine.core.model.model import ModelBatchResult
 from engine.core.model.state import ModelAccount
@@ -142,7 +144,10 @@ class OutcomeChecker:
             stored_id: state for stored_id, state in model.states.items() if state.state is State.RESERVED
         }
         actual_digests = {row[0:2].tobytes(): row[2:4].tobytes() for row in book.open_transactions()}
-        digests = {stored_id: state.transaction.digest for stored_id, state in prepared_states.items()}
+        digests = {  # A transaction that a run prepared has no digest in the ledger state.
+            stored_id: bytes(DIGEST_BYTES) if model.prepare_versions[stored_id] == RULES_8 else state.transaction.digest
+            for stored_id, state in prepared_states.items()
+        }
         expect(digests == actual_digests, "the open cross-group transactions differ from those that the rules give")
 
     def _apply_to_model(self, block: Block) -> tuple[ModelBatchResult | ModelStepResult, bytes]:
@@ -158,6 +163,7 @@ class OutcomeChecker:
             return self._model.advance_time(time_ns), block.extra
         steps = decode_block_steps(block)
         if steps is not None:
+            steps = with_digests(steps)
             refused_rows = steps.rows[extract_outcomes(steps.rows[:, 15]) > EFFECTIVE_OUTCOME_MAX]
             self._model.refusals = {event.id: event.outcome for event in unpack(refused_rows.tobytes())}
             step_result = self._model.apply_steps(

@@ -1,0 +1,111 @@
+"""Applies a log record of runs and settlements. This is the counterpart of `engine.core.apply_steps`.
+
+Replay needs no counterpart, because the journal block describes its rows as ordinary steps.
+"""
+
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.apply_batch import (
+    MISSING_ROW_MESSAGE,
+    NO_REQUESTED_AMOUNTS,
+    advance_position,
+    allocate_work_arrays,
+    clamp_record_time,
+    expire_reservations,
+    start_batch,
+)
+from engine.core.batch_io import RESULT_DTYPE, BatchResult, PreloadedRows
+from engine.core.cross_group.step_record import STEP
+from engine.core.kernel.arrays import FIRST_POSITION, FIRST_TIMESTAMP, INCONSISTENT
+from engine.core.kernel.step_payload import RUN_WORDS
+from engine.core.ledger_state import LedgerState
+from engine.core.log_record import RULES_8
+from engine.core.records import Words
+from engine.core.runs.kernel import apply_runs, apply_settlements
+from engine.core.runs.request import SETTLEMENT_COUNT, SETTLEMENT_POSITION, RunRequest, encode_runs
+from engine.core.runs.results import NONE_SKIPPED, RunResults
+from engine.exit_codes import ExitCode, require
+
+_NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
+_COUNT_MASK: Final = np.uint64(0xFFFF_FFFF)
+
+
+class AppliedRuns(NamedTuple):
+    """The effects of one log record of runs and settlements."""
+
+    batch: BatchResult
+    """The new journal rows: reservation expiries, then the accepted transfers, then the settled transfers."""
+    extra: bytes
+    """The runs that describe the journal rows after the expiries. It is empty if there are no such rows."""
+    results: RunResults
+    is_skipped: npt.NDArray[np.bool_] | None
+    """For each transfer of the runs and then of the settlements, whether it left no row. None if all left one."""
+    settled_ranges: Words
+    """The (first position, count) of the RESERVE rows that the last journal rows commit, shape (k, 2)."""
+
+
+def list_settled_ranges(settlements: Words) -> Words:
+    """Return the (first position, count) of the journal rows that each settlement names, shape (s, 2)."""
+    ranges: Words = settlements[:, (SETTLEMENT_POSITION, SETTLEMENT_COUNT)]
+    ranges[:, 1] &= _COUNT_MASK
+    return ranges
+
+
+def expand_ranges(ranges: Words) -> npt.NDArray[np.uint64]:
+    """Return every position in ranges of (first position, count), in order."""
+    counts = ranges[:, 1].astype(np.int64)
+    offsets = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
+    positions: npt.NDArray[np.uint64] = np.repeat(ranges[:, 0], counts) + offsets.astype(np.uint64)
+    return positions
+
+
+def apply_run_record(
+    ledger_state: LedgerState, request: RunRequest, batch: Words, preloaded_rows: PreloadedRows, timestamp_ns: int
+) -> AppliedRuns:
+    """Expire the reservations that are due, then apply the runs and settlements of a valid request.
+
+    `batch` holds a copy of the request's rows, followed by the journal row at each position that the settlements name,
+    or zeros for a position past the end of the journal. It is overwritten with the new journal rows. `preloaded_rows`
+    holds the stored rows of the runs' ids. Raises `EngineStopped(APPLY_FAILED)` if a journal row contradicts its open
+    transaction.
+    """
+    row_count = len(request.rows)
+    work = allocate_work_arrays(batch, preloaded_rows, 0)
+    time_ns = clamp_record_time(ledger_state, timestamp_ns)
+    expiry_rows = expire_reservations(ledger_state, time_ns)
+    start_batch(ledger_state, work, time_ns, len(expiry_rows), RULES_8)
+    is_skipped, stored_runs = np.empty(len(batch), np.bool_), np.empty((len(batch), RUN_WORDS), np.uint64)
+    accepted_count = run_count = 0
+    if row_count:
+        ledger_state.ensure_capacity(0, 0, row_count)
+        step_entry = np.zeros((1, STEP.itemsize // 8), np.uint64)
+        accepted_count, run_count = apply_runs(
+            ledger_state.tables, work, request.runs, step_entry, is_skipped, stored_runs
+        )
+    stored_count, settled_ranges = accepted_count, list_settled_ranges(request.settlements)
+    if len(batch) > row_count:
+        stored_count, run_count = apply_settlements(
+            ledger_state.tables, work, request.settlements, row_count, stored_count, run_count, is_skipped, stored_runs
+        )
+        require(work.counts[INCONSISTENT] == 0, ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
+        if stored_count - accepted_count < len(batch) - row_count:
+            settled_ranges = _join_into_ranges(expand_ranges(settled_ranges)[~is_skipped[row_count:]])
+    rows = np.concatenate((expiry_rows, batch[:stored_count])) if len(expiry_rows) else batch[:stored_count]
+    advance_position(ledger_state, rows, time_ns, RULES_8)
+    skipped = NONE_SKIPPED if accepted_count == row_count else np.flatnonzero(is_skipped[:row_count])
+    return AppliedRuns(
+        BatchResult(rows, *NO_REQUESTED_AMOUNTS, _NO_RESULTS, time_ns),
+        encode_runs(stored_runs[:run_count], stored_count) if stored_count else b"",
+        RunResults(int(work.counts[FIRST_POSITION]), int(work.counts[FIRST_TIMESTAMP]), skipped),
+        None if stored_count == len(batch) else is_skipped,
+        settled_ranges,
+    )
+
+
+def _join_into_ranges(positions: npt.NDArray[np.uint64]) -> Words:
+    """Return the (first position, count) of each stretch of consecutive positions."""
+    starts = np.flatnonzero(np.diff(positions, prepend=positions[:1]) != 1)
+    return np.column_stack((positions[starts], np.diff(starts, append=len(positions)).astype(np.uint64)))

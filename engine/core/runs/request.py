@@ -1,0 +1,245 @@
+"""Encodes, decodes and validates runs and settlements, in requests to a group and in its log records.
+
+The payload is version 4 of `engine.core.cross_group.step_record`. It is little-endian, and travels next to the rows::
+
+    header       16 bytes: version u16, zero u16, runs u32, rows u32, settlements u32
+    runs         24 bytes each, as in version 3, in the order of the rows. The step is RESERVE or DECIDE.
+    settlements  32 bytes each: first position u64, time of the first RESERVE row u64, first decision time u64,
+                 transfers u32, coordinator u32
+
+Within a settlement, the position and both times grow by one from each transfer to the next.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.bounds import GROUPS_MAX
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import (
+    PAYLOAD_HEADER,
+    RUNS_VERSION,
+    Sides,
+    StepRecord,
+    StepsDecodeError,
+    decode_steps,
+    read_words,
+)
+from engine.core.jit import helper
+from engine.core.kernel.arrays import U64_NUMBER
+from engine.core.kernel.constants import STEP_DECIDE, STEP_RESERVE
+from engine.core.kernel.step_payload import RUN_WORDS
+from engine.core.kernel.u128 import I64, ONE, U64, ZERO
+from engine.core.records import LAST_WORD, RECORD_BYTES, RECORD_WORDS, Flag, Kind, Words
+from engine.core.runs.jit import READ_ONLY_WORDS_TYPE, entry
+
+SETTLEMENT_WORDS: Final = 4
+SETTLED_ROWS_MAX: Final = 1 << 14
+"""The maximum number of transfers that one request or log record settles, which bounds the size of a journal block."""
+
+# Word offsets in a settlement.
+SETTLEMENT_POSITION: Final = 0
+SETTLEMENT_PREPARED_NS: Final = 1
+SETTLEMENT_DECIDED_NS: Final = 2
+SETTLEMENT_COUNT: Final = 3
+"""The word of a settlement that holds the number of transfers, and the coordinator in its upper half."""
+RUN_TIME: Final = 2
+"""The word of a run that holds the abort deadline of a RESERVE run, or the latest prepare time of a DECIDE run."""
+
+NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
+NO_RUNS: Final[Words] = np.empty((0, RUN_WORDS), np.uint64)
+NO_SETTLEMENTS: Final[Words] = np.empty((0, SETTLEMENT_WORDS), np.uint64)
+
+_VERSION_BYTES: Final = RUNS_VERSION.to_bytes(2, "little")
+_MASK_8: Final = np.uint64(0xFF)
+_MASK_16: Final = np.uint64(0xFFFF)
+_MASK_32: Final = np.uint64(0xFFFF_FFFF)
+_SHIFT_16: Final = np.uint64(16)
+_SHIFT_32: Final = np.uint64(32)
+_SHIFT_48: Final = np.uint64(48)
+_GROUPS: Final = np.uint64(GROUPS_MAX)
+_TIME_LIMIT: Final = np.uint64(1 << 63)
+_KIND_AND_SPECIAL_FLAGS: Final = np.uint64(
+    0xFF << 16 | (Flag.LINKED | Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
+)
+_PLAIN_POST: Final = np.uint64(Kind.POST << 16)
+_ONE_NS_INCREMENT: Final = ONE << _SHIFT_48
+
+
+class RunRequest(NamedTuple):
+    """The runs and settlements that one group is asked to apply."""
+
+    rows: Words
+    """The `n` plain posts of all runs, as their callers sent them, shape (n, 16)."""
+    runs: Words
+    """The headers of the `r` runs, shape (r, 3)."""
+    settlements: Words = NO_SETTLEMENTS
+    """The `s` ranges of the group's journal to commit, shape (s, 4)."""
+
+    @property
+    def settled_count(self) -> int:
+        """The number of transfers that the settlements cover."""
+        return int((self.settlements[:, SETTLEMENT_COUNT] & _MASK_32).sum()) if len(self.settlements) else 0
+
+    @property
+    def encoded_bytes(self) -> int:
+        """The space that the rows, runs and settlements take in a log record."""
+        return len(self.rows) * RECORD_BYTES + self.runs.nbytes + self.settlements.nbytes
+
+    @property
+    def step_kinds(self) -> frozenset[int]:
+        """The `Step` values of the runs, and COMMIT if there are settlements."""
+        kinds = [first_word >> 32 & 0xFF for first_word in self.runs[:, 0].tolist()]
+        return frozenset((*kinds, Step.COMMIT) if len(self.settlements) else kinds)
+
+    @property
+    def sides(self) -> Sides:
+        """The debit group and credit group of each of the `n` rows, shape (n, 2)."""
+        groups = np.ascontiguousarray(self.runs).view(np.uint16)[:, 4:6]
+        return np.repeat(groups, (self.runs[:, 0] & _MASK_32).astype(np.int64), axis=0)
+
+    def read_remote_times(self) -> npt.NDArray[np.uint64]:
+        """Return the other groups' timestamps in this request, which the time of its log record must not precede."""
+        prepared_ns = self.runs[(self.runs[:, 0] >> _SHIFT_32) & _MASK_8 == STEP_DECIDE, RUN_TIME]
+        if not len(self.settlements):
+            return prepared_ns
+        counts = self.settlements[:, SETTLEMENT_COUNT] & _MASK_32
+        return np.concatenate((prepared_ns, self.settlements[:, SETTLEMENT_DECIDED_NS] + counts - ONE))
+
+
+def is_run_payload(payload: bytes | memoryview) -> bool:
+    """Return whether the payload of a request or a STEPS log record holds runs instead of ordinary steps."""
+    return payload[:2] == _VERSION_BYTES
+
+
+def encode_runs(runs: Words, row_count: int, settlements: Words = NO_SETTLEMENTS) -> bytes:
+    """Encode the payload for runs of `row_count` transfers in total, and for settlements."""
+    header = PAYLOAD_HEADER.pack(RUNS_VERSION, 0, len(runs), row_count, len(settlements))
+    return b"".join((header, runs.tobytes(), settlements.tobytes()))
+
+
+def decode_runs(rows: Words, payload: bytes | memoryview) -> RunRequest:
+    """Decode a payload into array views. Only its length is checked. Raises `StepsDecodeError`."""
+    if len(payload) < PAYLOAD_HEADER.size:
+        raise StepsDecodeError(f"a payload of {len(payload)} bytes is shorter than its header of {PAYLOAD_HEADER.size}")
+    _, _, run_count, row_count, settlement_count = PAYLOAD_HEADER.unpack_from(payload)
+    settlements_offset = PAYLOAD_HEADER.size + 8 * RUN_WORDS * run_count
+    if row_count != len(rows) or len(payload) != settlements_offset + 8 * SETTLEMENT_WORDS * settlement_count:
+        raise StepsDecodeError(
+            f"{run_count} runs of {row_count} rows and {settlement_count} settlements cannot have {len(payload)} bytes "
+            f"and {len(rows)} rows"
+        )
+    return RunRequest(
+        rows,
+        read_words(payload, RUN_WORDS, run_count, PAYLOAD_HEADER.size),
+        read_words(payload, SETTLEMENT_WORDS, settlement_count, settlements_offset),
+    )
+
+
+def join_requests(requests: Sequence[RunRequest]) -> RunRequest:
+    """Concatenate the runs and settlements of several requests to one group."""
+    return RunRequest._make(_join(arrays) for arrays in zip(*requests, strict=True))
+
+
+def _join(arrays: Sequence[Words]) -> Words:
+    filled_arrays = [array for array in arrays if len(array)] or arrays[:1]
+    return filled_arrays[0] if len(filled_arrays) == 1 else np.concatenate(filled_arrays)
+
+
+def describe_as_steps(request: RunRequest) -> StepRecord:
+    """Return the ordinary steps that a logged request stands for, for readers that need only their groups and times.
+
+    Each settled transfer has a row of zeros and the coordinator on both sides, because its row is in the journal.
+    """
+    counts, coordinators = (
+        request.settlements[:, SETTLEMENT_COUNT] & _MASK_32,
+        request.settlements[:, SETTLEMENT_COUNT] >> _SHIFT_32,
+    )
+    commit_runs = np.column_stack(
+        (
+            counts | np.uint64(Step.COMMIT << 32) | coordinators << _SHIFT_48,
+            coordinators | coordinators << _SHIFT_16 | _ONE_NS_INCREMENT,
+            request.settlements[:, SETTLEMENT_DECIDED_NS],
+        )
+    )
+    rows = np.concatenate((request.rows, np.zeros((request.settled_count, RECORD_WORDS), np.uint64)))
+    return decode_steps(rows, encode_runs(np.concatenate((request.runs, commit_runs)), len(rows)))
+
+
+# ---- Validation ----
+
+
+def require_valid_runs(request: RunRequest, group: int) -> int:
+    """Check that `group` can apply a request, and return the number of transfers that it settles.
+
+    The fields of the transfers are left to `engine.core.validation`. Raises `StepsDecodeError`.
+    """
+    if not _are_valid_runs(request.rows, request.runs, np.uint64(group)):
+        raise StepsDecodeError(f"the runs are not plain posts that group {group} must reserve or decide")
+    settled_count = _count_settled(request.settlements, np.uint64(group))
+    if not 0 <= settled_count <= SETTLED_ROWS_MAX:
+        raise StepsDecodeError(
+            f"settlements must name another group, valid times and 1 to {SETTLED_ROWS_MAX} transfers in total"
+        )
+    return int(settled_count)
+
+
+@helper
+def is_plain_post(last_word: U64) -> bool:
+    """Return whether a transfer is an unlinked POST of a fixed amount, given the last word of its row."""
+    return bool(last_word & _KIND_AND_SPECIAL_FLAGS == _PLAIN_POST)
+
+
+@helper
+def build_run_words(step: U64, debit_group: U64, credit_group: U64) -> tuple[U64, U64]:
+    """Return the first two words of a run between two groups, without its number of transfers."""
+    return (step << _SHIFT_32) | (credit_group << _SHIFT_48), debit_group | (credit_group << _SHIFT_16)
+
+
+@helper
+def read_run(runs: Words, run_index: I64) -> tuple[I64, U64, U64, U64]:
+    """Return a run's number of transfers, step, debit group and credit group."""
+    first_word, second_word = runs[run_index, 0], runs[run_index, 1]
+    step = (first_word >> _SHIFT_32) & _MASK_8
+    return np.int64(first_word & _MASK_32), step, second_word & _MASK_16, (second_word >> _SHIFT_16) & _MASK_16
+
+
+@helper
+def read_settlement(settlements: Words, index: I64) -> tuple[I64, U64]:
+    """Return a settlement's number of transfers and its coordinator."""
+    word = settlements[index, SETTLEMENT_COUNT]
+    return np.int64(word & _MASK_32), word >> _SHIFT_32
+
+
+@entry((READ_ONLY_WORDS_TYPE, READ_ONLY_WORDS_TYPE, U64_NUMBER))
+def _are_valid_runs(rows: Words, runs: Words, group: U64) -> bool:
+    row_count = np.int64(0)
+    for run_index in range(np.int64(len(runs))):
+        count, step, debit_group, credit_group = read_run(runs, run_index)
+        first_word, second_word = build_run_words(step, debit_group, credit_group)
+        has_unused_bits = runs[run_index, 0] != first_word | np.uint64(count) or runs[run_index, 1] != second_word
+        has_role = (step == STEP_RESERVE and debit_group == group) or (step == STEP_DECIDE and credit_group == group)
+        has_two_groups = debit_group != credit_group and max(debit_group, credit_group) < _GROUPS
+        if count == 0 or has_unused_bits or not has_role or not has_two_groups:
+            return False
+        row_count += count
+    are_plain = True
+    for row_index in range(len(rows)):
+        are_plain &= is_plain_post(rows[row_index, LAST_WORD])
+    return bool(are_plain and row_count == len(rows))
+
+
+@entry((READ_ONLY_WORDS_TYPE, U64_NUMBER))
+def _count_settled(settlements: Words, group: U64) -> I64:
+    """Return the number of transfers that the settlements cover, or -1 if one of them is invalid."""
+    settled_count = np.int64(0)
+    for index in range(np.int64(len(settlements))):
+        count, coordinator = read_settlement(settlements, index)
+        numbers = settlements[index, 0] | settlements[index, 1] | settlements[index, 2]
+        is_in_range = numbers < _TIME_LIMIT and settlements[index, SETTLEMENT_DECIDED_NS] != ZERO
+        if count == 0 or coordinator == group or coordinator >= _GROUPS or not is_in_range:
+            return np.int64(-1)
+        settled_count += count
+    return settled_count

@@ -1,0 +1,188 @@
+"""The compiled loops with which a router builds runs and settlements, and follows each plain post through them.
+
+A router keeps one `Phase` per transfer. All `rows` arguments are indexes into its arrays of n transfers.
+"""
+
+from enum import IntEnum
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+from numba import types
+
+from engine.core.cross_group.step_record import Sides
+from engine.core.jit import helper
+from engine.core.kernel.arrays import I64_TYPE, U64_NUMBER, U64_TYPE, WORDS_TYPE
+from engine.core.kernel.constants import STEP_RESERVE
+from engine.core.kernel.u128 import I64, ONE, U64, ZERO
+from engine.core.records import LAST_WORD, RECORD_WORDS, Words
+from engine.core.runs.jit import READ_ONLY_WORDS_TYPE, entry
+from engine.core.runs.request import (
+    RUN_TIME,
+    SETTLEMENT_COUNT,
+    SETTLEMENT_DECIDED_NS,
+    SETTLEMENT_POSITION,
+    SETTLEMENT_PREPARED_NS,
+    build_run_words,
+    is_plain_post,
+)
+
+Indexes = npt.NDArray[np.int64]
+Phases = npt.NDArray[np.uint8]
+Numbers = npt.NDArray[np.uint64]
+
+
+class Phase(IntEnum):
+    """What a router sends next for a transfer."""
+
+    ORDINARY = 0
+    """Ordinary steps, because the transfer is not a plain post or a group skipped it."""
+    RESERVE = 1
+    DECIDE = 2
+    SETTLE = 3
+
+
+_ORDINARY: Final = np.uint8(Phase.ORDINARY)
+_RESERVE: Final = np.uint8(Phase.RESERVE)
+_DECIDE: Final = np.uint8(Phase.DECIDE)
+_PHASES_TYPE: Final = types.Array(types.uint8, 1, "C")
+_SIDES_TYPE: Final = types.Array(types.uint16, 2, "C", readonly=True)
+_MASK_32: Final = np.uint64(0xFFFF_FFFF)
+_SHIFT_32: Final = np.uint64(32)
+
+
+@entry((READ_ONLY_WORDS_TYPE, _SIDES_TYPE, _PHASES_TYPE))
+def assign_first_phases(transfers: Words, sides: Sides, phases: Phases) -> I64:
+    """Start each plain post between two groups in the RESERVE phase, and return the highest group number plus one."""
+    group_count = np.int64(0)
+    for row in range(len(transfers)):
+        is_plain = is_plain_post(transfers[row, LAST_WORD]) and sides[row, 0] != sides[row, 1]
+        phases[row] = _RESERVE if is_plain else _ORDINARY
+        group_count = max(group_count, np.int64(max(sides[row, 0], sides[row, 1])) + 1)
+    return group_count
+
+
+@helper
+def _find_request(phases: Phases, sides: Sides, row: I64, group_count: I64) -> tuple[I64, I64]:
+    """Return the number of the request that a transfer belongs in, and the transfer's other group."""
+    if phases[row] == _ORDINARY:
+        return np.int64(0), np.int64(0)
+    target_side = np.int64(phases[row] == _DECIDE)
+    request = np.int64(phases[row]) * group_count + np.int64(sides[row, target_side])
+    return request, np.int64(sides[row, 1 - target_side])
+
+
+@helper
+def _convert_counts_to_starts(counts: Indexes) -> None:
+    start = np.int64(0)
+    for index in range(len(counts)):
+        counts[index], start = start, start + counts[index]
+
+
+@entry((I64_TYPE, _PHASES_TYPE, _SIDES_TYPE, I64_TYPE, I64_TYPE, I64_TYPE))
+def sort_into_requests(
+    rows: Indexes, phases: Phases, sides: Sides, scratch: Indexes, sorted_rows: Indexes, ends: Indexes
+) -> None:
+    """Sort transfers by phase, then by the group that receives that phase, then by their other group.
+
+    The sort is stable, so the transfers of one pair of groups keep their order through all phases. With g groups,
+    `ends` has 4 * g zeros, and entry phase * g + group receives the end of that request in `sorted_rows`. Transfers in
+    the ORDINARY phase all count for entry 0. `scratch` has g zeros, followed by room for `rows`.
+    """
+    group_count = np.int64(len(ends)) // 4
+    starts, by_other_group = scratch[:group_count], scratch[group_count:]
+    for row in rows:
+        request, other_group = _find_request(phases, sides, row, group_count)
+        ends[request] += 1
+        starts[other_group] += 1
+    _convert_counts_to_starts(starts)
+    _convert_counts_to_starts(ends)
+    for row in rows:
+        _, other_group = _find_request(phases, sides, row, group_count)
+        by_other_group[starts[other_group]] = row
+        starts[other_group] += 1
+    for row in by_other_group:
+        request, _ = _find_request(phases, sides, row, group_count)
+        sorted_rows[ends[request]] = row
+        ends[request] += 1
+
+
+@entry((READ_ONLY_WORDS_TYPE, _SIDES_TYPE, I64_TYPE, U64_NUMBER, U64_NUMBER, U64_TYPE, WORDS_TYPE, WORDS_TYPE))
+def pack_runs(
+    transfers: Words,
+    sides: Sides,
+    rows: Indexes,
+    step: U64,
+    deadline_ns: U64,
+    prepared_ns: Numbers,
+    packed_rows: Words,
+    runs: Words,
+) -> I64:
+    """Copy the transfers of one request into `packed_rows`, describe them in `runs`, and return the number of runs.
+
+    `rows` must be sorted by the transfers' other group, and `runs` must have room for one run per group.
+    """
+    run = np.int64(-1)
+    for index in range(len(rows)):
+        row = rows[index]
+        for word in range(RECORD_WORDS):
+            packed_rows[index, word] = transfers[row, word]
+        first_word, second_word = build_run_words(step, np.uint64(sides[row, 0]), np.uint64(sides[row, 1]))
+        if run < 0 or runs[run, 1] != second_word:
+            run += 1
+            runs[run, 0], runs[run, 1], runs[run, RUN_TIME] = first_word, second_word, ZERO
+        runs[run, 0] += ONE
+        runs[run, RUN_TIME] = deadline_ns if step == STEP_RESERVE else max(runs[run, RUN_TIME], prepared_ns[row])
+    return run + 1
+
+
+@entry((I64_TYPE, I64_TYPE, U64_NUMBER, U64_NUMBER, _PHASES_TYPE, U64_TYPE, U64_TYPE))
+def record_results(
+    rows: Indexes,
+    skipped: Indexes,
+    first_position: U64,
+    first_timestamp_ns: U64,
+    phases: Phases,
+    positions: Numbers,
+    timestamps: Numbers,
+) -> None:
+    """Advance the transfers that a group accepted, note their positions and times, and take the others out of runs."""
+    skipped_count = np.int64(0)
+    for index in range(np.int64(len(rows))):
+        row = rows[index]
+        if skipped_count < len(skipped) and skipped[skipped_count] == index:
+            phases[row] = _ORDINARY
+            skipped_count += 1
+        else:
+            offset = np.uint64(index - skipped_count)
+            phases[row] += np.uint8(1)
+            positions[row], timestamps[row] = first_position + offset, first_timestamp_ns + offset
+
+
+@entry((_SIDES_TYPE, I64_TYPE, U64_TYPE, U64_TYPE, U64_TYPE, WORDS_TYPE))
+def pack_settlements(
+    sides: Sides, rows: Indexes, positions: Numbers, prepared_ns: Numbers, decided_ns: Numbers, settlements: Words
+) -> I64:
+    """Describe the decided transfers of one participant in as few settlements as possible, and return their number.
+
+    `positions` and `prepared_ns` are those of the RESERVE rows. `settlements` must have room for one per transfer.
+    """
+    last = np.int64(-1)
+    for row in rows:
+        # A transfer is never booked before it was prepared, even if the groups' clocks differ.
+        booked_ns, coordinator = max(decided_ns[row], prepared_ns[row]), np.uint64(sides[row, 1])
+        if last >= 0:
+            count = settlements[last, SETTLEMENT_COUNT] & _MASK_32
+            if (
+                settlements[last, SETTLEMENT_POSITION] + count == positions[row]
+                and settlements[last, SETTLEMENT_PREPARED_NS] + count == prepared_ns[row]
+                and settlements[last, SETTLEMENT_DECIDED_NS] + count == booked_ns
+                and settlements[last, SETTLEMENT_COUNT] >> _SHIFT_32 == coordinator
+            ):
+                settlements[last, SETTLEMENT_COUNT] += ONE
+                continue
+        last += 1
+        settlements[last, SETTLEMENT_POSITION], settlements[last, SETTLEMENT_DECIDED_NS] = positions[row], booked_ns
+        settlements[last, SETTLEMENT_PREPARED_NS] = prepared_ns[row]
+        settlements[last, SETTLEMENT_COUNT] = ONE | (coordinator << _SHIFT_32)
+    return last + 1

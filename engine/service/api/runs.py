@@ -1,0 +1,57 @@
+"""Handles a router's request to reserve, decide or settle plain posts in one group (`engine.core.runs`)."""
+
+import asyncio
+
+import numpy as np
+
+from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.core.cross_group.step_record import StepsDecodeError
+from engine.core.records import RECORD_BYTES, as_words
+from engine.core.runs.request import RunRequest, decode_runs, require_valid_runs
+from engine.core.validation import fault_text, faults_of
+from engine.replication.interface import RUNS_FORMAT_LEVEL
+from engine.rpc.faults import CallFailed, Reason, invalid
+from engine.service.replica import Replica
+from engine.service.upgrade import upgrade_fault
+from engine.service.writing.run_queue import REQUEST_BYTES_MAX, RunSubmission
+from engine.service.writing.submission import Caller
+
+
+async def handle_runs(
+    replica: Replica, rows: bytes | memoryview, payload: bytes, caller: Caller, deadline_s: float
+) -> RunSubmission:
+    """Validate, log and apply a request, and return it with its results. `deadline_s` is in event loop time.
+
+    Raises `CallFailed`. If a replica of the group cannot apply runs, the reason is CALL_UNKNOWN and nothing is logged.
+    """
+    request, settled_count = _read_valid_request(rows, payload, replica.identity.group)
+    await replica.wait_for_accounts(deadline_s)
+    if not replica.is_leader:
+        raise CallFailed(replica.not_leader_fault())
+    if version_fault := upgrade_fault(replica, "runs of plain posts", RUNS_FORMAT_LEVEL):
+        raise CallFailed(version_fault)
+    submission = RunSubmission(request, settled_count, caller, deadline_s, asyncio.get_running_loop())
+    await replica.submit_steps(submission)
+    return submission
+
+
+def _read_valid_request(rows: bytes | memoryview, payload: bytes, group: int) -> tuple[RunRequest, int]:
+    """Decode a request, and return it with the number of transfers that it settles. Raises `CallFailed`."""
+    try:
+        if len(rows) % RECORD_BYTES:
+            raise StepsDecodeError(f"{len(rows)} bytes are no whole number of rows of {RECORD_BYTES} bytes")
+        words = as_words(rows)
+        request = decode_runs(words if words.flags.aligned else words.copy(), payload)
+        settled_count = require_valid_runs(request, group)
+    except StepsDecodeError as error:
+        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, str(error), field="steps")) from error
+    if not len(request.rows) and not settled_count:
+        raise CallFailed(invalid(Reason.BATCH_EMPTY, "the call has neither runs nor settlements"))
+    if len(request.rows) > BATCH_TRANSFERS_MAX or request.encoded_bytes > REQUEST_BYTES_MAX:
+        message = f"a call carries at most {BATCH_TRANSFERS_MAX} transfers and {REQUEST_BYTES_MAX} bytes; split it"
+        raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message))
+    if len(request.rows) and np.count_nonzero(faults := faults_of(request.rows)):
+        row = int(np.flatnonzero(faults)[0])
+        reason, field, message = fault_text(int(faults[row]))
+        raise CallFailed(invalid(reason, message, field=field, item=row))
+    return request, settled_count

@@ -1,0 +1,76 @@
+"""Loads the stored data that a log record of runs and settlements refers to (`engine.core.runs`)."""
+
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from engine.core.batch_io import PreloadedRows
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import StepsDecodeError
+from engine.core.log_record import RULES_8, LogRecord
+from engine.core.records import ID, LAST_WORD, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
+from engine.core.runs.apply import expand_ranges, list_settled_ranges
+from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest, decode_runs, require_valid_runs
+from engine.storage.batch_loader import BatchLoader
+from engine.storage.ids.index import BatchLookup, LaterSteps
+from engine.storage.journal.block import BlockBuffer, allocate_block_buffer
+from engine.storage.journal.journal import Journal
+
+SLICED_RANGES_MAX: Final = 64
+"""Up to this many settlements are copied one by one from the cached journal blocks. More are read in one lookup."""
+
+
+class LoadedRuns(NamedTuple):
+    """A log record of runs and settlements, with the arguments that `apply_run_record` needs."""
+
+    request: RunRequest
+    buffer: BlockBuffer
+    """The future journal block, which holds the rows of the runs and then the journal rows to settle."""
+    lookup: BatchLookup
+    preloaded_rows: PreloadedRows
+
+
+def load_runs(loader: BatchLoader, journal: Journal, record: LogRecord, group: int) -> LoadedRuns:
+    """Load the record that is applied next, and add its ids to the Bloom filter. Raises `StepsDecodeError`."""
+    if record.version != RULES_8:
+        raise StepsDecodeError(f"a log record of version {record.version} cannot hold runs")
+    row_count, request = len(record.rows), decode_runs(record.rows, record.extra)
+    batch_rows = row_count + min(request.settled_count, SETTLED_ROWS_MAX)
+    buffer = allocate_block_buffer(len(record.preamble), batch_rows, len(record.extra))
+    buffer.rows[:row_count] = record.rows
+    request, is_settled = request._replace(rows=buffer.rows[:row_count]), None
+    if require_valid_runs(request, group):
+        _copy_ranges(journal, list_settled_ranges(request.settlements), buffer.rows[row_count:])
+        is_settled = np.zeros(batch_rows, np.bool_)
+        is_settled[row_count:] = True
+    lookup = loader.ids.find_and_register(buffer.rows, is_settled)
+    return LoadedRuns(request, buffer, lookup, loader.load_from_lookup(buffer.rows, lookup))
+
+
+def _copy_ranges(journal: Journal, ranges: Words, target: Words) -> None:
+    """Copy the journal rows in ranges of (first position, count) to `target`, with zeros for rows past the end."""
+    if len(ranges) > SLICED_RANGES_MAX or not _copy_cached_ranges(journal, ranges, target):
+        positions = expand_ranges(ranges)
+        is_stored = positions < np.uint64(journal.recent.end)
+        target[~is_stored], target[is_stored] = 0, journal.rows_at(positions[is_stored])
+
+
+def _copy_cached_ranges(journal: Journal, ranges: Words, target: Words) -> bool:
+    """Copy the journal rows of ranges that each lie within one cached block, and return whether all of them do."""
+    cached_blocks, start = journal.recent.cached, 0
+    for position, count in ranges.tolist():
+        if not cached_blocks.start <= position < journal.recent.end:
+            return False
+        layout, data = cached_blocks.locate_block(position)
+        if position + count > layout.end_position:
+            return False
+        offset = layout.rows_offset + (position - layout.first_position) * RECORD_BYTES
+        target[start : start + count] = np.frombuffer(data, np.uint64, count * RECORD_WORDS, offset).reshape(count, -1)
+        start += count
+    return True
+
+
+def list_commit_rows(rows: Words, end_position: int) -> LaterSteps:
+    """Return the ids and positions of the settled transfers among the rows of a journal block, for the id index."""
+    indexes = np.flatnonzero(rows[:, LAST_WORD] >> STEP_SHIFT == Step.COMMIT)
+    return LaterSteps(rows[indexes, ID : ID + 2], (indexes + (end_position - len(rows))).astype(np.uint64))
