@@ -11,8 +11,9 @@ import numpy.typing as npt
 
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.records import Words
+from engine.core.runs.request import RunRequest
 from engine.rpc.faults import CallFailed
-from engine.rpc.steps import StepReplies, StepRequestOptions, has_reserve_step
+from engine.rpc.steps import RunReplies, StepReplies, StepRequestOptions, has_reserve_step
 from engine.rpc.texts import GroupTexts, Texts, select_referenced_texts
 from router.cross_group.general_driver import SenderLookup
 from router.cross_group.step_sender import Sender
@@ -42,7 +43,7 @@ class BatchTextSender:
         """
         return lambda group: _TextsFirstSender(self, sender_of(group))
 
-    async def ensure_delivered(self, group: int, record: StepRecord, deadline_s: float) -> None:
+    async def ensure_delivered(self, group: int, record: StepRecord | RunRequest, deadline_s: float) -> None:
         """Make sure that `group` has the descriptions and text references of the transfers in `record`.
 
         Raises `CallFailed`.
@@ -69,6 +70,16 @@ class _TextsFirstSender:
     def __init__(self, texts: BatchTextSender, sender: Sender) -> None:
         self._texts, self._sender = texts, sender
         self.group = sender.group
+
+    @property
+    def accepts_runs(self) -> bool:
+        """Whether the wrapped sender's group accepts runs."""
+        return self._sender.accepts_runs
+
+    async def send_runs(self, request: RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> RunReplies:
+        """Deliver the transfers' descriptions and text references, and then send their runs."""
+        await self._texts.ensure_delivered(self.group, request, deadline_s)
+        return await self._sender.send_runs(request, sent_as, deadline_s)
 
     async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
         """Deliver the transfers' descriptions and text references, and then send the two-phase commit steps once."""

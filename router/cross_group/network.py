@@ -70,7 +70,7 @@ class BackgroundCommits:
     def schedule(self, rows: int, finish: FinishTransaction, interval_s: float = RESERVATION_INTERVAL_S) -> None:
         """Schedule `finish`, which sends the final two-phase commit steps of `rows` transfers, and return immediately.
 
-        A small batch waits until the next multiple of `interval_s`.
+        A small batch waits until the next multiple of `interval_s`, unless that is 0.
         """
         if not rows:
             return
@@ -98,7 +98,7 @@ class BackgroundCommits:
     async def _finish(self, rows: int, finish: FinishTransaction, interval_s: float) -> None:
         loop = asyncio.get_running_loop()
         try:
-            if rows < IMMEDIATE_COMMIT_ROWS_MIN:
+            if interval_s and rows < IMMEDIATE_COMMIT_ROWS_MIN:
                 await asyncio.sleep(interval_s - loop.time() % interval_s)
             await finish(loop.time() + BACKGROUND_S_MAX)
         except CallFailed as error:

@@ -15,8 +15,9 @@ from engine.core.cross_group.batched_transactions import BatchedTable, batched_d
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import STEP, STEP_AMOUNT, Sides, StepRecord
 from engine.core.records import Kind, Words
+from engine.core.runs.request import RunRequest
 from engine.rpc.faults import CallFailed
-from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
+from engine.rpc.steps import ANY_PLACEMENT, RunReplies, StepReplies, StepRequestOptions
 from router.cross_group.step_sender import STUCK_PAUSE_S, Sender
 from router.cross_group.vectorized_driver import RESERVE_FAMILY, RerouteCheck, VectorizedDriver
 
@@ -178,6 +179,9 @@ class SingleTransferDriver:
 class _ReplayingSender:
     """A sender that replays a group's recorded responses before it sends any new request."""
 
+    accepts_runs = False
+    """The recorded responses belong to ordinary steps, so the driver must continue with those."""
+
     def __init__(self, sender: Sender, responses: list[StepReplies | CallFailed]) -> None:
         self._sender, self._responses = sender, responses[::-1]
         self.group = sender.group
@@ -197,6 +201,10 @@ class _ReplayingSender:
             if self._responses
             else await self._sender.send_with_retries(record, sent_as, deadline_s)
         )
+
+    async def send_runs(self, request: RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> RunReplies:
+        """Send runs through the wrapped sender."""
+        return await self._sender.send_runs(request, sent_as, deadline_s)
 
     def _replay_next(self) -> StepReplies:
         response = self._responses.pop()

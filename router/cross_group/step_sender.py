@@ -1,17 +1,22 @@
 """Sends two-phase commit steps to a group, combining the steps of concurrent batches into shared requests.
 
-Every step is idempotent, so a request can be retried until it gets a response or its deadline passes.
+Every step is idempotent, so a request can be retried until it gets a response or its deadline passes. A request holds
+either ordinary steps, or runs and settlements (`engine.core.runs`). No caller waits for a settlement, so it waits
+briefly for DECIDE runs to the same group, and then needs no request or log record of its own.
 """
 
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
-from typing import Final, Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord, join_steps
 from engine.core.cross_group.step_responses import split_step_responses
+from engine.core.runs.request import RunRequest, join_requests
+from engine.core.runs.results import split_results
 from engine.failpoints import Failpoint, is_armed, reach
 from engine.rpc.faults import (
     INVALID_ARGUMENT,
@@ -24,7 +29,15 @@ from engine.rpc.faults import (
     unavailable,
 )
 from engine.rpc.group_client import GroupClient
-from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions, send_steps
+from engine.rpc.steps import (
+    ANY_PLACEMENT,
+    RunReplies,
+    StepReplies,
+    StepRequestOptions,
+    means_runs_unsupported,
+    send_runs,
+    send_steps,
+)
 from router.directory import ClusterDirectory
 
 REQUESTS_IN_FLIGHT_MAX: Final = 8
@@ -53,6 +66,19 @@ DEADLINE_MARGIN_S: Final = 0.005
 """A request ends this long before its callers' last deadline, so that they receive the transport's more
 specific error.
 """
+SETTLEMENT_WAIT_S: Final = 0.01
+"""How long the settlements of many transfers wait for DECIDE runs that they can travel with."""
+SMALL_SETTLEMENT_WAIT_S: Final = 0.05
+"""How long the settlements of fewer than `BULK_ROWS_MIN` transfers wait, so that many callers share one request."""
+BULK_ROWS_MIN: Final = 256
+"""The number of transfers from which runs or settlements count as bulk.
+
+Bulk settlements travel only with bulk runs, because they would noticeably delay a few live payments.
+"""
+REQUEST_SETTLED_ROWS_TARGET: Final = 6144
+"""No more settlements are added to a request after it settles this many transfers (see `SETTLED_ROWS_MAX`)."""
+RUNS_RETRY_S: Final = 5.0
+"""How long a group gets only ordinary steps after it rejected runs because its upgrade is not finished."""
 PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.2
 STUCK_PAUSE_S: Final = 0.02
@@ -70,12 +96,21 @@ SendSteps = Callable[[StepRecord, StepRequestOptions, float], Awaitable[StepRepl
 
 It raises `CallFailed`.
 """
+SendRuns = Callable[[RunRequest, StepRequestOptions, float], Awaitable[RunReplies]]
+"""The counterpart of `SendSteps` for runs and settlements."""
 
 
 class Sender(Protocol):
     """The interface for sending two-phase commit steps to one group. `StepSender` is the main implementation."""
 
     group: int
+
+    @property
+    def accepts_runs(self) -> bool:
+        """Whether the group is believed to accept runs and settlements."""
+
+    async def send_runs(self, request: RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> RunReplies:
+        """Send runs or settlements, with retries unless they start transactions."""
 
     async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
         """Send two-phase commit steps once and return the group's responses."""
@@ -111,11 +146,13 @@ def may_be_caller_specific(fault: Fault) -> bool:
 class _PendingSteps:
     """The two-phase commit steps of one call, waiting for the group's responses."""
 
-    __slots__ = ("answered", "deadline_s", "is_sent", "record", "sent_as")
+    __slots__ = ("answered", "deadline_s", "is_sent", "record", "sent_as", "settled_count")
 
-    def __init__(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> None:
+    def __init__(self, record: StepRecord | RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> None:
         self.record, self.sent_as, self.deadline_s = record, sent_as, deadline_s
-        self.answered: asyncio.Future[StepReplies] = asyncio.get_running_loop().create_future()
+        self.settled_count = record.settled_count if isinstance(record, RunRequest) else 0
+        self.answered: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        """Resolves to `StepReplies` for a `StepRecord`, and to `RunReplies` for a `RunRequest`."""
         self.is_sent = False
 
     @property
@@ -123,14 +160,25 @@ class _PendingSteps:
         """Whether these two-phase commit steps continue transactions that a group has already logged."""
         return self.sent_as.placement_epoch == ANY_PLACEMENT
 
+    def can_join(self, other: "_PendingSteps") -> bool:
+        """Return whether these steps may share a request with the steps of another call."""
+        return self.sent_as == other.sent_as and type(self.record) is type(other.record)
+
 
 class StepSender:
     """Queues two-phase commit steps for one group and sends them in combined requests, open transactions first."""
 
-    def __init__(self, group: int, send: SendSteps) -> None:
-        """Create an idle sender. `send` is called for up to `REQUESTS_IN_FLIGHT_MAX` requests at a time."""
+    def __init__(self, group: int, send: SendSteps, send_runs: SendRuns | None = None) -> None:
+        """Create an idle sender, which has up to `REQUESTS_IN_FLIGHT_MAX` requests in flight.
+
+        Without `send_runs`, the sender does not accept runs.
+        """
         self.group = group
-        self._send = send
+        self._send, self._send_runs, self._runs_rejected_until_s = send, send_runs, 0.0
+        self._settlements: deque[_PendingSteps] = deque()
+        """Settlements that wait for DECIDE runs until `_settlement_timer` fires."""
+        self._settlement_timer: asyncio.TimerHandle | None = None
+        self._waiting_settled_count = 0
         self._new_queue: deque[_PendingSteps] = deque()
         self._continuation_queue: deque[_PendingSteps] = deque()
         """Queued two-phase commit steps of transactions that a group has already logged.
@@ -142,25 +190,17 @@ class StepSender:
         self._new_requests = self._new_rows = 0
         self._flushing = False
 
+    @property
+    def accepts_runs(self) -> bool:
+        """Whether the group is believed to accept runs and settlements."""
+        return self._send_runs is not None and asyncio.get_running_loop().time() >= self._runs_rejected_until_s
+
     async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
         """Send two-phase commit steps once and return the group's responses. `deadline_s` is on the event loop's clock.
 
         Raises `CallFailed`, whose fault says whether anything may have been logged.
         """
-        if self._waiting_rows and self._waiting_rows + len(record.rows) > WAITING_ROWS_MAX:
-            raise CallFailed(
-                overloaded(f"{self._waiting_rows} steps are already queued for group {self.group}; slow down and retry")
-            )
-        pending_steps = _PendingSteps(record, sent_as, deadline_s)
-        (self._continuation_queue if pending_steps.is_continuation else self._new_queue).append(pending_steps)
-        self._waiting_rows += len(record.rows)
-        self._flush_soon()
-        # `asyncio.timeout_at` would cost several times as much.
-        expiry = asyncio.get_running_loop().call_at(deadline_s, self._expire, pending_steps)
-        try:
-            return await pending_steps.answered
-        finally:
-            expiry.cancel()
+        return cast(StepReplies, await self._submit(record, sent_as, deadline_s))
 
     async def send_with_retries(
         self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
@@ -169,10 +209,44 @@ class StepSender:
 
         Raises `CallFailed` at the deadline or if a retry cannot help.
         """
+        return cast(StepReplies, await self._submit_with_retries(record, sent_as, deadline_s))
+
+    async def send_runs(self, request: RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> RunReplies:
+        """Send RESERVE runs once, or send DECIDE runs or settlements with retries. Raises `CallFailed`."""
+        submit = self._submit_with_retries if sent_as.placement_epoch == ANY_PLACEMENT else self._submit
+        return cast(RunReplies, await submit(request, sent_as, deadline_s))
+
+    async def close(self) -> None:
+        """Wait for the requests in flight to finish."""
+        while self._requests:
+            await asyncio.wait(self._requests)
+
+    async def _submit(self, record: StepRecord | RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> Any:
+        if self._waiting_rows and self._waiting_rows + len(record.rows) > WAITING_ROWS_MAX:
+            raise CallFailed(
+                overloaded(f"{self._waiting_rows} steps are already queued for group {self.group}; slow down and retry")
+            )
+        pending_steps = _PendingSteps(record, sent_as, deadline_s)
+        if pending_steps.settled_count:
+            self._hold_settlements(pending_steps)
+        else:
+            (self._continuation_queue if pending_steps.is_continuation else self._new_queue).append(pending_steps)
+            self._waiting_rows += len(record.rows)
+            self._flush_soon()
+        # `asyncio.timeout_at` would cost several times as much.
+        expiry = asyncio.get_running_loop().call_at(deadline_s, self._expire, pending_steps)
+        try:
+            return await pending_steps.answered
+        finally:
+            expiry.cancel()
+
+    async def _submit_with_retries(
+        self, record: StepRecord | RunRequest, sent_as: StepRequestOptions, deadline_s: float
+    ) -> Any:
         loop, pause_s = asyncio.get_running_loop(), PAUSE_S_MIN
         while True:
             try:
-                return await self.send_once(record, sent_as, deadline_s)
+                return await self._submit(record, sent_as, deadline_s)
             except CallFailed as error:
                 is_retryable = error.fault.retry_after_ms is not None and error.fault.reason != Reason.PLACEMENT_STALE
                 if not is_retryable or loop.time() + pause_s >= deadline_s:
@@ -181,10 +255,49 @@ class StepSender:
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
             sent_as = sent_as._replace(attempt=sent_as.attempt + 1)
 
-    async def close(self) -> None:
-        """Wait for the requests in flight to finish."""
-        while self._requests:
-            await asyncio.wait(self._requests)
+    # ---- Settlements ----
+
+    def _hold_settlements(self, pending_steps: _PendingSteps) -> None:
+        """Keep settlements until DECIDE runs take them along, or until their wait ends."""
+        self._settlements.append(pending_steps)
+        self._waiting_settled_count += pending_steps.settled_count
+        loop, timer = asyncio.get_running_loop(), self._settlement_timer
+        due_s = loop.time() + (
+            SETTLEMENT_WAIT_S if self._waiting_settled_count >= BULK_ROWS_MIN else SMALL_SETTLEMENT_WAIT_S
+        )
+        if timer is None or due_s < timer.when():
+            if timer is not None:
+                timer.cancel()
+            self._settlement_timer = loop.call_at(due_s, self._release_settlements)
+
+    def _release_settlements(self) -> None:
+        """Queue the held settlements for requests of their own."""
+        self._continuation_queue += self._settlements
+        self._settlements.clear()
+        self._settlement_timer, self._waiting_settled_count = None, 0
+        self._flush_soon()
+
+    def _take_settlements(self, combined_steps: list[_PendingSteps]) -> None:
+        """Add held settlements of the same caller to a request of DECIDE runs."""
+        rows = sum(len(pending_steps.record.rows) for pending_steps in combined_steps)
+        if rows < BULK_ROWS_MIN <= self._waiting_settled_count:
+            return
+        settled_count = sum(pending_steps.settled_count for pending_steps in combined_steps)
+        while (
+            self._settlements
+            and settled_count < REQUEST_SETTLED_ROWS_TARGET
+            and self._settlements[0].sent_as == combined_steps[0].sent_as
+        ):
+            pending_steps = self._settlements.popleft()
+            self._waiting_settled_count -= pending_steps.settled_count
+            settled_count += pending_steps.settled_count
+            pending_steps.is_sent = True
+            combined_steps.append(pending_steps)
+        if not self._settlements and self._settlement_timer is not None:
+            self._settlement_timer.cancel()
+            self._settlement_timer = None
+
+    # ---- Requests ----
 
     def _flush_soon(self) -> None:
         """Schedule sending for the next turn of the event loop, so that all steps queued in this turn share
@@ -222,20 +335,22 @@ class StepSender:
     def _next_request(self, step_queue: deque[_PendingSteps]) -> list[_PendingSteps]:
         """Dequeue the two-phase commit steps for one request.
 
-        They must have the same caller, placement epoch and attempt number.
+        They must have the same caller, placement epoch and attempt number, and be all ordinary steps or all runs.
         """
         combined_steps: list[_PendingSteps] = []
-        rows = 0
-        while step_queue and rows < REQUEST_ROWS_TARGET:
+        rows = settled_count = 0
+        while step_queue and rows < REQUEST_ROWS_TARGET and settled_count < REQUEST_SETTLED_ROWS_TARGET:
             pending_steps = step_queue[0]
-            if combined_steps and pending_steps.sent_as != combined_steps[0].sent_as:
+            if combined_steps and not pending_steps.can_join(combined_steps[0]):
                 break
             step_queue.popleft()
             self._waiting_rows -= len(pending_steps.record.rows)
             if not pending_steps.answered.done():  # Skip steps whose deadline has passed.
                 pending_steps.is_sent = True
                 combined_steps.append(pending_steps)
-                rows += len(pending_steps.record.rows)
+                rows, settled_count = rows + len(pending_steps.record.rows), settled_count + pending_steps.settled_count
+        if self._settlements and combined_steps and isinstance(combined_steps[0].record, RunRequest):
+            self._take_settlements(combined_steps)
         return combined_steps
 
     async def _run_request(self, step_batch: list[_PendingSteps]) -> None:
@@ -245,14 +360,14 @@ class StepSender:
             self._count_new_transactions(step_batch, -1)
 
     async def _deliver(self, step_batch: list[_PendingSteps]) -> None:
-        record = (
-            step_batch[0].record
-            if len(step_batch) == 1
-            else join_steps([pending_steps.record for pending_steps in step_batch])
-        )
+        records, sent_as = [pending_steps.record for pending_steps in step_batch], step_batch[0].sent_as
+        deadline_s = max(pending_steps.deadline_s for pending_steps in step_batch) - DEADLINE_MARGIN_S
         try:
-            deadline_s = max(pending_steps.deadline_s for pending_steps in step_batch) - DEADLINE_MARGIN_S
-            replies = await self._send(record, step_batch[0].sent_as, deadline_s)
+            replies_by_call: Sequence[StepReplies | RunReplies] = await (
+                self._exchange_runs(cast(list[RunRequest], records), sent_as, deadline_s)
+                if isinstance(records[0], RunRequest)
+                else self._exchange_steps(cast(list[StepRecord], records), sent_as, deadline_s)
+            )
         except CallFailed as error:
             if may_be_caller_specific(error.fault) and len(step_batch) > 1:
                 for pending_steps in step_batch:
@@ -263,7 +378,32 @@ class StepSender:
             logger.exception("steps for group %d could not be sent", self.group)
             _fail(step_batch, CallFailed(outcome_unknown(f"steps for group {self.group} could not be sent")))
         else:
-            _distribute_responses(step_batch, replies)
+            for pending_steps, replies in zip(step_batch, replies_by_call, strict=True):
+                if not pending_steps.answered.done():
+                    pending_steps.answered.set_result(replies)
+
+    async def _exchange_steps(
+        self, records: list[StepRecord], sent_as: StepRequestOptions, deadline_s: float
+    ) -> list[StepReplies]:
+        """Send the ordinary steps of several calls in one request, and return the responses for each call."""
+        if len(records) == 1:
+            return [await self._send(records[0], sent_as, deadline_s)]
+        replies = await self._send(join_steps(records), sent_as, deadline_s)
+        responses_by_call = split_step_responses(replies.answers, [len(record.steps) for record in records])
+        return [StepReplies(responses, replies.log_index) for responses in responses_by_call]
+
+    async def _exchange_runs(
+        self, requests: list[RunRequest], sent_as: StepRequestOptions, deadline_s: float
+    ) -> list[RunReplies]:
+        """Send the runs and settlements of several calls in one request, and return the results for each call."""
+        try:
+            replies = await cast(SendRuns, self._send_runs)(join_requests(requests), sent_as, deadline_s)
+        except CallFailed as error:
+            if means_runs_unsupported(error.fault):
+                self._runs_rejected_until_s = asyncio.get_running_loop().time() + RUNS_RETRY_S
+            raise
+        results_by_call = split_results(replies.results, [len(request.rows) for request in requests])
+        return [RunReplies(results, replies.log_index) for results in results_by_call]
 
     def _expire(self, pending: _PendingSteps) -> None:
         if not pending.answered.done():
@@ -275,17 +415,6 @@ class StepSender:
             return outcome_unknown(message)._replace(group=self.group)
         message = f"group {self.group} was not reached within the deadline; try again shortly"
         return unavailable(Reason.GROUP_UNREACHABLE, message, logged=Logged.NO)._replace(group=self.group)
-
-
-def _distribute_responses(step_batch: list[_PendingSteps], replies: StepReplies) -> None:
-    responses_by_call = [replies.answers]
-    if len(step_batch) > 1:
-        responses_by_call = split_step_responses(
-            replies.answers, [len(pending_steps.record.steps) for pending_steps in step_batch]
-        )
-    for pending_steps, call_responses in zip(step_batch, responses_by_call, strict=True):
-        if not pending_steps.answered.done():
-            pending_steps.answered.set_result(StepReplies(call_responses, replies.log_index))
 
 
 def _fail(step_batch: list[_PendingSteps], failed: CallFailed) -> None:
@@ -308,26 +437,38 @@ class StepSenders:
     def sender(self, group: int) -> StepSender:
         """Return a group's sender. Raises `CallFailed` (GROUP_UNKNOWN) if cluster.yml does not list the group."""
         if group not in self._senders:
-            client = self._directory.client(group)
-            self._senders[group] = StepSender(group, _make_send_function(client, self._directory.config.cluster_id))
+            destination = self._directory.client(group), self._directory.config.cluster_id
+            self._senders[group] = StepSender(
+                group,
+                partial(_send_to_group, send_steps, *destination),
+                partial(_send_to_group, send_runs, *destination),
+            )
         return self._senders[group]
 
 
-def _make_send_function(client: GroupClient, cluster_id: str) -> SendSteps:
-    async def send(record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
-        _reach_failpoints(_FAILPOINTS_BEFORE_SEND, record)
-        with client.expect_prompt_response():
-            replies = await send_steps(client, cluster_id, record, sent_as, deadline_s)
-        _reach_failpoints(_FAILPOINTS_AFTER_SEND, record)
-        return replies
-
-    return send
+Request = TypeVar("Request", bound=StepRecord | RunRequest)
+Replies = TypeVar("Replies")
 
 
-def _reach_failpoints(points: tuple[tuple[Step, Failpoint], ...], record: StepRecord) -> None:
+async def _send_to_group(
+    send: Callable[[GroupClient, str, Request, StepRequestOptions, float], Awaitable[Replies]],
+    client: GroupClient,
+    cluster_id: str,
+    request: Request,
+    sent_as: StepRequestOptions,
+    deadline_s: float,
+) -> Replies:
+    _reach_failpoints(_FAILPOINTS_BEFORE_SEND, request)
+    with client.expect_prompt_response():
+        replies = await send(client, cluster_id, request, sent_as, deadline_s)
+    _reach_failpoints(_FAILPOINTS_AFTER_SEND, request)
+    return replies
+
+
+def _reach_failpoints(points: tuple[tuple[Step, Failpoint], ...], request: StepRecord | RunRequest) -> None:
     if not is_armed():
         return
-    steps = set(record.steps["step"].tolist())
+    steps = request.step_kinds if isinstance(request, RunRequest) else frozenset(request.steps["step"].tolist())
     for step, point in points:
         if step in steps:
             reach(point)

@@ -5,6 +5,9 @@ of requests grows with the number of groups and not with the number of pairs. No
 The next step and the time to respond come from the table in `engine.core.cross_group.batched_transactions`. A transfer
 that meets another transaction with its id, or an underfunded bucket, is handed to `general_driver`.
 
+A plain post is first sent as part of a run, and is committed by a settlement (`engine.core.runs`). If a group skips it
+or does not accept runs, the transfer continues with ordinary steps from the state that it has reached.
+
 A round waits only briefly for a slow group. The other transfers then continue, and the slow group's transfers follow
 after it responds. A transfer is in at most one request at a time, so it sees the same sequence of steps as it would
 alone.
@@ -13,7 +16,7 @@ alone.
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from enum import IntEnum
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -26,17 +29,20 @@ from engine.core.cross_group.batched_transactions import (
     batched_digests,
     batched_families,
 )
+from engine.core.cross_group.plan import DIGEST_BYTES
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import Sides, StepRecord, build_batched_steps
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, SHORT, batched_amounts
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Words
+from engine.core.runs.routing import Phase
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown
 from engine.rpc.responses import Results
-from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
+from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions, means_runs_unsupported
 from router.cross_group.classify import RowIndexes, split_by_group_pair, split_by_key
 from router.cross_group.general_driver import SenderLookup
 from router.cross_group.network import COMMIT_INTERVAL_S, RESERVATION_INTERVAL_S, BackgroundCommits
+from router.cross_group.plain_posts import PhaseRequest, PlainPosts
 from router.cross_group.step_sender import STUCK_PAUSE_S, may_be_caller_specific, wait_before_retry
 
 ROUND_WAIT_S_MIN: Final = 0.01
@@ -104,6 +110,8 @@ class _InFlight(NamedTuple):
     sent_s: float
 
 
+_RoundTask = tuple[RowIndexes, int | None, Callable[[], Coroutine[Any, Any, None]]]
+"""The indexes of the transfers in one task of a round, the group that it waits for, and its function."""
 RerouteCheck = Callable[[Words], Awaitable[npt.NDArray[np.bool_]]]
 """A function that returns a mask of the transfers, shape (n, 16), that a recent account split routes differently.
 
@@ -140,26 +148,26 @@ class VectorizedDriver:
         count = len(transfers)
         self.transfers, self._sides, self._sender_of = transfers, sides, sender_of
         self._table, self._sent_as = table, sent_as
-        self._digests = batched_digests(transfers, self._sides)
-        self._families = batched_families(transfers)
+        self._plain_posts = PlainPosts(transfers, sides, deadline_ns)
+        if sent_as.attempt > 1:  # The groups probably know these ids, and would skip them.
+            self._plain_posts.phases[:] = Phase.ORDINARY
+        self._digests, self._has_digest = np.empty((count, DIGEST_BYTES), np.uint8), np.zeros(count, np.bool_)
         self._deadline_ns = deadline_ns
         self._states = np.zeros((2, count), np.uint8)
         self._reasons = np.zeros((2, count), np.uint16)
-        self._amounts = np.repeat(transfers[None, :, 6:8], 2, axis=0)
-        self._given_back = np.zeros((2, count, 2), np.uint64)
         self._amounts_as_requested = True
         """Whether every amount that the groups have prepared or decided so far equals the amount that the caller
         requested.
         """
-        self._is_active = np.ones(count, np.bool_)
+        self._is_active, self._has_abandoned_rows = np.ones(count, np.bool_), False
         self.replayed = np.zeros(count, np.bool_)
         """For each transfer, whether the first group to report a state had logged it before, which marks a retry."""
         self._newly_logged = np.zeros(count, np.bool_)
         """For each transfer, whether the first group to report a state logged it because of this driver's request."""
-        self.positions = np.zeros(count, np.uint64)
-        self.timestamps = np.zeros(count, np.uint64)
+        self.positions = self._plain_posts.decided_positions
+        self.timestamps = self._plain_posts.decided_ns
         """For each transfer, the time of the coordinator's decision, in nanoseconds."""
-        self._prepared_ns = np.zeros(count, np.uint64)
+        self._prepared_ns = self._plain_posts.prepared_ns
         """For each transfer, the time at which the participant prepared it, in nanoseconds."""
         self._progress_s = np.zeros(count)
         """For each transfer, the time at which its request last made progress, on the event loop's clock."""
@@ -177,6 +185,20 @@ class VectorizedDriver:
         self.faults: dict[int, Fault] = {}
         self.log_indexes: dict[int, int] = {}
 
+    # Only ordinary steps use these arrays, so most drivers never build them.
+
+    @cached_property
+    def _families(self) -> npt.NDArray[np.uint8]:
+        return batched_families(self.transfers)
+
+    @cached_property
+    def _amounts(self) -> Words:
+        return np.repeat(self.transfers[None, :, 6:8], 2, axis=0)
+
+    @cached_property
+    def _given_back(self) -> Words:
+        return np.zeros((2, len(self.transfers), 2), np.uint64)
+
     async def drive_to_decision(self, deadline_s: float, on_settled: Callable[[RowIndexes], None]) -> None:
         """Send two-phase commit steps until every transfer has an outcome or a fault, or must be posted another way.
 
@@ -188,13 +210,13 @@ class VectorizedDriver:
         in_flight: dict[asyncio.Task[None], _InFlight] = {}
         try:
             while True:
-                is_waiting = self._waiting_mask(ready_rows) | self._misses_original[ready_rows]
-                if not is_waiting.all():
-                    on_settled(ready_rows[~is_waiting])
-                ready_rows, round_number = ready_rows[is_waiting], round_number + 1
-                round_tasks = self._plan_round(ready_rows, deadline_s)
+                settled_rows, round_tasks = self._plan_round(ready_rows, deadline_s)
+                if len(settled_rows):
+                    on_settled(settled_rows)
+                round_number += 1
                 if len(round_tasks) == 1 and not in_flight:  # A single request needs no task.
                     await round_tasks[0][2]()
+                    ready_rows = np.sort(round_tasks[0][0], kind="stable")
                     continue
                 for rows, group, work in round_tasks:
                     in_flight[asyncio.create_task(work())] = _InFlight(rows, group, round_number, loop.time())
@@ -212,9 +234,23 @@ class VectorizedDriver:
         steps may still be waiting in the background.
         """
         self._is_active[rows[self._waiting_mask(rows)]] = False
+        self._has_abandoned_rows = True
 
     def schedule_final_steps(self, rows: RowIndexes, background: BackgroundCommits) -> None:
         """Schedule the two-phase commit steps that these decided transfers still need, separately per participant."""
+        for request in self._plain_posts.divide(rows):
+            if request.phase is Phase.SETTLE:
+                background.schedule(len(request.rows), partial(self._settle, request), 0)
+            else:
+                self._schedule_ordinary_steps(request.rows, background)
+
+    async def _settle(self, request: PhaseRequest, deadline_s: float) -> None:
+        """Have a participant commit plain posts that their coordinators have posted. Raises `CallFailed`."""
+        settlements = self._plain_posts.build_request(Phase.SETTLE, request.rows)
+        sent_as = self._sent_as._replace(placement_epoch=ANY_PLACEMENT)
+        await self._sender_of(request.group).send_runs(settlements, sent_as, deadline_s)
+
+    def _schedule_ordinary_steps(self, rows: RowIndexes, background: BackgroundCommits) -> None:
         rows = rows[self._next_steps(rows) != _NONE]
         for group_rows in split_by_key(rows, self._sides[:, PARTICIPANT][rows]):
             opens_reservations = (self._families[group_rows] == RESERVE_FAMILY).any()
@@ -282,10 +318,61 @@ class VectorizedDriver:
         is_unrecorded: npt.NDArray[np.bool_] = (self._states[PARTICIPANT][rows] | self._states[COORDINATOR][rows]) == 0
         return is_unrecorded
 
-    def _plan_round(
-        self, rows: RowIndexes, deadline_s: float
-    ) -> Sequence[tuple[RowIndexes, int | None, Callable[[], Coroutine[Any, Any, None]]]]:
-        """Divide transfers into the next concurrent tasks, and return the indexes, group and function of each."""
+    def _plan_round(self, rows: RowIndexes, deadline_s: float) -> tuple[RowIndexes, list[_RoundTask]]:
+        """Return those of the ascending `rows` that are settled, and the next concurrent tasks for the others."""
+        requests, phases = self._divide_by_phase(rows), self._plain_posts.phases
+        tasks: list[_RoundTask] = [
+            (request.rows, request.group, partial(self._advance_run, request, deadline_s))
+            for request in requests
+            if request.phase in (Phase.RESERVE, Phase.DECIDE)
+        ]
+        if len(tasks) == len(requests):
+            return rows[:0], tasks
+        is_settled = phases.take(rows) == Phase.SETTLE.value
+        if requests[0].phase is Phase.ORDINARY:
+            ordinary_rows = requests[0].rows
+            is_waiting = self._waiting_mask(ordinary_rows) | self._misses_original[ordinary_rows]
+            is_settled[rows.searchsorted(ordinary_rows[~is_waiting])] = True
+            tasks += self._plan_ordinary_round(ordinary_rows[is_waiting], deadline_s)
+        return rows[is_settled], tasks
+
+    def _divide_by_phase(self, rows: RowIndexes) -> list[PhaseRequest]:
+        """Divide transfers by phase and group, after taking out of runs all that must not be sent that way."""
+        phases = self._plain_posts.phases
+        if self._has_abandoned_rows:
+            phases[rows[~self._is_active[rows] & (phases[rows] != Phase.SETTLE.value)]] = Phase.ORDINARY
+        requests = list(self._plain_posts.divide(rows))
+        unsupported_requests = [
+            request
+            for request in requests
+            if request.phase in (Phase.RESERVE, Phase.DECIDE) and not self._sender_of(request.group).accepts_runs
+        ]
+        for request in unsupported_requests:
+            phases[request.rows] = Phase.ORDINARY
+        return list(self._plain_posts.divide(rows)) if unsupported_requests else requests
+
+    async def _advance_run(self, request: PhaseRequest, deadline_s: float) -> None:
+        """Send RESERVE or DECIDE runs to a group. Transfers that it does not accept continue with ordinary steps."""
+        phase, group, rows = request
+        is_reserving = phase is Phase.RESERVE
+        sent_as = self._sent_as if is_reserving else self._sent_as._replace(placement_epoch=ANY_PLACEMENT)
+        try:
+            runs = self._plain_posts.build_request(phase, rows)
+            replies = await self._sender_of(group).send_runs(runs, sent_as, deadline_s)
+        except CallFailed as error:
+            self._plain_posts.phases[rows] = Phase.ORDINARY
+            # Ordinary steps are sent separately for each call if the fault may be due to one of them.
+            if not means_runs_unsupported(error.fault) and not may_be_caller_specific(error.fault):
+                self._fail_rows(rows, error.fault)
+            return
+        accepted_rows = self._plain_posts.record(phase, rows, replies.results)
+        self.log_indexes[group] = max(replies.log_index, self.log_indexes.get(group, 0))
+        if is_reserving:
+            self._states[PARTICIPANT][accepted_rows], self._newly_logged[accepted_rows] = State.RESERVED.value, True
+        else:
+            self._states[COORDINATOR][accepted_rows] = State.POSTED.value
+
+    def _plan_ordinary_round(self, rows: RowIndexes, deadline_s: float) -> list[_RoundTask]:
         misses_original = self._misses_original[rows]
         return [
             (pair_rows, None, partial(self._reroute, pair_rows))
@@ -380,6 +467,9 @@ class VectorizedDriver:
             carries_amounts = _CARRIES_AMOUNTS[steps][:, None]
             amounts = np.where(carries_amounts, self._amounts[source, rows], transfers[:, 6:8])
             returned_amounts = np.where(carries_amounts, self._given_back[source, rows], np.uint64(0))
+        if len(new_rows := rows[~self._has_digest[rows]]):
+            self._digests[new_rows] = batched_digests(self.transfers[new_rows], self._sides[new_rows])
+            self._has_digest[new_rows] = True
         return build_batched_steps(
             transfers,
             self._sides.take(rows, axis=0),
