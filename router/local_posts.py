@@ -13,8 +13,8 @@ from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import Words
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
-from engine.rpc.group_client import RETRY_ELSEWHERE_REASONS, SPLIT_EPOCH_KEY, GroupClient, epoch_metadata
-from engine.rpc.message_parts import encode_varint
+from engine.rpc.group_client import MERGED_CALLS, RETRY_ELSEWHERE_REASONS, SPLIT_EPOCH_KEY, GroupClient, epoch_metadata
+from engine.rpc.message_parts import MessageParts, encode_varint, join_parts, prepend_field
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, Metadata
 from engine.rpc.texts import NO_TEXTS, Texts, packed_texts, select_referenced_texts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
@@ -29,7 +29,7 @@ LONG_WAIT_S_MIN: Final = 1.0
 
 The failed attempt must have taken at least this long, and at least this much time must remain until the deadline.
 """
-_PACKED_TAG: Final = b"\x12"
+_PACKED_FIELD: Final = PostTransfersRequest.PACKED_FIELD_NUMBER
 _ATTEMPT_TAG: Final = b"\x18"
 _SHARED_FIELD: Final = b"\x20\x01"
 
@@ -63,19 +63,40 @@ async def post_local(
     is_shared: bool = False,
     texts: Texts = NO_TEXTS,
 ) -> LocalPostResponse:
-    """Post transfers, shape (n, 16), to one group, with their descriptions and text references. Raises `CallFailed`."""
-    rows = transfers.tobytes()
-    attempt_and_shared_bytes = encode_varint(max(attempt, 1)) + (_SHARED_FIELD if is_shared else b"")
-    request = b"".join((_PACKED_TAG, encode_varint(len(rows)), rows, _ATTEMPT_TAG, attempt_and_shared_bytes))
+    """Post transfers, shape (n, 16), to one group, with their descriptions and text references. Raises `CallFailed`.
+
+    `transfers` is sent without being copied, and must never be modified afterwards.
+    """
+    other_fields = _ATTEMPT_TAG + encode_varint(max(attempt, 1)) + (_SHARED_FIELD if is_shared else b"")
     if texts:
-        request += PostTransfersRequest(
+        other_fields += PostTransfersRequest(
             texts=packed_texts(select_referenced_texts(transfers, texts))
         ).SerializeToString()
-    metadata: Metadata = (*caller, *epoch_metadata(epochs.placement))
-    if epochs.splits:
-        metadata = (*metadata, (SPLIT_EPOCH_KEY, str(epochs.splits)))
+    request, metadata = prepend_field(_PACKED_FIELD, transfers, other_fields), _routing_metadata(caller, epochs)
     with client.expect_prompt_response() if is_shared else nullcontext():
         _, response, follows_lost_attempt = await post_with_retries(client, request, deadline_s, metadata)
+    return _read_local_response(response, follows_lost_attempt)
+
+
+async def post_merged_calls(
+    client: GroupClient, transfers: Words, epochs: RoutingEpochs, deadline_s: float, caller: Metadata
+) -> LocalPostResponse:
+    """Post the merged transfers of several calls, shape (n, 16), to one group. Raises `CallFailed`.
+
+    Transfers that get no outcome are not retried, because each call retries its own (see `merged_posts`).
+    """
+    request = prepend_field(_PACKED_FIELD, transfers, _ATTEMPT_TAG + encode_varint(1))
+    metadata = (*_routing_metadata(caller, epochs), MERGED_CALLS)
+    data, follows_lost_attempt = await client.request(POST_TRANSFERS, request, deadline_s, metadata)
+    return _read_local_response(PostTransfersResponse.FromString(data), follows_lost_attempt)
+
+
+def _routing_metadata(caller: Metadata, epochs: RoutingEpochs) -> Metadata:
+    metadata: Metadata = (*caller, *epoch_metadata(epochs.placement))
+    return (*metadata, (SPLIT_EPOCH_KEY, str(epochs.splits))) if epochs.splits else metadata
+
+
+def _read_local_response(response: PostTransfersResponse, follows_lost_attempt: bool) -> LocalPostResponse:
     item_faults = [
         _item_fault_or_unknown(item_fault.index, faults.fault_from_status(item_fault.status))
         for item_fault in response.faults
@@ -87,7 +108,7 @@ async def post_local(
 
 
 async def post_with_retries(
-    client: GroupClient, request: bytes, deadline_s: float, metadata: Metadata
+    client: GroupClient, request: MessageParts, deadline_s: float, metadata: Metadata
 ) -> FinalResponse:
     """Send a request until every item's outcome is known or the deadline is near.
 
@@ -134,7 +155,7 @@ async def post_with_retries(
         if time.monotonic() + RETRY_PAUSE_S + RETRY_RESERVE_S >= deadline_s:
             return last_response
         await asyncio.sleep(RETRY_PAUSE_S)
-        request = _next_attempt(request)
+        request = _next_attempt(join_parts(request))
 
 
 def _gave_up_early(fault: Fault, sent_s: float, deadline_s: float) -> bool:

@@ -28,10 +28,11 @@ from router.cross_group.batch_results import BatchResults
 from router.cross_group.claims import IdClaimRegistry
 from router.cross_group.classify import RowIndexes
 from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback
+from router.cross_group.merged_posts import MergedPostSender
 from router.cross_group.network import GroupNetwork, LocalPostResponse
 from router.cross_group.run_queue import RunQueue
 from router.directory import ClusterDirectory
-from router.local_posts import RoutingEpochs, post_local, post_with_retries
+from router.local_posts import RoutingEpochs, post_local, post_merged_calls, post_with_retries
 from router.metrics import TransferCounters
 from router.request_context import FailureLog, ServerContext, caller_metadata, request_deadline_s
 from router.split.buckets import BucketManager
@@ -60,6 +61,7 @@ class PostHandlers:
         """An optional wrapper around the function that posts each batch of a stream, used for tracing."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
         self._recent, self._claims, self._runs = RecentIds(), IdClaimRegistry(), RunQueue()
+        self._merged_sender = MergedPostSender(self._send_merged, limits.live_batch_transfers_max)
         self._senders, self._background = buckets.senders, buckets.background
         self._background_work = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
 
@@ -238,6 +240,12 @@ class PostHandlers:
     def _epochs(self) -> tuple[int, int]:
         return self._directory.placement.epoch, self._buckets.map.epoch
 
+    async def _send_merged(
+        self, group: int, transfers: Words, sent_as: StepRequestOptions, split_epoch: int, deadline_s: float
+    ) -> LocalPostResponse:
+        epochs = RoutingEpochs(sent_as.placement_epoch, split_epoch)
+        return await post_merged_calls(self._directory.client(group), transfers, epochs, deadline_s, sent_as.caller)
+
     def _create_dispatcher(
         self, transfers: Words, batch: Batch, deadline_s: float, caller: Metadata
     ) -> BatchDispatcher:
@@ -267,8 +275,17 @@ class PostHandlers:
             text_sender.start_sending(transfers, network.home_groups(transfers), deadline_s)
             network = network._replace(sender_of=text_sender.wrap_senders(sender_of))
         sent_as = StepRequestOptions(caller, placement.epoch, batch.attempt)
+        merged_sender = None if batch.texts else self._merged_sender
         return BatchDispatcher(
-            transfers, network, sent_as, deadline_s, self._recent, self._claims, self._background_work, self._runs
+            transfers,
+            network,
+            sent_as,
+            deadline_s,
+            self._recent,
+            self._claims,
+            self._background_work,
+            self._runs,
+            merged_sender,
         )
 
 

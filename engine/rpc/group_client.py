@@ -672,6 +672,12 @@ SPLIT_EPOCH_KEY: Final = "split-epoch"
 The value is the newest version (epoch) of the router's directory of split accounts, in decimal digits. If the group has
 no bucket for a transfer, it rejects the transfer with FAILED_PRECONDITION and BUCKET_MISSING before logging anything.
 """
+MERGED_CALLS: Final = ("merged-calls", "yes")
+"""The gRPC metadata entry that marks a post in which a router has merged the transfers of several small calls.
+
+The group treats the post as live traffic, and does not wait for undecided cross-group transactions. A transfer that
+would have to wait is returned with the flag IN_DOUBT and no outcome. Earlier releases ignore the entry.
+"""
 SNAPSHOT_TIME_KEY: Final = "postingengine-moment"
 """Metadata key for the point in time at which a router reads balances from several groups, in nanoseconds UTC as
 decimal digits.

@@ -24,6 +24,7 @@ Results = npt.NDArray[np.void]
 
 _PACKED_RESULTS_TAG: Final = b"\x12"
 _LOG_INDEXES_TAG: Final = b"\x22"
+_EMPTY_RESULT: Final = bytearray(np.array([(NO_POSITION, 0, 0, 0, 0)], RESULT_DTYPE).tobytes())
 
 
 class BatchResponse(msgspec.Struct, frozen=True):
@@ -41,9 +42,7 @@ class BatchResponse(msgspec.Struct, frozen=True):
 
 def empty_results(items: int) -> Results:
     """Return a result array for a batch of `items` transfers, each with no outcome (0) and no journal position yet."""
-    results = np.zeros(items, RESULT_DTYPE)
-    results["position"] = NO_POSITION
-    return results
+    return np.frombuffer(_EMPTY_RESULT * items, RESULT_DTYPE)
 
 
 def serialize_post_response(batch_result: BatchResponse, *, is_packed: bool) -> bytes:

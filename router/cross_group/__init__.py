@@ -68,7 +68,7 @@ runs the paths concurrently:
 - Vectorized (`vectorized_driver`): all other unlinked transfers between two groups. They form a *run*, which sends each
   group one request per step and creates no Python object per transfer. A run is divided if one group would receive more
   than 5,000 transfers in a request. `run_queue` forms the runs, and under load merges the small calls of one caller
-  into one run.
+  into one run. Such calls also share their requests for local transfers (`merged_posts`).
 - General (`general_driver`): a chain of several legs spans groups. This path also takes over a transfer for which a
   group reports another plan, a reused id, an original transfer that runs elsewhere, or an underfunded bucket during a
   cross-group step.

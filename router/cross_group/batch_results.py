@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_io import NO_POSITION
+from engine.core.batch_io import NO_POSITION, RESULT_DTYPE
 from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState
@@ -20,6 +20,8 @@ from router.cross_group.single_transfer import SingleTransferDriver
 from router.cross_group.vectorized_driver import VectorizedDriver
 
 _UNDECIDED_FLAGS: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SHORT)
+_OPAQUE_RESULT: Final = np.dtype((np.void, RESULT_DTYPE.itemsize))
+"""A result as plain bytes, which NumPy copies several times faster than a result with fields."""
 
 
 class BatchResults:
@@ -108,11 +110,15 @@ class BatchResults:
         self._store_faults(rows, ((index, fault) for index in range(len(rows))))
         self.stale = []
 
+    def store_outcomes(self, rows: RowIndexes, results: Results) -> None:
+        """Store `results`, dtype `RESULT_DTYPE`, for the transfers at the indexes `rows`."""
+        self.results.view(_OPAQUE_RESULT)[rows] = results.view(_OPAQUE_RESULT)
+
     def store_if_all_decided(self, group: int, rows: RowIndexes, response: LocalPostResponse) -> bool:
         """Store a group's results if it decided every transfer, which is the usual case, and return whether it did."""
         if response.faults or self.faults or (response.results["flags"] & _UNDECIDED_FLAGS).any():
             return False
-        self.results[rows] = response.results
+        self.store_outcomes(rows, response.results)
         self.note_log_index(group, response.log_index)
         return True
 
@@ -133,7 +139,7 @@ class BatchResults:
         """Store a vectorized driver's results for transfers with the batch indexes `rows` and driver indexes
         `driver_rows`.
         """
-        self.results[rows] = _clear_conflict_details(driver.results(driver_rows))
+        self.store_outcomes(rows, _clear_conflict_details(driver.results(driver_rows)))
         for index, driver_row in enumerate(driver_rows.tolist()) if driver.faults else ():
             if fault := driver.faults.get(driver_row):
                 self.fail(rows[index : index + 1], fault)
@@ -212,6 +218,13 @@ class BatchResults:
         """Record, for several groups, the log index by which this batch's outcomes have been applied."""
         for group, log_index in by_group.items():
             self.note_log_index(group, log_index)
+
+
+def read_final_results(driver: VectorizedDriver, driver_rows: RowIndexes) -> Results | None:
+    """Return a vectorized driver's results for these settled transfers, or None unless every one has its outcome."""
+    if driver.faults or (driver.is_stale | driver.is_general)[driver_rows].any():
+        return None
+    return _clear_conflict_details(driver.results(driver_rows))
 
 
 def _clear_conflict_details(results: Results) -> Results:

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.batch_routing import partition_unlinked
 from engine.core.cross_group.plan import chain_starts
 from engine.core.records import AMOUNT, AMOUNT_ALL, LAST_WORD, Flag, Kind, Words, extract_kinds
 
@@ -52,9 +53,10 @@ def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> Classifie
     if len(transfers) == 1:
         return _classify_single(sides)
     starts = chain_starts(transfers)
-    lowest, highest = np.minimum(sides[:, 0], sides[:, 1]), np.maximum(sides[:, 0], sides[:, 1])
     if len(starts) == len(transfers):
-        return ClassifiedBatch(_rows_by_group(lowest, lowest == highest), np.flatnonzero(lowest != highest), [])
+        local, cross_group, _ = partition_unlinked(sides)
+        return ClassifiedBatch(local, cross_group, [])
+    lowest, highest = np.minimum(sides[:, 0], sides[:, 1]), np.maximum(sides[:, 0], sides[:, 1])
     leg_counts = np.diff(starts, append=len(transfers))
     is_local = np.minimum.reduceat(lowest, starts) == np.maximum.reduceat(highest, starts)
     is_cross_group = np.repeat(~is_local, leg_counts)

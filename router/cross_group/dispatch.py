@@ -13,13 +13,15 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.batch_routing import locate_plain_posts, partition_unlinked
 from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.plan import LegGroups, PlanFault, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import TransactionState
 from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome
 from engine.core.records import LINKED_BIT, Words
-from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
+from engine.rpc.responses import Results
 from engine.rpc.steps import StepRequestOptions
 from router.cross_group.background_work import (
     BACKGROUND_ROWS_MAX,
@@ -53,7 +55,14 @@ from router.cross_group.general_driver import (
     plan_fault_to_error,
 )
 from router.cross_group.local_driver import ORIGINAL_CHANGING, LocalDriver
-from router.cross_group.network import COMMIT_INTERVAL_S, RESERVATION_INTERVAL_S, GroupNetwork, build_batch_context
+from router.cross_group.merged_posts import LocalPart, MergedPostSender
+from router.cross_group.network import (
+    COMMIT_INTERVAL_S,
+    RESERVATION_INTERVAL_S,
+    BatchContext,
+    GroupNetwork,
+    build_batch_context,
+)
 from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX, RunPart, RunQueue, build_merge_key
 from router.cross_group.single_transfer import SenderPair, SingleTransferDriver
 from router.cross_group.vectorized_driver import VectorizedDriver
@@ -107,12 +116,13 @@ class BatchDispatcher:
         claims: IdClaimRegistry | None = None,
         unfinished: BackgroundWork | None = None,
         runs: RunQueue | None = None,
+        merged_sender: MergedPostSender | None = None,
     ) -> None:
         """Work out the groups of each transfer without sending anything.
 
         `deadline_s` is on the event loop's clock. All batches of the router share four objects: `recent` caches the
         groups of recent ids, `claims` holds the ids in use, `unfinished` tracks background work, and `runs` merges the
-        cross-group transfers of different calls.
+        transfers of different calls. Without `merged_sender`, the batch's local transfers are not merged.
         """
         remaining_s = deadline_s - asyncio.get_running_loop().time()
         self._deadline_s = deadline_s
@@ -120,10 +130,17 @@ class BatchDispatcher:
         self._transfers, self._network, self._sent_as = transfers, network, sent_as
         self._recent, self._claims = recent, claims or IdClaimRegistry()
         self._unfinished, self._is_detached = unfinished or BackgroundWork(lambda _: False), False
-        self._is_shared, self._runs = False, runs or RunQueue()
-        self._context = context = build_batch_context(transfers, network, sent_as, deadline_s, self._deadline_ns)
-        self._sides, self._results = context.sides, BatchResults(len(transfers))
-        self._balancing, self._full_reversals = find_balancing_rows(transfers), find_full_reversals(transfers)
+        self._is_shared, self._runs, self._merged_sender = False, runs or RunQueue(), merged_sender
+        homes = locate_plain_posts(transfers, network.group_of_slot, network.hash_seed, network.placement_hash)
+        self._is_plain = homes is not None
+        if homes is None:
+            context = build_batch_context(transfers, network, sent_as, deadline_s, self._deadline_ns)
+            self._balancing, self._full_reversals = find_balancing_rows(transfers), find_full_reversals(transfers)
+        else:
+            sides, by_map = network.splits.map.route_batch(transfers, homes)
+            context = BatchContext(transfers, sides, by_map, network, sent_as, deadline_s, self._deadline_ns)
+            self._balancing = self._full_reversals = _NO_ROWS
+        self._context, self._sides, self._results = context, context.sides, BatchResults(len(transfers))
         self._local = LocalDriver(context, self._results, self._redirect, self._fund_local_rows, self._balance_at_homes)
 
     @property
@@ -147,14 +164,16 @@ class BatchDispatcher:
         """
         if running_rows := self._unfinished.find_running(self._transfers, self._sent_as.attempt):
             return await self._run_parts(running_rows, None, self._deadline_s)
-        classified_batch = classify_batch(self._transfers, self._sides)
         claim, groups_to_check, contested_rows = self._claim_ids(_NO_ROWS)
         try:
-            await self._post(exclude_rows(classified_batch, contested_rows))
+            if self._is_plain and len(self._transfers) > FEW_ROWS_MAX and not len(contested_rows):
+                await self._post_plain()
+            else:
+                await self._post(exclude_rows(classify_batch(self._transfers, self._sides), contested_rows))
         finally:
             claim.release(None, self._rows_in_doubt())
         if len(contested_rows):  # These rows go last, because the conflicting transfer may be in this same batch.
-            await self._post_contested(classified_batch, contested_rows, groups_to_check)
+            await self._post_contested(classify_batch(self._transfers, self._sides), contested_rows, groups_to_check)
         return self._results
 
     async def run_shared(
@@ -256,6 +275,27 @@ class BatchDispatcher:
     async def _post(self, classified_batch: ClassifiedBatch) -> None:
         await _run_concurrently([work.run for work in self._plan_work(classified_batch)])
 
+    async def _post_plain(self) -> None:
+        """Post a batch of plain posts. If the batch can be merged with other calls, all of it joins one run."""
+        local_rows, cross_rows, groups = partition_unlinked(self._sides)
+        sender, merge_key = self._merged_sender, build_merge_key(self._context, groups)
+        if (
+            sender is None
+            or merge_key is None
+            or max(map(len, local_rows.values()), default=0) > sender.call_rows_max
+            or self._find_unknown_groups(groups)
+        ):
+            await self._post(ClassifiedBatch(local_rows, cross_rows, []))
+            return
+        async with asyncio.TaskGroup() as handovers:
+            local_part = LocalPart(
+                sender.send,
+                self._local,
+                local_rows,
+                lambda group, rows: handovers.create_task(self._local.post(group, rows)),
+            )
+            await self._runs.drive(self._build_run_part(cross_rows, handovers, local_part), merge_key)
+
     def _restrict_to_rows(self, classified_batch: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
         return exclude_rows(classified_batch, np.setdiff1d(np.arange(len(self._transfers)), rows))
 
@@ -328,9 +368,11 @@ class BatchDispatcher:
         The result holds indexes into `rows`, or into the whole batch if `rows` is None.
         """
         outcomes = self._results.results["outcome"]
-        without_outcome = np.flatnonzero((outcomes if rows is None else outcomes[rows]) == 0)
-        if not len(without_outcome):
+        if rows is not None:
+            outcomes = outcomes[rows]
+        if np.count_nonzero(outcomes) == len(outcomes):
             return _NO_ROWS
+        without_outcome = np.flatnonzero(outcomes == 0)
         numbers = (without_outcome if rows is None else rows[without_outcome]).tolist()
         return without_outcome[[self._results.is_in_doubt(row) for row in numbers]]
 
@@ -477,21 +519,33 @@ class BatchDispatcher:
         """Post unlinked cross-group transfers, which together touch `groups`."""
         if len(self._balancing) or len(self._full_reversals):
             rows = await self._exclude_newly_split(rows, np.union1d(self._balancing, self._full_reversals))
-        for group in groups:
-            try:
-                self._network.sender_of(group)
-            except CallFailed as error:  # Reserve no money for a group that this router cannot reach.
-                touches_group = (self._sides[rows] == group).any(axis=1)
-                self._results.fail(rows[touches_group], error.fault)
-                rows = rows[~touches_group]
+        for group, fault in self._find_unknown_groups(groups).items():  # Reserve no money for such a group.
+            touches_group = (self._sides[rows] == group).any(axis=1)
+            self._results.fail(rows[touches_group], fault)
+            rows = rows[~touches_group]
         if len(rows) == 1:
             await self._post_single(rows)
         elif len(rows):
             async with asyncio.TaskGroup() as handovers:
-                store = partial(self._store_settled, rows, handovers)
-                transfers, sides = self._transfers.take(rows, axis=0), self._sides.take(rows, axis=0)
-                run_part = RunPart(self._context, transfers, sides, self._find_rerouted_rows, store)
-                await self._runs.drive(run_part, None if self._is_shared else build_merge_key(self._context, groups))
+                merge_key = build_merge_key(self._context, groups) if self._is_plain and not self._is_shared else None
+                await self._runs.drive(self._build_run_part(rows, handovers), merge_key)
+
+    def _find_unknown_groups(self, groups: Set[int]) -> dict[int, Fault]:
+        """Return a fault for each of `groups` that is missing from this router's cluster.yml."""
+        faults = {}
+        for group in groups:
+            try:
+                self._network.sender_of(group)
+            except CallFailed as error:
+                faults[group] = error.fault
+        return faults
+
+    def _build_run_part(
+        self, rows: RowIndexes, handovers: asyncio.TaskGroup, local_part: LocalPart | None = None
+    ) -> RunPart:
+        transfers, sides = self._transfers.take(rows, axis=0), self._sides.take(rows, axis=0)
+        store = partial(self._store_settled, rows, handovers)
+        return RunPart(self._context, transfers, sides, self._find_rerouted_rows, store, local_part)
 
     async def _post_single(self, rows: RowIndexes) -> None:
         participant, coordinator = self._sides[rows[0]].tolist()
@@ -518,13 +572,19 @@ class BatchDispatcher:
         indexes: RowIndexes,
         driver: VectorizedDriver,
         driver_rows: RowIndexes,
+        final_results: Results | None = None,
     ) -> None:
         """Store the results that a vectorized driver has reached, and start the general path for transfers that need
         it.
 
         `part_rows[indexes]` are the transfers' indexes in the batch, and `driver_rows` their indexes in the driver.
+        `final_results` holds their outcomes if all of them are known to have one.
         """
         rows = part_rows[indexes]
+        if final_results is not None:
+            self._results.store_outcomes(rows, final_results)
+            self._results.note_log_indexes(driver.log_indexes)
+            return
         self._results.store_vectorized(rows, driver, driver_rows)
         for index in np.flatnonzero(driver.is_general[driver_rows]).tolist():
             is_replayed, begun = bool(driver.replayed[driver_rows[index]]), driver.is_begun(driver_rows[index])

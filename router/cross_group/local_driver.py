@@ -63,7 +63,7 @@ class LocalDriver:
         at_homes: PostAtHomeGroups,
     ) -> None:
         """Create the driver for one batch. The callbacks take over the transfers that a group cannot decide alone."""
-        self._context, self._results, self._redirect, self._fund_buckets = context, answers, redirect, relieve
+        self._context, self.results, self._redirect, self._fund_buckets = context, answers, redirect, relieve
         self._post_at_homes = at_homes
 
     async def post(self, group: int, rows: RowIndexes) -> None:
@@ -76,9 +76,9 @@ class LocalDriver:
         """Post one chain to its only group, and return whether that group reported a different coordinator."""
         group, context = own.coordinator, self._context
         response = await context.network.post_local(
-            group, context.transfers[rows], context.deadline_s, self._split_epoch(rows)
+            group, context.transfers[rows], context.deadline_s, self.split_epoch(rows)
         )
-        undecided_rows = self._results.store_local(group, rows, response)
+        undecided_rows = self.results.store_local(group, rows, response)
         if undecided_rows.underfunded.any():
             await self._fund_buckets(group, self._underfunded_units(rows, undecided_rows.underfunded))
         return bool(undecided_rows.elsewhere.any())
@@ -88,7 +88,7 @@ class LocalDriver:
 
         Returns the task that is still running at the deadline, or None.
         """
-        splits, fail = self._context.network.splits, self._results.fail_with_error
+        splits, fail = self._context.network.splits, self.results.fail_with_error
         apply_decisions = partial(self._apply_funding_decisions, group)
         shortfall_retry = ShortUnits(
             group, splits.funds, splits.read_remaining, self._post_again, apply_decisions, fail
@@ -103,14 +103,14 @@ class LocalDriver:
         for _ in range(MISSING_BUCKET_ATTEMPTS_MAX):
             try:
                 response = await context.network.post_local(
-                    group, context.transfers[pending_rows], context.deadline_s, self._split_epoch(pending_rows)
+                    group, self.select_transfers(pending_rows), context.deadline_s, self.split_epoch(pending_rows)
                 )
             except CallFailed as error:
-                self._results.fail(pending_rows, error.fault)
+                self.results.fail(pending_rows, error.fault)
                 break
-            if self._results.store_if_all_decided(group, pending_rows, response):
+            if self.results.store_if_all_decided(group, pending_rows, response):
                 break
-            undecided_rows = self._results.store_local(group, pending_rows, response)
+            undecided_rows = self.results.store_local(group, pending_rows, response)
             await self._redirect(_select_chains(context.transfers, pending_rows, undecided_rows.elsewhere))
             underfunded_units += self._underfunded_units(pending_rows, undecided_rows.underfunded)
             pending_rows = undecided_rows.missing_bucket
@@ -126,7 +126,12 @@ class LocalDriver:
             unit.tries = tries[int(unit.rows[0])]
         return underfunded_units
 
-    def _split_epoch(self, rows: RowIndexes) -> int:
+    def select_transfers(self, rows: RowIndexes) -> Words:
+        """Return the batch's transfers at the indexes `rows`, shape (n, 16). The caller must not modify them."""
+        transfers = self._context.transfers
+        return transfers if len(rows) == len(transfers) else transfers.take(rows, axis=0)
+
+    def split_epoch(self, rows: RowIndexes) -> int:
         """Return the epoch (version) of the map of split accounts if it routed any of these transfers, and
         otherwise 0.
         """
@@ -145,7 +150,7 @@ class LocalDriver:
             split_accounts = [account for account in sorted(accounts) if account in splits.map]
             await splits.ensure_buckets(group, split_accounts, self._context.deadline_s)
         except CallFailed as error:
-            self._results.fail(rows, error.fault)
+            self.results.fail(rows, error.fault)
             return False
         return True
 
@@ -154,7 +159,7 @@ class LocalDriver:
     def _underfunded_units(self, rows: RowIndexes, is_underfunded: npt.NDArray[np.bool_]) -> list[Unit]:
         """Return the transfers and chains among `rows` that the mask marks as having hit an underfunded bucket."""
         transfers = self._context.transfers
-        return units_of(transfers, _select_chains(transfers, rows, is_underfunded), self._results.results)
+        return units_of(transfers, _select_chains(transfers, rows, is_underfunded), self.results.results)
 
     async def _apply_funding_decisions(
         self, group: int, units: Sequence[Unit], verdicts: Sequence[Ruling]
@@ -191,7 +196,7 @@ class LocalDriver:
         """Have a group refuse several unlinked transfers in one request, and return the indexes of those that are
         finished.
         """
-        rows, context, batch_results = np.concatenate([unit.rows for unit in units]), self._context, self._results
+        rows, context, batch_results = np.concatenate([unit.rows for unit in units]), self._context, self.results
         reasons = np.array([unit.reason for unit in units], np.uint16)
         try:
             sender = context.network.sender_of(group)
@@ -218,16 +223,14 @@ class LocalDriver:
                 driver.measured[group] = unit.reason, decision
             else:
                 await driver.refuse(transaction, Outcome(unit.reason), unit.leg, context.deadline_s)
-            self._results.store_general(
-                rows, driver, await driver.drive_to_decision(context.deadline_s), replayed=False
-            )
+            self.results.store_general(rows, driver, await driver.drive_to_decision(context.deadline_s), replayed=False)
         except BucketUnderfunded as error:
             return unit_of(context.transfers, rows, error.leg, error.reason, unit.tries + 1)
         except OriginalElsewhere:
-            self._results.fail(rows, ORIGINAL_CHANGING)
+            self.results.fail(rows, ORIGINAL_CHANGING)
         except CallFailed as call_error:
             is_too_new = decision.verdict is not Verdict.REFUSE and call_error.fault.reason == Reason.STEPS_UNREADABLE
-            self._results.fail(rows, OUT_OF_REACH if is_too_new else call_error.fault)
+            self.results.fail(rows, OUT_OF_REACH if is_too_new else call_error.fault)
         return None
 
     def _balances_two_splits(self, rows: RowIndexes) -> bool:

@@ -1,29 +1,33 @@
-"""Combines unlinked cross-group transfers into *runs*, each of which one vectorized driver posts together.
+"""Combines the unlinked transfers of one or more calls into *runs*, whose transfers share their requests.
 
-A *part* is a set of such transfers from one batch. A part ends as soon as its own transfers have results, even if the
-run still waits for a slow group on behalf of other parts.
+One vectorized driver posts a run's cross-group transfers. A *part* is the set of transfers that one batch contributes
+to a run. A part ends as soon as its own transfers have results, even if the run still waits for a slow group on behalf
+of other parts.
 
 The parts of one batch share a run if they arrive in the same turn of the event loop. Small calls of one caller are
-*merged* into a run as well, because a run and each of its log records have a high fixed cost. A call waits for others
-only while `RUNS_IN_FLIGHT_MAX` runs that it could have joined are in flight, so an idle router adds no delay.
+*merged* into a run as well, because every request and log record has a high fixed cost. A call waits for others only
+while a run that it could have joined is in flight, so an idle router adds no delay. Under load, the calls divide about
+equally among `RUNS_IN_FLIGHT_MAX` runs.
 
-Only the cross-group steps are merged, which groups already process independently of each other. Each call keeps its own
-id claims, results and faults. It also sends its own local transfers, because a group holds back the later rows of a
-request behind a row that is in doubt, and that would let one call delay another.
+A merged call also contributes its local transfers, which the run sends in one request per group (`merged_posts`). Each
+call keeps its own id claims, results and faults.
 """
 
 import asyncio
 import math
-from collections import Counter
-from collections.abc import Callable, Hashable, Set
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Hashable, Sequence, Set
 from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from engine.core.cross_group.step_record import Sides
-from engine.core.records import LAST_WORD, Kind, Words
+from engine.core.records import Words
+from engine.rpc.responses import Results
+from router.cross_group.batch_results import read_final_results
 from router.cross_group.classify import RowIndexes
+from router.cross_group.merged_posts import LocalPart, post_merged
 from router.cross_group.network import BatchContext
 from router.cross_group.single_transfer import TABLE
 from router.cross_group.vectorized_driver import RerouteCheck, VectorizedDriver
@@ -37,71 +41,102 @@ limit exceeds half of a full batch, because every extra log record has a high fi
 MERGED_CALL_ROWS_MAX: Final = 1000
 """A call with more transfers than this is not merged with other calls, because it fills its own requests."""
 RUNS_IN_FLIGHT_MAX: Final = 2
-"""The number of busy vectorized drivers per merge key at which further calls wait to be merged.
+"""The number of runs in flight per merge key at which further calls wait to be merged.
 
 Calls have the same merge key if their transfers may be driven together (see `build_merge_key`).
 """
 MERGE_WAIT_S_MAX: Final = 0.02
-"""The longest time for which a call's cross-group transfers wait to be merged with those of other calls."""
+"""The longest time for which a call waits to be merged with other calls, while runs usually end quickly.
+
+The limit keeps a run that is stuck on one call's transfer from delaying other calls.
+"""
+WAIT_FACTOR: Final = 2
+RECENT_RUNS: Final = 4
+BUSY_MERGE_WAIT_S_MAX: Final = 0.25
+"""The longest time for which a call waits to be merged while the cluster is saturated.
+
+If the last `RECENT_RUNS` runs were all slow, a call may wait `WAIT_FACTOR` times as long as the fastest of them took.
+A fixed limit would start more and smaller runs as the cluster slows down, which would slow it down further.
+"""
 MERGE_TIMEOUT_S_MIN: Final = 1.0
-"""A call with less time than this until its deadline does not share cross-group requests with other calls."""
+"""A call with less time than this until its deadline does not share requests with other calls."""
 DEADLINE_SPREAD_S_MAX: Final = 0.05
-"""The largest difference between the deadlines of calls whose cross-group transfers are driven together.
+"""The largest difference between the deadlines of merged calls.
 
 The shared work ends by the earliest deadline.
 """
-_KIND_AND_FLAGS_MASK: Final = np.uint64(0xFFFF << 16)
-_PLAIN_POST: Final = np.uint64(Kind.POST << 16)
+BUSY_DEADLINE_SPREAD_FRACTION: Final = 0.1
+"""While calls wait longer than `DEADLINE_SPREAD_S_MAX`, their deadlines may differ by that wait.
+
+A call then gives up at most this fraction of its remaining time.
+"""
+IDLE_SCHEDULER_S: Final = 1.0
+"""How long the recent durations and sizes of a merge key's runs are remembered after its last run has ended."""
 
 
 class RunPart(NamedTuple):
-    """Unlinked cross-group transfers of one batch, which a vectorized driver may post together with others."""
+    """Unlinked transfers of one batch, which a run may post together with others."""
 
     context: BatchContext
     transfers: Words
-    """The `n` transfers to post, as 128-byte rows of shape (n, 16)."""
+    """The `n` cross-group transfers to post, as 128-byte rows of shape (n, 16)."""
     sides: Sides
     reroutes: RerouteCheck
-    on_settled: Callable[[RowIndexes, VectorizedDriver, RowIndexes], None]
-    """The callback for transfers that have got their results.
+    on_settled: Callable[[RowIndexes, VectorizedDriver, RowIndexes, Results | None], None]
+    """The callback for cross-group transfers that have got their results.
 
-    Its arguments are the transfers' indexes in `transfers`, the vectorized driver, and their indexes in that driver.
+    Its arguments are the transfers' indexes in `transfers`, the vectorized driver, their indexes in that driver, and
+    their outcomes. The last argument is None if some of the transfers may have a fault or need another posting path.
     """
+    local: LocalPart | None = None
+
+    @property
+    def size(self) -> int:
+        """The number of cross-group and local transfers."""
+        return len(self.transfers) + (0 if self.local is None else sum(map(len, self.local.rows_by_group.values())))
 
 
 class _Member:
-    """One batch's transfers within a shared vectorized driver, with the future that the batch awaits."""
+    """One batch's transfers within a run, with the future that the batch awaits."""
 
     def __init__(self, part: RunPart, first_row: int) -> None:
-        self.part, self.first_row, self.unsettled_rows = part, first_row, len(part.transfers)
+        self.part, self.first_row, self.unsettled_rows = part, first_row, part.size
         self.end_row = first_row + len(part.transfers)
         self.settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
+    def count_settled(self, rows: int) -> None:
+        """Record that the run has finished with `rows` more transfers, and wake the batch after the last one."""
+        self.unsettled_rows -= rows
+        if not self.unsettled_rows:
+            self.settled.set_result(None)
+
 
 class _Run:
-    """The sets of transfers (`RunPart`) that one `VectorizedDriver` posts together. More can join until it starts."""
+    """The sets of transfers (`RunPart`) that share their requests. More can join until the run starts."""
 
     def __init__(self) -> None:
         self.members: list[_Member] = []
+        self._size = 0
         self._earliest_deadline_s, self._latest_deadline_s = math.inf, -math.inf
         self._driver: VectorizedDriver | None = None
         self._task: asyncio.Task[None] | None = None
 
-    @property
-    def rows(self) -> int:
-        return self.members[-1].end_row if self.members else 0
-
-    def accepts(self, part: RunPart) -> bool:
+    def accepts(self, part: RunPart, spread_s_max: float) -> bool:
         deadline_s = part.context.deadline_s
         spread_s = max(self._latest_deadline_s, deadline_s) - min(self._earliest_deadline_s, deadline_s)
-        return self.rows + len(part.transfers) <= BATCHED_RUN_ROWS_MAX and spread_s <= DEADLINE_SPREAD_S_MAX
+        return self._size + part.size <= BATCHED_RUN_ROWS_MAX and spread_s <= spread_s_max
 
-    async def join(self, part: RunPart) -> None:
-        """Add a batch's transfers to this run and wait for their results. Cancellation stops only these transfers."""
-        member = _Member(part, self.rows)
+    def join(self, part: RunPart) -> Awaitable[None]:
+        """Add a batch's transfers to this run, and return the awaitable for their results."""
+        member = _Member(part, self.members[-1].end_row if self.members else 0)
         self.members.append(member)
+        self._size += member.unsettled_rows
         self._earliest_deadline_s = min(self._earliest_deadline_s, part.context.deadline_s)
         self._latest_deadline_s = max(self._latest_deadline_s, part.context.deadline_s)
+        return self._wait_for(member)
+
+    async def _wait_for(self, member: _Member) -> None:
+        """Wait for a member's results. Cancellation stops only that member's transfers."""
         try:
             await member.settled
         except asyncio.CancelledError:
@@ -117,6 +152,32 @@ class _Run:
         return self._task
 
     async def _drive(self) -> None:
+        calls_by_group = defaultdict[int, list[tuple[_Member, LocalPart]]](list)
+        for member in self.members:
+            if (local := member.part.local) is not None:
+                for group in local.rows_by_group:
+                    calls_by_group[group].append((member, local))
+        if not calls_by_group:
+            await self._drive_cross_group()
+            return
+        async with asyncio.TaskGroup() as requests:
+            for group, calls in calls_by_group.items():
+                requests.create_task(self._post_local(group, calls))
+            if self.members[-1].end_row:
+                await self._drive_cross_group()
+
+    async def _post_local(self, group: int, calls: Sequence[tuple[_Member, LocalPart]]) -> None:
+        if not (calls := [(member, local) for member, local in calls if not member.settled.cancelled()]):
+            return
+        sent_as = self.members[0].part.context.sent_as
+        rows_to_resend = await post_merged(group, [local for _, local in calls], sent_as, self._earliest_deadline_s)
+        for (member, local), rows in zip(calls, rows_to_resend, strict=True):
+            if not member.settled.done():
+                if rows is not None:
+                    local.resend(group, rows)
+                member.count_settled(len(local.rows_by_group[group]))
+
+    async def _drive_cross_group(self) -> None:
         run_parts = [member.part for member in self.members]
         context = run_parts[0].context
         self._driver = driver = VectorizedDriver(
@@ -139,15 +200,15 @@ class _Run:
     def _report(self, driver: VectorizedDriver, rows: RowIndexes) -> None:
         driver.schedule_final_steps(rows, self.members[0].part.context.network.background)
         ends = np.searchsorted(rows, [member.end_row for member in self.members]).tolist()
+        results = read_final_results(driver, rows)
         for member, start, end in zip(self.members, [0, *ends], ends, strict=False):
             if start < end and not member.settled.done():
-                member.part.on_settled(rows[start:end] - member.first_row, driver, rows[start:end])
-                member.unsettled_rows -= end - start
-                if not member.unsettled_rows:
-                    member.settled.set_result(None)
+                own_rows, own_results = rows[start:end], None if results is None else results[start:end]
+                member.part.on_settled(own_rows - member.first_row, driver, own_rows, own_results)
+                member.count_settled(end - start)
 
     def _release_members(self, task: "asyncio.Task[None]") -> None:
-        """Pass the driver task's cancellation or exception to the batches that are still waiting for results."""
+        """Pass the run's cancellation or exception to the batches that are still waiting for results."""
         error = None if task.cancelled() else task.exception()
         for member in self.members:
             if error is None:
@@ -156,64 +217,112 @@ class _Run:
                 member.settled.set_exception(error)
 
 
+class _RunScheduler:
+    """Decides when the runs of one merge key start. It calls `on_idle` after it is no longer needed."""
+
+    def __init__(self, on_idle: Callable[[], object], *, may_wait: bool) -> None:
+        self._on_idle, self._may_wait, self._loop = on_idle, may_wait, asyncio.get_running_loop()
+        self._forming: _Run | None = None
+        self._starter: asyncio.Handle | None = None
+        """The scheduled callback that starts the forming run."""
+        self._is_start_due = False
+        self._in_flight: set[_Run] = set()
+        self._calls_target = 1
+        """The number of calls that a run collects before it starts while another run is in flight.
+
+        It is an equal share of the most calls that were active when a recent run ended. Without it, the first caller
+        to return would take the free place alone, and all others would wait for the next.
+        """
+        self._recent_call_counts = deque[int](maxlen=RECENT_RUNS)
+        self._recent_durations_s = deque([0.0], maxlen=RECENT_RUNS)
+        self._wait_s_max = MERGE_WAIT_S_MAX
+        self._idle_timer: asyncio.TimerHandle | None = None
+
+    def add(self, part: RunPart) -> Awaitable[None]:
+        """Add a part to the forming run, and return the awaitable for its results."""
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+            self._idle_timer = None
+        spare_s = BUSY_DEADLINE_SPREAD_FRACTION * (part.context.deadline_s - self._loop.time())
+        spread_s_max = max(DEADLINE_SPREAD_S_MAX, min(self._wait_s_max, spare_s))
+        if self._forming is not None and not self._forming.accepts(part, spread_s_max):
+            self._start()
+        if self._forming is None:
+            self._forming = _Run()
+        settled = self._forming.join(part)
+        self._schedule_start(self._forming)
+        return settled
+
+    def _schedule_start(self, run: _Run) -> None:
+        if self._is_start_due:
+            return
+        has_room = len(self._in_flight) < RUNS_IN_FLIGHT_MAX and len(run.members) >= self._calls_target
+        if has_room or not self._in_flight or not self._may_wait:
+            if self._starter is not None:
+                self._starter.cancel()
+            self._starter, self._is_start_due = self._loop.call_soon(self._start), True
+        elif self._starter is None:
+            self._starter = self._loop.call_later(self._wait_s_max, self._start)
+
+    def _start(self) -> None:
+        run, starter = self._forming, self._starter
+        self._forming, self._starter, self._is_start_due = None, None, False
+        if run is not None and starter is not None:
+            starter.cancel()
+            self._in_flight.add(run)
+            run.start().add_done_callback(partial(self._on_run_done, run, self._loop.time()))
+
+    def _on_run_done(self, run: _Run, started_s: float, _: "asyncio.Task[None]") -> None:
+        self._in_flight.remove(run)
+        other_runs = self._in_flight if self._forming is None else (*self._in_flight, self._forming)
+        waiting_calls = sum(not member.settled.done() for other in other_runs for member in other.members)
+        self._recent_call_counts.append(len(run.members) + waiting_calls)
+        self._calls_target = max(self._recent_call_counts) // RUNS_IN_FLIGHT_MAX
+        self._recent_durations_s.append(self._loop.time() - started_s)
+        busy_wait_s = min(WAIT_FACTOR * min(self._recent_durations_s), BUSY_MERGE_WAIT_S_MAX)
+        self._wait_s_max = max(busy_wait_s, MERGE_WAIT_S_MAX)
+        if self._forming is not None:
+            self._schedule_start(self._forming)
+        elif not self._in_flight and self._may_wait:
+            self._idle_timer = self._loop.call_later(IDLE_SCHEDULER_S, self._on_idle)
+        elif not self._in_flight:
+            self._on_idle()
+
+
 class RunQueue:
-    """Combines the cross-group transfers of compatible calls, so that they share a vectorized driver and its requests.
+    """Combines the transfers of compatible calls into runs.
 
     Each router has one queue. Use it only on the event loop.
     """
 
     def __init__(self) -> None:
         """Create an empty queue. No event loop is needed yet."""
-        self._forming: dict[Hashable, tuple[_Run, asyncio.Handle]] = {}
-        """For each merge key, the set of transfers that is still being collected, and the callback that starts posting
-        it.
-        """
-        self._runs_in_flight = Counter[Hashable]()
+        self._schedulers: dict[Hashable, _RunScheduler] = {}
 
     async def drive(self, part: RunPart, merge_key: Hashable | None = None) -> None:
-        """Post a batch's unlinked cross-group transfers, and wait until each has a result or needs another posting
-        path.
+        """Post a batch's unlinked transfers, and wait until each has a result or has been handed back to the batch.
 
-        Without a `merge_key` (see `build_merge_key`), they share a driver only with transfers of their own batch.
+        Without a `merge_key` (see `build_merge_key`), they share a run only with transfers of their own batch.
         """
-        loop, key = asyncio.get_running_loop(), id(part.context) if merge_key is None else merge_key
-        if key in self._forming and not self._forming[key][0].accepts(part):
-            self._start(key)
-        if key not in self._forming:
-            must_wait = merge_key is not None and self._runs_in_flight[key] >= RUNS_IN_FLIGHT_MAX
-            start_handle = (
-                loop.call_later(MERGE_WAIT_S_MAX, self._start, key) if must_wait else loop.call_soon(self._start, key)
-            )
-            self._forming[key] = _Run(), start_handle
-        await self._forming[key][0].join(part)
-
-    def _start(self, key: Hashable) -> None:
-        run, starter = self._forming.pop(key)
-        starter.cancel()
-        self._runs_in_flight[key] += 1
-        run.start().add_done_callback(partial(self._on_run_done, key))
-
-    def _on_run_done(self, key: Hashable, _: "asyncio.Task[None]") -> None:
-        self._runs_in_flight[key] -= 1
-        if key in self._forming and self._runs_in_flight[key] < RUNS_IN_FLIGHT_MAX:
-            self._start(key)
-        elif not self._runs_in_flight[key]:
-            del self._runs_in_flight[key]
+        key = id(part.context) if merge_key is None else merge_key
+        if (scheduler := self._schedulers.get(key)) is None:
+            scheduler = _RunScheduler(partial(self._schedulers.pop, key), may_wait=merge_key is not None)
+            self._schedulers[key] = scheduler
+        await scheduler.add(part)
 
 
 def build_merge_key(context: BatchContext, groups: Set[int]) -> Hashable | None:
-    """Return a key that is equal for calls whose cross-group transfers may be driven together, or None for no merging.
+    """Return a key that is equal for calls that may share a run, or None if this call must not be merged.
 
-    `groups` are the groups that the call's cross-group transfers touch. They are part of the key, so that a call never
-    waits for a slow group that it does not touch. A call with descriptions or text references has its own `sender_of`,
-    and therefore its own key.
+    The call must hold only plain posts (see `locate_plain_posts`). `groups` are the groups that its part touches. They
+    are part of the key, so that a call never waits for a slow group that it does not touch. A call with descriptions or
+    text references has its own `sender_of`, and therefore its own key.
     """
     transfers, network = context.transfers, context.network
     if (
         len(transfers) > MERGED_CALL_ROWS_MAX
         or context.sent_as.attempt > 1
         or context.deadline_s - asyncio.get_running_loop().time() < MERGE_TIMEOUT_S_MIN
-        or (transfers[:, LAST_WORD] & _KIND_AND_FLAGS_MASK != _PLAIN_POST).any()
     ):
         return None
     return context.sent_as, network.sender_of, network.splits.map.epoch, frozenset(groups)

@@ -15,6 +15,7 @@ from engine.core.velocity_limits import find_exempt_rows, find_limit_commands, h
 from engine.rpc.batch import clamp_attempt, read_batch, require_count
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
 from engine.rpc.faults import NOT_FROZEN, CallFailed, Fault, Logged, outcome_unknown, time_to_answer_s, with_item_index
+from engine.rpc.group_client import MERGED_CALLS
 from engine.rpc.message_codec import accounts_to_rows, updates_to_rows
 from engine.rpc.near_ids import make_ids
 from engine.rpc.responses import (
@@ -436,7 +437,15 @@ class PostingServicer:
             faults = sorted(
                 {**index_faults_by_item(extra_faults), **index_faults_by_item(faults)}.values(), key=fault_item_index
             )
-        caller = Caller(sender.identity or peer_address(context), batch.attempt, priority, batch.is_shared, epoch)
+        is_merged = sender.epoch is not None and MERGED_CALLS in (context.invocation_metadata() or ())
+        caller = Caller(
+            sender.identity or peer_address(context),
+            batch.attempt,
+            Priority.LIVE if is_merged else priority,
+            batch.is_shared,
+            epoch,
+            is_merged=is_merged,
+        )
         response = await post(self._replica, batch.words, faults, caller, deadline, batch.texts)
         if sender.uses_directory:
             response = await defer_cross_group_retries(self._replica, batch.words, response, deadline)

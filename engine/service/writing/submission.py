@@ -62,6 +62,8 @@ class Caller(msgspec.Struct, frozen=True):
 
     If so, older engine versions must stop instead of applying the batch's log record.
     """
+    is_merged: bool = False
+    """Whether a router merged several calls into the batch, and will itself retry the transfers that are in doubt."""
 
 
 class MissingRows(NamedTuple):

@@ -18,7 +18,7 @@ def test_the_generated_class_and_the_view_both_read_a_prepended_field(count: int
     message = join_parts(parts)
     assert count_bytes(parts) == len(message)
     assert PostTransfersRequest.FromString(message) == PostTransfersRequest(packed=rows.tobytes(), attempt=3)
-    assert split_leading_field(PACKED, message) == (rows.tobytes(), OTHER_FIELDS)
+    assert split_leading_field(PACKED, message) == (memoryview(rows.tobytes()), memoryview(OTHER_FIELDS))
 
 
 def test_a_large_field_is_copied_in_neither_direction() -> None:
@@ -32,4 +32,4 @@ def test_a_large_field_is_copied_in_neither_direction() -> None:
 
 @pytest.mark.parametrize("message", [b"", OTHER_FIELDS, b"\x12", b"\x12\x80", b"\x12\x02a", b"\x12" + b"\xff" * 9])
 def test_a_message_without_a_complete_leading_field_is_left_to_the_generated_class(message: bytes) -> None:
-    assert split_leading_field(PACKED, message) == (None, message)
+    assert split_leading_field(PACKED, message) == (None, memoryview(message))

@@ -1,0 +1,99 @@
+"""Compiled loops with which a router finds the groups of a batch's transfers and divides the batch by group.
+
+Each loop replaces a dozen NumPy calls, whose overhead would otherwise dominate the cost of a small batch.
+"""
+
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+from numba import types
+
+from engine.core.jit import cached_jit
+from engine.core.placement import hash_id, slot_from_hash
+from engine.core.records import CREDIT, DEBIT, LAST_WORD, Kind, Words
+
+_KIND_AND_FLAGS_MASK: Final = np.uint64(0xFFFF << 16)
+_PLAIN_POST: Final = np.uint64(Kind.POST << 16)
+_INTERNAL_ID: Final = np.uint64((1 << 64) - 1)
+"""The first 64-bit word of the id of every system-owned account."""
+_ROWS_TYPE: Final = types.Array(types.uint64, 2, "A", readonly=True)
+_SLOT_GROUPS_TYPE: Final = types.Array(types.uint16, 1, "A", readonly=True)
+_SIDES_TYPE: Final = types.Array(types.uint16, 2, "A", readonly=True)
+
+
+class RowPartition(NamedTuple):
+    """The indexes of a batch's unlinked transfers, divided by the groups in which they run. All indexes ascend."""
+
+    local: dict[int, npt.NDArray[np.int64]]
+    """Maps each group to the indexes of the transfers that have both sides in that group."""
+    cross_group: npt.NDArray[np.int64]
+    groups: frozenset[int]
+    """The groups that any of the transfers touches."""
+
+
+@cached_jit((_ROWS_TYPE, _SLOT_GROUPS_TYPE, types.uint64, types.uint64, types.uint16[:, ::1]), nogil=True)
+def _locate_plain_posts(
+    rows: Words,
+    group_of_slot: npt.NDArray[np.uint16],
+    seed: np.uint64,
+    version: np.uint64,
+    homes: npt.NDArray[np.uint16],
+) -> bool:
+    for row_index in range(len(rows)):
+        if rows[row_index, LAST_WORD] & _KIND_AND_FLAGS_MASK != _PLAIN_POST:
+            return False
+        for side, word in enumerate((DEBIT, CREDIT)):
+            low, high = rows[row_index, word], rows[row_index, word + 1]
+            if low == _INTERNAL_ID:
+                return False
+            homes[row_index, side] = group_of_slot[slot_from_hash(hash_id(low, high, seed), low, high, seed, version)]
+    return True
+
+
+def locate_plain_posts(
+    rows: Words, group_of_slot: npt.NDArray[np.uint16], seed: int, placement_hash: int
+) -> npt.NDArray[np.uint16] | None:
+    """Return the home groups of each transfer's debit and credit account, shape (n, 2), if all are plain posts.
+
+    A *plain post* is a POST transfer that has no flags and names no system-owned account. Returns None if `rows`, shape
+    (n, 16), holds any other transfer. The other arguments come from the cluster's placement.
+    """
+    homes = np.empty((len(rows), 2), np.uint16)
+    is_plain = _locate_plain_posts(rows, group_of_slot, np.uint64(seed), np.uint64(placement_hash), homes)
+    return homes if is_plain else None
+
+
+@cached_jit((_SIDES_TYPE,), nogil=True)
+def _sort_by_group(
+    sides: npt.NDArray[np.uint16],
+) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+    """Sort transfer indexes by group with a stable counting sort, and put the cross-group transfers last.
+
+    Returns the sorted indexes, the end of each group's range in them, and the groups that the transfers touch.
+    """
+    group_count = np.int64(sides.max()) + 1 if len(sides) else 0
+    offsets, is_touched = np.zeros(group_count + 2, np.int64), np.zeros(group_count, np.bool_)
+    for row_index in range(len(sides)):
+        debit, credit = sides[row_index, 0], sides[row_index, 1]
+        is_touched[debit] = is_touched[credit] = True
+        offsets[(debit if debit == credit else group_count) + 1] += 1
+    for group in range(group_count):
+        offsets[group + 1] += offsets[group]
+    order = np.empty(len(sides), np.int64)
+    for row_index in range(len(sides)):
+        debit = sides[row_index, 0]
+        key = debit if debit == sides[row_index, 1] else group_count
+        order[offsets[key]] = row_index
+        offsets[key] += 1
+    return order, offsets[:group_count], np.flatnonzero(is_touched)
+
+
+def partition_unlinked(sides: npt.NDArray[np.uint16]) -> RowPartition:
+    """Divide unlinked transfers by their debit group and credit group, which `sides`, shape (n, 2), holds."""
+    order, ends, groups = _sort_by_group(sides)
+    local, start = {}, 0
+    for group, end in enumerate(ends.tolist()):
+        if start < end:
+            local[group], start = order[start:end], end
+    return RowPartition(local, order[start:], frozenset(groups.tolist()))
