@@ -4,7 +4,7 @@
 database        contents
 ==============  ==========================================================================================
 `journal`       the journal's blocks, which are the source of truth (`journal/journal.py`)
-`page-sums`     per-page checksums of large blocks (`journal/journal.py`)
+`page-sums`     per-page checksums of large and compact blocks (`journal/page_checksums.py`)
 `runs`          the parts of the id index's sorted runs (`ids/run_store.py`)
 `texts`         descriptions and text references (`journal/texts.py`)
 `beside`        account metadata, such as names (`account_metadata.py`)

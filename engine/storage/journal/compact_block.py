@@ -1,0 +1,244 @@
+"""Encodes the compact stored form of a journal block, which omits COMMIT rows that repeat earlier RESERVE rows.
+
+The COMMIT row of a cross-group POST equals its RESERVE row, called the *source row*, except for the timestamp, the
+outcome and the step. If a block ends with such rows, the journal stores references to the source rows instead. The
+compact form exists only in LMDB. Readers receive the full block (`block`), whose hash also covers the omitted rows.
+
+The layout is little-endian::
+
+    0    128 the block's header, with three fields changed:
+             8    format version: the block's version plus 128, so that an earlier release stops here
+             48   number of stored rows
+             60   number of omitted rows. A compact block has no origins and no requested amounts.
+    128      preamble
+             stored rows: the block's first rows, at their usual offsets
+             range starts: u64 per range, the ascending journal position of the range's first omitted row
+             range distances: u64 per range, the number of positions by which its source rows precede its omitted rows
+             extra
+
+The number of ranges follows from the length. Row i of the block, if omitted, is its source row with the block's
+timestamp plus i, outcome POSTED, leg 0 and step COMMIT. A source row lies in an earlier block and is never omitted.
+
+For example, a block at position 900 has 2 local rows and then commits the rows 500 to 599. It is stored with 2 rows and
+one range, which has the start 902 and the distance 402.
+"""
+
+import struct
+from collections.abc import Callable
+from typing import Final, NamedTuple, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.cross_group.states import Step
+from engine.core.outcomes import Outcome
+from engine.core.records import OUTCOME_SHIFT, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
+from engine.storage.journal.block import (
+    BLOCK_BYTES_MAX,
+    HEADER_BYTES,
+    BlockDamaged,
+    BlockHeader,
+    BlockLayout,
+    decode_header,
+    peek_header,
+    view_block_rows,
+)
+
+COMPACT_VERSION_FLAG: Final = 128
+"""The bit of a stored block's format version that marks the compact form."""
+RANGE_BYTES: Final = 16
+TIMESTAMP_WORD: Final = 13
+OUTCOME_WORD: Final = 15
+"""The word of a row that holds its code, kind, flags, outcome, leg and step."""
+
+_VERSION_OFFSET: Final = 8
+_COUNTS_OFFSET: Final = 48
+_COUNTS: Final = struct.Struct("<IIII")
+"""The header's numbers of rows, requested amounts, extra bytes, and origins or omitted rows."""
+_CODE_KIND_FLAGS_MASK: Final = np.uint64(0xFFFF_FFFF)
+_COMMIT_STEP: Final = np.uint64(Step.COMMIT)
+_POSTED_COMMIT_BITS: Final = np.uint64(Outcome.POSTED) << OUTCOME_SHIFT | _COMMIT_STEP << STEP_SHIFT
+
+Positions: TypeAlias = npt.NDArray[np.uint64]
+SourceLocator: TypeAlias = Callable[[Positions], tuple[BlockLayout, memoryview]]
+"""A function that takes ascending journal positions and returns the layout and bytes of the first position's block.
+
+The function may use the other positions to decide which rows of that block to load and verify.
+"""
+
+
+class CompactBlock(NamedTuple):
+    """A journal block in its compact stored form, with its decoded header."""
+
+    data: memoryview
+    header: BlockHeader
+    """The header of the full block."""
+    header_bytes: bytes
+    """The encoded header of the full block."""
+    stored_layout: BlockLayout
+    """The layout of the rows that `data` holds. The omitted rows start at its end position."""
+    range_count: int
+
+    @property
+    def extra_offset(self) -> int:
+        """The byte offset of the extra section within `data`."""
+        return len(self.data) - self.header.extra_bytes
+
+    def stored_rows(self) -> Words:
+        """Return a read-only view of the `s` rows that are not omitted, shape (s, 16)."""
+        return _view_rows(self.data, self.stored_layout)
+
+    def omitted_positions(self) -> Positions:
+        """Return the ascending journal positions of all omitted rows."""
+        return np.arange(self.stored_layout.end_position, self.header.end_position, dtype=np.uint64)
+
+    def omitted_timestamps(self, positions: Positions) -> npt.NDArray[np.uint64]:
+        """Return the timestamps of the omitted rows at `positions`, shape (m,)."""
+        return positions - np.uint64(self.header.first_position) + np.uint64(self.header.timestamp_ns)
+
+    def source_positions(self, positions: Positions) -> Positions:
+        """Return the positions of the source rows of the omitted rows at `positions`, shape (m,)."""
+        table = np.frombuffer(self.data, "<u8", 2 * self.range_count, self.stored_layout.requested_offset)
+        later_starts, distances = table[1 : self.range_count], table[self.range_count :]
+        sources: Positions = positions - distances[later_starts.searchsorted(positions, "right")]
+        return sources
+
+
+def is_compact(data: bytes | memoryview) -> bool:
+    """Return whether a stored journal block has the compact form."""
+    return len(data) >= HEADER_BYTES and bool(data[_VERSION_OFFSET] & COMPACT_VERSION_FLAG)
+
+
+def decode_compact_block(data: memoryview) -> CompactBlock:
+    """Decode the header of a compact block, and check it against the length of `data`. Raises `BlockDamaged`."""
+    stored_count, requested_count, extra_bytes, omitted_count = _COUNTS.unpack_from(data, _COUNTS_OFFSET)
+    row_count = stored_count + omitted_count
+    if requested_count or row_count * RECORD_BYTES > BLOCK_BYTES_MAX:
+        raise BlockDamaged("a compact journal block has an invalid header")
+    header_bytes = _convert_header(data, row_count, extra_bytes, 0)
+    header = peek_header(header_bytes)
+    layout = BlockLayout(header.preamble_bytes, header.first_position, stored_count, 0)
+    range_count, remainder = divmod(len(data) - layout.requested_offset - extra_bytes, RANGE_BYTES)
+    if remainder or not 0 < range_count <= omitted_count or header.end_position >> 63:
+        raise BlockDamaged(f"the header of a compact journal block does not match its {len(data)} bytes")
+    return CompactBlock(data, header, header_bytes, layout, range_count)
+
+
+def encode_compact_block(
+    data: bytes | memoryview, settled_ranges: npt.NDArray[np.uint64], locate_source: SourceLocator
+) -> bytes:
+    """Return the compact form of a block whose last rows commit `settled_ranges` (see `PackedBlock`), shape (k, 2).
+
+    Raises `BlockDamaged` unless expanding the result restores the block exactly. That is checked here, because the
+    omitted rows would otherwise be lost on every replica.
+    """
+    view, header = memoryview(data), decode_header(data)
+    sources, counts = settled_ranges[settled_ranges[:, 1] > 0].T
+    omitted_count = sum(counts.tolist())
+    if header.requested_count or header.origin_count or not 0 < omitted_count <= header.row_count:
+        raise BlockDamaged(f"the block cannot omit {omitted_count} of its {header.row_count} rows")
+    stored_count = header.row_count - omitted_count
+    starts = counts.cumsum() - counts + np.uint64(header.first_position + stored_count)
+    encoded = b"".join(
+        (
+            _convert_header(view, stored_count, header.extra_bytes, omitted_count),
+            view[HEADER_BYTES : header.rows_offset + stored_count * RECORD_BYTES],
+            starts.tobytes(),
+            (starts - sources).tobytes(),
+            view[header.extra_offset :],
+        )
+    )
+    block = decode_compact_block(memoryview(encoded))
+    restored_rows = np.empty((omitted_count, RECORD_WORDS), np.uint64)
+    restore_rows(block, block.omitted_positions(), locate_source, restored_rows)
+    if not np.array_equal(restored_rows, view_block_rows(view, header)[stored_count:]):
+        raise BlockDamaged("the block's last rows differ from the rows that they commit")
+    return encoded
+
+
+def saves_space(settled_ranges: npt.NDArray[np.uint64]) -> bool:
+    """Return whether the ranges, shape (k, 2), take less space than the rows that they replace."""
+    return len(settled_ranges) * RANGE_BYTES < int(settled_ranges[:, 1].sum()) * RECORD_BYTES
+
+
+def expand_block(block: CompactBlock, locate_source: SourceLocator) -> memoryview:
+    """Return the bytes of the full block, without verifying its hash. Raises `BlockDamaged`."""
+    data, rows = _frame_rows(block, np.empty(block.header.block_bytes, np.uint8))
+    stored_count = block.stored_layout.row_count
+    rows[:stored_count] = block.stored_rows()
+    restore_rows(block, block.omitted_positions(), locate_source, rows[stored_count:])
+    return data
+
+
+def build_partial_block(block: CompactBlock, positions: Positions, rows: Words) -> memoryview:
+    """Return the bytes of the full block with `rows`, shape (m, 16), at `positions`, and zeros in all other rows."""
+    data, all_rows = _frame_rows(block, np.zeros(block.header.block_bytes, np.uint8))
+    all_rows[positions - np.uint64(block.header.first_position)] = rows
+    return data
+
+
+def build_excerpt(block: CompactBlock, positions: Positions, rows: Words) -> tuple[BlockLayout, memoryview]:
+    """Return a layout and bytes with the block's preamble and with `rows`, shape (m, 16), at the ascending `positions`.
+
+    The excerpt spans only those positions, and the rows between them are zeros. It has no valid block header.
+    """
+    first_position = int(positions[0])
+    layout = BlockLayout(block.header.preamble_bytes, first_position, int(positions[-1]) + 1 - first_position, 0)
+    data = np.zeros(layout.requested_offset, np.uint8).data
+    data[HEADER_BYTES : layout.rows_offset] = block.data[HEADER_BYTES : layout.rows_offset]
+    _view_rows(data, layout)[positions - positions[0]] = rows
+    return layout, data
+
+
+def restore_rows(block: CompactBlock, positions: Positions, locate_source: SourceLocator, output: Words) -> None:
+    """Write the omitted rows at `positions`, shape (m,), to `output`, shape (m, 16). Raises `BlockDamaged`."""
+    sources, order = block.source_positions(positions), None
+    if (sources[1:] < sources[:-1]).any():
+        order = sources.argsort(kind="stable")
+        sources = sources[order]
+    if int(sources[-1]) >= block.header.first_position:
+        raise BlockDamaged(f"the block commits position {sources[-1]}, which does not precede it")
+    start = 0
+    while start < len(sources):
+        layout, data = locate_source(sources[start:])
+        if not layout.first_position <= int(sources[start]) < layout.end_position < 1 << 63:
+            raise BlockDamaged(f"the block commits position {sources[start]}, which is not stored")
+        end = int(sources.searchsorted(np.uint64(layout.end_position)))
+        source_rows = _view_rows(data, layout)
+        indexes = sources[start:end].view(np.int64) - layout.first_position
+        if order is None:
+            source_rows.take(indexes, 0, output[start:end], "clip")  # The default mode would copy the rows twice.
+        else:
+            output[order[start:end]] = source_rows.take(indexes, 0)
+        start = end
+    outcome_words = output[:, OUTCOME_WORD].copy()
+    if (outcome_words >> STEP_SHIFT == _COMMIT_STEP).any():
+        raise BlockDamaged("the block commits a row that is itself a COMMIT")
+    output[:, OUTCOME_WORD] = outcome_words & _CODE_KIND_FLAGS_MASK | _POSTED_COMMIT_BITS
+    output[:, TIMESTAMP_WORD] = block.omitted_timestamps(positions)
+
+
+def _convert_header(data: memoryview, row_count: int, extra_bytes: int, omitted_count: int) -> bytes:
+    """Convert the header of a full block to that of its compact form, or the reverse."""
+    header = bytearray(data[:HEADER_BYTES])
+    header[_VERSION_OFFSET] ^= COMPACT_VERSION_FLAG
+    _COUNTS.pack_into(header, _COUNTS_OFFSET, row_count, 0, extra_bytes, omitted_count)
+    return bytes(header)
+
+
+def _frame_rows(block: CompactBlock, buffer: npt.NDArray[np.uint8]) -> tuple[memoryview, Words]:
+    """Write all sections of the full block except the rows to `buffer`.
+
+    Return a read-only view of the buffer and a writable view of its rows.
+    """
+    data, header = buffer.data, block.header
+    data[:HEADER_BYTES] = block.header_bytes
+    data[HEADER_BYTES : header.rows_offset] = block.data[HEADER_BYTES : header.rows_offset]
+    data[header.extra_offset :] = block.data[block.extra_offset :]
+    return data.toreadonly(), view_block_rows(data, header)
+
+
+def _view_rows(data: memoryview, layout: BlockLayout) -> Words:
+    if layout.requested_offset > len(data):
+        raise BlockDamaged(f"the block at position {layout.first_position} is shorter than its header specifies")
+    return np.frombuffer(data, np.uint64, layout.row_count * RECORD_WORDS, layout.rows_offset).reshape(-1, RECORD_WORDS)

@@ -1,0 +1,122 @@
+"""Stores per-page checksums of journal blocks, which let a lookup verify a row or two without hashing a whole block.
+
+Large blocks and all compact blocks (`compact_block`) have checksums. They are written to their own database in the
+transaction that appends the block. Each is the xxh3-64 of the stored bytes on one LMDB page. Blocks written by earlier
+releases have none, so damage to those blocks is detected only when they are read in full.
+
+The checksum of a compact block's first page has a different seed. An earlier release therefore finds a mismatch on any
+lookup, decodes the header and stops at the unknown version.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+import lmdb
+import numpy as np
+import numpy.typing as npt
+import xxhash
+
+from engine.storage.environment import open_optional_database
+from engine.storage.jit import COPIED_BYTES_MAX
+from engine.storage.journal.compact_block import COMPACT_VERSION_FLAG, is_compact
+
+PAGE_CHECKSUMS_DATABASE: Final = b"page-sums"
+PAGE_BYTES: Final = 4096
+PAGE_HEADER_BYTES: Final = 16
+"""Size of LMDB's page header, which precedes a large value on its first page."""
+PAGE_CHECKSUM_BYTES: Final = 8
+CACHED_CHECKSUM_BLOCKS_MAX: Final = 1 << 14
+"""Maximum number of blocks whose page checksums are cached, which takes about 40 MB."""
+
+
+class PageChecksums:
+    """Stores and verifies the per-page checksums of one journal's blocks. Any thread may read."""
+
+    def __init__(self, environment: lmdb.Environment) -> None:
+        """Open the checksum database. A read-only store from an earlier release may not have one."""
+        self._environment = environment
+        self._database = open_optional_database(environment, PAGE_CHECKSUMS_DATABASE)
+        self._cache: dict[bytes, tuple[bytes, bytearray]] = {}
+        """For each journal block, by LMDB key: its page checksums, and a flag per page that says if it was verified."""
+
+    def append(self, transaction: lmdb.Transaction, key: bytes, data: memoryview) -> None:
+        """Write the page checksums of a block that is being appended in `transaction`."""
+        later_pages = [
+            data[offset : offset + PAGE_BYTES]
+            for offset in range(PAGE_BYTES - PAGE_HEADER_BYTES, len(data), PAGE_BYTES)
+        ]
+        checksums = _checksum_page(data, 0) + b"".join(map(xxhash.xxh3_64_digest, later_pages))
+        transaction.put(key, checksums, db=self._database, append=True)
+
+    def reset_verified_pages(self) -> None:
+        """Forget which pages of journal blocks passed their checksums, so that each is verified again on its
+        next read.
+        """
+        self._cache.clear()
+
+    def has_damaged_page(self, key: bytes, data: memoryview, pages: Iterable[int]) -> bool:
+        """Return whether any of the given pages of a block fails its checksum.
+
+        Pages without a checksum pass, unless the block is compact, because those are always saved with checksums.
+        """
+        if (cache_entry := self._cache.get(key)) is None:
+            if len(self._cache) >= CACHED_CHECKSUM_BLOCKS_MAX:
+                self._cache.clear()
+            checksums = self._read(key)
+            cache_entry = self._cache[key] = checksums, bytearray(len(checksums) // PAGE_CHECKSUM_BYTES)
+        checksums, is_verified = cache_entry
+        if is_compact(data) and len(is_verified) != _count_pages(data):
+            return True
+        for page in pages:
+            if page < len(is_verified) and not is_verified[page]:
+                if (
+                    _checksum_page(data, page)
+                    != checksums[PAGE_CHECKSUM_BYTES * page : PAGE_CHECKSUM_BYTES * (page + 1)]
+                ):
+                    return True
+                is_verified[page] = len(data) > COPIED_BYTES_MAX  # A small block is verified on every read.
+        return False
+
+    def ignore_checksums(self, key: bytes, data: memoryview) -> None:
+        """Stop using the page checksums of a large journal block.
+
+        Call this if a checksum fails although the block's hash is correct, because the checksums must then be damaged.
+        """
+        if len(data) > COPIED_BYTES_MAX:
+            self._cache[key] = b"", bytearray([True]) * _count_pages(data)
+
+    def _read(self, key: bytes) -> bytes:
+        if self._database is None:
+            return b""
+        with self._environment.begin(db=self._database) as transaction:
+            return transaction.get(key) or b""
+
+
+def page_of_offset(offset: int) -> int:
+    """Return the number of the LMDB page, within a block, that holds the byte at `offset`."""
+    return (PAGE_HEADER_BYTES + offset) // PAGE_BYTES
+
+
+def pages_between(first: int, end: int) -> range:
+    """Return the numbers of the LMDB pages, within a journal block, that hold the bytes from `first` up to `end`."""
+    return range(page_of_offset(first), page_of_offset(end - 1) + 1) if first < end else range(0)
+
+
+def pages_covering(offsets: npt.NDArray[np.int64], size: int, end: int) -> list[int]:
+    """Return the numbers of the LMDB pages, within a journal block, that hold `size` bytes at each of `offsets`.
+
+    `offsets` has shape (n,). `size` must be less than a page, and bytes from `end` on are ignored.
+    """
+    last_offsets = np.minimum(offsets + (size - 1), end - 1)
+    pages: list[int] = np.unique((np.concatenate((offsets, last_offsets)) + PAGE_HEADER_BYTES) // PAGE_BYTES).tolist()
+    return pages
+
+
+def _count_pages(data: memoryview) -> int:
+    return page_of_offset(len(data) - 1) + 1
+
+
+def _checksum_page(data: memoryview, page: int) -> bytes:
+    begin = page * PAGE_BYTES - PAGE_HEADER_BYTES
+    seed = COMPACT_VERSION_FLAG if page == 0 and is_compact(data) else 0
+    return xxhash.xxh3_64_digest(data[max(0, begin) : begin + PAGE_BYTES], seed)
