@@ -47,6 +47,8 @@ from engine.storage.journal.block import (
 COMPACT_VERSION_FLAG: Final = 128
 """The bit of a stored block's format version that marks the compact form."""
 RANGE_BYTES: Final = 16
+SAVED_BYTES_MIN: Final = 4096
+"""A block is compacted only if that saves this much, because compacting has a fixed cost in every save and read."""
 TIMESTAMP_WORD: Final = 13
 OUTCOME_WORD: Final = 15
 """The word of a row that holds its code, kind, flags, outcome, leg and step."""
@@ -157,8 +159,9 @@ def encode_compact_block(
 
 
 def saves_space(settled_ranges: npt.NDArray[np.uint64]) -> bool:
-    """Return whether the ranges, shape (k, 2), take less space than the rows that they replace."""
-    return len(settled_ranges) * RANGE_BYTES < int(settled_ranges[:, 1].sum()) * RECORD_BYTES
+    """Return whether the ranges, shape (k, 2), are at least `SAVED_BYTES_MIN` smaller than the rows they replace."""
+    row_count: int = sum(settled_ranges[:, 1].tolist())
+    return row_count * RECORD_BYTES - len(settled_ranges) * RANGE_BYTES >= SAVED_BYTES_MIN
 
 
 def expand_block(block: CompactBlock, locate_source: SourceLocator) -> memoryview:

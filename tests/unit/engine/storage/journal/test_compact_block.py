@@ -18,14 +18,16 @@ from engine.core.outcomes import Outcome
 from engine.core.records import LINKED_BIT, Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
 from engine.storage.environment import open_environment, write_transaction
+from engine.storage.journal import compact_block
 from engine.storage.journal.block import GENESIS_HASH, Block, BlockDamaged, decode_header, encode_block
-from engine.storage.journal.compact_block import decode_compact_block, is_compact
+from engine.storage.journal.compact_block import SAVED_BYTES_MIN, decode_compact_block, is_compact
 from engine.storage.journal.journal import DATABASE, Journal
 from engine.storage.journal.page_checksums import PAGE_BYTES, PAGE_CHECKSUMS_DATABASE, PAGE_HEADER_BYTES
 from engine.storage.journal.pages import JournalCopyCursor, ScrubCursor, open_page, scrub_journal
 from engine.storage.journal.rows import PackedBlock, RecentBlocks
 from engine.storage.journal.saved_blocks import KEY
 from engine.storage.journal.step_rows import describe_local_rows, read_row_steps
+from tests.support.storage_tampering import database as tamper_with
 
 Ranges: TypeAlias = Sequence[tuple[int, int]]
 RowEdit: TypeAlias = Callable[[Words], None]
@@ -148,7 +150,9 @@ Save: TypeAlias = Callable[[Sequence[PackedBlock]], SavedJournal]
 
 
 @pytest.fixture
-def save(tmp_path: Path) -> Iterator[Save]:
+def save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Save]:
+    """Provide a function that saves blocks in a new journal, and compacts even the smallest of them."""
+    monkeypatch.setattr(compact_block, "SAVED_BYTES_MIN", 1)
     with ExitStack() as stack:
 
         def save_blocks(blocks: Sequence[PackedBlock]) -> SavedJournal:
@@ -337,6 +341,25 @@ def test_a_block_is_stored_in_full_if_it_has_requested_amounts(save: Save) -> No
     history.add(reserved=10)
     block = history.add(local=2, settled=[(0, 10)], requested=[1])
     assert save(history.blocks).value(block) == block.data
+
+
+@pytest.mark.parametrize(("count", "expects_compact"), [(32, False), (33, True)])
+def test_a_block_is_compacted_only_if_that_saves_a_page(
+    save: Save, monkeypatch: pytest.MonkeyPatch, count: int, expects_compact: bool
+) -> None:
+    monkeypatch.setattr(compact_block, "SAVED_BYTES_MIN", SAVED_BYTES_MIN)
+    history = History(17)
+    history.add(reserved=count)
+    block = history.add(settled=[(0, count)])
+    assert is_compact(save(history.blocks).value(block)) == expects_compact
+
+
+def test_tests_that_tamper_with_a_journal_see_full_blocks(save: Save) -> None:
+    history = build_random_history(2, 40)
+    saved = save(history.blocks)
+    saved.environment.close()
+    with tamper_with(saved.folder.parent, DATABASE, saved.folder.name) as cursor:
+        assert [value for _, value in cursor] == [block.data for block in history.blocks]
 
 
 def test_an_earlier_release_finds_an_unknown_version(save: Save) -> None:
