@@ -5,6 +5,7 @@ hash at that index. Transaction states, posted ids and balances are kept in plai
 the kernel's tables.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -12,14 +13,17 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import NO_POSITION
+from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import decode_steps
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, SHORT, StepResponses
 from engine.core.log_record import LogRecord, RecordKind, decode_log_record
 from engine.core.outcomes import Outcome, is_conflict
 from engine.core.placement import compute_account_slot
-from engine.core.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words
+from engine.core.records import RECORD_BYTES, TIMESTAMP, AccountFlag, Flag, Kind, Words, as_words
 from engine.core.reshard_history import build_moved_slot_mask
+from engine.core.runs.request import RunRequest, decode_runs, is_run_payload
+from engine.core.runs.results import RunResults
 from engine.core.settings import NEWEST_HASH_VERSION
 from engine.core.settings_change import MoveSlots, decode_change
 from engine.storage.state_machine import StateMachine
@@ -39,6 +43,11 @@ UNTRUE = frozenset(
     }
 )
 """Outcomes that no caller may receive, because every account in the workload exists."""
+RUN_EVENTS = (
+    *("records of runs", "reserved by runs", "skipped by participants", "decided by runs", "skipped by coordinators"),
+    *("settled", "settled too late"),
+)
+"""The events that `Truth.run_counts` counts. A settlement is too late if its transaction was already committed."""
 
 
 class ChainState(NamedTuple):
@@ -64,6 +73,17 @@ class Stored(NamedTuple):
     ledger: int
     kind: int
     outcome: int
+
+
+class LoggedStep(NamedTuple):
+    """A step that changed a group's state. A transfer of a run or settlement counts as the equivalent ordinary step."""
+
+    step: Step
+    transaction_id: bytes
+    digest: bytes
+    coordinator: int
+    body: bytes
+    sides: list[tuple[int, int]]
 
 
 class Truth:
@@ -96,6 +116,10 @@ class Truth:
         """The ids of transactions that some group had recorded before a cutover."""
         self.indexes = 0
         self.steps: dict[Step, int] = dict.fromkeys(Step, 0)
+        self.run_counts: Counter[str] = Counter()
+        """How often each event in `RUN_EVENTS` occurred."""
+        self._run_reservations: dict[tuple[int, int], tuple[LoggedStep, int]] = {}
+        """The step and the timestamp of each transfer that a run reserved, keyed by (group, journal position)."""
 
     # -- applied records
 
@@ -112,7 +136,9 @@ class Truth:
 
     def _follow(self, group: int, rows: Words, record: LogRecord, gave: Any) -> None:
         stored = stored_rows(rows)
-        if record.kind == RecordKind.STEPS:
+        if record.kind == RecordKind.STEPS and is_run_payload(record.extra):
+            self._follow_runs(group, decode_runs(np.array(record.rows), record.extra), gave, rows)
+        elif record.kind == RecordKind.STEPS:
             self._steps(group, record, gave, stored)
         elif record.kind == RecordKind.EVENTS:
             self._events(group, np.array(record.rows), gave, stored)
@@ -171,14 +197,62 @@ class Truth:
             first, count = int(one["first_row"]), int(one["rows"])
             body = np.ascontiguousarray(steps.rows[first : first + count]).tobytes()
             sides = [(int(debit), int(credit)) for debit, credit in steps.sides[first : first + count]]
-            self._step(group, one, body, sides, stored[at : at + count], State(answers.entries["state"][number]))
+            step = LoggedStep(
+                Step(one["step"]), one["chain_id"].tobytes(), one["digest"].tobytes(), int(one["decider"]), body, sides
+            )
+            self._step(group, step, stored[at : at + count], State(answers.entries["state"][number]))
             at += count
 
-    def _step(
-        self, group: int, one: Any, body: bytes, sides: list[tuple[int, int]], rows: list[Stored], state: State
-    ) -> None:
-        step, chain_id, digest = Step(one["step"]), one["chain_id"].tobytes(), one["digest"].tobytes()
-        decider, outcomes = int(one["decider"]), tuple(row.outcome for row in rows)
+    def _follow_runs(self, group: int, request: RunRequest, results: RunResults, rows: Words) -> None:
+        """Check that a record of runs stored exactly the transfers that it accepted or settled, and follow them."""
+        self.run_counts["records of runs"] += 1
+        new_rows = (
+            (self.positions[group] + index, int(row[TIMESTAMP]), stored)
+            for index, row in enumerate(rows)
+            for stored in stored_rows(row[None])
+        )
+        accepted_count = 0
+        for index, step in enumerate(list_run_steps(request)):
+            is_reserving = step.step is Step.RESERVE
+            if index in results.skipped:
+                self.run_counts["skipped by participants" if is_reserving else "skipped by coordinators"] += 1
+                continue
+            name = f"{names_of(step.body)} in a run of group {group}"
+            position, timestamp_ns, stored = take_row(new_rows, step, name)
+            reported = (results.first_position + accepted_count, results.first_timestamp_ns + accepted_count)
+            require(reported == (position, timestamp_ns), f"I14: {name} is not stored at the reported {reported}")
+            require((group, step.transaction_id) not in self.registered, f"I2: {name} has an id that is in use")
+            self._step(group, step, [stored], State.RESERVED if is_reserving else State.POSTED)
+            if is_reserving:
+                self._run_reservations[group, position] = step, timestamp_ns
+            self.run_counts["reserved by runs" if is_reserving else "decided by runs"] += 1
+            accepted_count += 1
+        for step in self._list_settled_steps(group, request):
+            name = f"the settlement of {names_of(step.body)} in group {group}"
+            self._require_decided(
+                name, step.step, self.states.get((step.coordinator, step.transaction_id)), step.digest
+            )
+            if self.states[group, step.transaction_id].state is State.RESERVED:
+                self._step(group, step, [take_row(new_rows, step, name)[2]], State.COMMITTED)
+                self.run_counts["settled"] += 1
+            else:
+                self.run_counts["settled too late"] += 1
+        require(next(new_rows, None) is None, f"I14: group {group} stored a row that no run or settlement explains")
+
+    def _list_settled_steps(self, group: int, request: RunRequest) -> Iterator[LoggedStep]:
+        """Yield the COMMIT step of each transfer that the settlements name, which a run must have reserved."""
+        for first_position, first_prepared_ns, _, last_word in request.settlements.tolist():
+            for offset in range(last_word & 0xFFFF_FFFF):
+                name = f"a settlement of position {first_position + offset} in group {group}"
+                require((group, first_position + offset) in self._run_reservations, f"I9: no run reserved for {name}")
+                step, prepared_ns = self._run_reservations[group, first_position + offset]
+                is_same = (prepared_ns, step.coordinator) == (first_prepared_ns + offset, last_word >> 32)
+                require(is_same, f"I9: {name} has the wrong time or coordinator")
+                yield step._replace(step=Step.COMMIT)
+
+    def _step(self, group: int, logged_step: LoggedStep, rows: list[Stored], state: State) -> None:
+        step, chain_id, digest, decider, body, sides = logged_step
+        outcomes = tuple(row.outcome for row in rows)
         before, name = self.states.get((group, chain_id)), f"{step.name} of {names_of(body)} in group {group}"
         self.steps[step] += 1
         if step is Step.EXPIRE and chain_id in self.before_cut:
@@ -338,6 +412,26 @@ class Truth:
             (group, TRANSIT + (1 | other << 16 | 1 << 32).to_bytes(8, "little")), (0, 0)
         )
         return credits - debits
+
+
+def list_run_steps(request: RunRequest) -> Iterator[LoggedStep]:
+    """Yield the ordinary step that each transfer of the runs stands for."""
+    if not len(request.rows):
+        return
+    steps = [Step(word >> 32 & 0xFF) for word in request.runs[:, 0].tolist() for _ in range(word & 0xFFFF_FFFF)]
+    digests = batched_digests(request.rows, request.sides)
+    for step, row, digest, (debit, credit) in zip(steps, request.rows, digests, request.sides.tolist(), strict=True):
+        yield LoggedStep(step, row.tobytes()[:16], digest.tobytes(), credit, row.tobytes(), [(debit, credit)])
+
+
+def take_row(new_rows: Iterator[tuple[int, int, Stored]], step: LoggedStep, name: str) -> tuple[int, int, Stored]:
+    """Return the position, timestamp and fields of the next journal row, which must be the row of `step`."""
+    new_row = next(new_rows, None)
+    outcome = Outcome.SECURED if step.step is Step.RESERVE else Outcome.POSTED
+    expected = stored_rows(as_words(step.body))[0]._replace(outcome=outcome)
+    if new_row is None or new_row[2] != expected:
+        raise Violation(f"I14: {name} must be stored as {expected}, but the journal has {new_row}")
+    return new_row
 
 
 def transit_with(group: int) -> bytes:
