@@ -79,6 +79,7 @@ nav:
   - Internals:
       - internals/storage.md
       - internals/id-index.md
+      - internals/reused-ids.md
       - internals/formats.md
       - internals/raft.md
       - internals/cross-group.md

@@ -60,6 +60,9 @@ from engine.service.recovery.worker import RecoverableTransaction, RecoveryWorke
 from engine.service.replica import Replica
 from engine.service.replica_identity import DirectPostRecorder, GroupAddresses, ReplicaIdentity
 from engine.service.resharding.peer_clients import build_resharding_tasks
+from engine.service.reused_ids.announcer import IdAnnouncer
+from engine.service.reused_ids.checker import IdChecker
+from engine.service.reused_ids.fingerprint_store import FingerprintStore
 from engine.service.reused_ids.worker import ReusedIdDetector, RpcGroupLookup
 from engine.service.snapshots import StoreSnapshots
 from engine.service.standby import ArchiveFollower, ArchiveLog
@@ -356,7 +359,8 @@ async def _serve(
     server, *_ = servers = _make_servers(replica, posting, administration, subscriptions, calls, rules, traces.wrap)
     groups = RpcGroupLookup(replica, statements, group_clients, folder.path)
     background_tasks: tuple[BackgroundTask, ...] = (
-        *_make_id_lookup_tasks(replica, groups, worker),
+        *_make_reused_id_tasks(replica, groups, folder.path),
+        RefusalReporter(replica, groups, worker.drive_now),
         DiskScrubber(replica, feed, folder.path / LOG_FOLDER),
         ReadinessReporter(replica, server),
         DataFolderMonitor(replica, folder.path),
@@ -402,15 +406,6 @@ async def _step_down(replica: Replica) -> None:
     """Transfer leadership to another replica before this one stops, waiting only a few seconds."""
     if waits_for := await replica.transfer_leadership():
         LOG.warning("this replica is stopping while still the leader, because it timed out waiting for %s", waits_for)
-
-
-def _make_id_lookup_tasks(replica: Replica, groups: RpcGroupLookup, worker: RecoveryWorker) -> Sequence[BackgroundTask]:
-    """Build the two background tasks that look up this group's transfer ids in other groups.
-
-    One detects ids that were used for different transfers. The other delivers refusals to the transactions'
-    coordinators.
-    """
-    return _make_reused_id_detector(replica, groups), RefusalReporter(replica, groups, worker.drive_now)
 
 
 def _make_tracking_tasks(replica: Replica, group_clients: PeerGroupClients) -> Sequence[BackgroundTask]:
@@ -475,12 +470,21 @@ def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> 
     return worker
 
 
-def _make_reused_id_detector(replica: Replica, groups: RpcGroupLookup) -> ReusedIdDetector:
-    replica.reused_ids.report = groups.load()
-    findings, get_other_groups = replica.reused_ids, lambda: replica.identity.other_groups
-    return ReusedIdDetector(
-        replica.identity.group, get_other_groups, groups, findings, is_leader=lambda: replica.is_leader
+def _make_reused_id_tasks(replica: Replica, groups: RpcGroupLookup, folder: Path) -> Sequence[BackgroundTask]:
+    """Build the background tasks that detect ids under which two groups posted different transfers."""
+    group, findings = replica.identity.group, replica.reused_ids
+    is_leader, get_other_groups = lambda: replica.is_leader, lambda: replica.identity.other_groups
+    findings.report = groups.load()
+    replica.id_checker = IdChecker(
+        FingerprintStore(folder),
+        groups.fetch_leader_fingerprints,
+        should_copy=lambda: not replica.is_leader and bool(groups.list_checkers()),
     )
+    announcer = IdAnnouncer(group, groups, findings, is_leader=is_leader)
+    detector = ReusedIdDetector(
+        group, get_other_groups, groups, findings, is_leader=is_leader, get_announced_end=announcer.get_announced_end
+    )
+    return announcer, detector, replica.id_checker
 
 
 def _make_servers(

@@ -24,6 +24,7 @@ from engine.service.health_monitors import ClockMonitor, QuorumMonitor
 from engine.service.hot_accounts.statistics import HotAccountStatistics
 from engine.service.recovery.outbox import DeadlockDetector
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
+from engine.service.reused_ids.checker import IdChecker
 from engine.service.reused_ids.findings import ReusedIdFindings
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import AnyStepSubmission, Batcher
@@ -121,6 +122,8 @@ class Replica:
         machine.on_retries.append(self.repeats.append)
         self.batcher.placement_epoch = lambda: self.placement_epoch
         self.cross_group_pause = CrossGroupPause(machine, self.applier, place.config)
+        self.id_checker: IdChecker | None = None
+        """Checks the ids that groups announce to this group. It is set by the process that owns the data folder."""
         self.reused_ids = ReusedIdFindings()
         self._on_fatal_error = failed
         self._maintenance_task: asyncio.Task[None] | None = None

@@ -26,13 +26,21 @@ from postingengine.v1 import admin_service_pb2 as postingengine_dot_v1_dot_admin
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!engine/peer/v1/peer_service.proto\x12\x0e\x65ngine.peer.v1\x1a$postingengine/v1/admin_service.proto\x1a\x1cpostingengine/v1/types.proto\"w\n\x0bStepRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x17\n\x0fplacement_epoch\x18\x03 \x01(\x04\x12\x0c\n\x04rows\x18\x04 \x01(\x0c\x12\r\n\x05steps\x18\x05 \x01(\x0c\x12\x0f\n\x07\x61ttempt\x18\x06 \x01(\r\"2\n\x0cStepResponse\x12\x0f\n\x07\x61nswers\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\"j\n\x12MakeBucketsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x0c\n\x04rows\x18\x03 \x01(\x0c\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\r\x12\x12\n\nnot_before\x18\x05 \x01(\x06\"9\n\x13MakeBucketsResponse\x12\x0f\n\x07results\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\"\x8a\x01\n\x12ReadBucketsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x0b\n\x03ids\x18\x03 \x01(\x0c\x12\x12\n\nfrom_epoch\x18\x04 \x01(\x04\x12\x11\n\tpage_size\x18\x05 \x01(\r\x12\r\n\x05whole\x18\x06 \x01(\x08\x12\x0e\n\x06\x61sking\x18\x07 \x01(\x0c\"\\\n\x13ReadBucketsResponse\x12\x0f\n\x07\x62uckets\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\x12\r\n\x05\x61s_of\x18\x03 \x01(\x06\x12\x12\n\nnext_epoch\x18\x04 \x01(\x04\"@\n\x0e\x46indIdsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x0b\n\x03ids\x18\x03 \x01(\x0c\"\"\n\x0f\x46indIdsResponse\x12\x0f\n\x07indexes\x18\x01 \x03(\r\"9\n\x14ReadReusedIdsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\"\x85\x01\n\x15ReadReusedIdsResponse\x12-\n\x08\x63ompared\x18\x01 \x03(\x0b\x32\x1b.engine.peer.v1.ComparedIds\x12.\n\nreused_ids\x18\x02 \x03(\x0b\x32\x1a.postingengine.v1.ReusedId\x12\r\n\x05\x66ound\x18\x03 \x01(\x04\"A\n\x0b\x43omparedIds\x12\r\n\x05group\x18\x01 \x01(\r\x12\x11\n\tlog_index\x18\x02 \x01(\x04\x12\x10\n\x08position\x18\x03 \x01(\x04\"S\n\x10KeepTextsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\r\n\x05texts\x18\x03 \x01(\x0c\x12\r\n\x05\x66rees\x18\x04 \x01(\x08\"\x13\n\x11KeepTextsResponse\"\x97\x01\n\x14\x43hangeLedgersRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x0e\n\x06\x63hange\x18\x03 \x01(\x0c\x12\x12\n\nchanged_by\x18\x04 \x01(\t\x12\x12\n\nnot_before\x18\x05 \x01(\x06\x12\x0f\n\x07\x61ttempt\x18\x06 \x01(\x06\x12\x13\n\x0bpatience_ms\x18\x07 \x01(\r\"\xc3\x01\n\x15\x43hangeLedgersResponse\x12)\n\x07ledgers\x18\x01 \x03(\x0b\x32\x18.postingengine.v1.Ledger\x12\x11\n\tannounced\x18\x02 \x03(\r\x12\r\n\x05roles\x18\x03 \x01(\x0c\x12\x0c\n\x04\x64\x61ys\x18\x04 \x01(\x0c\x12\r\n\x05\x62\x65gun\x18\x05 \x01(\x06\x12\r\n\x05\x61s_of\x18\x06 \x01(\x06\x12\x12\n\nhas_limits\x18\x07 \x01(\x08\x12\x1d\n\x15supports_limit_exempt\x18\x08 \x01(\x08\x32\xda\x04\n\x0bPeerService\x12\x41\n\x04Step\x12\x1b.engine.peer.v1.StepRequest\x1a\x1c.engine.peer.v1.StepResponse\x12V\n\x0bMakeBuckets\x12\".engine.peer.v1.MakeBucketsRequest\x1a#.engine.peer.v1.MakeBucketsResponse\x12V\n\x0bReadBuckets\x12\".engine.peer.v1.ReadBucketsRequest\x1a#.engine.peer.v1.ReadBucketsResponse\x12J\n\x07\x46indIds\x12\x1e.engine.peer.v1.FindIdsRequest\x1a\x1f.engine.peer.v1.FindIdsResponse\x12\\\n\rReadReusedIds\x12$.engine.peer.v1.ReadReusedIdsRequest\x1a%.engine.peer.v1.ReadReusedIdsResponse\x12P\n\tKeepTexts\x12 .engine.peer.v1.KeepTextsRequest\x1a!.engine.peer.v1.KeepTextsResponse\x12\\\n\rChangeLedgers\x12$.engine.peer.v1.ChangeLedgersRequest\x1a%.engine.peer.v1.ChangeLedgersResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!engine/peer/v1/peer_service.proto\x12\x0e\x65ngine.peer.v1\x1a$postingengine/v1/admin_service.proto\x1a\x1cpostingengine/v1/types.proto\"w\n\x0bStepRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x17\n\x0fplacement_epoch\x18\x03 \x01(\x04\x12\x0c\n\x04rows\x18\x04 \x01(\x0c\x12\r\n\x05steps\x18\x05 \x01(\x0c\x12\x0f\n\x07\x61ttempt\x18\x06 \x01(\r\"2\n\x0cStepResponse\x12\x0f\n\x07\x61nswers\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\"j\n\x12MakeBucketsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x0c\n\x04rows\x18\x03 \x01(\x0c\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\r\x12\x12\n\nnot_before\x18\x05 \x01(\x06\"9\n\x13MakeBucketsResponse\x12\x0f\n\x07results\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\"\x8a\x01\n\x12ReadBucketsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x0b\n\x03ids\x18\x03 \x01(\x0c\x12\x12\n\nfrom_epoch\x18\x04 \x01(\x04\x12\x11\n\tpage_size\x18\x05 \x01(\r\x12\r\n\x05whole\x18\x06 \x01(\x08\x12\x0e\n\x06\x61sking\x18\x07 \x01(\x0c\"\\\n\x13ReadBucketsResponse\x12\x0f\n\x07\x62uckets\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\x12\r\n\x05\x61s_of\x18\x03 \x01(\x06\x12\x12\n\nnext_epoch\x18\x04 \x01(\x04\"@\n\x0e\x46indIdsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x0b\n\x03ids\x18\x03 \x01(\x0c\"\"\n\x0f\x46indIdsResponse\x12\x0f\n\x07indexes\x18\x01 \x03(\r\"9\n\x14ReadReusedIdsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\"\xb7\x03\n\x15ReadReusedIdsResponse\x12-\n\x08\x63ompared\x18\x01 \x03(\x0b\x32\x1b.engine.peer.v1.ComparedIds\x12.\n\nreused_ids\x18\x02 \x03(\x0b\x32\x1a.postingengine.v1.ReusedId\x12\r\n\x05\x66ound\x18\x03 \x01(\x04\x12G\n\tannounced\x18\x04 \x03(\x0b\x32\x34.engine.peer.v1.ReadReusedIdsResponse.AnnouncedEntry\x12G\n\tsuspected\x18\x05 \x03(\x0b\x32\x34.engine.peer.v1.ReadReusedIdsResponse.SuspectedEntry\x1aN\n\x0e\x41nnouncedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12+\n\x05value\x18\x02 \x01(\x0b\x32\x1c.engine.peer.v1.AnnouncedIds:\x02\x38\x01\x1aN\n\x0eSuspectedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12+\n\x05value\x18\x02 \x01(\x0b\x32\x1c.engine.peer.v1.SuspectedIds:\x02\x38\x01\"A\n\x0b\x43omparedIds\x12\r\n\x05group\x18\x01 \x01(\r\x12\x11\n\tlog_index\x18\x02 \x01(\x04\x12\x10\n\x08position\x18\x03 \x01(\x04\"4\n\rBlockBoundary\x12\x11\n\tlog_index\x18\x01 \x01(\x04\x12\x10\n\x08position\x18\x02 \x01(\x04\"R\n\x10GenerationCursor\x12\x12\n\ngeneration\x18\x01 \x01(\x06\x12*\n\x03\x65nd\x18\x02 \x01(\x0b\x32\x1d.engine.peer.v1.BlockBoundary\"A\n\x0c\x41nnouncedIds\x12\x31\n\x07\x63ursors\x18\x01 \x03(\x0b\x32 .engine.peer.v1.GenerationCursor\"u\n\x0cSuspectedIds\x12\x0b\n\x03ids\x18\x01 \x01(\x0c\x12,\n\x05start\x18\x02 \x01(\x0b\x32\x1d.engine.peer.v1.BlockBoundary\x12*\n\x03\x65nd\x18\x03 \x01(\x0b\x32\x1d.engine.peer.v1.BlockBoundary\"\xdc\x01\n\x12\x41nnounceIdsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x0e\n\x06sender\x18\x03 \x01(\r\x12\x12\n\ngeneration\x18\x04 \x01(\x06\x12,\n\x05start\x18\x05 \x01(\x0b\x32\x1d.engine.peer.v1.BlockBoundary\x12*\n\x03\x65nd\x18\x06 \x01(\x0b\x32\x1d.engine.peer.v1.BlockBoundary\x12\x14\n\x0c\x66ingerprints\x18\x07 \x01(\x0c\x12\x0f\n\x07is_last\x18\x08 \x01(\x08\"\x9f\x01\n\x13\x41nnounceIdsResponse\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x08\x12\x32\n\x08received\x18\x02 \x03(\x0b\x32 .engine.peer.v1.GenerationCursor\x12\x18\n\x10repeated_indexes\x18\x03 \x01(\x0c\x12\x0f\n\x07senders\x18\x04 \x03(\r\x12\x17\n\x0f\x63urrent_senders\x18\x05 \x03(\r\"\xc9\x01\n\x15\x46ingerprintGeneration\x12\n\n\x02id\x18\x01 \x01(\x06\x12\r\n\x05\x63ount\x18\x02 \x01(\x04\x12\x45\n\x08received\x18\x03 \x03(\x0b\x32\x33.engine.peer.v1.FingerprintGeneration.ReceivedEntry\x1aN\n\rReceivedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12,\n\x05value\x18\x02 \x01(\x0b\x32\x1d.engine.peer.v1.BlockBoundary:\x02\x38\x01\"c\n\x13\x46ingerprintManifest\x12:\n\x0bgenerations\x18\x01 \x03(\x0b\x32%.engine.peer.v1.FingerprintGeneration\x12\x10\n\x08\x63hecksum\x18\x02 \x01(\x07\"\xb0\x01\n\x17ReadFingerprintsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x43\n\x06\x63ounts\x18\x03 \x03(\x0b\x32\x33.engine.peer.v1.ReadFingerprintsRequest.CountsEntry\x1a-\n\x0b\x43ountsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x06\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"w\n\x18ReadFingerprintsResponse\x12\x35\n\x08manifest\x18\x01 \x01(\x0b\x32#.engine.peer.v1.FingerprintManifest\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x14\n\x0c\x66ingerprints\x18\x03 \x01(\x0c\"S\n\x10KeepTextsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\r\n\x05texts\x18\x03 \x01(\x0c\x12\r\n\x05\x66rees\x18\x04 \x01(\x08\"\x13\n\x11KeepTextsResponse\"\x97\x01\n\x14\x43hangeLedgersRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12\x0e\n\x06\x63hange\x18\x03 \x01(\x0c\x12\x12\n\nchanged_by\x18\x04 \x01(\t\x12\x12\n\nnot_before\x18\x05 \x01(\x06\x12\x0f\n\x07\x61ttempt\x18\x06 \x01(\x06\x12\x13\n\x0bpatience_ms\x18\x07 \x01(\r\"\xc3\x01\n\x15\x43hangeLedgersResponse\x12)\n\x07ledgers\x18\x01 \x03(\x0b\x32\x18.postingengine.v1.Ledger\x12\x11\n\tannounced\x18\x02 \x03(\r\x12\r\n\x05roles\x18\x03 \x01(\x0c\x12\x0c\n\x04\x64\x61ys\x18\x04 \x01(\x0c\x12\r\n\x05\x62\x65gun\x18\x05 \x01(\x06\x12\r\n\x05\x61s_of\x18\x06 \x01(\x06\x12\x12\n\nhas_limits\x18\x07 \x01(\x08\x12\x1d\n\x15supports_limit_exempt\x18\x08 \x01(\x08\x32\x99\x06\n\x0bPeerService\x12\x41\n\x04Step\x12\x1b.engine.peer.v1.StepRequest\x1a\x1c.engine.peer.v1.StepResponse\x12V\n\x0bMakeBuckets\x12\".engine.peer.v1.MakeBucketsRequest\x1a#.engine.peer.v1.MakeBucketsResponse\x12V\n\x0bReadBuckets\x12\".engine.peer.v1.ReadBucketsRequest\x1a#.engine.peer.v1.ReadBucketsResponse\x12J\n\x07\x46indIds\x12\x1e.engine.peer.v1.FindIdsRequest\x1a\x1f.engine.peer.v1.FindIdsResponse\x12\\\n\rReadReusedIds\x12$.engine.peer.v1.ReadReusedIdsRequest\x1a%.engine.peer.v1.ReadReusedIdsResponse\x12V\n\x0b\x41nnounceIds\x12\".engine.peer.v1.AnnounceIdsRequest\x1a#.engine.peer.v1.AnnounceIdsResponse\x12\x65\n\x10ReadFingerprints\x12\'.engine.peer.v1.ReadFingerprintsRequest\x1a(.engine.peer.v1.ReadFingerprintsResponse\x12P\n\tKeepTexts\x12 .engine.peer.v1.KeepTextsRequest\x1a!.engine.peer.v1.KeepTextsResponse\x12\\\n\rChangeLedgers\x12$.engine.peer.v1.ChangeLedgersRequest\x1a%.engine.peer.v1.ChangeLedgersResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'engine.peer.v1.peer_service_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_READREUSEDIDSRESPONSE_ANNOUNCEDENTRY']._loaded_options = None
+  _globals['_READREUSEDIDSRESPONSE_ANNOUNCEDENTRY']._serialized_options = b'8\001'
+  _globals['_READREUSEDIDSRESPONSE_SUSPECTEDENTRY']._loaded_options = None
+  _globals['_READREUSEDIDSRESPONSE_SUSPECTEDENTRY']._serialized_options = b'8\001'
+  _globals['_FINGERPRINTGENERATION_RECEIVEDENTRY']._loaded_options = None
+  _globals['_FINGERPRINTGENERATION_RECEIVEDENTRY']._serialized_options = b'8\001'
+  _globals['_READFINGERPRINTSREQUEST_COUNTSENTRY']._loaded_options = None
+  _globals['_READFINGERPRINTSREQUEST_COUNTSENTRY']._serialized_options = b'8\001'
   _globals['_STEPREQUEST']._serialized_start=121
   _globals['_STEPREQUEST']._serialized_end=240
   _globals['_STEPRESPONSE']._serialized_start=242
@@ -52,17 +60,45 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_READREUSEDIDSREQUEST']._serialized_start=798
   _globals['_READREUSEDIDSREQUEST']._serialized_end=855
   _globals['_READREUSEDIDSRESPONSE']._serialized_start=858
-  _globals['_READREUSEDIDSRESPONSE']._serialized_end=991
-  _globals['_COMPAREDIDS']._serialized_start=993
-  _globals['_COMPAREDIDS']._serialized_end=1058
-  _globals['_KEEPTEXTSREQUEST']._serialized_start=1060
-  _globals['_KEEPTEXTSREQUEST']._serialized_end=1143
-  _globals['_KEEPTEXTSRESPONSE']._serialized_start=1145
-  _globals['_KEEPTEXTSRESPONSE']._serialized_end=1164
-  _globals['_CHANGELEDGERSREQUEST']._serialized_start=1167
-  _globals['_CHANGELEDGERSREQUEST']._serialized_end=1318
-  _globals['_CHANGELEDGERSRESPONSE']._serialized_start=1321
-  _globals['_CHANGELEDGERSRESPONSE']._serialized_end=1516
-  _globals['_PEERSERVICE']._serialized_start=1519
-  _globals['_PEERSERVICE']._serialized_end=2121
+  _globals['_READREUSEDIDSRESPONSE']._serialized_end=1297
+  _globals['_READREUSEDIDSRESPONSE_ANNOUNCEDENTRY']._serialized_start=1139
+  _globals['_READREUSEDIDSRESPONSE_ANNOUNCEDENTRY']._serialized_end=1217
+  _globals['_READREUSEDIDSRESPONSE_SUSPECTEDENTRY']._serialized_start=1219
+  _globals['_READREUSEDIDSRESPONSE_SUSPECTEDENTRY']._serialized_end=1297
+  _globals['_COMPAREDIDS']._serialized_start=1299
+  _globals['_COMPAREDIDS']._serialized_end=1364
+  _globals['_BLOCKBOUNDARY']._serialized_start=1366
+  _globals['_BLOCKBOUNDARY']._serialized_end=1418
+  _globals['_GENERATIONCURSOR']._serialized_start=1420
+  _globals['_GENERATIONCURSOR']._serialized_end=1502
+  _globals['_ANNOUNCEDIDS']._serialized_start=1504
+  _globals['_ANNOUNCEDIDS']._serialized_end=1569
+  _globals['_SUSPECTEDIDS']._serialized_start=1571
+  _globals['_SUSPECTEDIDS']._serialized_end=1688
+  _globals['_ANNOUNCEIDSREQUEST']._serialized_start=1691
+  _globals['_ANNOUNCEIDSREQUEST']._serialized_end=1911
+  _globals['_ANNOUNCEIDSRESPONSE']._serialized_start=1914
+  _globals['_ANNOUNCEIDSRESPONSE']._serialized_end=2073
+  _globals['_FINGERPRINTGENERATION']._serialized_start=2076
+  _globals['_FINGERPRINTGENERATION']._serialized_end=2277
+  _globals['_FINGERPRINTGENERATION_RECEIVEDENTRY']._serialized_start=2199
+  _globals['_FINGERPRINTGENERATION_RECEIVEDENTRY']._serialized_end=2277
+  _globals['_FINGERPRINTMANIFEST']._serialized_start=2279
+  _globals['_FINGERPRINTMANIFEST']._serialized_end=2378
+  _globals['_READFINGERPRINTSREQUEST']._serialized_start=2381
+  _globals['_READFINGERPRINTSREQUEST']._serialized_end=2557
+  _globals['_READFINGERPRINTSREQUEST_COUNTSENTRY']._serialized_start=2512
+  _globals['_READFINGERPRINTSREQUEST_COUNTSENTRY']._serialized_end=2557
+  _globals['_READFINGERPRINTSRESPONSE']._serialized_start=2559
+  _globals['_READFINGERPRINTSRESPONSE']._serialized_end=2678
+  _globals['_KEEPTEXTSREQUEST']._serialized_start=2680
+  _globals['_KEEPTEXTSREQUEST']._serialized_end=2763
+  _globals['_KEEPTEXTSRESPONSE']._serialized_start=2765
+  _globals['_KEEPTEXTSRESPONSE']._serialized_end=2784
+  _globals['_CHANGELEDGERSREQUEST']._serialized_start=2787
+  _globals['_CHANGELEDGERSREQUEST']._serialized_end=2938
+  _globals['_CHANGELEDGERSRESPONSE']._serialized_start=2941
+  _globals['_CHANGELEDGERSRESPONSE']._serialized_end=3136
+  _globals['_PEERSERVICE']._serialized_start=3139
+  _globals['_PEERSERVICE']._serialized_end=3932
 # @@protoc_insertion_point(module_scope)

@@ -109,14 +109,32 @@ class ReadReusedIdsRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ...) -> None: ...
 
 class ReadReusedIdsResponse(_message.Message):
-    __slots__ = ("compared", "reused_ids", "found")
+    __slots__ = ("compared", "reused_ids", "found", "announced", "suspected")
+    class AnnouncedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: AnnouncedIds
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[AnnouncedIds, _Mapping]] = ...) -> None: ...
+    class SuspectedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: SuspectedIds
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[SuspectedIds, _Mapping]] = ...) -> None: ...
     COMPARED_FIELD_NUMBER: _ClassVar[int]
     REUSED_IDS_FIELD_NUMBER: _ClassVar[int]
     FOUND_FIELD_NUMBER: _ClassVar[int]
+    ANNOUNCED_FIELD_NUMBER: _ClassVar[int]
+    SUSPECTED_FIELD_NUMBER: _ClassVar[int]
     compared: _containers.RepeatedCompositeFieldContainer[ComparedIds]
     reused_ids: _containers.RepeatedCompositeFieldContainer[_admin_service_pb2.ReusedId]
     found: int
-    def __init__(self, compared: _Optional[_Iterable[_Union[ComparedIds, _Mapping]]] = ..., reused_ids: _Optional[_Iterable[_Union[_admin_service_pb2.ReusedId, _Mapping]]] = ..., found: _Optional[int] = ...) -> None: ...
+    announced: _containers.MessageMap[int, AnnouncedIds]
+    suspected: _containers.MessageMap[int, SuspectedIds]
+    def __init__(self, compared: _Optional[_Iterable[_Union[ComparedIds, _Mapping]]] = ..., reused_ids: _Optional[_Iterable[_Union[_admin_service_pb2.ReusedId, _Mapping]]] = ..., found: _Optional[int] = ..., announced: _Optional[_Mapping[int, AnnouncedIds]] = ..., suspected: _Optional[_Mapping[int, SuspectedIds]] = ...) -> None: ...
 
 class ComparedIds(_message.Message):
     __slots__ = ("group", "log_index", "position")
@@ -127,6 +145,124 @@ class ComparedIds(_message.Message):
     log_index: int
     position: int
     def __init__(self, group: _Optional[int] = ..., log_index: _Optional[int] = ..., position: _Optional[int] = ...) -> None: ...
+
+class BlockBoundary(_message.Message):
+    __slots__ = ("log_index", "position")
+    LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    log_index: int
+    position: int
+    def __init__(self, log_index: _Optional[int] = ..., position: _Optional[int] = ...) -> None: ...
+
+class GenerationCursor(_message.Message):
+    __slots__ = ("generation", "end")
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    end: BlockBoundary
+    def __init__(self, generation: _Optional[int] = ..., end: _Optional[_Union[BlockBoundary, _Mapping]] = ...) -> None: ...
+
+class AnnouncedIds(_message.Message):
+    __slots__ = ("cursors",)
+    CURSORS_FIELD_NUMBER: _ClassVar[int]
+    cursors: _containers.RepeatedCompositeFieldContainer[GenerationCursor]
+    def __init__(self, cursors: _Optional[_Iterable[_Union[GenerationCursor, _Mapping]]] = ...) -> None: ...
+
+class SuspectedIds(_message.Message):
+    __slots__ = ("ids", "start", "end")
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    ids: bytes
+    start: BlockBoundary
+    end: BlockBoundary
+    def __init__(self, ids: _Optional[bytes] = ..., start: _Optional[_Union[BlockBoundary, _Mapping]] = ..., end: _Optional[_Union[BlockBoundary, _Mapping]] = ...) -> None: ...
+
+class AnnounceIdsRequest(_message.Message):
+    __slots__ = ("cluster_id", "group", "sender", "generation", "start", "end", "fingerprints", "is_last")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINTS_FIELD_NUMBER: _ClassVar[int]
+    IS_LAST_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    group: int
+    sender: int
+    generation: int
+    start: BlockBoundary
+    end: BlockBoundary
+    fingerprints: bytes
+    is_last: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., sender: _Optional[int] = ..., generation: _Optional[int] = ..., start: _Optional[_Union[BlockBoundary, _Mapping]] = ..., end: _Optional[_Union[BlockBoundary, _Mapping]] = ..., fingerprints: _Optional[bytes] = ..., is_last: _Optional[bool] = ...) -> None: ...
+
+class AnnounceIdsResponse(_message.Message):
+    __slots__ = ("accepted", "received", "repeated_indexes", "senders", "current_senders")
+    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_FIELD_NUMBER: _ClassVar[int]
+    REPEATED_INDEXES_FIELD_NUMBER: _ClassVar[int]
+    SENDERS_FIELD_NUMBER: _ClassVar[int]
+    CURRENT_SENDERS_FIELD_NUMBER: _ClassVar[int]
+    accepted: bool
+    received: _containers.RepeatedCompositeFieldContainer[GenerationCursor]
+    repeated_indexes: bytes
+    senders: _containers.RepeatedScalarFieldContainer[int]
+    current_senders: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, accepted: _Optional[bool] = ..., received: _Optional[_Iterable[_Union[GenerationCursor, _Mapping]]] = ..., repeated_indexes: _Optional[bytes] = ..., senders: _Optional[_Iterable[int]] = ..., current_senders: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class FingerprintGeneration(_message.Message):
+    __slots__ = ("id", "count", "received")
+    class ReceivedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: BlockBoundary
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[BlockBoundary, _Mapping]] = ...) -> None: ...
+    ID_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    count: int
+    received: _containers.MessageMap[int, BlockBoundary]
+    def __init__(self, id: _Optional[int] = ..., count: _Optional[int] = ..., received: _Optional[_Mapping[int, BlockBoundary]] = ...) -> None: ...
+
+class FingerprintManifest(_message.Message):
+    __slots__ = ("generations", "checksum")
+    GENERATIONS_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    generations: _containers.RepeatedCompositeFieldContainer[FingerprintGeneration]
+    checksum: int
+    def __init__(self, generations: _Optional[_Iterable[_Union[FingerprintGeneration, _Mapping]]] = ..., checksum: _Optional[int] = ...) -> None: ...
+
+class ReadFingerprintsRequest(_message.Message):
+    __slots__ = ("cluster_id", "group", "counts")
+    class CountsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    group: int
+    counts: _containers.ScalarMap[int, int]
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., counts: _Optional[_Mapping[int, int]] = ...) -> None: ...
+
+class ReadFingerprintsResponse(_message.Message):
+    __slots__ = ("manifest", "offset", "fingerprints")
+    MANIFEST_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINTS_FIELD_NUMBER: _ClassVar[int]
+    manifest: FingerprintManifest
+    offset: int
+    fingerprints: bytes
+    def __init__(self, manifest: _Optional[_Union[FingerprintManifest, _Mapping]] = ..., offset: _Optional[int] = ..., fingerprints: _Optional[bytes] = ...) -> None: ...
 
 class KeepTextsRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "texts", "frees")

@@ -61,6 +61,16 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsResponse.FromString,
                 _registered_method=True)
+        self.AnnounceIds = channel.unary_unary(
+                '/engine.peer.v1.PeerService/AnnounceIds',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsResponse.FromString,
+                _registered_method=True)
+        self.ReadFingerprints = channel.unary_unary(
+                '/engine.peer.v1.PeerService/ReadFingerprints',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsResponse.FromString,
+                _registered_method=True)
         self.KeepTexts = channel.unary_unary(
                 '/engine.peer.v1.PeerService/KeepTexts',
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsRequest.SerializeToString,
@@ -117,6 +127,21 @@ class PeerServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AnnounceIds(self, request, context):
+        """Adds fingerprints of the sender's posted ids to the receiver's store, and returns those that it may have had
+        already. A retry is safe, but reports every fingerprint as repeated.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadFingerprints(self, request, context):
+        """Reads the next part of the leader's fingerprint store. Followers call this, so that a new leader has the store.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def KeepTexts(self, request, context):
         """Stores texts in the group before the rows that refer to them arrive. A retry is safe.
         """
@@ -159,6 +184,16 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.ReadReusedIds,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsResponse.SerializeToString,
+            ),
+            'AnnounceIds': grpc.unary_unary_rpc_method_handler(
+                    servicer.AnnounceIds,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsResponse.SerializeToString,
+            ),
+            'ReadFingerprints': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadFingerprints,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsResponse.SerializeToString,
             ),
             'KeepTexts': grpc.unary_unary_rpc_method_handler(
                     servicer.KeepTexts,
@@ -308,6 +343,60 @@ class PeerService:
             '/engine.peer.v1.PeerService/ReadReusedIds',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadReusedIdsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AnnounceIds(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/AnnounceIds',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.AnnounceIdsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadFingerprints(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/ReadFingerprints',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsResponse.FromString,
             options,
             channel_credentials,
             insecure,

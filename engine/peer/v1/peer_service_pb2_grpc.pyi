@@ -17,6 +17,8 @@ class PeerServiceStub:
     ReadBuckets: grpc.UnaryUnaryMultiCallable[messages.ReadBucketsRequest, messages.ReadBucketsResponse]
     FindIds: grpc.UnaryUnaryMultiCallable[messages.FindIdsRequest, messages.FindIdsResponse]
     ReadReusedIds: grpc.UnaryUnaryMultiCallable[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
+    AnnounceIds: grpc.UnaryUnaryMultiCallable[messages.AnnounceIdsRequest, messages.AnnounceIdsResponse]
+    ReadFingerprints: grpc.UnaryUnaryMultiCallable[messages.ReadFingerprintsRequest, messages.ReadFingerprintsResponse]
     KeepTexts: grpc.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ChangeLedgers: grpc.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
 
@@ -27,6 +29,8 @@ class PeerServiceAsyncStub:
     ReadBuckets: grpc.aio.UnaryUnaryMultiCallable[messages.ReadBucketsRequest, messages.ReadBucketsResponse]
     FindIds: grpc.aio.UnaryUnaryMultiCallable[messages.FindIdsRequest, messages.FindIdsResponse]
     ReadReusedIds: grpc.aio.UnaryUnaryMultiCallable[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
+    AnnounceIds: grpc.aio.UnaryUnaryMultiCallable[messages.AnnounceIdsRequest, messages.AnnounceIdsResponse]
+    ReadFingerprints: grpc.aio.UnaryUnaryMultiCallable[messages.ReadFingerprintsRequest, messages.ReadFingerprintsResponse]
     KeepTexts: grpc.aio.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ChangeLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
 
@@ -46,6 +50,12 @@ class PeerServiceServicer:
     def ReadReusedIds(
         self, request: messages.ReadReusedIdsRequest, context: grpc.aio.ServicerContext[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
     ) -> Awaitable[messages.ReadReusedIdsResponse]: ...
+    def AnnounceIds(
+        self, request: messages.AnnounceIdsRequest, context: grpc.aio.ServicerContext[messages.AnnounceIdsRequest, messages.AnnounceIdsResponse]
+    ) -> Awaitable[messages.AnnounceIdsResponse]: ...
+    def ReadFingerprints(
+        self, request: messages.ReadFingerprintsRequest, context: grpc.aio.ServicerContext[messages.ReadFingerprintsRequest, messages.ReadFingerprintsResponse]
+    ) -> Awaitable[messages.ReadFingerprintsResponse]: ...
     def KeepTexts(
         self, request: messages.KeepTextsRequest, context: grpc.aio.ServicerContext[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ) -> Awaitable[messages.KeepTextsResponse]: ...

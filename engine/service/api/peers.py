@@ -10,6 +10,8 @@ from engine.core.records import RECORD_BYTES
 from engine.core.runs.request import is_run_payload
 from engine.core.runs.results import encode_results
 from engine.peer.v1.peer_service_pb2 import (
+    AnnounceIdsRequest,
+    AnnounceIdsResponse,
     ChangeLedgersRequest,
     ChangeLedgersResponse,
     FindIdsRequest,
@@ -20,6 +22,8 @@ from engine.peer.v1.peer_service_pb2 import (
     MakeBucketsResponse,
     ReadBucketsRequest,
     ReadBucketsResponse,
+    ReadFingerprintsRequest,
+    ReadFingerprintsResponse,
     ReadReusedIdsRequest,
     ReadReusedIdsResponse,
     StepRequest,
@@ -36,6 +40,7 @@ from engine.service.api.ledgers import change_ledgers
 from engine.service.api.runs import handle_runs
 from engine.service.api.transaction_steps import handle_steps, validate_steps
 from engine.service.replica import Replica
+from engine.service.reused_ids.checker import IdChecker
 from engine.service.reused_ids.worker import find_ids
 from engine.service.writing.step_queue import SingleStep, parse_single_step
 from engine.service.writing.submission import Caller
@@ -46,6 +51,8 @@ _Request: TypeAlias = (
     | ReadBucketsRequest
     | FindIdsRequest
     | ReadReusedIdsRequest
+    | AnnounceIdsRequest
+    | ReadFingerprintsRequest
     | KeepTextsRequest
     | ChangeLedgersRequest
 )
@@ -118,6 +125,16 @@ class PeerServicer:
             raise CallFailed(self._replica.not_leader_fault())
         return self._replica.reused_ids.report
 
+    async def AnnounceIds(self, request: AnnounceIdsRequest, _: Context) -> AnnounceIdsResponse:  # noqa: N802
+        """Store fingerprints of the ids that another group posted, and report those that may be repeated."""
+        self._require_same_cluster(request)
+        return await self._require_id_checker().add(request)
+
+    async def ReadFingerprints(self, request: ReadFingerprintsRequest, _: Context) -> ReadFingerprintsResponse:  # noqa: N802
+        """Return the next part of the leader's fingerprint store to a follower."""
+        self._require_same_cluster(request)
+        return await self._require_id_checker().read(request)
+
     async def KeepTexts(self, request: KeepTextsRequest, context: Context) -> KeepTextsResponse:  # noqa: N802
         """Log descriptions and text references, so that transfers that arrive later can refer to them by key."""
         self._require_same_cluster(request)
@@ -130,6 +147,11 @@ class PeerServicer:
         self._require_same_cluster(request)
         epoch, deadline = parse_request_metadata(context).epoch, deadline_s(context, self._default_timeout_s)
         return await change_ledgers(self._replica, request, caller_identity(context), deadline, epoch)
+
+    def _require_id_checker(self) -> IdChecker:
+        if not self._replica.is_leader or self._replica.id_checker is None:
+            raise CallFailed(self._replica.not_leader_fault())
+        return self._replica.id_checker
 
     def _require_same_cluster(self, request: _Request) -> None:
         identity = self._replica.identity

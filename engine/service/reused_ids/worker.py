@@ -1,36 +1,31 @@
-"""Finds reused ids: each leader looks up the ids that its own group posted in the other groups.
+"""Looks up suspected ids in the other groups, and records the ids under which they posted a different transfer.
 
-A group refuses a different transfer under an id that it knows, but two transfers with no group in common both post.
-Each leader therefore reads the transfers that its group decided and posted, in the background, and checks whether other
-groups have the same ids. The group that logs the later transfer always finds the earlier one, because it checks only
-ids that are in its journal and the other group responds after a read barrier.
-
-The search is rate-limited, so it lags under a full bulk load and catches up later. Each replica saves the progress and
-the findings in its data folder, and followers fetch them from the leader periodically. A new leader thus resumes a few
-seconds back, and comparing ids again is harmless.
+The package docstring explains the protocol. Lookups are rate-limited, because they use the groups' apply threads.
 """
 
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError, Message
 
-from engine.core.cross_group.states import Step
-from engine.core.outcomes import FIRST_CONFLICT
-from engine.core.records import CALLER_TRANSFER_KINDS, LEG_SHIFT, STEP_SHIFT, Words, extract_kinds, extract_outcomes
+from engine.core.records import Words
 from engine.core.reshard_history import find_shared_journal_end
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import (
+    AnnounceIdsRequest,
+    AnnounceIdsResponse,
     FindIdsRequest,
     FindIdsResponse,
+    ReadFingerprintsRequest,
+    ReadFingerprintsResponse,
     ReadReusedIdsRequest,
     ReadReusedIdsResponse,
 )
@@ -44,87 +39,20 @@ from engine.service.reading.transfers import get_transfers
 from engine.service.recovery.group_clients import PeerGroupClients
 from engine.service.replica import Replica
 from engine.service.reused_ids.findings import ComparisonCursor, ReusedIdFindings, is_in_effect
+from engine.service.reused_ids.posted_ids import (
+    LOOKUP_IDS_MAX,
+    FingerprintBatch,
+    PostedIdBatch,
+    read_batch,
+    read_fingerprints,
+)
 from engine.storage.files import write_durably
 from engine.storage.ids.index import find_possibly_stored
-from engine.storage.journal.block import Block
-from engine.storage.journal.step_rows import LEG_MASK, decode_block_steps, read_block_sides
-from engine.storage.store import Store
 from postingengine.v1.admin_service_pb2 import ReusedId
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer
 
-# Reading the ids that another group should not have from the saved journal, off the apply thread.
-
-LOOKUP_IDS_MAX: Final = 8190
-"""Maximum number of ids per lookup request, which equals the maximum number of transfers per batch."""
-BLOCKS_PER_READ_MAX: Final = 1024
-"""Maximum number of journal blocks per read, because a read transaction keeps old pages from being reused."""
-_FIRST_KIND: Final = np.uint64(min(CALLER_TRANSFER_KINDS))
-_KINDS: Final = np.uint64(len(CALLER_TRANSFER_KINDS))
-_EFFECTS: Final = np.uint64(FIRST_CONFLICT - 1)
-_IS_OWN_DECISION: Final = np.isin(np.arange(8), (Step.NONE, Step.DECIDE))
-"""For each kind of two-phase commit step, whether its journal rows record this group's own decision. Shape (8,)."""
-
-
-class PostedIdBatch(NamedTuple):
-    """A batch of posted ids read from the journal, to be looked up in another group."""
-
-    ids: Words
-    """The ids of the posted transfers, each as two 64-bit words. Shape (n, 2)."""
-    cursor: ComparisonCursor
-    """The journal cursor after the last block that was read, where the next batch starts."""
-    is_last: bool
-    """Whether the batch reached the end of the saved journal."""
-
-
-def read_batch(store: Store, other: int, after: ComparisonCursor, since: int = 0) -> PostedIdBatch:
-    """Read the ids of the transfers that this group decided and posted after the cursor `after`.
-
-    Transactions in which the group `other` took part are skipped, because it has those ids legitimately. Positions
-    before `since` are never compared.
-    """
-    head = store.head()
-    # the data folder may have been replaced by an older one
-    after = min(after, ComparisonCursor(head.next_position, head.log_index))
-    id_chunks: list[Words] = []
-    count, cursor = 0, after
-    is_before = after.position < since
-    with closing(store.journal.blocks_from(since) if is_before else store.journal.blocks_after(*after)) as blocks:
-        for block_index, block in enumerate(blocks):
-            if block_index >= BLOCKS_PER_READ_MAX or (count and count + len(block.rows) > LOOKUP_IDS_MAX):
-                return PostedIdBatch(_concatenate_ids(id_chunks), cursor, is_last=False)
-            id_chunks.append(block.rows[:, 0:2][_needs_lookup(block, other)])
-            count += len(id_chunks[-1])
-            cursor = ComparisonCursor(block.header.end_position, block.header.log_index)
-    return PostedIdBatch(_concatenate_ids(id_chunks), cursor, is_last=True)
-
-
-def _concatenate_ids(id_chunks: list[Words]) -> Words:
-    return np.ascontiguousarray(np.concatenate(id_chunks)) if id_chunks else np.empty((0, 2), np.uint64)
-
-
-def _needs_lookup(block: Block, other: int) -> npt.NDArray[np.bool_]:
-    meta = block.rows[:, 15].copy()
-    kinds, outcomes = extract_kinds(meta), extract_outcomes(meta)
-    needs_lookup: npt.NDArray[np.bool_] = (kinds - _FIRST_KIND < _KINDS) & (outcomes - np.uint64(1) < _EFFECTS)
-    sides = read_block_sides(block)
-    if sides is not None:
-        needs_lookup &= _IS_OWN_DECISION[(meta >> STEP_SHIFT).astype(np.int64)]
-        involves_other = (sides == other).any(axis=1)
-        if ((meta[len(meta) - len(sides) :] >> LEG_SHIFT) & LEG_MASK).any():
-            involves_other = _spread_over_chains(block, involves_other)
-        needs_lookup[len(meta) - len(sides) :] &= ~involves_other
-    return needs_lookup
-
-
-def _spread_over_chains(block: Block, leg_mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-    """Extend a mask of transfers so that it selects a whole chain of linked transfers if it selects any of them."""
-    record = decode_block_steps(block)
-    if record is None or not len(record.steps):
-        return leg_mask
-    any_leg: npt.NDArray[np.bool_] = np.logical_or.reduceat(leg_mask, record.steps["first_row"].astype(np.int64))
-    return np.repeat(any_leg, record.steps["rows"])
-
+__all__ = ["LOOKUP_IDS_MAX", "GroupLookup", "ReusedIdDetector", "RpcGroupLookup", "find_ids"]
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -184,9 +112,14 @@ class ReusedIdDetector:
         findings: ReusedIdFindings,
         *,
         is_leader: Callable[[], bool],
+        get_announced_end: Callable[[int], ComparisonCursor | None],
         every_s: float = POLL_INTERVAL_S,
     ) -> None:
-        """Set up the detector. It updates `findings` in place, and `others` returns the numbers of the other groups."""
+        """Set up the detector. It updates `findings` in place, and `others` returns the numbers of the other groups.
+
+        `get_announced_end` is `IdAnnouncer.get_announced_end`.
+        """
+        self._get_announced_end = get_announced_end
         self._group, self._others, self._groups, self._findings = group, others, groups, findings
         self._is_leader, self._every_s = is_leader, every_s
         self._retry_at_s: dict[int, float] = {}
@@ -212,7 +145,7 @@ class ReusedIdDetector:
             await self._save()
 
     async def compare(self) -> bool:
-        """Look up the next batch of this group's posted transfer ids in each responsive group.
+        """Look up the next ids that need a lookup in each responsive group.
 
         Return whether more ids are waiting.
         """
@@ -235,9 +168,12 @@ class ReusedIdDetector:
     async def copy_leader_findings(self) -> None:
         """Replace this follower's list of reused ids and its search progress with the leader's."""
         try:
-            self._findings.report = await self._groups.fetch_leader_findings()
+            report = await self._groups.fetch_leader_findings()
         except CallFailed as error:  # there is no leader, or it runs an earlier release
             LOG.debug("could not fetch reused ids from the leader: %s", error)
+            return
+        if not self._is_leader():  # This replica may have been elected during the call.
+            self._findings.report = report
 
     async def _run(self) -> None:
         while True:
@@ -279,19 +215,48 @@ class ReusedIdDetector:
         try:
             if other in self._groups_to_recheck:
                 await self._recheck_pairs(other)
-            async with _throttled():
-                batch = await self._groups.read_batch(other, self._findings.get_cursor(other))
-            if batch is None:
-                return False
-            for start_index in range(0, len(batch.ids), LOOKUP_IDS_MAX):
-                await self._look_up_ids(other, batch.ids[start_index : start_index + LOOKUP_IDS_MAX])
+            if suspects := self._findings.get_suspects(other):
+                await self._look_up_ids(other, np.frombuffer(suspects, np.uint64).reshape(-1, 2))
+                self._findings.remove_suspects(other, suspects)
+            has_more = await self._compare_suspected_range(other)
+            return await self._compare_new_rows(other) or has_more
         except CallFailed as error:  # the group is unavailable or runs an earlier release; retry later
             LOG.debug("could not look up ids in group %d: %s", other, error)
             self._retry_at_s[other] = asyncio.get_running_loop().time() + REFRESH_INTERVAL_S
             return False
-        if batch.cursor != self._findings.get_cursor(other):
-            self._findings.advance(other, batch.cursor)
-        return not batch.is_last
+
+    async def _compare_suspected_range(self, other: int) -> bool:
+        """Look up the next batch of the range that had too many suspects to list. Return whether there was one."""
+        start = self._findings.begin_suspected_range(other)
+        if start is None or (batch := await self._look_up_batch(other, start)) is None:
+            return False
+        self._findings.advance_suspected_range(other, batch.cursor, is_last=batch.is_last)
+        return True
+
+    async def _compare_new_rows(self, other: int) -> bool:
+        """Advance the comparison with the group `other`, and return whether more rows are waiting.
+
+        Announced rows need no lookup. The ids are looked up directly only while the checking groups cannot cover them.
+        """
+        start = self._findings.get_cursor(other)
+        if (announced_end := self._get_announced_end(other)) is not None:
+            cursor, has_more = start if self._findings.get_suspects(other) else announced_end, False
+        elif (batch := await self._look_up_batch(other, start)) is not None:
+            cursor, has_more = batch.cursor, not batch.is_last
+        else:
+            return False
+        if cursor != start:
+            self._findings.advance(other, cursor)
+        return has_more
+
+    async def _look_up_batch(self, other: int, start: ComparisonCursor) -> PostedIdBatch | None:
+        """Look up all ids of the journal's next batch in another group. Returns None while the store is replaced."""
+        async with _throttled():
+            batch = await self._groups.read_batch(other, start)
+        if batch is not None:
+            for start_index in range(0, len(batch.ids), LOOKUP_IDS_MAX):
+                await self._look_up_ids(other, batch.ids[start_index : start_index + LOOKUP_IDS_MAX])
+        return batch
 
     async def _look_up_ids(self, other: int, ids: Words) -> None:
         """Look up ids in another group, and record those that it posted differently. Usually it has none of them."""
@@ -353,6 +318,8 @@ FINDINGS_FILE: Final = "reused-ids"
 
 If it is removed, the whole journal is searched again.
 """
+ANNOUNCE_TIMEOUT_S: Final = 10.0
+"""How long a checking group may take to respond before the ids are looked up directly."""
 PEER_SERVICE: Final = "/engine.peer.v1.PeerService/"
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
 
@@ -360,7 +327,7 @@ M = TypeVar("M", bound=Message)
 
 
 class RpcGroupLookup:
-    """Implements `GroupLookup` with the local store and RPC calls to group leaders."""
+    """Implements `GroupLookup` and `AnnouncementTransport` with the local store and RPC calls to group leaders."""
 
     def __init__(
         self, replica: Replica, statements: StatementReader, group_clients: PeerGroupClients, folder: Path
@@ -385,10 +352,44 @@ class RpcGroupLookup:
 
     async def read_batch(self, other: int, after: ComparisonCursor) -> PostedIdBatch | None:
         """Read the next batch of ids from the journal in a worker thread."""
-        batch_reader = partial(read_batch, other=other, after=after, since=self._first_compared_position(other))
+        batch_reader = partial(read_batch, other=other, after=after, since=self.first_compared_position(other))
         return await asyncio.to_thread(self._statements.read_store, batch_reader)
 
-    def _first_compared_position(self, other: int) -> int:
+    async def read_fingerprints(self, starts: Collection[ComparisonCursor]) -> dict[ComparisonCursor, FingerprintBatch]:
+        """Read one batch of fingerprints after each cursor in a worker thread."""
+        book = self._replica.machine.book
+        if book.settings is None:
+            return {}
+        reader = partial(read_fingerprints, settings=book.settings, starts=starts, since=book.first_own_position)
+        return await asyncio.to_thread(self._statements.read_store, reader) or {}
+
+    def list_checkers(self) -> list[int]:
+        """Return the groups that own slots, or no groups if this cluster has a single group."""
+        settings = self._replica.machine.book.settings
+        if settings is None or not self._replica.identity.other_groups:
+            return []
+        return sorted({slot_range.group for slot_range in settings.slots if slot_range.first <= slot_range.last})
+
+    def get_next_position(self) -> int:
+        """Return the position of the journal's next row."""
+        return self._replica.machine.book.next_position
+
+    async def announce(self, checker: int, request: AnnounceIdsRequest) -> AnnounceIdsResponse:
+        """Send fingerprints to the leader of the group `checker`, or add them locally for this group."""
+        if checker == self._group and self._replica.id_checker is not None:
+            return await self._replica.id_checker.add(request)
+        request.cluster_id, request.group = self._cluster_id, checker
+        method = PEER_SERVICE + "AnnounceIds"
+        return await self._call_leader(checker, method, request, AnnounceIdsResponse, ANNOUNCE_TIMEOUT_S)
+
+    async def fetch_leader_fingerprints(self, request: ReadFingerprintsRequest) -> ReadFingerprintsResponse:
+        """Fetch the next part of the fingerprint store of this group's leader."""
+        request.cluster_id, request.group = self._cluster_id, self._group
+        return await self._call_leader(
+            self._group, PEER_SERVICE + "ReadFingerprints", request, ReadFingerprintsResponse
+        )
+
+    def first_compared_position(self, other: int) -> int:
         """Return the first journal position to compare with the group `other`.
 
         Rows copied during resharding are skipped, because the source group compares them and both journals contain them
@@ -419,10 +420,17 @@ class RpcGroupLookup:
         request = ReadReusedIdsRequest(cluster_id=self._cluster_id, group=self._group)
         return await self._call_leader(self._group, PEER_SERVICE + "ReadReusedIds", request, ReadReusedIdsResponse)
 
-    async def _call_leader(self, group: int, method: str, request: Message, response_type: type[M]) -> M:
+    async def _call_leader(
+        self,
+        group: int,
+        method: str,
+        request: Message,
+        response_type: type[M],
+        timeout_s: float = ADAPTIVE_TIMEOUT_S_MAX,
+    ) -> M:
         client = self._group_clients.client(group)
         return response_type.FromString(
-            await client.call(method, request.SerializeToString(), time.monotonic() + ADAPTIVE_TIMEOUT_S_MAX)
+            await client.call(method, request.SerializeToString(), time.monotonic() + timeout_s)
         )
 
 

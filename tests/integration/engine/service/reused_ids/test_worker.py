@@ -15,17 +15,17 @@ import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine
-from engine.config import ClusterConfig
+from engine.config import ClusterConfig, initial_settings
 from engine.core.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.peer.v1.peer_service_pb2 import ReadReusedIdsRequest, ReadReusedIdsResponse
 from engine.peer.v1.peer_service_pb2_grpc import PeerServiceStub
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.message_codec import ids_to_words
-from engine.service.reused_ids import worker
-from engine.service.reused_ids import worker as reading
+from engine.service.reused_ids import posted_ids, worker
 from engine.service.reused_ids.findings import LISTED_PAIRS_MAX, ComparisonCursor, ReusedIdFindings
-from engine.service.reused_ids.worker import FINDINGS_FILE, PostedIdBatch, ReusedIdDetector, read_batch
+from engine.service.reused_ids.posted_ids import PostedIdBatch, read_batch, read_fingerprints
+from engine.service.reused_ids.worker import FINDINGS_FILE, ReusedIdDetector
 from engine.storage.store import Store
 from postingengine import AsyncClient, Client
 from postingengine.v1.admin_service_pb2 import AuditRequest
@@ -103,7 +103,7 @@ def amounts_in_python(address: str) -> list[int]:
     with Client(address) as client:
         (found,) = client.transfers([identity(REUSED)])
     assert found is not None
-    return sorted(one.transfer.amount for one in (found, *found.duplicates))
+    return sorted(int(one.transfer.amount) for one in (found, *found.duplicates))
 
 
 async def test_an_id_posted_in_two_groups_is_found_kept_and_named_until_one_of_the_two_is_reversed(
@@ -170,7 +170,10 @@ async def test_what_groups_post_together_is_no_reused_id(tmp_path: Path, monkeyp
         assert whole.is_last
         decided_here = ids_of(read_batch(store, 9, ComparisonCursor()).ids)
         assert decided_here == [one.id for one in (alone, to_0, held, *linked)]
-        monkeypatch.setattr(reading, "BLOCKS_PER_READ_MAX", 1)
+        (announced,) = read_fingerprints(store, initial_settings(config), [ComparisonCursor()]).values()
+        assert ids_of(announced.ids[sorted(announced.row_indexes)]) == decided_here
+        assert (announced.end, announced.is_last) == (whole.cursor, True)
+        monkeypatch.setattr(posted_ids, "BLOCKS_PER_READ_MAX", 1)
         assert part_by_part(store, 0) == decided_here, "nothing is missed, and nothing read twice"
         later = [part_by_part(store, since) for since in range(1, whole.cursor.position)]
         assert all(found == decided_here[len(decided_here) - len(found) :] for found in later)
@@ -237,7 +240,13 @@ class Told:
 
 def working(told: Told, findings: ReusedIdFindings, *, leads: bool = True) -> ReusedIdDetector:
     return ReusedIdDetector(
-        0, lambda: range(1, len(told.groups)), told, findings, is_leader=lambda: leads, every_s=0.01
+        0,
+        lambda: range(1, len(told.groups)),
+        told,
+        findings,
+        is_leader=lambda: leads,
+        get_announced_end=lambda _: None,
+        every_s=0.01,
     )
 
 

@@ -1,0 +1,44 @@
+"""Tests that batches of fingerprints cover a journal exactly once, with each id at the owner of its slot."""
+
+from typing import cast
+
+import numpy as np
+import pytest
+
+from engine.core.id_tables import hash_ids
+from engine.core.settings import Settings, SlotRange
+from engine.service.reused_ids import posted_ids
+from engine.service.reused_ids.findings import ComparisonCursor
+from engine.service.reused_ids.posted_ids import read_fingerprints
+from engine.storage.store import Store
+from tests.support.announcing_groups import MemoryJournal
+
+SETTINGS = Settings(cluster_id="", hash_seed=5, ledgers=(), slots=(SlotRange(3, 0, 999), SlotRange(1, 1000, 4095)))
+
+
+@pytest.mark.parametrize("cached_rows", [0, 200, 1000])
+@pytest.mark.parametrize("since", [0, 103])
+@pytest.mark.parametrize(("rows_max", "blocks_max"), [(1, 100), (150, 100), (1000, 2), (1000, 100)])
+def test_batches_cover_every_row_once(
+    monkeypatch: pytest.MonkeyPatch, cached_rows: int, since: int, rows_max: int, blocks_max: int
+) -> None:
+    monkeypatch.setattr(posted_ids, "ANNOUNCED_ROWS_MAX", rows_max)
+    monkeypatch.setattr(posted_ids, "ANNOUNCED_BLOCKS_MAX", blocks_max)
+    monkeypatch.setattr(posted_ids, "BLOCKS_PER_READ_MAX", 2)
+    journal, row_count = MemoryJournal(cached_rows), 0
+    for size in (3, 0, 0, 0, 100, 1, 2, 200, 65, 64, 0):
+        journal.post(range(row_count, row_count + size))  # Each id equals its position.
+        row_count += size
+    cursor, positions = ComparisonCursor(), list[int]()
+    while cursor.position < row_count:
+        batch = read_fingerprints(cast(Store, journal), SETTINGS, [cursor], since)[cursor]
+        assert (batch.start, batch.is_last) == (cursor, batch.end.position == row_count)
+        for checker in (1, 3):
+            share = batch.locate_share(checker)
+            rows, fingerprints = batch.row_indexes[share], batch.fingerprints[share]
+            assert np.array_equal(fingerprints, hash_ids(batch.ids[rows], SETTINGS.hash_seed))
+            assert ((fingerprints % 4096 < 1000) == (checker == 3)).all()
+            assert np.array_equal(batch.ids[rows, 0], batch.first_position + rows)
+            positions += batch.ids[rows, 0].tolist()
+        cursor = batch.end
+    assert sorted(positions) == list(range(since, row_count))
