@@ -131,13 +131,13 @@ class Truth:
             return
         self.last_index[group] = log_index
         self.indexes += 1
-        self._follow(group, rows, decode_log_record(record), gave)
+        self._follow(group, rows, machine.book.next_position - len(rows), decode_log_record(record), gave)
         self._check_book(group, machine)
 
-    def _follow(self, group: int, rows: Words, record: LogRecord, gave: Any) -> None:
+    def _follow(self, group: int, rows: Words, first_position: int, record: LogRecord, gave: Any) -> None:
         stored = stored_rows(rows)
         if record.kind == RecordKind.STEPS and is_run_payload(record.extra):
-            self._follow_runs(group, decode_runs(np.array(record.rows), record.extra), gave, rows)
+            self._follow_runs(group, decode_runs(np.array(record.rows), record.extra), gave, rows, first_position)
         elif record.kind == RecordKind.STEPS:
             self._steps(group, record, gave, stored)
         elif record.kind == RecordKind.EVENTS:
@@ -203,11 +203,13 @@ class Truth:
             self._step(group, step, stored[at : at + count], State(answers.entries["state"][number]))
             at += count
 
-    def _follow_runs(self, group: int, request: RunRequest, results: RunResults, rows: Words) -> None:
+    def _follow_runs(
+        self, group: int, request: RunRequest, results: RunResults, rows: Words, first_position: int
+    ) -> None:
         """Check that a record of runs stored exactly the transfers that it accepted or settled, and follow them."""
         self.run_counts["records of runs"] += 1
         new_rows = (
-            (self.positions[group] + index, int(row[TIMESTAMP]), stored)
+            (first_position + index, int(row[TIMESTAMP]), stored)
             for index, row in enumerate(rows)
             for stored in stored_rows(row[None])
         )
