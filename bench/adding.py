@@ -15,11 +15,11 @@ from typing import Final
 
 import numpy as np
 
-from bench.batches import account_ids, uniform_batch
+from apps.bench.batches import account_ids, uniform_batch
+from apps.bench.machine import MachineConditions
 from bench.bulk import LEDGER, create_accounts, open_stub, post_batches
 from bench.cluster import print_progress, run_benchmark, run_command
 from bench.live import latency_metrics, live_posts, take_completed
-from bench.machine import MachineConditions
 from bench.options import at_least, create_parser
 from postingengine import AsyncClient
 from postingengine.testing import Engine

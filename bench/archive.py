@@ -17,9 +17,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from apps.bench.local_cluster import BenchCluster
+from apps.bench.machine import MachineConditions
 from bench.bulk import BATCH_TRANSFERS, BATCHES_PER_MILLION, LEDGER, BulkLoad, create_accounts, open_stub
-from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster, stop
-from bench.machine import MachineConditions
+from bench.cluster import print_progress, run_benchmark, running_cluster, stop
 from bench.options import at_least, create_parser
 from postingengine.testing import executable
 

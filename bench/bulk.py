@@ -9,7 +9,7 @@ import grpc
 import numpy as np
 import numpy.typing as npt
 
-from bench.batches import account_ids, expected_balances, uniform_batch
+from apps.bench.batches import account_ids, expected_balances, uniform_batch
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
 from engine.rpc.sockets import open_channel

@@ -11,16 +11,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
-from typing import Final, NamedTuple
+from typing import Final
 
 import grpc
 
-from apps.common.cluster_file import FILE_NAME
+from apps.bench.local_cluster import BenchCluster, parse_ready_file
 from apps.common.connection import format_fault, status_of
-from apps.common.credentials import load_operator_credentials
-from bench.usage import ProcessUsage, bytes_on_disk, read_usage, read_written_bytes
 from cli.cluster.kernels import compile_with_progress
-from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Fault
 from postingengine.testing import executable
@@ -56,40 +53,6 @@ Like the start timeout, it is longer than that of `posting-engine up`, so that `
 """
 
 
-class BenchCluster(NamedTuple):
-    """Addresses and process ids of a running benchmark cluster."""
-
-    folder: Path
-    router: str
-    """host:port of the router."""
-    node_pids: tuple[int, ...]
-    router_pids: tuple[int, ...]
-    metrics: tuple[str, ...] = ()
-    """Metrics address of each replica."""
-    credentials: grpc.ChannelCredentials | None = None
-    """Client credentials, if the cluster uses TLS."""
-
-    def node_usage(self) -> list[ProcessUsage]:
-        """Return the CPU and memory usage of each replica process."""
-        return [read_usage(pid) for pid in self.node_pids]
-
-    def node_cpu_s(self) -> float:
-        """Return the CPU time that all replicas have used so far, seconds."""
-        return sum(usage.cpu_s for usage in self.node_usage())
-
-    def node_written_bytes(self) -> int:
-        """Return the total bytes that the replicas have written to disk so far."""
-        return sum(map(read_written_bytes, self.node_pids))
-
-    def router_usage(self) -> list[ProcessUsage]:
-        """Return the CPU and memory usage of each router process."""
-        return [read_usage(pid) for pid in self.router_pids]
-
-    def data_bytes(self) -> int:
-        """Return the bytes that all replicas' data folders occupy."""
-        return bytes_on_disk(self.folder)
-
-
 @contextmanager
 def running_cluster(folder: Path, *, replicas: int, groups: int = 1, secure: bool = False) -> Iterator[BenchCluster]:
     """Start `posting-engine up` and yield once it serves; stop it with SIGTERM at the end."""
@@ -107,7 +70,7 @@ def running_cluster(folder: Path, *, replicas: int, groups: int = 1, secure: boo
             env=dict(os.environ),
         )
     try:
-        yield _parse_ready_file(_wait_until_ready(process, ready_file, folder / "up.txt"), folder / "cluster")
+        yield parse_ready_file(_wait_until_ready(process, ready_file, folder / "up.txt"), folder / "cluster")
     finally:
         stop(process)
 
@@ -131,53 +94,6 @@ def _wait_until_ready(process: "subprocess.Popen[bytes]", ready: Path, output: P
         time.sleep(0.05)
     state: dict[str, object] = json.loads(ready.read_text())
     return state
-
-
-def _parse_ready_file(state: dict[str, object], folder: Path) -> BenchCluster:
-    nodes, routers = state["nodes"], state["routers"]
-    if not isinstance(nodes, list) or not isinstance(routers, list):
-        raise RuntimeError("the ready file lists no nodes or no routers")
-    return BenchCluster(
-        folder,
-        str(state["router"]),
-        tuple(node["pid"] for node in nodes),
-        tuple(router["pid"] for router in routers),
-        tuple(node["metrics"] for node in nodes if "metrics" in node),
-        load_operator_credentials(load_config(folder / FILE_NAME)),
-    )
-
-
-# Idle detection: a cluster is idle when it has no requests and has finished its background work.
-
-WINDOW_S: Final = 1.0
-IDLE_CPU_SHARE_MAX: Final = 0.08
-"""Highest share of one CPU that an idle replica uses. Timers and heartbeats take about a third of this."""
-IDLE_WRITTEN_BYTES_MAX: Final = 256 << 10
-"""Most bytes that all replicas together may write during one sampling window (`WINDOW_S`) and still count as idle.
-
-An idle replica writes only an occasional log marker. A replica that is still merging its index files after a bulk load
-uses little CPU, but it writes megabytes and its syncs delay posts.
-"""
-REST_S_MAX: Final = 120.0
-
-
-async def wait_until_idle(cluster: BenchCluster) -> float:
-    """Wait until the replicas have finished their background index merges and checkpoints, and return the seconds
-    waited.
-
-    Raises RuntimeError if they are still busy after `REST_S_MAX`.
-    """
-    loop = asyncio.get_running_loop()
-    began_s, cpu_s, written_bytes = loop.time(), cluster.node_cpu_s(), cluster.node_written_bytes()
-    while loop.time() - began_s < REST_S_MAX:
-        window_began_s = loop.time()
-        await asyncio.sleep(WINDOW_S)
-        cpu_s_before, cpu_s = cpu_s, cluster.node_cpu_s()
-        written_bytes_before, written_bytes = written_bytes, cluster.node_written_bytes()
-        cpu_share = (cpu_s - cpu_s_before) / (loop.time() - window_began_s) / len(cluster.node_pids)
-        if cpu_share < IDLE_CPU_SHARE_MAX and written_bytes - written_bytes_before < IDLE_WRITTEN_BYTES_MAX:
-            return loop.time() - began_s
-    raise RuntimeError(f"the replicas are still busy after {REST_S_MAX:.0f} s, so idle latency cannot be measured")
 
 
 # A benchmark that is interrupted or fails prints one sentence and removes its servers and folders.

@@ -8,8 +8,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from apps.bench.batches import account_ids, batch_between, draw_account_pairs, expected_balances
+from apps.bench.local_cluster import BenchCluster, wait_until_idle
 from apps.common.cluster_file import FILE_NAME
-from bench.batches import account_ids, batch_between, draw_account_pairs, expected_balances
 from bench.bulk import (
     ACCOUNTS,
     BATCH_TRANSFERS,
@@ -20,7 +21,7 @@ from bench.bulk import (
     post_batches,
     read_balances,
 )
-from bench.cluster import BenchCluster, print_progress, wait_until_idle
+from bench.cluster import print_progress
 from bench.single import SingleRun, post_one_by_one
 from engine.config import initial_settings, load_config
 from engine.core.placement import compute_account_slots

@@ -22,18 +22,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from bench.batches import uniform_batch
+from apps.bench.batches import uniform_batch
+from apps.bench.local_cluster import BenchCluster
+from apps.bench.machine import MachineConditions
 from bench.bulk import LEDGER, open_stub, post_batches
-from bench.cluster import (
-    BenchCluster,
-    exit_quietly_on_interrupt,
-    print_progress,
-    run_benchmark,
-    run_command,
-    running_cluster,
-)
+from bench.cluster import exit_quietly_on_interrupt, print_progress, run_benchmark, run_command, running_cluster
 from bench.live import latency_metrics, live_posts, take_completed
-from bench.machine import MachineConditions
 from bench.options import at_least, create_parser
 from engine.rpc.sockets import open_channel
 from postingengine import Account, AsyncClient, id_of_name, new_id

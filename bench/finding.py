@@ -17,12 +17,13 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from bench.batches import account_ids, uniform_batch
+from apps.bench.batches import account_ids, uniform_batch
+from apps.bench.local_cluster import BenchCluster
+from apps.bench.machine import MachineConditions
+from apps.bench.usage import bytes_on_disk
 from bench.bulk import ACCOUNTS, BATCH_TRANSFERS, LEDGER, Stub, create_accounts, open_stub, post_batches
-from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster
-from bench.machine import MachineConditions
+from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.options import at_least, create_parser
-from bench.usage import bytes_on_disk
 from engine.core.records import DEBIT, ID, REFERENCE
 from engine.storage.folder import VIEWS_FOLDER
 from postingengine import AsyncClient, StoredTransfer

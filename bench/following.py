@@ -23,11 +23,12 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from apps.bench.local_cluster import BenchCluster
+from apps.bench.machine import MachineConditions
+from apps.bench.usage import read_usage
 from bench.bulk import BATCH_TRANSFERS, LEDGER, BulkLoad, BulkRun, Stub, create_accounts, open_stub, post_batches
-from bench.cluster import BenchCluster, exit_quietly_on_interrupt, print_progress, run_benchmark, running_cluster
-from bench.machine import MachineConditions
+from bench.cluster import exit_quietly_on_interrupt, print_progress, run_benchmark, running_cluster
 from bench.options import at_least, create_parser
-from bench.usage import read_usage
 from engine.config import REPLICAS_MAX
 from engine.core.records import TIMESTAMP, as_words
 from postingengine import Client

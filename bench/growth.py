@@ -17,11 +17,12 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from apps.bench.local_cluster import BenchCluster
+from apps.bench.machine import MachineConditions
+from apps.bench.usage import resident_mb
 from bench.bulk import ACCOUNTS, BATCHES_PER_MILLION, LEDGER, BulkLoad, create_accounts, open_stub
-from bench.cluster import BenchCluster, run_benchmark, running_cluster
-from bench.machine import MachineConditions
+from bench.cluster import run_benchmark, running_cluster
 from bench.options import at_least, create_parser, parse_seconds
-from bench.usage import resident_mb
 
 SEED: Final = 1
 EXPECTED_BALANCES_FILE: Final = "expected.npy"

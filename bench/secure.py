@@ -18,10 +18,11 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from apps.bench.local_cluster import BenchCluster, wait_until_idle
+from apps.bench.machine import MachineConditions
 from apps.common.credentials import select_credentials
 from bench.bulk import LEDGER, BulkLoad, Stub, create_accounts, open_stub, post_batches
-from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster, wait_until_idle
-from bench.machine import MachineConditions
+from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.options import at_least, create_parser
 from bench.single import SingleRun, post_singles, round_robin_pairs
 from engine.config import REPLICAS_MAX

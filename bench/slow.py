@@ -20,10 +20,11 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from bench.batches import account_ids
+from apps.bench.batches import account_ids
+from apps.bench.local_cluster import BenchCluster, wait_until_idle
+from apps.bench.machine import MachineConditions
 from bench.bulk import ACCOUNTS, LEDGER, create_accounts, open_stub
-from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster, wait_until_idle
-from bench.machine import MachineConditions
+from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.options import at_least, create_parser, parse_positive
 from bench.single import round_robin_pairs
 from postingengine import Client

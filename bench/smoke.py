@@ -21,7 +21,9 @@ from typing import Final
 
 import numpy as np
 
-from bench.batches import account_ids, expected_balances, uniform_batch
+from apps.bench.batches import account_ids, expected_balances, uniform_batch
+from apps.bench.local_cluster import BenchCluster, wait_until_idle
+from apps.bench.machine import MachineConditions, read_cpu_ticks
 from bench.bulk import (
     ACCOUNTS,
     BATCH_TRANSFERS,
@@ -33,9 +35,8 @@ from bench.bulk import (
     post_batches,
     read_balances,
 )
-from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster, wait_until_idle
+from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.cross import CrossOptions, measure_cross_group
-from bench.machine import MachineConditions, read_cpu_ticks
 from bench.options import at_least, create_parser
 from bench.single import SingleRun, post_one_by_one, post_singles, round_robin_pairs
 from engine.config import REPLICAS_MAX

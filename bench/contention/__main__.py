@@ -19,8 +19,10 @@ from typing import Final
 
 import numpy as np
 
+from apps.bench.local_cluster import BenchCluster
+from apps.bench.machine import MachineConditions
 from bench.bulk import open_stub
-from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster
+from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.contention.accounts import (
     DRAINED_ACCOUNT,
     FEES,
@@ -38,7 +40,6 @@ from bench.contention.page import render_page
 from bench.contention.payroll import PayrollOptions, PayrollResult, PayrollRun
 from bench.contention.ratios import UNIFORM, MixRates, RatioBenchmark, RatioOptions
 from bench.contention.sending import RetryingSender
-from bench.machine import MachineConditions
 from bench.options import (
     at_least,
     create_parser,

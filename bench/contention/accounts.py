@@ -9,8 +9,8 @@ import grpc
 import numpy as np
 import numpy.typing as npt
 
+from apps.bench.local_cluster import BenchCluster
 from bench.bulk import ACCOUNTS_PER_CALL, create_accounts, open_stub
-from bench.cluster import BenchCluster
 from bench.contention.sending import PAUSE_S, RETRYABLE_CODES
 from bench.cross import account_groups
 from postingengine.v1 import admin_service_pb2_grpc, posting_service_pb2_grpc

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from bench.batches import AMOUNT_MAX, build_commits, build_reserves, time_ordered_ids
+from apps.bench.batches import AMOUNT_MAX, build_commits, build_reserves, time_ordered_ids
 from bench.contention.accounts import FEES, LEDGER, PAYER, WorkloadAccounts
 from engine.core.records import RECORD_WORDS, Kind, Words
 

@@ -6,7 +6,7 @@ from typing import Final
 
 import numpy as np
 
-from bench.contention.payroll import PHASES, LatencySample, PayrollResult
+from bench.contention.payroll import PHASES, LatencySample, PayrollResult, latency_percentile
 from bench.contention.ratios import MixRates
 from chaos.report.page import render_document, render_key_value_table
 from chaos.report.plots import Axes, PlotSeries, ShadedBand, plot
@@ -74,15 +74,9 @@ def _percentile_per_second(samples: Sequence[LatencySample], percent: float) -> 
         np.array([sample.latency_ms for sample in samples]),
     )
     seconds = np.floor(due_times_s)
-    return [
-        (float(second), float(np.percentile(latency[seconds == second], percent, method="higher")))
-        for second in np.unique(seconds)
-    ]
+    return [(float(second), latency_percentile(latency[seconds == second], percent)) for second in np.unique(seconds)]
 
 
 def _quantiles(samples: Sequence[LatencySample]) -> list[tuple[float, float]]:
     latency = [sample.latency_ms for sample in samples]
-    return [
-        (-math.log10(1 - percent / 100), float(np.percentile(latency, percent, method="higher")))
-        for percent in QUANTILES
-    ]
+    return [(-math.log10(1 - percent / 100), latency_percentile(latency, percent)) for percent in QUANTILES]

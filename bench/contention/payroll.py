@@ -13,8 +13,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
-from bench.batches import AMOUNT_MAX, build_reserves
+from apps.bench.batches import AMOUNT_MAX, build_reserves
 from bench.cluster import print_progress
 from bench.contention.accounts import BANK, EMPLOYER, WorkloadAccounts
 from bench.contention.checks import ExpectedBalances
@@ -62,6 +63,11 @@ class LatencySample(NamedTuple):
     latency_ms: float
 
 
+def latency_percentile(latencies_ms: npt.ArrayLike, percent: float) -> float:
+    """Return the median for 50. Other percentiles round up to a measured latency, so that no tail is understated."""
+    return float(np.percentile(np.asarray(latencies_ms), percent, method="linear" if percent == 50 else "higher"))
+
+
 class PayrollResult(NamedTuple):
     """Measurements of one payroll workload."""
 
@@ -78,7 +84,7 @@ class PayrollResult(NamedTuple):
 
     def percentile_ms(self, phase: str, percent: float) -> float:
         """Return a latency percentile of the live payments in one phase."""
-        return float(np.percentile([sample.latency_ms for sample in self.samples[phase]], percent, method="higher"))
+        return latency_percentile([sample.latency_ms for sample in self.samples[phase]], percent)
 
     @property
     def p99_during_over_before(self) -> float:

@@ -8,9 +8,10 @@ import time
 from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple
 
+from apps.bench.histograms import build_histogram
 from bench.cluster import exit_quietly_on_interrupt
 from bench.peers.mixes import PeerWorkload
-from bench.peers.pace import LoadResult, Pace, build_histogram
+from bench.peers.pace import LoadResult, Pace
 from bench.peers.peer import DEADLINE_S, Peer
 from engine.core.records import Words
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from bench.machine import MachineConditions
+from apps.bench.machine import MachineConditions
 from bench.options import (
     at_least,
     create_parser,

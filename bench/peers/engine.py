@@ -9,11 +9,12 @@ import grpc
 import numpy as np
 import numpy.typing as npt
 
+from apps.bench.local_cluster import BenchCluster
+from apps.bench.usage import ProcessTreeUsage, read_tree_usage
 from apps.common.connection import Server
 from bench.bulk import create_accounts, open_stub, read_balances
-from bench.cluster import BenchCluster, running_cluster
+from bench.cluster import running_cluster
 from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Ids, NotPosted, Peer, Poster
-from bench.usage import ProcessTreeUsage, read_tree_usage
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import Words
 from postingengine import AsyncClient, Client

@@ -11,13 +11,13 @@ from typing import Final, NamedTuple
 import numpy as np
 from hdrh.histogram import HdrHistogram
 
-from bench.batches import account_ids, expected_balances
+from apps.bench.batches import account_ids, expected_balances
+from apps.bench.usage import ProcessTreeUsage
 from bench.peers.calling import WARM_UP_POSTS, run_blocking_callers
 from bench.peers.mixes import PeerWorkload
 from bench.peers.pace import LoadResult, Pace
 from bench.peers.peer import Servers, System
 from bench.peers.sending import run_async_callers
-from bench.usage import ProcessTreeUsage
 
 WARM_UP_S: Final = 0.7
 HEADROOM_FACTOR: Final = 1.5

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from bench.batches import batch_between, build_commits, build_reserves
+from apps.bench.batches import batch_between, build_commits, build_reserves
 from bench.peers.peer import LEDGER, Ids
 from engine.core.records import Words
 

@@ -2,12 +2,10 @@
 
 import time
 from collections.abc import Iterable, Iterator
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from hdrh.histogram import HdrHistogram
 
-LATENCY_US_MAX: Final = 120_000_000
-DIGITS: Final = 3
 Work = TypeVar("Work")
 
 
@@ -60,11 +58,3 @@ class LoadResult(NamedTuple):
     """Call latencies in microseconds."""
     cpu_s: float
     """CPU time used by the callers."""
-
-
-def build_histogram(latencies_s: Iterable[float] = ()) -> HdrHistogram:
-    """Make a histogram of microseconds from latencies in seconds."""
-    result = HdrHistogram(1, LATENCY_US_MAX, DIGITS)
-    for latency_s in latencies_s:
-        result.record_value(min(max(round(latency_s * 1e6), 1), LATENCY_US_MAX))
-    return result

@@ -8,7 +8,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from bench.usage import ProcessTreeUsage
+from apps.bench.usage import ProcessTreeUsage
 from engine.core.records import Words
 
 LEDGER: Final = 1

@@ -15,11 +15,11 @@ import psycopg
 from psycopg.adapt import Dumper
 from psycopg.pq import Format
 
+from apps.bench.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
 from apps.common.cluster_file import LOOPBACK, find_free_ports
 from bench.cluster import stop
 from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Ids, NotPosted, Poster
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin, non_root_prefix
-from bench.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
 from engine.core.records import Kind, Words, extract_kinds
 
 CONNECTIONS_MAX: Final = 32

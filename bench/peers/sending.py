@@ -4,8 +4,9 @@ import asyncio
 import gc
 import time
 
+from apps.bench.histograms import build_histogram
 from bench.peers.mixes import PeerWorkload
-from bench.peers.pace import LoadResult, Pace, build_histogram
+from bench.peers.pace import LoadResult, Pace
 from bench.peers.peer import Peer, Poster
 from engine.core.records import Words
 

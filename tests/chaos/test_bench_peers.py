@@ -13,7 +13,7 @@ import numpy as np
 import psycopg
 import pytest
 
-from bench.batches import account_ids, build_commits, build_reserves, uniform_batch
+from apps.bench.batches import account_ids, build_commits, build_reserves, uniform_batch
 from bench.peers.peer import NotPosted
 from bench.peers.postgres import Postgres, PostgresPeer, PostgresServers
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin

@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from apps.bench.local_cluster import BenchCluster
 from bench import growth
-from bench.cluster import BenchCluster
 from postingengine.testing import Engine
 
 

@@ -14,11 +14,12 @@ import pytest
 import tigerbeetle as tb
 from tigerbeetle import bindings
 
-from bench.batches import account_ids
+from apps.bench.batches import account_ids
+from apps.bench.histograms import build_histogram
 from bench.peers.figures import build_metrics
 from bench.peers.measuring import MeasurementResult, RampStep
 from bench.peers.mixes import HOT_ACCOUNT, MIXES, PeerWorkload
-from bench.peers.pace import LoadResult, Pace, build_histogram
+from bench.peers.pace import LoadResult, Pace
 from bench.peers.page import render_page
 from bench.peers.peer import NotPosted, Poster
 from bench.peers.sending import run_async_callers

@@ -8,8 +8,8 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 
+from apps.bench.local_cluster import BenchCluster
 from bench.bulk import open_stub
-from bench.cluster import BenchCluster
 from bench.contention.accounts import (
     DRAINED_ACCOUNT,
     WorkloadAccounts,

@@ -240,6 +240,11 @@ def test_the_price_of_a_payroll_is_the_quotient_of_the_p99s() -> None:
     assert figures["payroll_live_samples_during"] == 100
 
 
+def test_the_p50_of_an_even_number_of_payments_is_the_median() -> None:
+    figures = payroll_metrics(PAYROLL)  # The latencies before the payroll are 1 to 100 ms.
+    assert (figures["payroll_p50_ms_before"], figures["payroll_p99_ms_before"]) == (50.5, 100.0)
+
+
 def test_a_plot_is_well_formed_and_draws_every_line_within_its_frame() -> None:
     lines = [PlotSeries("<a>", [(0, 1), (5, 1000)]), PlotSeries("b", [(1, 3), (2, 20), (4, 7)])]
     svg = ElementTree.fromstring(plot(lines, Axes("s", "ms", log_y=True, bands=[ShadedBand("x", 1, 2)])))

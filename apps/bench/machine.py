@@ -37,7 +37,7 @@ class MachineConditions:
         self._load_before, self._fixed_loop_ms_before = os.getloadavg()[0], fixed_loop_ms()
         self._before = read_cpu_ticks()
 
-    def figures(self) -> dict[str, object]:
+    def figures(self) -> dict[str, str | int | float]:
         """Return the Python version, initial load, calibration loop times and share of stolen CPU time."""
         return {
             "python": f"{platform.python_version()} of {sys.base_prefix}",

@@ -1,7 +1,9 @@
 """Reads the CPU time, memory and disk writes of processes from /proc."""
 
 import contextlib
+import ctypes
 import os
+import time
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -24,6 +26,14 @@ def read_usage(pid: int) -> ProcessUsage:
     stat = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
     resident_pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return ProcessUsage((int(stat[11]) + int(stat[12])) / TICKS_PER_S, resident_pages * PAGE_BYTES / 1e6)
+
+
+def read_cpu_s(pid: int) -> float:
+    """Return a process's CPU seconds, much more precisely than /proc does. Raise OSError if it has exited."""
+    clock = ctypes.c_int()
+    if error_number := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise OSError(error_number, os.strerror(error_number))
+    return time.clock_gettime(clock.value)
 
 
 def read_written_bytes(pid: int) -> int:

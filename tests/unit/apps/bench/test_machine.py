@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.machine import CpuTicks, MachineConditions, fixed_loop_ms, read_cpu_ticks
+from apps.bench.machine import CpuTicks, MachineConditions, fixed_loop_ms, read_cpu_ticks
 
 
 def test_figures_name_the_interpreter_that_measured_them() -> None:
@@ -15,7 +15,7 @@ def test_figures_name_the_interpreter_that_measured_them() -> None:
 
 def test_the_fixed_loop_is_told_by_its_median_in_milliseconds(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = iter((0.0, 0.009, 1.0, 1.007, 2.0, 2.5))
-    monkeypatch.setattr("bench.machine.LOOP_SAMPLES", 3)
+    monkeypatch.setattr("apps.bench.machine.LOOP_SAMPLES", 3)
     monkeypatch.setattr("time.perf_counter", lambda: next(clock))
     assert fixed_loop_ms() == 9.0
 

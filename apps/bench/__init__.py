@@ -1,0 +1,1 @@
+"""The load generator behind `posting-engine bench`: workloads, measurements and reports."""
