@@ -52,6 +52,7 @@ nav:
   - Operating:
       - operating/sizing.md
       - performance.md
+      - operating/benchmark.md
       - operating/retention.md
       - operating/deploy.md
       - security.md

@@ -79,6 +79,7 @@ COMMANDS_BY_TASK: Final = {
         "roles": ("cli.security.roles", "roles"),
     },
     "Test and troubleshoot": {
+        "bench": ("cli.bench.command", "bench"),
         "chaos": ("cli.chaos.command", "chaos"),
         "errors": ("cli.admin.errors", "errors"),
     },

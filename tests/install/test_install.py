@@ -45,6 +45,9 @@ def test_a_wheel_of_the_server_is_all_it_takes(server_wheel: str, tmp_path: Path
         assert "Compiling" not in said
         assert environment.run("python", "pay.py", address, cwd=service) == PAID
         assert "12.50" in environment.run("posting-engine", "balance", "1", "--server", address, cwd=service)
+        load = ("--rate", "50", "--duration", "1", "--warm-up", "0", "--accounts", "10", "--report", "bench.html")
+        output = environment.run("posting-engine", "bench", "--server", address, "--yes", *load, cwd=service)
+        assert "The money adds up" in output
     (service / "test_fixture.py").write_text(FIXTURE)
     assert "1 passed" in environment.run("python", "-m", "pytest", "-q", cwd=service)
 

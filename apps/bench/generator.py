@@ -1,0 +1,133 @@
+"""Runs one generator's part of a benchmark: it opens the accounts, sends the load and checks the balances."""
+
+import os
+import platform
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from importlib.metadata import version
+from typing import Final, NamedTuple
+
+import click
+
+from apps.bench.accounts import HOT, check_balances, open_accounts, require_unused_run
+from apps.bench.load import Share
+from apps.bench.load_process import Completion, Job
+from apps.bench.machine import MachineConditions
+from apps.bench.plan import Plan
+from apps.bench.process_pool import ProcessPool, start_load_processes
+from apps.bench.progress import show_load_progress
+from apps.bench.results import BalanceCheck, GeneratorResult
+from apps.bench.traffic import require_placement
+from apps.common.target import ClusterTarget
+from engine.exit_codes import EngineStopped, ExitCode
+from postingengine import Client, Fault
+
+START_DELAY_S: Final = 0.1
+"""Time for the start message to reach every load process."""
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+
+
+class TargetCluster(NamedTuple):
+    """The cluster that a generator loads."""
+
+    target: ClusterTarget
+    addresses: tuple[str, ...]
+    """The routers that receive the load."""
+    cluster_id: str
+    description: str
+    ledger: int
+
+
+def run_generator(
+    cluster: TargetCluster,
+    plan: Plan,
+    generator: int = 1,
+    processes: int = 1,
+    *,
+    prepare_hot_account: Callable[[bytes], None] | None = None,
+    around_load: AbstractContextManager[object] | None = None,
+) -> GeneratorResult:
+    """Run a generator in the main thread. Raises `EngineStopped` if the load cannot begin.
+
+    `prepare_hot_account` receives the id of the funded hot account. `around_load` is entered just before the load and
+    left just after it.
+    """
+    target = cluster.target
+    with Client(cluster.addresses, credentials=target.load_identity(), timeout_s=target.deadline) as client:
+        try:
+            require_unused_run(client, plan, generator)
+            accounts = open_accounts(client, plan, generator, cluster.ledger)
+        except Fault as fault:
+            code = ExitCode.UNREACHABLE if fault.retryable else ExitCode.REFUSED
+            raise EngineStopped(code, f"the accounts could not be opened: {fault.told.message}") from fault
+        for stream in plan.streams:
+            require_placement(stream, accounts)
+        if prepare_hot_account is not None:
+            prepare_hot_account(accounts.ids[HOT].tobytes())
+        shares = [Share(generator, process, processes) for process in range(processes)]
+        jobs = [Job(target, _rotate_addresses(cluster.addresses, share), plan, accounts, share) for share in shares]
+        with start_load_processes(jobs) as pool:
+            conditions = MachineConditions()
+            with around_load or nullcontext():
+                start_at = _choose_start(plan)
+                completions = _follow_load(pool, plan, start_at)
+        machine = conditions.figures()
+        machine |= {"host": platform.node(), "cores": os.cpu_count() or 0, "version": version("posting-engine")}
+        results = [completion.result for completion in completions]
+        if unknown := sum(result.unknown for result in results):
+            problem = f"the outcome of {unknown:,} transfers is still unknown"
+            check = BalanceCheck(plan.count_customers(generator), problem=problem)
+        else:
+            changes = sum((completion.changes for completion in completions[1:]), completions[0].changes)
+            check = check_balances(client, plan, accounts, changes, target.deadline)
+    return GeneratorResult(generator, cluster.cluster_id, cluster.description, start_at, machine, results, check)
+
+
+def _rotate_addresses(addresses: tuple[str, ...], share: Share) -> tuple[str, ...]:
+    """Give each process a different first router."""
+    first = ((share.generator - 1) * share.processes + share.process) % len(addresses)
+    return addresses[first:] + addresses[:first]
+
+
+def _choose_start(plan: Plan) -> float:
+    if plan.start_at is None:
+        return time.time() + START_DELAY_S
+    if (late_s := time.time() - plan.start_at) > 0:
+        raise EngineStopped(
+            ExitCode.USAGE,
+            f"the accounts were ready {late_s:.1f} s after --start-at, so this generator sent no load: "
+            "start all generators again with a later time and a new --run",
+        )
+    return plan.start_at
+
+
+def _follow_load(pool: ProcessPool, plan: Plan, start_at: float) -> list[Completion]:
+    pool.start(start_at)
+    with _stop_on_first_signal(pool), show_load_progress(plan, start_at) as show_progress:
+        while (completions := pool.poll()) is None:
+            show_progress(pool.posted)
+    return completions
+
+
+@contextmanager
+def _stop_on_first_signal(pool: ProcessPool) -> Iterator[None]:
+    """Make the first Ctrl-C or SIGTERM end only the load, so that the results so far are still checked and reported."""
+    handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+
+    def restore() -> None:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+    def stop(*_: object) -> None:
+        restore()
+        pool.stop()
+        click.echo("Ending the load and checking the balances. Press Ctrl-C again to quit without results.", err=True)
+
+    for number in STOP_SIGNALS:
+        signal.signal(number, stop)
+    try:
+        yield
+    finally:
+        restore()

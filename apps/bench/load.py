@@ -1,0 +1,250 @@
+"""Sends the load of one process and measures it.
+
+A generator that waits for a response before its next call sends less while the cluster stalls, so the stall shows up in
+only a few samples. This is called coordinated omission. At a fixed rate, this module avoids it in three ways:
+
+1. Every call has a due time that is fixed in advance, and its latency counts from that time.
+2. A call that fails counts with the time until its failure.
+3. A call that is still unsent when the run ends counts with the time that it has waited so far.
+
+For example, if the cluster stalls for 2 s at 100 calls per second, 200 calls have latencies from 0 to 2 s, even if only
+one call may be in flight.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from apps.bench.accounts import RunAccounts, derive_seed
+from apps.bench.plan import Plan, Stream
+from apps.bench.recorder import Recorder
+from apps.bench.results import ProcessResult
+from apps.bench.schedule import Schedule
+from apps.bench.traffic import Call, generate_calls
+from postingengine import Fault, Outcome
+from postingengine.results import PACKED_RESULT, BatchResults
+
+PostBatch = Callable[[bytes], Awaitable[BatchResults]]
+
+POSTED: Final = int(Outcome.POSTED)
+NO_OUTCOME: Final = 0
+OUTCOME_DTYPE: Final = np.dtype(
+    {"names": ["outcome"], "formats": ["<u2"], "offsets": [16], "itemsize": PACKED_RESULT.size}
+)
+"""The outcome within a packed result. The engine's own result type would make every load process import Numba."""
+SEND_GRACE_S: Final = 1.0
+"""Time after the end of the load in which calls that were due before the end are still sent."""
+UNSENT_SAMPLES_MAX: Final = 1000
+"""Unsent calls are recorded in at most this many groups of similar due times, because there can be billions."""
+UNKNOWN_TRANSFERS_MAX: Final = 500_000
+"""The load stops early if this many transfers with an unknown outcome are waiting for the final retries."""
+RETRY_CONCURRENCY: Final = 16
+RETRY_PAUSE_S: Final = 0.2
+
+
+class Share(NamedTuple):
+    """Identifies one load process among all processes of all generators."""
+
+    generator: int
+    """Numbered from 1."""
+    process: int
+    """Numbered from 0."""
+    processes: int
+    """Number of load processes of this generator."""
+
+    def build_schedule(self, plan: Plan, stream: Stream) -> Schedule | None:
+        """Return this process's part of a stream's schedule, or None if the stream has no fixed rate."""
+        if stream.rate is None:
+            return None
+        parts, turn = plan.generators * self.processes, self.process * plan.generators + self.generator - 1
+        return Schedule(stream.rate / stream.batch / parts, stream.begin_s, stream.end_s, turn / parts)
+
+
+class _Response(NamedTuple):
+    outcomes: npt.NDArray[np.uint16]
+    """The outcome of each transfer, or `NO_OUTCOME`."""
+    faults: list[tuple[Fault, int]]
+    """Each fault with the number of transfers that it affects."""
+
+
+class _StreamState(NamedTuple):
+    stream: Stream
+    recorder: Recorder
+    calls: Iterator[Call]
+    schedule: Schedule | None
+    arrivals_rng: np.random.Generator
+    slots: asyncio.Semaphore
+
+
+class Load:
+    """Runs all streams of a plan on one event loop, and predicts the balances from the responses."""
+
+    def __init__(self, post: PostBatch, plan: Plan, accounts: RunAccounts, share: Share, retry_s: float) -> None:
+        """Prepare the load. `retry_s` is the time allowed after the load for learning unknown outcomes."""
+        self._post, self._plan, self._retry_s = post, plan, retry_s
+        self.changes = np.zeros(len(accounts.ids), np.int64)
+        """The change of each account's balance that the posted transfers should have caused."""
+        self._streams = []
+        for number, stream in enumerate(plan.streams):
+            identity = (share.generator, share.process, number)
+            traffic_rng, arrivals_rng = np.random.default_rng([plan.seed, *identity]).spawn(2)
+            calls = generate_calls(stream, accounts, traffic_rng, derive_seed(plan.run, "transfers", *identity))
+            schedule, slots = share.build_schedule(plan, stream), asyncio.Semaphore(stream.concurrency)
+            self._streams.append(_StreamState(stream, Recorder(plan), calls, schedule, arrivals_rng, slots))
+        self._origin_s, self._end_s = 0.0, plan.duration_s
+        self._send_timeouts: set[asyncio.Timeout] = set()
+        self._unknown_calls: list[Call] = []
+        self._unknown_transfers = 0
+
+    @property
+    def posted(self) -> int:
+        """The number of transfers posted so far."""
+        return sum(state.recorder.counts.posted for state in self._streams)
+
+    async def run(self, start_in_s: float) -> ProcessResult:
+        """Begin the warm-up after `start_in_s`, send the load, and then retry the calls with unknown outcomes."""
+        self._origin_s = asyncio.get_running_loop().time() + start_in_s + self._plan.warm_up_s
+        cpu_before_s = time.process_time()
+        async with asyncio.TaskGroup() as tasks:
+            for state in self._streams:
+                tasks.create_task(self._dispatch(state, tasks))
+        cpu_share = (time.process_time() - cpu_before_s) / max(self._now_s() + self._plan.warm_up_s, SEND_GRACE_S)
+        await self._retry_unknown_calls()
+        streams = [state.recorder.result() for state in self._streams]
+        return ProcessResult(streams, self._end_s, round(cpu_share, 3), self._unknown_transfers)
+
+    def stop(self) -> None:
+        """End the load now. Calls in flight still finish. Use this only after `run` has begun."""
+        if (now_s := self._now_s()) < self._end_s:
+            self._end_s = now_s
+            for timeout in self._send_timeouts:
+                if not timeout.expired():
+                    timeout.reschedule(self._origin_s + now_s + SEND_GRACE_S)
+
+    def _now_s(self) -> float:
+        return asyncio.get_running_loop().time() - self._origin_s
+
+    async def _dispatch(self, state: _StreamState, tasks: asyncio.TaskGroup) -> None:
+        """Start the calls of one stream until the stream or the load ends."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(self._origin_s + self._end_s + SEND_GRACE_S) as timeout:
+                self._send_timeouts.add(timeout)
+                try:
+                    if state.schedule is None:
+                        await self._dispatch_at_full_speed(state, tasks)
+                    else:
+                        await self._dispatch_on_schedule(state, state.schedule, tasks)
+                finally:
+                    self._send_timeouts.discard(timeout)
+
+    async def _dispatch_at_full_speed(self, state: _StreamState, tasks: asyncio.TaskGroup) -> None:
+        await asyncio.sleep(state.stream.begin_s - self._now_s())
+        for call in state.calls:
+            await state.slots.acquire()
+            if (now_s := self._now_s()) >= min(state.stream.end_s, self._end_s):
+                return
+            tasks.create_task(self._send(state, call, now_s, now_s))
+
+    async def _dispatch_on_schedule(self, state: _StreamState, schedule: Schedule, tasks: asyncio.TaskGroup) -> None:
+        is_even = self._plan.arrivals == "even"
+        due_times_s = schedule.even_times() if is_even else schedule.poisson_times(state.arrivals_rng)
+        unblocked_s = schedule.begin_s
+        for sent_count, (due_s, call) in enumerate(zip(due_times_s, state.calls, strict=False)):
+            try:
+                if (wait_s := due_s - self._now_s()) > 0:
+                    await asyncio.sleep(wait_s)
+                if due_s >= self._end_s:
+                    return
+                is_blocked = state.slots.locked()
+                await state.slots.acquire()
+            except asyncio.CancelledError:
+                self._record_unsent(state, schedule, sent_count, due_s)
+                raise
+            if is_blocked:
+                unblocked_s = self._now_s()
+            tasks.create_task(self._send(state, call, due_s, max(due_s, unblocked_s)))
+
+    def _record_unsent(self, state: _StreamState, schedule: Schedule, sent_count: int, first_due_s: float) -> None:
+        end_s, now_s = min(schedule.end_s, self._end_s), self._now_s()
+        if first_due_s >= end_s:
+            return
+        count = max(1, schedule._replace(end_s=end_s).count_calls() - sent_count)
+        state.recorder.counts.unsent += count * state.stream.batch
+        samples = min(count, UNSENT_SAMPLES_MAX)
+        for first, last in itertools.pairwise(count * sample // samples for sample in range(samples + 1)):
+            state.recorder.record_latency(first_due_s + (end_s - first_due_s) * first / count, now_s, last - first)
+
+    async def _send(self, state: _StreamState, call: Call, due_s: float, ready_s: float) -> None:
+        sent_s = self._now_s()
+        outcomes, faults = await self._request(call)
+        ended_s, recorder, counts = self._now_s(), state.recorder, state.recorder.counts
+        state.slots.release()
+        is_posted = outcomes == POSTED
+        posted = int(np.count_nonzero(is_posted))
+        recorder.record_latency(due_s, ended_s)
+        recorder.record_send(due_s, ready_s, sent_s, ended_s)
+        if ended_s < self._end_s:
+            recorder.record_response(ended_s, posted, len(outcomes) - posted)
+        counts.posted += posted
+        counts.crossed += int(np.count_nonzero(call.crosses & is_posted))
+        self._apply(call, is_posted)
+        if posted == len(outcomes):
+            return
+        refusals = outcomes[~is_posted & (outcomes != NO_OUTCOME)]
+        for outcome, count in zip(*np.unique(refusals, return_counts=True), strict=True):
+            name = Outcome(int(outcome)).name
+            counts.refused[name] = counts.refused.get(name, 0) + int(count)
+        for fault, count in faults:
+            name = fault.reason or fault.code.name
+            counts.failed[name] = counts.failed.get(name, 0) + count
+        if any(fault.outcome_unknown for fault, _ in faults):
+            self._keep_for_retry(call, outcomes)
+            if self._unknown_transfers > UNKNOWN_TRANSFERS_MAX:
+                self.stop()
+
+    async def _request(self, call: Call) -> _Response:
+        try:
+            results = await self._post(call.packed)
+        except Fault as fault:
+            return _Response(np.full(len(call.amounts), NO_OUTCOME, np.uint16), [(fault, len(call.amounts))])
+        faults = [(fault, 1) for fault in results.faults.values()]
+        return _Response(np.frombuffer(results.packed, OUTCOME_DTYPE)["outcome"], faults)
+
+    def _apply(self, call: Call, is_posted: npt.NDArray[np.bool_]) -> None:
+        amounts = call.amounts * is_posted
+        np.subtract.at(self.changes, call.pairs[:, 0], amounts)
+        np.add.at(self.changes, call.pairs[:, 1], amounts)
+
+    def _keep_for_retry(self, call: Call, outcomes: npt.NDArray[np.uint16]) -> None:
+        """Keep the transfers that have no outcome, because their money may have moved."""
+        if (is_unknown := outcomes == NO_OUTCOME).any():
+            rows = np.frombuffer(call.packed, np.uint8).reshape(len(outcomes), -1)[is_unknown]
+            self._unknown_calls.append(
+                Call(rows.tobytes(), call.pairs[is_unknown], call.amounts[is_unknown], call.crosses[is_unknown])
+            )
+            self._unknown_transfers += len(rows)
+
+    async def _retry_unknown_calls(self) -> None:
+        """Send the kept transfers again with the same ids. Give up after `retry_s` without any new outcome."""
+        deadline_s = self._now_s() + self._retry_s
+
+        async def retry() -> None:
+            nonlocal deadline_s
+            while self._unknown_calls and self._now_s() < deadline_s:
+                call = self._unknown_calls.pop()
+                outcomes, _ = await self._request(call)
+                self._unknown_transfers -= len(outcomes)
+                self._apply(call, outcomes == POSTED)
+                self._keep_for_retry(call, outcomes)
+                if outcomes.any():
+                    deadline_s = self._now_s() + self._retry_s
+                else:
+                    await asyncio.sleep(RETRY_PAUSE_S)
+
+        await asyncio.gather(*(retry() for _ in range(RETRY_CONCURRENCY)))

@@ -1,0 +1,30 @@
+"""Tests the due times of calls at a fixed rate."""
+
+import numpy as np
+import pytest
+
+from apps.bench.load import Share
+from apps.bench.schedule import Schedule
+from tests.support.bench_simulation import build_plan
+
+
+def test_the_processes_of_all_generators_take_turns_and_together_send_at_the_rate() -> None:
+    plan = build_plan(rate=300.0, batch=3, generators=2)
+    shares = [Share(generator, process, 3) for generator in (1, 2) for process in range(3)]
+    times_s = sorted(time_s for share in shares for time_s in share.build_schedule(plan, plan.streams[0]).even_times())
+    assert times_s == pytest.approx([-1 + call / 100 for call in range(1100)])
+
+
+def test_rounding_adds_no_call_at_the_end() -> None:
+    assert Schedule(10.0, -0.1, 0.2).count_calls() == 3
+
+
+def test_poisson_arrivals_keep_the_total_and_have_exponential_gaps() -> None:
+    schedule = Schedule(1000.0, -1.0, 9.0)
+    times_s = list(schedule.poisson_times(np.random.default_rng(1)))
+    gaps_s = np.diff(times_s)
+    assert len(times_s) == 10_000
+    assert -1 <= times_s[0] < times_s[-1] < 9
+    assert gaps_s.min() >= 0
+    assert gaps_s.std() == pytest.approx(gaps_s.mean(), rel=0.05)
+    assert times_s == list(schedule.poisson_times(np.random.default_rng(1)))

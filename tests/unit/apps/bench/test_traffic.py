@@ -1,0 +1,65 @@
+"""Tests the transfers that a stream generates."""
+
+import itertools
+
+import numpy as np
+import pytest
+
+from apps.bench.accounts import FIRST_CUSTOMER, HOT
+from apps.bench.plan import Stream
+from apps.bench.traffic import Call, generate_calls, require_placement
+from engine.core.records import RECORD_DTYPE
+from engine.exit_codes import EngineStopped
+from tests.support.bench_simulation import build_accounts, build_plan
+
+ACCOUNTS = build_accounts(build_plan())
+
+
+def build_stream(batch: int = 4000, **settings: object) -> Stream:
+    return Stream("transfers", batch, None, 1, 0.0, 1.0, **settings)
+
+
+def first_call(stream: Stream, seed: int = 1, id_salt: int = 0) -> Call:
+    return next(generate_calls(stream, ACCOUNTS, np.random.default_rng(seed), id_salt))
+
+
+def list_ids(call: Call) -> list[bytes]:
+    return np.frombuffer(call.packed, RECORD_DTYPE)["id"].tolist()
+
+
+def test_a_seed_repeats_the_transfers_and_another_run_gives_them_new_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("time.time_ns", lambda: 10**18)
+    first, repeated = first_call(build_stream()), first_call(build_stream(), id_salt=7)
+    assert (first.pairs.tolist(), first.amounts.tolist()) == (repeated.pairs.tolist(), repeated.amounts.tolist())
+    assert set(list_ids(first)).isdisjoint(list_ids(repeated))
+    assert first.pairs.tolist() != first_call(build_stream(), seed=2).pairs.tolist()
+
+
+def test_ids_ascend_across_calls_and_blocks() -> None:
+    calls = generate_calls(build_stream(100), ACCOUNTS, np.random.default_rng(1), 5)
+    ids = [id for call in itertools.islice(calls, 30) for id in list_ids(call)]
+    assert (len(ids), ids) == (3000, sorted(set(ids)))
+
+
+def test_uniform_transfers_use_every_customer_and_no_shared_account() -> None:
+    pairs = first_call(build_stream()).pairs
+    assert set(pairs[:, 0]) == set(pairs[:, 1]) == set(range(FIRST_CUSTOMER, len(ACCOUNTS.ids)))
+    assert (pairs[:, 0] != pairs[:, 1]).all()
+
+
+@pytest.mark.parametrize(("side", "column"), [("debit", 0), ("credit", 1)])
+def test_the_hot_account_takes_its_share_on_one_side_only(side: str, column: int) -> None:
+    is_hot = first_call(build_stream(hot_share=0.25, hot_side=side)).pairs == HOT
+    assert is_hot[:, column].mean() == pytest.approx(0.25, abs=0.03)
+    assert not is_hot[:, 1 - column].any()
+
+
+@pytest.mark.parametrize("share", [0.0, 0.2, 1.0])
+def test_the_cross_share_sets_how_many_transfers_cross_groups(share: float) -> None:
+    assert first_call(build_stream(cross_share=share)).crosses.mean() == pytest.approx(share, rel=0.1)
+
+
+@pytest.mark.parametrize(("groups", "share"), [(1, 0.5), (20, 0.5), (20, 0.0)])
+def test_a_cross_share_that_the_placement_cannot_give_is_refused(groups: int, share: float) -> None:
+    with pytest.raises(EngineStopped, match="raise --accounts"):
+        require_placement(build_stream(cross_share=share), build_accounts(build_plan(), groups=groups))

@@ -1,0 +1,129 @@
+"""Tests the `bench` commands as far as they work without a cluster."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+from click.testing import CliRunner, Result
+
+from apps.bench.report import build_load_report
+from apps.bench.results import RunResult
+from apps.bench.summary import summarize
+from cli.bench.clusters import describe_permanent_changes
+from cli.main import posting_engine
+from engine.exit_codes import ExitCode
+from tests.support.bench_simulation import SimulatedLedger, build_plan, simulate_generator
+
+
+def invoke(*arguments: object) -> Result:
+    return CliRunner().invoke(posting_engine, ["bench", *map(str, arguments)], standalone_mode=False)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--rate nan", "nan is not a number"),
+        ("--duration inf", "is not in the range"),
+        ("--batch 8191", "is not in the range"),
+        ("--run <b>", "is not a run name"),
+        ("--generator 3/2", "is not a generator"),
+        ("--generator 1/2", "--generator is for a running cluster"),
+        ("--cert me.pem", "--cert is for a running cluster"),
+        ("--folder none --groups 2", "--groups is for a temporary cluster"),
+        ("--folder none --generator 1/2 --run a --json", "needs the same --run and --start-at"),
+        ("--folder none --generator 1/2 --run a --json --start-at 2020-01-01 --accounts 3", "2 generators needs two"),
+        ("--folder none --also nowhere", "host:port"),
+        ("--start-at 2020-01-01", "in the past"),
+        ("--start-at 2200-01-01", "in the future"),
+        ("--arrivals poisson", "needs a fixed --rate"),
+        ("--cross-share 0.5", "needs several groups"),
+        ("--rate 10 --batch 1000", "do not fill a call of 1000 in 30 s"),
+        ("--report missing/report.html", "does not exist"),
+        ("--report a --output ./a", "use two files"),
+        ("hot-account --buckets 2", "needs as many groups"),
+        ("payroll --payroll-rate 1", "do not fill a call of 2000 in 10 s"),
+        ("scale-out --shapes 1x1,0x3", "'0x3' is not a shape"),
+        ("scale-out --batch 100,", "'' is not a number of transfers"),
+    ],
+)
+def test_bad_options_are_refused_before_anything_starts(
+    arguments: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("POSTING_ENGINE_SERVER", raising=False)
+    error = invoke(*arguments.split()).exception
+    assert isinstance(error, click.UsageError)
+    assert message in error.format_message()
+
+
+def test_the_announced_number_of_transfers_is_the_number_that_is_posted() -> None:
+    plan, ledger = build_plan(rate=70.0, batch=4, generators=2), SimulatedLedger()
+    simulate_generator(plan, ledger, 1, processes=3)
+    simulate_generator(plan, ledger, 2, processes=3)
+    lines = list(describe_permanent_changes(plan, has_ledger=False))
+    assert lines[0] == "the new ledger BENCH, with 2 decimal places"
+    assert lines[1].startswith(f"{len(ledger.posted)} accounts in the new ledger BENCH")
+    assert lines[-1].startswith(f"{len(ledger.outcomes)} transfers between these accounts in 11 s")
+
+
+@pytest.fixture
+def result_files(tmp_path: Path) -> list[Path]:
+    plan, ledger = build_plan(rate=20.0, generators=2), SimulatedLedger()
+    paths = [tmp_path / "1.json", tmp_path / "2.json"]
+    for generator, path in enumerate(paths, 1):
+        result = RunResult(plan, [simulate_generator(plan, ledger, generator)])
+        path.write_text(json.dumps(build_load_report(result, summarize(result)).document))
+    return paths
+
+
+def test_merge_adds_the_generators_and_its_output_can_be_read_again(result_files: list[Path], tmp_path: Path) -> None:
+    merged = invoke("merge", *reversed(result_files), "--json", "--output", tmp_path / "all.json")
+    summary = json.loads(merged.stdout)["summary"]
+    assert (merged.exception, summary["streams"][0]["posted"], summary["check"]["status"]) == (None, 220, "passed")
+    assert invoke("merge", tmp_path / "all.json", "--json").stdout == merged.stdout
+
+
+def test_merge_reports_a_missing_generator(result_files: list[Path]) -> None:
+    merged = invoke("merge", result_files[0])
+    assert "generators in this report: 1 of 2" in merged.stdout
+    assert (merged.exception.code, str(merged.exception)[-10:]) == (ExitCode.INCOMPLETE, "missing: 2")
+
+
+def first_stream(document: dict[str, Any]) -> dict[str, Any]:
+    return document["generators"][0]["processes"][0]["streams"][0]
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda document: document["plan"].update(run="other", seed=2), "differ in run, seed"),
+        (lambda document: document["generators"][0].update(cluster_id="other"), "different clusters"),
+        (lambda document: document["generators"][0].update(generator=1), "both hold generator 1"),
+        (lambda document: document["generators"][0].update(generator=3), "is damaged"),
+        (lambda document: document.update(format=2), "has format 2"),
+        (lambda document: document.update(workload="scale-out"), "has no generators to merge"),
+        (lambda document: document.clear(), "is not a result of"),
+        (lambda document: first_stream(document)["intervals"].pop(), "is damaged"),
+        (lambda document: first_stream(document).update(send_lag="AAAA"), "histogram is damaged"),
+    ],
+)
+def test_merge_refuses_files_that_do_not_belong_together(
+    change: Callable[[dict[str, Any]], object], message: str, result_files: list[Path]
+) -> None:
+    document = json.loads(result_files[1].read_text())
+    change(document)
+    result_files[1].write_text(json.dumps(document))
+    merged = invoke("merge", *result_files)
+    assert (merged.stdout, merged.exception.code) == ("", ExitCode.USAGE)
+    assert message in str(merged.exception)
+
+
+@pytest.mark.long
+def test_a_generator_does_not_load_the_compiler() -> None:
+    script = "import sys, cli.bench.command; sys.exit('numba' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", script], check=False, timeout=120).returncode == 0
