@@ -198,14 +198,9 @@ class ReturningCallerPredictor:
 
 
 BULK_TARGET_MULTIPLIER: Final = 4
-"""Size of a log record while only bulk batches are backlogged, as a multiple of the normal target size.
+"""Size of a log record while only bulk batches are queued, as a multiple of the normal target size.
 
 Larger records cost less per transfer, and no latency-sensitive batch is waiting.
-"""
-BACKLOG_RECORDS: Final = 2
-"""Number of full log records that the queued transfers must be able to fill to count as a backlog.
-
-One batch of the maximum size exceeds this even after its first record has been taken.
 """
 LOG_RECORD_ROWS_MAX: Final = LOG_RECORD_BYTES_MAX // RECORD_BYTES
 CALLER_BYTES_MAX: Final = CALLER.size + IDENTITY_BYTES_MAX
@@ -255,7 +250,7 @@ class TransferQueue:
         )
         self._rows_target = max(1, limits.log_record_bytes_target // RECORD_BYTES)
         bulk_rows = min(BULK_TARGET_MULTIPLIER * self._rows_target, LOG_RECORD_ROWS_MAX // 2)
-        self._backlog_rows_target = max(self._rows_target, bulk_rows)
+        self._bulk_rows_target = max(self._rows_target, bulk_rows)
         self._rows_in_flight_max = limits.log_records_in_flight_max * self._rows_target
         self._in_flight = self._rows_in_flight = 0
         self._returning = ReturningCallerPredictor(loop, wake)
@@ -348,8 +343,7 @@ class TransferQueue:
 
     def _next_rows_target(self) -> int:
         """Return the number of transfers at which the next log record counts as full."""
-        is_backlog = self._queue.waiting_rows >= BACKLOG_RECORDS * self._rows_target and not self._queue.live
-        return self._backlog_rows_target if is_backlog else self._rows_target
+        return self._rows_target if self._queue.live else self._bulk_rows_target
 
     def _fill(self, submissions: "deque[Submission]", parts: list[SubmissionSlice], rows: int, target: int) -> int:
         """Move transfers from one queue into `parts`, the contents of the next log record, until that record is full.
