@@ -447,6 +447,22 @@ def test_a_damaged_source_row_is_detected(save: Save, reserved: int, source_is_c
         saved.journal.rows_at(as_positions([len(history.rows) - 1]))
 
 
+@pytest.mark.parametrize("stored_count", [3, 1000])
+def test_a_damaged_stored_row_is_detected(save: Save, stored_count: int) -> None:
+    history, _, block = build_pair(stored_count)
+    saved = save(history.blocks)
+    saved.flip_bit(block, row_offset(block, stored_count // 2))
+    assert_all_reads_fail(saved, history, block.first_position + stored_count // 2)
+
+
+def test_a_damaged_extra_section_is_detected_when_a_step_is_read(save: Save) -> None:
+    history, _, block = build_pair(1000)
+    saved = save(history.blocks)
+    saved.flip_bit(block, -1)
+    with pytest.raises(JournalDamaged, match="block at position 2000 is damaged"):
+        read_step_details(saved.journal, history.rows, as_positions([2000]))
+
+
 @pytest.mark.parametrize("length", [None, 20, 200, 100_000])
 def test_a_missing_or_truncated_source_block_is_detected(save: Save, length: int | None) -> None:
     history, source, _ = build_pair(3)
