@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+from numba import types
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
@@ -23,6 +24,7 @@ from engine.core.cross_group.step_record import (
     decode_steps,
     read_runs,
 )
+from engine.core.jit import cached_jit
 from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT
 from engine.core.records import Words
 
@@ -33,6 +35,9 @@ _SHIFT_32: Final = np.uint64(32)
 _INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
 _BELOW_INCREMENT_MASK: Final = np.uint64((1 << TIME_INCREMENT_SHIFT) - 1)
 _ONE: Final = np.uint64(1)
+_STEP_BYTE: Final = 4
+"""The offset of the `Step` in the bytes of a run."""
+_READ_ONLY_WORDS: Final = types.Array(types.uint64, 2, "C", readonly=True)
 _RUN: Final = struct.Struct("<IBBHHHHHQ")
 """The binary layout of a run, which encodes consecutive two-phase commit steps with equal fields.
 
@@ -87,10 +92,9 @@ def sides_of_payload(rows: Words, payload: bytes) -> Sides:
     runs = _read_runs_if_compact(payload)
     if runs is None:
         return np.array(decode_steps(rows, payload).sides)
-    lengths = (runs[:, 0] & _STEPS_MASK).astype(np.int64)
-    if int(lengths.sum()) != len(rows):
-        raise StepsDecodeError(f"the runs of batched steps do not have one step for each of {len(rows)} rows")
-    return np.repeat(runs.view(np.uint16).reshape(-1, 4 * RUN_WORDS)[:, 4:6], lengths, axis=0)
+    sides = np.empty((len(rows), 2), np.uint16)
+    _require_all_rows(_expand_sides(runs, sides.view(np.uint32).reshape(-1)), rows)
+    return sides
 
 
 def decision_times(rows: Words, payload: bytes) -> npt.NDArray[np.uint64] | None:
@@ -108,18 +112,41 @@ def decision_times(rows: Words, payload: bytes) -> npt.NDArray[np.uint64] | None
             _CARRIES_DECISION_TIME[steps["step"]], steps["time"], np.uint64(0)
         )
         return np.repeat(step_times, steps["rows"])
-    has_decision_time = _CARRIES_DECISION_TIME[((runs[:, 0] >> _SHIFT_32) & _BYTE).astype(np.int64)]
-    if not has_decision_time.any():
+    if not _CARRIES_DECISION_TIME.take(runs.view(np.uint8)[:, _STEP_BYTE]).any():
         return None
-    lengths = (runs[:, 0] & _STEPS_MASK).astype(np.int64)
-    if int(lengths.sum()) != len(rows):
-        raise StepsDecodeError(f"the runs of batched steps do not have one step for each of {len(rows)} rows")
-    index_in_run = np.arange(len(rows)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
-    times: npt.NDArray[np.uint64] = np.repeat(np.where(has_decision_time, runs[:, 2], np.uint64(0)), lengths)
-    times += index_in_run.astype(np.uint64) * np.repeat(
-        np.where(has_decision_time, runs[:, 1] >> _INCREMENT_SHIFT, np.uint64(0)), lengths
-    )
+    times = np.empty(len(rows), np.uint64)
+    _require_all_rows(_expand_decision_times(runs, times), rows)
     return times
+
+
+def _require_all_rows(has_all_rows: bool, rows: Words) -> None:
+    if not has_all_rows:
+        raise StepsDecodeError(f"the runs of batched steps do not have one step for each of {len(rows)} rows")
+
+
+@cached_jit(types.boolean(_READ_ONLY_WORDS, types.uint32[::1]), nogil=True)
+def _expand_sides(runs: Words, sides: npt.NDArray[np.uint32]) -> bool:
+    """Write both groups of each step as one number, and return whether the runs have exactly `len(sides)` steps."""
+    end = 0
+    for run_index in range(len(runs)):
+        start, end = end, end + np.int64(runs[run_index, 0] & _STEPS_MASK)
+        sides[start:end] = np.uint32(runs[run_index, 1] & _STEPS_MASK)
+    return end == len(sides)
+
+
+@cached_jit(types.boolean(_READ_ONLY_WORDS, types.uint64[::1]), nogil=True)
+def _expand_decision_times(runs: Words, times: npt.NDArray[np.uint64]) -> bool:
+    """Write each step's decision time or 0, and return whether the runs have exactly `len(times)` steps."""
+    end = 0
+    for run_index in range(len(runs)):
+        start, end = end, end + np.int64(runs[run_index, 0] & _STEPS_MASK)
+        time_ns, increment_ns = runs[run_index, 2], runs[run_index, 1] >> _INCREMENT_SHIFT
+        if not _CARRIES_DECISION_TIME[(runs[run_index, 0] >> _SHIFT_32) & _BYTE]:
+            time_ns = increment_ns = np.uint64(0)
+        for index in range(start, min(end, len(times))):
+            times[index] = time_ns
+            time_ns += increment_ns
+    return end == len(times)
 
 
 def _read_runs_if_compact(payload: bytes) -> Words | None:

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+from numba import types
 
 from engine.core.apply_batch import as_kernel_array
 from engine.core.cross_group.batched_transactions import compute_stored_digests
@@ -142,13 +143,33 @@ def read_booking_times(block: Block) -> npt.NDArray[np.uint64] | None:
         return None
     if read_format_version(block.preamble) < RULES_2:
         decision_times[rows[:, 15] >> STEP_SHIFT == STEP_HOLD] = 0
-    uses_decision_time = (decision_times != 0) & (decision_times <= np.uint64(block.header.timestamp_ns))
-    if not uses_decision_time.any():
-        return None
-    booking_times = block.rows[:, 13].copy()
-    legs = (rows[:, 15] >> LEG_SHIFT) & LEG_MASK
-    booking_times[len(booking_times) - len(rows) :][uses_decision_time] = (decision_times + legs)[uses_decision_time]
-    return booking_times
+    booking_times, all_rows = np.empty(len(block.rows), np.uint64), block.rows
+    has_decision_time = _choose_booking_times(
+        all_rows if all_rows.flags.aligned else np.array(all_rows),
+        decision_times,
+        np.uint64(block.header.timestamp_ns),
+        booking_times,
+    )
+    return booking_times if has_decision_time else None
+
+
+@entry(
+    types.boolean(types.Array(types.uint64, 2, "C", readonly=True), types.uint64[::1], types.uint64, types.uint64[::1])
+)
+def _choose_booking_times(
+    rows: Words, decision_times: npt.NDArray[np.uint64], record_ns: np.uint64, booking_times: npt.NDArray[np.uint64]
+) -> bool:
+    """Write the booking time of each row, and return whether any is the time of another group's decision.
+
+    `decision_times` describes the last rows, and holds 0 for a row that was not decided elsewhere.
+    """
+    local_row_count, has_decision_time = len(rows) - len(decision_times), False
+    for index in range(len(rows)):
+        booking_times[index] = rows[index, 13]
+        if index >= local_row_count and np.uint64(0) < decision_times[index - local_row_count] <= record_ns:
+            booking_times[index] = decision_times[index - local_row_count] + ((rows[index, 15] >> LEG_SHIFT) & LEG_MASK)
+            has_decision_time = True
+    return has_decision_time
 
 
 def _slice_step_rows(block: Block) -> Words:

@@ -111,10 +111,7 @@ def build_run(movements: Movements, pause: Callable[[], None] = lambda: None) ->
         (VALUE_ORDER, movements.value_ns, movements.dated),
         (BOOKED_ORDER, movements.booked_ns, movements.late),
     ):
-        selected_keys = (
-            keys[_select_reordered_accounts(is_reordered, keys, movements)] if is_reordered.any() else keys[:0]
-        )
-        in_order, times = _sort_by_time(selected_keys, order_times[_movement_indexes(selected_keys)])
+        in_order, times = _sort_by_time(*_select_reordered_accounts(is_reordered, order_times, keys, movements))
         sections |= _build_sections(in_order, movements, order)
         sections[RunSection(_TIMES_SECTION + order)] = times
     return sections
@@ -174,20 +171,19 @@ def _sort_by_account(movements: Movements, pause: Callable[[], None]) -> U64Arra
 def _sort_by_time(keys: U64Array, times: U64Array) -> tuple[U64Array, U64Array]:
     """Sort each account's entries by time, keeping journal order for equal times. Return the keys and their times.
 
-    Insertion sort handles most accounts, because another group's decision is only milliseconds late. Very busy
-    accounts, such as transit accounts, would need too many moves and are sorted individually. If callers backdate
-    widely, all entries are sorted at once.
+    The arguments are overwritten. Insertion sort handles most accounts, because another group's decision is only
+    milliseconds late. Very busy accounts, such as transit accounts, would need too many moves and are sorted
+    individually. If callers backdate widely, all entries are sorted at once.
     """
-    sorted_keys, sorted_times = keys.copy(), times.copy()
     unsorted_ranges = np.empty((_INDIVIDUALLY_SORTED_MAX, 2), np.int64)
-    unsorted_count = _insertion_sort_by_time(sorted_keys, sorted_times, unsorted_ranges)
+    unsorted_count = _insertion_sort_by_time(keys, times, unsorted_ranges)
     if unsorted_count < 0:
         in_order = np.lexsort((times, keys >> SHIFT_32))  # This sort is stable.
         return keys[in_order], times[in_order]
     for start, end in unsorted_ranges[:unsorted_count].tolist():
-        order = np.argsort(sorted_times[start:end], kind="stable")
-        sorted_keys[start:end], sorted_times[start:end] = sorted_keys[start:end][order], sorted_times[start:end][order]
-    return sorted_keys, sorted_times
+        order = np.argsort(times[start:end], kind="stable")
+        keys[start:end], times[start:end] = keys[start:end][order], times[start:end][order]
+    return keys, times
 
 
 @entry("i8(u8[::1], u8[::1], i8[:, ::1])")
@@ -246,18 +242,38 @@ def _sort_by_digit(keys: U64Array, shift: np.uint64, starts: npt.NDArray[np.int6
 
 
 def _select_reordered_accounts(
-    is_reordered: npt.NDArray[np.bool_], keys: U64Array, movements: Movements
-) -> npt.NDArray[np.bool_]:
-    """Return which of the entries in `keys` belong to an account that has any transfer marked in `is_reordered`."""
-    accounts = np.zeros(int(keys[-1] >> SHIFT_32) + 1, np.bool_)
-    accounts[movements.debited[is_reordered]] = True
-    accounts[movements.credited[is_reordered]] = True
-    is_selected: npt.NDArray[np.bool_] = accounts[(keys >> SHIFT_32).astype(np.int64)]
-    return is_selected
+    is_reordered: npt.NDArray[np.bool_], order_times: U64Array, keys: U64Array, movements: Movements
+) -> tuple[U64Array, U64Array]:
+    """Return new arrays with the keys and times of all entries of the accounts that have a reordered transfer."""
+    if not is_reordered.any():
+        return keys[:0], order_times[:0]
+    is_selected = np.zeros(int(keys[-1] >> SHIFT_32) + 1, np.bool_)
+    _mark_accounts(is_reordered, movements.debited, movements.credited, is_selected)
+    selected_keys, times = np.empty(len(keys), np.uint64), np.empty(len(keys), np.uint64)
+    count = _copy_selected_entries(keys, is_selected, order_times, selected_keys, times)
+    return selected_keys[:count], times[:count]
 
 
-def _movement_indexes(keys: U64Array) -> npt.NDArray[np.int64]:
-    return ((keys & LOW_32_MASK) >> ONE).astype(np.int64)
+@entry("void(b1[::1], u4[::1], u4[::1], b1[::1])")
+def _mark_accounts(
+    is_marked: npt.NDArray[np.bool_], debited: U32Array, credited: U32Array, accounts: npt.NDArray[np.bool_]
+) -> None:
+    for index in range(len(is_marked)):
+        if is_marked[index]:
+            accounts[debited[index]] = accounts[credited[index]] = True
+
+
+@entry("i8(u8[::1], b1[::1], u8[::1], u8[::1], u8[::1])")
+def _copy_selected_entries(
+    keys: U64Array, is_selected: npt.NDArray[np.bool_], order_times: U64Array, selected_keys: U64Array, times: U64Array
+) -> int:
+    """Copy the keys of the selected accounts, look up their transfers' times, and return the number copied."""
+    count = 0
+    for key in keys:
+        if is_selected[key >> SHIFT_32]:
+            selected_keys[count], times[count] = key, order_times[(key & LOW_32_MASK) >> ONE]
+            count += 1
+    return count
 
 
 def _build_sections(keys: U64Array, movements: Movements, order: int) -> RunSections:

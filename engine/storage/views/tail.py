@@ -86,21 +86,8 @@ def allocate_movements(rows: int) -> Movements:
 
 @helper
 def _find_account_row(
-    slots: npt.NDArray[np.uint64],
-    accounts: Words,
-    seed: np.uint64,
-    row: npt.NDArray[np.uint64],
-    word: int,
-    side: np.uint64,
-    group: np.uint64,
+    slots: npt.NDArray[np.uint64], accounts: Words, seed: np.uint64, low: np.uint64, high: np.uint64
 ) -> int:
-    """Return the account table index of a transfer's debit or credit account, whose id starts at `row[word]`.
-
-    If another group owns the account, return the index of the transit account for that group.
-    """
-    low, high = row[word], row[word + 1]
-    if side != group:
-        low, high = ALL_ONES, build_transit_id_high(side, row[14] & _LEDGER_MASK)
     return int(find_hashed(slots, accounts, hash_id(low, high, seed), low, high))
 
 
@@ -112,18 +99,33 @@ def _is_movement(last_word: np.uint64) -> bool:
 
 
 @helper
+def _read_side(sides: Sides, row_count: int, index: int, side: int, group: np.uint64) -> np.uint64:
+    """Return the group that owns the debit (`side` 0) or credit account of a row. `sides` describes the last rows."""
+    step_index = index - (row_count - len(sides))
+    return np.uint64(sides[step_index, side]) if step_index >= 0 else group
+
+
+@helper
 def _prefetch_accounts(
-    slots: npt.NDArray[np.uint64], accounts: Words, seed: np.uint64, rows: Words, first: int, end: int
+    slots: npt.NDArray[np.uint64],
+    accounts: Words,
+    seed: np.uint64,
+    rows: Words,
+    sides: Sides,
+    group: np.uint64,
+    first: int,
 ) -> None:
-    """Prefetch into the CPU cache the account table entries for the posted transfers in rows `first` up to `end`."""
+    """Prefetch this group's accounts for the posted transfers among `_PREFETCH_ROWS` rows from row `first` on."""
+    end = min(first + _PREFETCH_ROWS, len(rows))
     for index in range(first, end):
-        if _is_movement(rows[index, 15]):
-            prefetch_slot(slots, hash_id(rows[index, 2], rows[index, 3], seed))
-            prefetch_slot(slots, hash_id(rows[index, 4], rows[index, 5], seed))
+        for side in range(2):
+            if _is_movement(rows[index, 15]) and _read_side(sides, len(rows), index, side, group) == group:
+                prefetch_slot(slots, hash_id(rows[index, 2 + 2 * side], rows[index, 3 + 2 * side], seed))
     for index in range(first, end):
-        if _is_movement(rows[index, 15]):
-            for word in (2, 4):
-                prefetch_matching_id(slots, accounts, hash_id(rows[index, word], rows[index, word + 1], seed))
+        for side in range(2):
+            if _is_movement(rows[index, 15]) and _read_side(sides, len(rows), index, side, group) == group:
+                id_hash = hash_id(rows[index, 2 + 2 * side], rows[index, 3 + 2 * side], seed)
+                prefetch_matching_id(slots, accounts, id_hash)
 
 
 @entry(
@@ -162,18 +164,26 @@ def _collect_movements(
     times, or is empty if they equal the timestamps. `sides` holds the groups that own the accounts of the block's last
     rows, and the rows before those are local.
     """
-    local_row_count = len(rows) - len(sides)
+    transit, transit_id = -1, ZERO
     for index in range(len(rows)):
         if index % _PREFETCH_ROWS == 0:
-            _prefetch_accounts(slots, accounts, seed, rows, index, min(index + _PREFETCH_ROWS, len(rows)))
+            _prefetch_accounts(slots, accounts, seed, rows, sides, group, index)
         if not _is_movement(rows[index, 15]):
             continue
-        debit_side = np.uint64(sides[index - local_row_count, 0]) if index >= local_row_count else group
-        credit_side = np.uint64(sides[index - local_row_count, 1]) if index >= local_row_count else group
+        debit_side = _read_side(sides, len(rows), index, 0, group)
+        credit_side = _read_side(sides, len(rows), index, 1, group)
         if group not in (debit_side, credit_side):
             continue
-        debit = _find_account_row(slots, accounts, seed, rows[index], 2, debit_side, group)
-        credit = _find_account_row(slots, accounts, seed, rows[index], 4, credit_side, group)
+        if debit_side != credit_side:  # Consecutive rows usually share a transit account.
+            other_group = credit_side if debit_side == group else debit_side
+            wanted_id = build_transit_id_high(other_group, rows[index, 14] & _LEDGER_MASK)
+            if wanted_id != transit_id:
+                transit, transit_id = _find_account_row(slots, accounts, seed, ALL_ONES, wanted_id), wanted_id
+        debit = credit = transit
+        if debit_side == group:
+            debit = _find_account_row(slots, accounts, seed, rows[index, 2], rows[index, 3])
+        if credit_side == group:
+            credit = _find_account_row(slots, accounts, seed, rows[index, 4], rows[index, 5])
         if debit < 0 or credit < 0:
             return -1
         if (rows[index, 15] >> KIND_SHIFT) & BYTE_MASK == KIND_REVERSE:
