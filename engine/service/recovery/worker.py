@@ -467,8 +467,8 @@ class GracePeriod:
 
         Only transactions past the minimum grace period count. One of them must have remained the oldest for `STALL_NS`.
         """
-        overdue = rows[rows[:, TIMESTAMP_COLUMN].astype(np.int64) <= now_ns - self._grace_ns_min]
-        oldest_position = int(overdue[:, POSITION_COLUMN].min()) if len(overdue) else -1
+        overdue = rows[:, POSITION_COLUMN][rows[:, TIMESTAMP_COLUMN].view(np.int64) <= now_ns - self._grace_ns_min]
+        oldest_position = int(overdue.min()) if len(overdue) else -1
         if oldest_position != self._oldest:
             self._oldest, self._oldest_since_ns = oldest_position, now_ns
         return oldest_position >= 0 and now_ns - self._oldest_since_ns >= STALL_NS
@@ -481,7 +481,8 @@ class GracePeriod:
         """Return the journal position and timestamp of the oldest open transaction that is still too young for
         recovery.
         """
-        within_grace = rows[rows[:, TIMESTAMP_COLUMN].astype(np.int64) > now_ns - self.grace_ns]
+        is_within_grace = rows[:, TIMESTAMP_COLUMN].view(np.int64) > now_ns - self.grace_ns
+        within_grace = rows if is_within_grace.all() else rows[is_within_grace]  # Usually all are, so copy nothing.
         if not len(within_grace):
             return None
         oldest_row = within_grace[within_grace[:, POSITION_COLUMN].argmin()]
@@ -548,8 +549,11 @@ class OpenTransactionPager:
         While routers are healthy, nearly all are younger.
         """
         machine, now_ns = self._replica.machine, self._replica.now_ns()
-        self._grace.update(machine.list_open_transaction_ages(), now_ns)
-        return machine.find_waiting(now_ns - self._grace.grace_ns)
+        ages = machine.list_open_transaction_ages()
+        self._grace.update(ages, now_ns)
+        until_ns = now_ns - self._grace.grace_ns
+        has_old_transaction = len(ages) and int(ages[:, TIMESTAMP_COLUMN].min()) <= until_ns
+        return machine.find_waiting(until_ns) if has_old_transaction else _NO_TRANSACTIONS
 
     async def _load_page(
         self, open_references: OpenReferences, after: int, count: int, unresponsive: Set[int]

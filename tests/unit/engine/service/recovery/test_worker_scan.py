@@ -11,6 +11,7 @@ from engine.service.recovery.worker import FIRST_PAGE_CURSOR, OpenTransactionPag
 from engine.storage.cross_group.open_transactions import (
     COORDINATOR_COLUMN,
     POSITION_COLUMN,
+    RESERVED_NS_COLUMN,
     OpenReferences,
     OpenTransaction,
 )
@@ -30,7 +31,7 @@ class Machine:
         self.looks = self.read = 0
 
     def list_open_transaction_ages(self) -> Any:
-        return np.zeros((0, 2), np.uint64)
+        return self.opened[:, [POSITION_COLUMN, RESERVED_NS_COLUMN]].astype(np.uint64)
 
     def find_waiting(self, _: int) -> OpenReferences:
         self.looks += 1
