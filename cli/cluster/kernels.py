@@ -34,6 +34,7 @@ _MODULES_BY_WORKER: Final = (
         "engine.core.kernel.apply",
         "engine.core.kernel.check_request",
         "engine.core.kernel.replay",
+        "engine.core.runs.kernel",
         "engine.service.hot_accounts.sketch",
         "engine.core.cross_group.digests",
         "engine.storage.ids.index",

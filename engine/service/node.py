@@ -42,7 +42,7 @@ from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import AT_LEADER, owns_all_slots, with_placement_check
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
-from engine.service.api.peers import PeerServicer
+from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.data_marker import has_data, require_data_present
@@ -502,7 +502,7 @@ def _make_servers(
         Service(ADMIN_SERVICE, admin_servicers[0]),
         Service(ADMIN_SERVICE, admin_servicers[1], RAW_JOURNAL_METHODS),
     )
-    peer = Service(PEER_SERVICE, PeerServicer(replica))
+    peer = Service(PEER_SERVICE, PeerServicer(replica), RAW_PEER_METHODS)
     binary_handlers = {
         POST_TRANSFERS: wrap(POST_TRANSFERS, build_bytes_handler(posting, "PostTransfers")),
         STEP: wrap(STEP, build_bytes_handler(peer, "Step")),

@@ -4,6 +4,8 @@ lookups and settings changes.
 
 from typing import Final, TypeAlias
 
+from google.protobuf.message import DecodeError
+
 from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
 from engine.core.cross_group.step_responses import encode_step_responses
 from engine.core.records import RECORD_BYTES
@@ -30,7 +32,8 @@ from engine.peer.v1.peer_service_pb2 import (
     StepResponse,
 )
 from engine.rpc.batch import clamp_attempt
-from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, invalid
+from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, invalid, unreadable
+from engine.rpc.message_parts import split_leading_field
 from engine.rpc.server import Context, deadline_s
 from engine.rpc.steps import ANY_PLACEMENT
 from engine.rpc.texts import read_texts
@@ -57,6 +60,7 @@ _Request: TypeAlias = (
     | ChangeLedgersRequest
 )
 
+RAW_PEER_METHODS: Final = frozenset({"Step"})
 STEPS_MAX: Final = 8190
 """Maximum number of two-phase commit steps per call, which equals the maximum number of transfers per batch."""
 
@@ -69,27 +73,32 @@ class PeerServicer:
         self._directory = BucketIndex()
         self._default_timeout_s = replica.identity.config.limits.post_deadline_ms_default / 1000
 
-    async def Step(self, request: StepRequest, context: Context) -> StepResponse:  # noqa: N802 - the contract's name
-        """Log and apply a batch of two-phase commit steps, after checking the request's cluster, group and placement
-        epoch.
+    async def Step(self, data: bytes, context: Context) -> bytes:  # noqa: N802 - the contract's name
+        """Log and apply ordinary steps or runs, after checking the request's cluster, group and placement epoch.
+
+        The method takes and returns serialized messages, so that the rows of a request need not be copied.
         """
+        request, rows = _parse_step_request(data)
         self._require_same_cluster(request)
         if request.placement_epoch != ANY_PLACEMENT:
             require_epoch(request.placement_epoch, self._replica)
         epoch = None if request.placement_epoch == ANY_PLACEMENT else request.placement_epoch
         caller = Caller(caller_identity(context), clamp_attempt(request.attempt), epoch=epoch)
-        deadline = deadline_s(context, self._default_timeout_s)
-        if is_run_payload(request.steps):
-            submission = await handle_runs(self._replica, request.rows, request.steps, caller, deadline)
-            return StepResponse(answers=encode_results(submission.results), log_index=submission.log_index)
-        steps: StepRecord | SingleStep | None = (
-            None if request.attempt > 1 else parse_single_step(request.rows, request.steps, request.group)
-        )
-        if steps is None:
-            record = _decode_request(request)
-            steps = record._replace(compact=validate_steps(record, request.group))
-        result = await handle_steps(self._replica, steps, caller, deadline, check_stored_first=request.attempt > 1)
-        return StepResponse(answers=encode_step_responses(result.answers), log_index=result.log_index)
+        deadline, payload = deadline_s(context, self._default_timeout_s), request.steps
+        if is_run_payload(payload):
+            submission = await handle_runs(self._replica, rows, payload, caller, deadline)
+            answers, log_index = encode_results(submission.results), submission.log_index
+        else:
+            is_retry, rows = request.attempt > 1, bytes(rows)
+            steps: StepRecord | SingleStep | None = (
+                None if is_retry else parse_single_step(rows, payload, request.group)
+            )
+            if steps is None:
+                record = _decode_steps(rows, payload)
+                steps = record._replace(compact=validate_steps(record, request.group))
+            result = await handle_steps(self._replica, steps, caller, deadline, check_stored_first=is_retry)
+            answers, log_index = encode_step_responses(result.answers), result.log_index
+        return StepResponse(answers=answers, log_index=log_index).SerializeToString()
 
     async def MakeBuckets(self, request: MakeBucketsRequest, context: Context) -> MakeBucketsResponse:  # noqa: N802
         """Create buckets of split accounts through the log."""
@@ -167,9 +176,19 @@ class PeerServicer:
             )
 
 
-def _decode_request(request: StepRequest) -> StepRecord:
+def _parse_step_request(data: bytes) -> tuple[StepRequest, bytes | memoryview]:
+    """Return a request and its rows. If the rows lead the message, they are a view and the request omits them."""
+    leading_rows, other_fields = split_leading_field(StepRequest.ROWS_FIELD_NUMBER, data)
     try:
-        record = decode_steps(request.rows, request.steps)
+        request = StepRequest.FromString(bytes(other_fields))
+    except DecodeError as error:
+        raise CallFailed(unreadable(StepRequest.DESCRIPTOR.name)) from error
+    return request, request.rows or leading_rows or b""
+
+
+def _decode_steps(rows: bytes, payload: bytes) -> StepRecord:
+    try:
+        record = decode_steps(rows, payload)
     except StepsDecodeError as error:
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, str(error), field="steps")) from error
     if not 1 <= len(record.steps) <= STEPS_MAX:

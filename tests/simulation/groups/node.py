@@ -16,7 +16,7 @@ from engine.rpc.server import CallLimiter, HandlerDecorator, Service, method_han
 from engine.rpc.streams import Streams
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import with_placement_check
-from engine.service.api.peers import PeerServicer
+from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.node import _make_recovery_worker
 from engine.service.recovery.group_clients import PeerGroupClients
@@ -228,7 +228,7 @@ def _handlers(
             _named(admin_service_pb2, "AdminService"),
             AdminServicer(replica, statements, worker.blocking_groups, neighbours.client),
         ),
-        Service(_named(peer_service_pb2, "PeerService"), PeerServicer(replica)),
+        Service(_named(peer_service_pb2, "PeerService"), PeerServicer(replica), RAW_PEER_METHODS),
     )
     found: dict[str, Handler] = {}
     for service in services:
