@@ -236,8 +236,10 @@ def _build_timeline(result: RunResult, index: int, summary: Summary) -> tuple[li
             values_ms = percentiles_ms(histogram, list(TIMELINE_PERCENTILES.values()))
             for points, latency_ms in zip(latencies.values(), values_ms, strict=True):
                 points.append((middle_s, latency_ms))
+    # In both orders the failures are red, and the target does not cover the posted transfers.
+    names = ("target", "refused or failed", "posted") if stream.rate else ("posted", "refused or failed")
     return (
-        [PlotSeries(name, points) for name, points in rates.items() if any(rate for _, rate in points)],
+        [PlotSeries(name, rates[name]) for name in names],
         [PlotSeries(name, points) for name, points in latencies.items()],
     )
 

@@ -147,6 +147,11 @@ def _summarize_stream(
 def _find_stream_warnings(
     plan: Plan, stream: Stream, summary: StreamSummary, parts: Sequence[StreamResult], measured_s: float
 ) -> Iterator[str]:
+    if failed := sum(summary.failed.values()):
+        yield (
+            f"{stream.name}: {failed:,} transfers failed, although some of them may have been posted. They count with "
+            "the time until their failure, so --deadline caps the reported latency."
+        )
     calls = sum(phase.calls for phase in summary.phases)
     if summary.target_per_s is None or not calls:
         return
@@ -200,7 +205,7 @@ def check_money(result: RunResult) -> MoneyCheck:
     if wrong := sum(check.wrong_balances for check in checks):
         return MoneyCheck("failed", f"{wrong:,} of {customers:,} customer balances do not match the posted transfers.")
     if problems:
-        return MoneyCheck("unknown", f"The balances were not checked, because {problems[0]}.")
+        return MoneyCheck("unknown", f"The money could not be checked, because {problems[0]}.")
     if len(checks) < result.plan.generators:
         return MoneyCheck(
             "partial",

@@ -139,6 +139,15 @@ def test_a_transfer_that_the_benchmark_did_not_make_fails_the_check(engine: Engi
     assert "The bank account changed by" in output
 
 
+def test_a_load_at_full_speed_posts_whole_batches(engine: Engine) -> None:
+    load = ("--batch", 500, "--concurrency", 2, "--duration", 1, "--warm-up", 0, "--accounts", 50, "--cross-share", 0)
+    done = run_bench("--folder", engine.folder, "--yes", *load, "--json")
+    assert done.returncode == 0, done.stderr
+    (stream,) = json.loads(done.stdout)["summary"]["streams"]
+    assert stream["posted"] == 500 * stream["phases"][0]["calls"] > 0
+    assert (stream["target_per_s"], stream["cross_share"]) == (None, 0)
+
+
 def test_a_payroll_runs_on_a_temporary_cluster_that_is_removed(tmp_path: Path) -> None:
     wages = ("--payroll-rate", 300, "--payroll-batch", 20, "--replicas", 1, "--secure")
     done = run_bench("payroll", *SHORT, *wages, *temporary_cluster(tmp_path), "--json", "--report", tmp_path / "a.html")

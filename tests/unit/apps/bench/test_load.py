@@ -115,6 +115,7 @@ def test_failures_are_counted_and_the_money_still_adds_up(failure: str, failed: 
     assert (stream.failed, stream.posted, stream.phases[0].calls) == ({"DEADLINE_EXCEEDED": failed}, 1100 - failed, 500)
     assert (len(ledger.outcomes), summary.check.status) == (booked, "passed")
     assert summary.find_problem()[0] is ExitCode.REFUSED
+    assert f"{failed} transfers failed" in summary.warnings[0]
 
 
 def test_too_many_unknown_outcomes_stop_the_load_and_stay_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
