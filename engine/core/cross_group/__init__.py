@@ -82,6 +82,7 @@ protocol above:
   given credit group. Any unusual response, such as a refusal, hands the transfer to the vectorized path.
 - Vectorized: all other unlinked cross-group transfers of a batch are driven together as arrays, with one request per
   group and step. They are divided first if one group would receive more than 5,000 transfers in a request.
+  Plain posts travel in a cheaper form of the same steps (`engine.core.runs`).
 - General: a chain of several legs spans groups, or a faster path met another plan, a reused id or an underfunded bucket
   of a split account.
 
