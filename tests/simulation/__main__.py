@@ -19,6 +19,7 @@ from tests.simulation import clocks, scenario
 from tests.simulation.faults import FAULTS
 from tests.simulation.groups import scenario as groups_scenario
 from tests.simulation.groups.faults import GROUP_FAULTS
+from tests.simulation.groups.truth import RUN_EVENTS
 from tests.simulation.history import Violation
 
 STORY_LINES = 40
@@ -26,7 +27,7 @@ LOG_COUNTS = ("records acknowledged", "barrier reads", "leaders", "snapshots ins
 CLOCK_COUNTS = ("reservations", "expired")
 GROUP_COUNTS = (
     *("chains told", "left unknown at first", "log records", "steps of chains", "crashes", "on real logs"),
-    "groups added under load",
+    *("groups added under load", *RUN_EVENTS),
 )
 
 
@@ -89,7 +90,7 @@ def _run_groups(one: Seed) -> Verdict:
     shape = groups_scenario.shape_of(one.seed, one.groups, one.focus)
     story = groups_scenario.run_seed(one.seed, one.chaos_s or groups_scenario.CHAOS_S, shape)
     counts = (story.told, story.unknown, story.indexes, story.steps, story.crashes, int(story.raft), story.grown)
-    return Verdict(one, None, (), counts)
+    return Verdict(one, None, (), (*counts, *(story.run_counts[event] for event in RUN_EVENTS)))
 
 
 def tell(verdicts: Iterable[Verdict], names: tuple[str, ...]) -> int:
@@ -131,7 +132,7 @@ def main() -> int:
     parser.add_argument("--fault", choices=sorted({**FAULTS, **GROUP_FAULTS}), help="plant it: it must be found")
     parser.add_argument(
         "--focus",
-        choices=[*sorted(scenario.ACTIONS), scenario.VOTERS, "bodies", "refusals", "growth"],
+        choices=[*sorted(scenario.ACTIONS), scenario.VOTERS, "bodies", "refusals", "runs", "growth"],
         help="more of this misfortune",
     )
     options = parser.parse_args()

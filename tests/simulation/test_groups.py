@@ -6,6 +6,7 @@ import pytest
 
 from tests.simulation.groups.faults import GROUP_FAULTS
 from tests.simulation.groups.scenario import Shape, run_seed
+from tests.simulation.groups.truth import RUN_EVENTS
 from tests.simulation.history import Violation
 from tests.support.seeds import seeds
 
@@ -13,13 +14,18 @@ SEEDS_OF_FAULTS = ((109, 1), (143, 1), (197, 1), (1, 2), (3, 2), (11, 2))
 """Regression (seed, groups added) pairs in which a group's outdated placement permanently refused payments."""
 SEEDS_MAX = 20
 """The number of seeds within which each injected bug must be found. Most are found by the first seed."""
+RUNS_SEED = 1
+"""A seed in which every event in `RUN_EVENTS` occurs."""
 FOCUS = {
     "plan-not-checked": "bodies",
     "tombstone-skipped": "refusals",
     "accounts-move-at-once": "growth",
     "old-places-kept": "growth",
+    "decide-run-not-logged": "runs",
+    "skipped-transfer-settled": "runs",
+    "skipped-transfer-decided": "runs",
 }
-FIRST_SEED = {"worker-does-not-ask": 3, "old-places-kept": 2}
+FIRST_SEED = {"accounts-move-at-once": 8}
 """The first seed that detects each bug, for the bugs that seed 1 misses."""
 
 
@@ -54,6 +60,17 @@ def test_no_fault_of_growing_groups_is_back(seed, grows):
     assert story.told and story.steps
 
 
+def test_runs_reserve_decide_skip_and_settle_transfers_without_breaking_an_invariant():
+    story = run_seed(RUNS_SEED, 1.0, Shape(focus="runs"))
+    assert [event for event in RUN_EVENTS if not story.run_counts[event]] == []
+
+
+@pytest.mark.parametrize("seed", seeds(1, 10, first=2))
+def test_no_invariant_is_broken_while_one_group_does_not_accept_runs(seed):
+    story = run_seed(seed, 1.0, Shape(focus="runs", is_upgrading=True))
+    assert story.told and story.run_counts["records of runs"]
+
+
 def test_a_seed_tells_the_same_story_again():
     first, second = run_seed(5, 1.0), run_seed(5, 1.0)
     assert first == second
@@ -66,6 +83,7 @@ def test_the_planted_fault_is_found(fault):
         for seed in range(first, first + SEEDS_MAX):
             try:
                 run_seed(seed, 1.0, Shape(focus=focus, grows=focus == "growth"))
-            except Violation:
+            except Violation as violation:
+                assert not isinstance(violation.__cause__, AttributeError | TypeError), "the injected code is outdated"
                 return
     pytest.fail(f"{fault} was not found in {SEEDS_MAX} seeds")

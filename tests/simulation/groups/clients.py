@@ -11,6 +11,8 @@ from engine.rpc.faults import INVALID_ARGUMENT, fault_from_rpc_error, fault_from
 from engine.rpc.message_parts import encode_varint
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from tests.simulation.groups.plan import (
+    BURSTS,
+    BURSTS_FOCUS,
     OTHER_BODIES,
     OTHER_BODIES_FOCUS,
     RACES,
@@ -37,6 +39,7 @@ class Clients:
         too_much = TOO_MUCH_FOCUS if focus == "refusals" else 0.0
         self._writer = Writer(self.rng, world.accounts, other_bodies, too_much)
         self._races = RACES_FOCUS if focus == "bodies" else RACES
+        self._bursts = BURSTS_FOCUS if focus == "runs" else BURSTS
         self.asked: dict[bytes, None] = {}
         """Every chain that was sent, in the order of its first request."""
 
@@ -46,7 +49,8 @@ class Clients:
         try:
             while True:
                 await asyncio.sleep(self.rng.expovariate(1 / world.plan.client_every_s))
-                batches, spread_s = [self._writer.batch()], 0.0
+                batches = self._writer.burst() if self.rng.random() < self._bursts else [self._writer.batch()]
+                spread_s = 0.0
                 choice = self.rng.random()
                 if choice < self._races:
                     batches, spread_s = self._writer.race(), 6 * world.plan.weather.delay_s

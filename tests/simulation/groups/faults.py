@@ -14,10 +14,15 @@ from engine.core.cross_group.step_record import StepRecord, build_steps, decode_
 from engine.core.cross_group.step_responses import blank_step_responses
 from engine.core.records import Kind
 from engine.core.reshard_history import ReshardView
+from engine.core.runs.results import NONE_SKIPPED, RunResults
+from engine.core.runs.routing import Phase
 from engine.service.api import transaction_steps
+from engine.service.replica import Replica
 from engine.service.writing.cross_group_pause import CrossGroupPause
-from engine.service.writing.step_queue import slice_steps
+from engine.service.writing.run_queue import RunSubmission
+from engine.service.writing.step_queue import SingleStep, slice_steps
 from engine.storage.state_machine import StateMachine
+from router.cross_group.plain_posts import PlainPosts
 
 KIND_SHIFT = np.uint64(16)
 BYTE = np.uint64(0xFF)
@@ -29,14 +34,15 @@ def answered_unlogged(step: Step, state: State) -> AbstractContextManager[Any]:
     logged = transaction_steps._log_unless_in_doubt
 
     async def answer(
-        replica: Any, record: StepRecord, caller: Any, deadline_s: float
+        replica: Any, steps: StepRecord | SingleStep, caller: Any, deadline_s: float
     ) -> transaction_steps.StepBatchResult:
+        record = steps.record() if isinstance(steps, SingleStep) else steps
         kinds = (record.rows[:, 15] >> KIND_SHIFT) & BYTE
         plain = (
             (record.steps["step"] == step).all() and (record.steps["legs"] == 1).all() and (kinds == Kind.POST).all()
         )
         if not plain or len(record.amounts):
-            return await logged(replica, record, caller, deadline_s)
+            return await logged(replica, steps, caller, deadline_s)
         answers = blank_step_responses(len(record.steps))
         answers.entries["state"], answers.entries["reason"] = state, record.steps["reason"]
         answers.entries["digest"], answers.entries["timestamp"] = record.steps["digest"], replica.now_ns()
@@ -137,6 +143,40 @@ def old_places_kept() -> AbstractContextManager[Any]:
     return mock.patch.object(ReshardView, "remap_sides", lambda self, rows, positions, sides: sides)
 
 
+def decide_run_not_logged() -> AbstractContextManager[Any]:
+    """Make the coordinator accept DECIDE runs without logging them."""
+    submit_steps = Replica.submit_steps
+
+    async def submit(self: Replica, submission: Any) -> Any:
+        if not isinstance(submission, RunSubmission) or submission.step_kinds != {Step.DECIDE}:
+            return await submit_steps(self, submission)
+        submission.results = RunResults(self.machine.book.next_position, self.now_ns())
+        return submission
+
+    return mock.patch.object(Replica, "submit_steps", submit)
+
+
+def skips_ignored(ignoring_phase: Phase) -> AbstractContextManager[Any]:
+    """Make a router treat the transfers that a group skipped in this phase as accepted."""
+    record_results = PlainPosts.record
+
+    def record(self: PlainPosts, phase: Phase, rows: Any, results: RunResults) -> Any:
+        skipped = NONE_SKIPPED if phase is ignoring_phase else results.skipped
+        return record_results(self, phase, rows, results._replace(skipped=skipped))
+
+    return mock.patch.object(PlainPosts, "record", record)
+
+
+def skipped_transfer_settled() -> AbstractContextManager[Any]:
+    """Make a router settle the transfers that the coordinator skipped."""
+    return skips_ignored(Phase.DECIDE)
+
+
+def skipped_transfer_decided() -> AbstractContextManager[Any]:
+    """Make a router have the coordinator post the transfers that the participant skipped."""
+    return skips_ignored(Phase.RESERVE)
+
+
 GROUP_FAULTS: dict[str, Callable[[], AbstractContextManager[Any]]] = {
     "decision-not-logged": decision_not_logged,
     "tombstone-skipped": tombstone_skipped,
@@ -144,4 +184,7 @@ GROUP_FAULTS: dict[str, Callable[[], AbstractContextManager[Any]]] = {
     "worker-does-not-ask": worker_does_not_ask,
     "accounts-move-at-once": accounts_move_at_once,
     "old-places-kept": old_places_kept,
+    "decide-run-not-logged": decide_run_not_logged,
+    "skipped-transfer-settled": skipped_transfer_settled,
+    "skipped-transfer-decided": skipped_transfer_decided,
 }

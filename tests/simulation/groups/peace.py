@@ -6,9 +6,11 @@ from typing import Any
 import grpc
 
 from engine import failpoints
+from engine.replication.interface import FORMAT_LEVEL
 from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse
 from tests.simulation.groups.clients import Clients
 from tests.simulation.groups.misfortunes import Misfortunes
+from tests.simulation.groups.shared_log import SharedLog
 from tests.simulation.groups.truth import require
 from tests.simulation.groups.wire import CLIENTS
 from tests.simulation.groups.workload import HOLD_S_MAX, names_of
@@ -36,6 +38,9 @@ class Peace:
         failpoints._ArmedFailpoint.name = None
         world.wire.heal()
         self._misfortunes.mend()
+        for log in world.logs:
+            if isinstance(log, SharedLog):
+                log.format_level = FORMAT_LEVEL
         for place in world.places.values():
             if not place.alive:
                 await place.start()

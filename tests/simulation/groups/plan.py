@@ -1,6 +1,7 @@
 """The randomly drawn fault plan, the cluster shape and the report of one multi-group simulation run."""
 
 import random
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -15,6 +16,9 @@ TOO_MUCH_FOCUS = 0.4
 RACES = 0.06
 RACES_FOCUS = 0.6
 """The probability that two different transfers with one id are sent at once, under the "bodies" focus."""
+BURSTS = 0.15
+BURSTS_FOCUS = 0.8
+"""The probability that a call holds many plain posts, which routers send as runs, under the "runs" focus."""
 ACTIONS = {
     "crash_leader": 8,
     "crash_replica": 4,
@@ -72,10 +76,13 @@ class Shape(NamedTuple):
     focus: str | None = None
     """The optional emphasis of the run.
 
-    "bodies" reuses many ids with different fields, "refusals" overdraws often, and "growth" adds a group in every seed.
+    "bodies" reuses many ids with different fields, "refusals" overdraws often, "runs" sends mostly batches of plain
+    posts, and "growth" adds a group in every seed.
     """
     grows: int = 0
     """The number of groups added during the run, each of which takes half of an initial group's accounts."""
+    is_upgrading: bool = False
+    """Whether group 0 rejects runs until the faults are repaired, as if one of its replicas ran an earlier release."""
 
 
 @dataclass
@@ -91,3 +98,5 @@ class Story:
     raft: bool = False
     grown: int = 0
     """The number of new groups that received their accounts during the fault phase."""
+    run_counts: Counter[str] = field(default_factory=Counter)
+    """How often each of `truth.RUN_EVENTS` occurred."""

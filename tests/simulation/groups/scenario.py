@@ -35,6 +35,8 @@ RAFT_EVERY = 10
 """Seeds that are a multiple of this number use real Raft logs."""
 GROWS_EVERY = 3
 """Seeds that are a multiple of this number add a group during the run."""
+UPGRADES_EVERY = 7
+"""In seeds that are a multiple of this number, one group does not accept runs yet."""
 CHAOS_S = 2.0
 STORY_S_MAX = 600.0
 """The limit on a run's virtual duration, far above every deadline within the run."""
@@ -68,6 +70,7 @@ class Scenario:
         await self._peace.make()
         await self._peace.judge()
         world.story.indexes, world.story.steps = world.truth.indexes, sum(world.truth.steps.values())
+        world.story.run_counts = world.truth.run_counts
 
     def _is_awaited(self, group: int) -> bool:
         """Whether a new group has no accounts yet."""
@@ -111,7 +114,8 @@ class Scenario:
 
 def shape_of(seed: int, groups: int = 3, focus: str | None = None) -> Shape:
     """Return the default cluster shape for a seed."""
-    return Shape(groups, seed % RAFT_EVERY == 0, focus, focus == "growth" or seed % GROWS_EVERY == 0)
+    grows = focus == "growth" or seed % GROWS_EVERY == 0
+    return Shape(groups, seed % RAFT_EVERY == 0, focus, grows, seed % UPGRADES_EVERY == 0)
 
 
 def run_seed(seed: int, chaos_s: float = CHAOS_S, shape: Shape | None = None) -> Story:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from engine.replication.interface import (
+    FORMAT_LEVEL,
     ApplyRecord,
     LoggedRecord,
     LogStatus,
@@ -53,6 +54,8 @@ class SharedLog:
         self.up: dict[str, ReplicaLog] = {}
         self.cut: set[str] = set()
         """The replicas that are partitioned from the others."""
+        self.format_level = FORMAT_LEVEL
+        """The format level that the replicas report to each other. A lower level simulates an unfinished upgrade."""
         self._electing = False
 
     @property
@@ -179,7 +182,8 @@ class ReplicaLog:
         leader = self.shared.leader
         named = self.name if self.role is Role.LEADER else leader.name if leader is not None else None
         last = self.shared.last_index
-        peers = tuple(ReplicaStatus(name, Role.FOLLOWER, last, 0.0) for name in self.shared.members)
+        level = self.shared.format_level
+        peers = tuple(ReplicaStatus(name, Role.FOLLOWER, last, 0.0, format_level=level) for name in self.shared.members)
         return LogStatus(self.name, self.role, named, self.term, 1, last, last, last, last, 0, peers)
 
     def on_role_change(self, changed: Callable[[Role, int], None]) -> None:

@@ -80,6 +80,27 @@ class Writer:
         )
         return [[plain], [linked(plain, too_much)]]
 
+    def burst(self) -> list[list[bytes]]:
+        """Return a batch of plain posts between two groups, and sometimes a conflicting batch to send concurrently.
+
+        Some ids were used before or occur twice, and some amounts exceed the funds, so that participants skip them. The
+        conflicting batch credits the same accounts with the same ids from a third group, so that the coordinator skips
+        transfers that are already reserved.
+        """
+        rng = self._rng
+        debits, credits, *other_groups = rng.sample(self._by_group, len(self._by_group))
+        transfers, conflicting = list[bytes](), list[bytes]()
+        for _ in range(rng.randint(2, 6)):
+            if self._asked and rng.random() < 0.1:
+                transfers.append(rng.choice(transfers or self._asked))
+                continue
+            transfers.append(self._transfer((rng.choice(debits), rng.choice(credits))))
+            if other_groups:
+                name, _, credit, amount = self._plain[-1]
+                conflicting.append(row(name, debit=rng.choice(other_groups[0]), credit=credit, amount=amount))
+        self._asked = [*self._asked, *transfers][-40:]
+        return [transfers, conflicting] if conflicting and rng.random() < 0.25 else [transfers]
+
     def _chain(self) -> bytes:
         if self._asked and self._rng.random() < 0.08:
             return self._rng.choice(self._asked)
@@ -99,8 +120,8 @@ class Writer:
             return self._follower() or self._transfer()
         return self._transfer()
 
-    def _transfer(self) -> bytes:
-        debit, credit = self._pair()
+    def _transfer(self, accounts: tuple[str, str] | None = None) -> bytes:
+        debit, credit = accounts or self._pair()
         amount = self._amount()
         if self._too_much and self._rng.random() < self._too_much:
             amount += FUNDS * 10
