@@ -3,7 +3,7 @@
 import sys
 import time
 
-from tests.model import splits
+from tests.model import run_scenarios, splits
 from tests.model.cost import costs
 from tests.model.explore import Found, explore
 from tests.model.faults import planted
@@ -14,7 +14,7 @@ from tests.model.sums import FAULTY_READINGS, READINGS, explore_sum
 def main(part: str) -> int:
     """Explore the correct scenarios, then the injected bugs, and print the results."""
     began, wrong, states, steps = time.monotonic(), 0, 0, 0
-    for scenario in (*holding(), *splits.holding(), long_storm()):
+    for scenario in (*holding(), *splits.holding(), *run_scenarios.holding(), long_storm()):
         if part in scenario.title:
             found = explore(scenario)
             print(_line("VIOLATED" if found.violation else "holds", scenario.title, found))

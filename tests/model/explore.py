@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from tests.model.healing import Healing
 from tests.model.invariants import Violation, check
+from tests.model.runs import RunWorld
 from tests.model.setup import Scenario
 from tests.model.world import Event, State, World
 
@@ -27,7 +28,7 @@ class Found(NamedTuple):
 
 def explore(scenario: Scenario) -> Found:
     """Visit every reachable state, stopping at the first violation, which has the shortest trace."""
-    world = World(scenario)
+    world = RunWorld(scenario) if scenario.calls else World(scenario)
     healing = Healing(world)
     came: dict[State, tuple[State, Event] | None] = {world.start: None}
     waiting, steps = deque([world.start]), 0

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from tests.model import scenarios, splits
+from tests.model import run_scenarios, scenarios, splits
 from tests.model.rules import RULES
 from tests.model.scenarios import A, B
 from tests.model.setup import Scenario
@@ -68,4 +68,13 @@ def planted() -> tuple[Fault, ...]:
         layout_fault("the decider moves with a split", splits.fees(decider=A), "I3"),
         fault("originals_plan_asked", splits.reversed_after_split(alone=A), "I6/I10"),
         fault("frozen_checked", scenarios.frozen_before_commit(), "I6/I10"),
+        fault("skipped_not_decided", run_scenarios.scarce_funds(), "I9"),
+        fault("skipped_not_settled", run_scenarios.refused_credit(), "I9"),
+        fault("skipped_take_no_position", run_scenarios.neighboring_calls(), "I9"),
+        fault("runs_validate", run_scenarios.scarce_funds(), "I5"),
+        fault("reserve_runs_skip_ids", run_scenarios.refused_credit(), "I7"),
+        fault("decide_runs_skip_ids", run_scenarios.scarce_funds(), "I7"),
+        fault("runs_skip_repeated_ids", run_scenarios.repeated_id(), "I7"),
+        fault("settled_once", run_scenarios.scarce_funds(), "I7"),
+        fault("settled_time_checked", run_scenarios.restored_cluster(), "I9"),
     )

@@ -43,5 +43,18 @@ class Rules(NamedTuple):
     short_bucket_waits: bool = True  # off: an underfunded bucket refuses on behalf of the whole account
     frozen_checked: bool = True  # off: a COMMIT ignores whether its accounts are frozen
 
+    # Rules for a router that sends runs.
+    skipped_not_decided: bool = True  # off: a DECIDE run includes transfers that the participant skipped
+    skipped_not_settled: bool = True  # off: a settlement includes transfers that the coordinator skipped
+    skipped_take_no_position: bool = True  # off: skipped transfers are counted when positions are computed
+
+    # Rules for a group that applies runs and settlements.
+    runs_validate: bool = True  # off: a run accepts a transfer that the ordinary step would refuse
+    reserve_runs_skip_ids: bool = True  # off: a RESERVE run accepts an id that the group has recorded
+    decide_runs_skip_ids: bool = True  # off: a DECIDE run accepts an id that the group has recorded
+    runs_skip_repeated_ids: bool = True  # off: only the ids of earlier log records count as known
+    settled_once: bool = True  # off: a settlement commits a transaction that has already ended
+    settled_time_checked: bool = True  # off: a settlement names its transfers by position alone
+
 
 RULES = Rules()

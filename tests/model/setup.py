@@ -28,6 +28,17 @@ class Scenario(NamedTuple):
     may_wait: tuple[str, ...] = ()
     """Requests that may get UNAVAILABLE, because a bucket is underfunded and nothing funds it."""
     rules: Rules = RULES
+    calls: tuple[tuple[str, ...], ...] = ()
+    """The plain posts that routers also send as runs, per call. "id/1" names layout 1 of the request "id"."""
+    may_restore: bool = False
+    """Whether the cluster may be restored once to its initial state. It needs `calls`."""
+
+
+class RunRow(NamedTuple):
+    """The RESERVE row of a transfer that a run reserved."""
+
+    request: int
+    time: int
 
 
 class Group(NamedTuple):
@@ -37,6 +48,8 @@ class Group(NamedTuple):
     states: tuple[TransactionState | None, ...]
     epoch: int = 0
     """The number of account splits that the group has logged."""
+    run_rows: tuple[RunRow, ...] = ()
+    """The rows that settlements can name, indexed by position."""
 
 
 class Setup:

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.model import splits
+from tests.model import run_scenarios, splits
 from tests.model.cost import costs
 from tests.model.cuts import Rules as CutRules
 from tests.model.cuts import explore_cuts
@@ -22,7 +22,7 @@ def title_of(one: Scenario | Fault) -> str:
     return one.title
 
 
-@pytest.mark.parametrize("scenario", [*holding(), *splits.holding()], ids=title_of)
+@pytest.mark.parametrize("scenario", [*holding(), *splits.holding(), *run_scenarios.holding()], ids=title_of)
 def test_the_protocol_holds(scenario: Scenario) -> None:
     found = explore(scenario)
     assert not found.violation, "\n".join((found.violation, *found.trace))
@@ -30,6 +30,9 @@ def test_the_protocol_holds(scenario: Scenario) -> None:
     assert all(found.answers[one.name] for one in scenario.requests)
     posted = any("POSTED" in outcome for outcomes in found.answers.values() for outcome in outcomes)
     assert posted or scenario.title in ALWAYS_REFUSED or scenario.title.endswith("refuses")
+    if scenario.calls:  # Runs add states, but no outcome that ordinary steps could not give.
+        without_runs = explore(scenario._replace(calls=()))
+        assert found.answers == without_runs.answers and found.states > without_runs.states
 
 
 @pytest.mark.parametrize("fault", planted(), ids=title_of)

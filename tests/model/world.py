@@ -12,6 +12,7 @@ from engine.core.outcomes import Outcome
 from tests.model.drivers import orders, told
 from tests.model.group import apply, due, freeze, split
 from tests.model.ledger import FROZEN
+from tests.model.messages import Message
 from tests.model.setup import Group, Scenario, Setup
 
 Groups = tuple[Group, ...]
@@ -24,6 +25,9 @@ class State(NamedTuple):
 
     groups: Groups
     said: tuple[Said, ...]
+    messages: frozenset[Message] = frozenset()
+    """Every run and settlement that a router has sent."""
+    restore_count: int = 0
 
 
 class Event(NamedTuple):
@@ -34,6 +38,8 @@ class Event(NamedTuple):
     order: StepCommand | None
     account: str = ""
     epoch: int = 0
+    description: str = ""
+    """The text for a trace, if the event is a run, a settlement or a restore."""
 
 
 Answers = frozenset[tuple[int, tuple[Outcome, ...]]]
@@ -152,10 +158,14 @@ class World:
             group = freeze(before, self.setup.slots[event.at][event.account])
         else:
             group = self.applied(event.at, before, event.request, event.order)
-        if group == before:
+        return self.replace_group(state, event.at, group)
+
+    def replace_group(self, state: State, at: int, group: Group) -> State:
+        """Return the state after group `at` has changed, or the same state object if it has not."""
+        if group == state.groups[at]:
             return state
-        groups = (*state.groups[: event.at], group, *state.groups[event.at + 1 :])
-        return State(groups, self._heard(state, event.at, group))
+        groups = (*state.groups[:at], group, *state.groups[at + 1 :])
+        return State(groups, self._heard(state, at, group), state.messages, state.restore_count)
 
     def applied(self, at: int, group: Group, request: int, order: StepCommand) -> Group:
         key = (at, group, request, order)
@@ -198,6 +208,8 @@ class World:
     def say(self, event: Event) -> str:
         """Format one step of a trace."""
         place = "ABCDEFGH"[event.at]
+        if event.description:
+            return event.description
         if event.epoch:
             return f"split {event.epoch}@{place}"
         if event.order is None:
