@@ -7,6 +7,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import BatchResult, PreloadedRows, ReservationEnd, StepBatchResult
+from engine.core.cross_group.batched_transactions import with_digests
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import decode_steps, dense_amounts
 from engine.core.outcomes import took_effect
@@ -70,29 +71,29 @@ class KnownIds:
         self.left: dict[int, int] = {}
         self.by_digest: dict[bytes, Chain] = {}
 
-    def add(self, applied: BatchResult | StepBatchResult) -> None:
-        """Record the rows that one log record stored."""
+    def add(self, applied: BatchResult | StepBatchResult, runs: bytes = b"") -> None:
+        """Record the rows that one log record stored. `runs` is the journal payload if the record held runs."""
         requested = applied.rows[:, AMOUNT].copy()
         requested[applied.requested_index] = applied.requested_amount
-        chains, sides, back = self._chains(applied)
+        chains, sides, back = self._chains(
+            applied.rows, applied.extra if isinstance(applied, StepBatchResult) else runs
+        )
         legs = [*(applied.rows[:, 15] >> np.uint64(48)).tolist(), 0]
         for at, words in enumerate(applied.rows):
             last = legs[at + 1] != legs[at] + 1
             self._add(Row(words.copy(), requested[at], last, chains[at], sides[at], back[at]))
 
-    def _chains(
-        self, applied: BatchResult | StepBatchResult
-    ) -> tuple[list[Chain | None], list[tuple[int, int]], Words]:
+    def _chains(self, rows: Words, extra: bytes) -> tuple[list[Chain | None], list[tuple[int, int]], Words]:
         """Return each row's cross-group transaction, its debit and credit groups, and its released amount."""
-        count = len(applied.rows)
+        count = len(rows)
         back = np.zeros((count, 2), np.uint64)
-        if not isinstance(applied, StepBatchResult) or not applied.extra:
+        if not extra:
             return [None] * count, [(0, 0)] * count, back
-        expired = count - int.from_bytes(applied.extra[8:12], "little")
-        record = decode_steps(applied.rows[expired:], applied.extra)
+        expired = count - int.from_bytes(extra[8:12], "little")
+        record = with_digests(decode_steps(rows[expired:], extra))
         chains: list[Chain | None] = [None] * expired
         for entry in record.steps:
-            chains += [self._chain(entry, applied.rows[int(entry["first_row"]) + expired])] * int(entry["rows"])
+            chains += [self._chain(entry, rows[int(entry["first_row"]) + expired])] * int(entry["rows"])
         back[expired:] = dense_amounts(record.rows[:, AMOUNT], record.amounts)[1]
         return chains, [(0, 0)] * expired + [(int(debit), int(credit)) for debit, credit in record.sides], back
 

@@ -24,20 +24,24 @@ from engine.core.cross_group.step_record import StepRecord, encode_steps
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, build_step_responses
 from engine.core.cross_group.step_summary import summarize_steps
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import FORMAT_VERSION, RULES_3
+from engine.core.log_record import FORMAT_VERSION, RULES_3, RULES_8
 from engine.core.model.model import Model, ModelBatchResult
 from engine.core.model.rules import BALANCE_BOUND
+from engine.core.model.runs import ModelRunResult, RunModel
 from engine.core.model.state import StoredRecord
 from engine.core.model.steps import TRACKED_RESERVATIONS_MAX, ModelStepResult, StepModel
 from engine.core.outcomes import Outcome, ResultFlag, took_effect
 from engine.core.placement import hash_id, legacy_hash
 from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import RECORD_DTYPE, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_words
+from engine.core.runs.apply import apply_run_record
+from engine.core.runs.request import RunRequest
 from engine.core.settings import Settings
 from engine.core.settings_change import SettingsChange
 from engine.core.validation import Fault, faults_of
 from tests.support.core_fake_store import KnownIds
 from tests.support.core_histories import BALANCING, History, settings
+from tests.support.run_requests import list_positions
 
 LOW = (1 << 64) - 1
 ACCOUNT_WORDS = Struct("<14Q")
@@ -48,7 +52,7 @@ class Twins:
     """The model and the kernel of one group. Each record is applied to both, and the results are compared."""
 
     def __init__(self, *, expiries_per_record_max: int = 1 << 16) -> None:
-        self.model = StepModel(0, expiries_per_record_max=expiries_per_record_max)
+        self.model = RunModel(0, expiries_per_record_max=expiries_per_record_max)
         self.book = LedgerState(
             0, accounts=1, reservations=1, transactions=1, expiries_per_record_max=expiries_per_record_max
         )
@@ -119,6 +123,33 @@ class Twins:
         assert applied.extra == answer.extra
         self._compare_rows(answer, applied)
         return answer
+
+    def apply_runs(self, request: RunRequest, timestamp_ns: int) -> ModelRunResult:
+        """Apply one record of runs and settlements to both, and compare everything."""
+        expected, journal = self.model.apply_runs(request, timestamp_ns), self.known.rows
+        named_rows = [
+            journal[position].words if position < len(journal) else np.zeros(RECORD_WORDS, np.uint64)
+            for position in list_positions(request)
+        ]
+        batch = np.vstack([request.rows, *named_rows])
+        applied = apply_run_record(self.book, request, batch, self.known.known(batch), timestamp_ns)
+        if len(applied.batch.rows):
+            replay_steps(self.replayed, applied.batch.rows, applied.extra, applied.batch.timestamp_ns, RULES_8)
+        else:
+            advance_position(self.replayed, applied.batch.rows, applied.batch.timestamp_ns, RULES_8)
+        self.known.add(applied.batch, applied.extra)
+        is_skipped = [reason is not None for reason in expected.skip_reasons]
+        left_no_row = [False] * len(batch) if applied.is_skipped is None else applied.is_skipped.tolist()
+        assert left_no_row == is_skipped, (left_no_row, expected.skip_reasons)
+        assert applied.results.skipped.tolist() == np.flatnonzero(is_skipped[: len(request.rows)]).tolist()
+        assert applied.results.first_position == expected.first_position
+        expiry_count = len(expected.rows) - is_skipped.count(False)
+        assert applied.results.first_timestamp_ns == expected.timestamp_ns + expiry_count
+        ranges = applied.settled_ranges.tolist()
+        assert [first + offset for first, count in ranges for offset in range(count)] == expected.settled_positions
+        assert applied.extra == expected.extra
+        self._compare_rows(ModelBatchResult(expected.rows, {}, [], expected.timestamp_ns), applied.batch)
+        return expected
 
     def restore(self) -> None:
         """Save the kernel's ledger state and restore it, as a restart would."""
@@ -294,6 +325,8 @@ def chain_rows(model: StepModel) -> list[list[int]]:
             both = numbers[accounts[0]] | numbers[accounts[1]] << 32 if one and accounts else 0
             body = body_kept(model, chain)
             rules = model.prepare_versions[chain.transaction_id]
+            if rules == RULES_8:  # A run stores neither a digest nor a hash of the fields.
+                words[2:4], body = (0, 0), 0
             holds = holds_noted(model, chain) if rules >= RULES_3 else [0, 0, 0]
             words += [model.abort_deadlines_ns[chain.transaction_id], logged.timestamp_ns, both, body, *holds]
             rows.append([*words, rules if rules >= RULES_3 else 1])

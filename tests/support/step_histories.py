@@ -29,6 +29,7 @@ from engine.core.log_record import Caller, RecordKind, encode_log_record
 from engine.core.placement import compute_account_slot
 from engine.core.record_objects import Event, pack
 from engine.core.records import AMOUNT_ALL, RECORD_DTYPE, AccountFlag, Flag, Kind
+from engine.core.runs.results import RunResults
 from engine.core.settings import Ledger, Settings, SlotRange
 from engine.core.split.buckets import build_bucket_row
 from engine.core.velocity_limits import with_limits
@@ -63,6 +64,8 @@ def plain_answer(answer: Any) -> Any:
     """Convert a record's results to plain values that can be compared with `==`."""
     if isinstance(answer, StepResponses):
         return (answer.entries.tobytes(), answer.amounts.tobytes(), answer.reservations.tobytes(), answer.transactions)
+    if isinstance(answer, RunResults):
+        return (answer.first_position, answer.first_timestamp_ns, answer.skipped.tolist())
     return answer.tolist()
 
 

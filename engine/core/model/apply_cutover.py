@@ -7,9 +7,9 @@ It specifies both the change of balances (`engine.core.apply_cutover`) and the w
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, TransactionState
 from engine.core.model.rules import LIMIT_FLAGS, build_share_id, is_internal_account
+from engine.core.model.runs import RunModel
 from engine.core.model.state import LegPlacement, ModelAccount, RecordedChain, ReservationStart, StoredRecord
 from engine.core.model.state import SideTotals as Counters
-from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.placement import compute_account_slot
 from engine.core.record_objects import Event, pack
@@ -17,7 +17,7 @@ from engine.core.records import AccountFlag, Kind
 from engine.core.settings import SlotCutover
 
 
-class CutoverModel(StepModel):
+class CutoverModel(RunModel):
     """The complete reference model of one group, which also applies resharding cutovers."""
 
     def __init__(self, group: int, *, future_groups: tuple[int, ...] = (), **bounds: int) -> None:
