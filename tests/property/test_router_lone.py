@@ -48,7 +48,7 @@ TRANSFERS = st.builds(
 
 async def told(transfers: list[bytes], weather: Weather, seed: int, patience_s: float) -> Any:
     """Post transfers one after the other; return all that anybody can see of it."""
-    net = FakeNetwork(FakeGroups(2, dict(ACCOUNTS)), seed, weather)
+    net = FakeNetwork(FakeGroups(2, dict(ACCOUNTS)), seed, weather, sends_runs=False)  # A single transfer uses none.
     router, answers, time = net.router(), [], asyncio.get_running_loop().time
     for transfer in transfers:
         run = BatchDispatcher(as_words(bytearray(transfer)), router, StepRequestOptions((), 1), time() + patience_s)

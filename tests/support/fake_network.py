@@ -24,14 +24,18 @@ from engine.core.cross_group.step_responses import (
 from engine.core.outcomes import ResultFlag
 from engine.core.placement import compute_account_slot
 from engine.core.records import RECORD_BYTES, Flag, Words
-from engine.rpc.faults import CallFailed, Reason, outcome_unknown, unavailable
+from engine.core.runs.request import RunRequest, decode_runs
+from engine.core.runs.results import decode_results, encode_results
+from engine.rpc.faults import CallFailed, Reason, invalid, outcome_unknown, unavailable
 from engine.rpc.responses import empty_results
-from engine.rpc.steps import StepReplies, StepRequestOptions
+from engine.rpc.steps import RunReplies, StepReplies, StepRequestOptions
 from router.cross_group.network import BackgroundCommits, GroupNetwork, LocalPostResponse, SplitAccountServices
-from router.cross_group.step_sender import StepSender
+from router.cross_group.step_sender import SendRuns, StepSender
 from router.split.funds import Funds
 from router.split.map import SplitEntry, SplitMap
 from tests.support.fake_groups import FakeGroups, id_of
+from tests.support.fake_runs import FakeRuns
+from tests.support.run_requests import encode_payload
 
 RETRY_S = 0.1
 HASH_SEED = 7
@@ -63,21 +67,29 @@ class Weather:
 class FakeNetwork:
     """Connects routers to fake groups over an unreliable simulated network."""
 
-    def __init__(self, groups: FakeGroups, seed: int, weather: Weather) -> None:
-        """Create the network. The same seed produces the same faults."""
-        self.groups, self.weather = groups, weather
+    def __init__(self, groups: FakeGroups, seed: int, weather: Weather, *, sends_runs: bool = True) -> None:
+        """Create the network. The same seed produces the same faults. Clear `sends_runs` for ordinary steps only."""
+        self.groups, self.weather, self.sends_runs = groups, weather, sends_runs
+        self.runs = FakeRuns(groups)
+        self.not_upgraded: set[int] = set()
+        """The groups that reject runs, as an earlier release does."""
+        self.run_requests: list[tuple[int, RunRequest]] = []
+        """The group and contents of every request of runs or settlements that was sent."""
         self.down: set[int] = set()
         self.split: list[str] = []
         """The directory of split accounts, in the order in which they were split."""
         self.requests: list[tuple[int, int]] = []
-        """The (group, number of steps) of every request that was sent."""
+        """The (group, number of steps) of every request that was sent. Runs and settlements count per transfer."""
         self._random = random.Random(seed)
         self._late: set[asyncio.Task[None]] = set()
 
     def router(self, split: Sequence[str] = ()) -> GroupNetwork:
         """Return a new router's view of the network, with its own senders and a map of the given split accounts."""
         count = len(self.groups.groups)
-        senders = {at: StepSender(at, self._sender(at)) for at in range(count)}
+        senders = {
+            at: StepSender(at, self._sender(at), self._run_sender(at) if self.sends_runs else None)
+            for at in range(count)
+        }
         splits = self._splits(split)
         return GroupNetwork(
             senders.__getitem__, self.post_local, group_of_slot(count), HASH_SEED, BackgroundCommits(), splits
@@ -119,6 +131,18 @@ class FakeNetwork:
             rows, payload = record.rows.tobytes(), encode_steps(record)
             answers = await self._deliver(at, lambda: self._stepped(at, rows, payload), deadline_s)
             return StepReplies(decode_step_responses(answers), 1)
+
+        return send
+
+    def _run_sender(self, at: int) -> SendRuns:
+        async def send(request: RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> RunReplies:
+            self.requests.append((at, len(request.rows) + request.settled_count))
+            received = decode_runs(request.rows.copy(), encode_payload(request))
+            self.run_requests.append((at, received))
+            if at in self.not_upgraded:
+                raise CallFailed(invalid(Reason.STEPS_UNREADABLE, "steps of format 4 are unknown to this engine"))
+            response = await self._deliver(at, lambda: encode_results(self.runs.apply(at, received)), deadline_s)
+            return RunReplies(decode_results(response, len(request.rows)), 1)
 
         return send
 

@@ -29,9 +29,9 @@ PROMPT = Weather(late_s_max=0.001)
 class FourGroups:
     """A fake network of four groups with one router."""
 
-    def __init__(self, weather: Weather = PROMPT, seed: int = 1) -> None:
+    def __init__(self, weather: Weather = PROMPT, seed: int = 1, *, sends_runs: bool = True) -> None:
         accounts = {(group, ACCOUNTS[group]): Account(credits=FUNDS, flags=DEBITS_LIMITED) for group in GROUPS}
-        self.network = FakeNetwork(FakeGroups(len(GROUPS), accounts), seed, weather)
+        self.network = FakeNetwork(FakeGroups(len(GROUPS), accounts), seed, weather, sends_runs=sends_runs)
         self.router, self.runs, self._claims = self.network.router(), RunQueue(), IdClaimRegistry()
 
     def dispatcher(

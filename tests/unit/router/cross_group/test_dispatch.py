@@ -229,7 +229,9 @@ class Writer:
 async def history(groups: int, seed: int) -> None:
     """Several routers post, some of it twice and at once; then all is healed, and everything is asked for again."""
     net, writer, chance = world(groups, STORM, seed), Writer(seed, groups), random.Random(-seed)
-    routers = [net.router() for _ in range(3)]
+    routers = [net.router() for _ in range(2)]
+    net.sends_runs = False  # The third router, and the final retries, use only ordinary steps.
+    routers.append(net.router())
     batches = [writer.batch() for _ in range(12)]
     asked = [(batch, router) for batch in batches for router in routers if chance.random() < 0.6]
     told = await asyncio.gather(*(post(router, *batch, deadline_s=20.0) for batch, router in asked))

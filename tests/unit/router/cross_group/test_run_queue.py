@@ -12,9 +12,9 @@ from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.steps import StepReplies, StepRequestOptions
 from router.cross_group import run_queue
 from router.cross_group.batch_results import BatchResults
+from router.cross_group.plain_posts import PlainPosts
 from router.cross_group.run_queue import MERGE_WAIT_S_MAX, RUNS_IN_FLIGHT_MAX
 from router.cross_group.step_sender import StepSender
-from router.cross_group.vectorized_driver import VectorizedDriver
 from tests.support.fake_network import Weather
 from tests.support.fake_router import STORM, run
 from tests.support.four_groups import (
@@ -206,14 +206,14 @@ def test_an_unexpected_error_in_a_run_reaches_every_call(monkeypatch: pytest.Mon
         errors = await asyncio.gather(*calls, return_exceptions=True)
         assert all(isinstance(error, ExceptionGroup) and error.subgroup(ZeroDivisionError) for error in errors)
 
-    monkeypatch.setattr(VectorizedDriver, "_record_responses", lambda *_: 1 / 0)
+    monkeypatch.setattr(PlainPosts, "record", lambda *_: 1 / 0)
     run(work())
 
 
 @pytest.mark.parametrize("seed", seeds(4, 40, first=1))
 def test_every_call_hears_the_permanent_outcomes_despite_losses_and_cancellations(seed: int) -> None:
     async def work() -> None:
-        cluster, rng = FourGroups(STORM, seed), random.Random(seed)
+        cluster, rng = FourGroups(STORM, seed, sends_runs=seed % 2 == 1), random.Random(seed)
         payments = draw_payments(rng, 120)
         rows = [transfer(f"t{index}", *payment) for index, payment in enumerate(payments)]
         calls = list[tuple[list[int], asyncio.Task[BatchResults]]]()

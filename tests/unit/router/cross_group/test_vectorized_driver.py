@@ -154,7 +154,8 @@ def test_a_decision_carries_the_time_of_its_own_participant() -> None:
 @pytest.mark.parametrize("seed", seeds(4, 40, first=1))
 def test_balances_match_the_outcomes_on_an_unreliable_network(seed: int) -> None:
     async def work() -> None:
-        cluster, payments = FourGroups(STORM, seed), draw_payments(random.Random(seed), 60)
+        cluster = FourGroups(STORM, seed, sends_runs=seed % 2 == 1)
+        payments = draw_payments(random.Random(seed), 60)
         rows = [transfer(f"t{index}", *payment) for index, payment in enumerate(payments)]
         posted = await cluster.dispatcher(rows).run()
         await cluster.router.background.drain()
