@@ -1,0 +1,173 @@
+"""Tests the encoding and validation of runs and settlements, and pins the bytes of steps 4 and log record 8."""
+
+from collections.abc import Callable
+
+import numpy as np
+import pytest
+
+from engine.core.bounds import GROUPS_MAX
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import StepsDecodeError, decode_steps
+from engine.core.log_record import RULES_8, Caller, decode_log_record
+from engine.core.records import Flag, Kind
+from engine.core.runs.request import (
+    SETTLED_ROWS_MAX,
+    decode_runs,
+    describe_as_steps,
+    is_run_payload,
+    join_requests,
+    require_valid_runs,
+)
+from tests.support.paths import TESTS
+from tests.support.protocol_rows import row
+from tests.support.run_requests import (
+    Run,
+    Settlement,
+    build_request,
+    encode_payload,
+    encode_run_record,
+    list_runs,
+    list_settlements,
+)
+
+GOLDEN = TESTS / "golden"
+RESERVE = Run(Step.RESERVE, 0, 1, [row("t1"), row("t2", amount=1 << 70)], 9_000)
+DECIDE = Run(Step.DECIDE, 2, 0, [row("t3", flags=Flag.FORCE)], 700)
+SETTLEMENTS = (Settlement(500, 600, 800, 2, 1), Settlement(1 << 40, 610, 650, 1, 2))
+REQUEST = build_request(RESERVE, DECIDE, *SETTLEMENTS)
+
+
+def read_golden(name: str) -> bytes:
+    return bytes.fromhex((GOLDEN / name).read_text())
+
+
+def test_the_bytes_of_steps_4_are_pinned() -> None:
+    assert encode_payload(REQUEST) == read_golden("steps_4.hex")
+    decoded = decode_runs(REQUEST.rows, read_golden("steps_4.hex"))
+    assert (list_runs(decoded), list_settlements(decoded)) == ([RESERVE, DECIDE], list(SETTLEMENTS))
+
+
+def test_the_bytes_of_log_record_8_are_pinned() -> None:
+    callers = (Caller(0, 3, "cards", 990, 1), Caller(3, 3, "payroll", 995, 2))
+    assert encode_run_record(REQUEST, 1_000, callers) == read_golden("log_record_8.hex")
+    record = decode_log_record(read_golden("log_record_8.hex"))
+    assert (record.version, record.timestamp_ns, record.callers) == (RULES_8, 1_000, callers)
+    assert (record.rows.tobytes(), record.extra) == (REQUEST.rows.tobytes(), read_golden("steps_4.hex"))
+
+
+def test_only_version_4_is_a_payload_of_runs() -> None:
+    assert is_run_payload(read_golden("steps_4.hex"))
+    assert not any(map(is_run_payload, (b"", b"\x04", b"\x04\x01", read_golden("steps_3.hex"))))
+
+
+def test_a_misaligned_payload_is_decoded() -> None:
+    decoded = decode_runs(REQUEST.rows, memoryview(b"---" + encode_payload(REQUEST))[3:])
+    assert require_valid_runs(decoded, 0) == 3
+
+
+def test_a_payload_of_any_other_length_or_row_count_is_rejected() -> None:
+    payload = encode_payload(REQUEST)
+    for wrong_payload in (*(payload[:length] for length in range(len(payload))), payload + b"\0"):
+        with pytest.raises(StepsDecodeError):
+            decode_runs(REQUEST.rows, wrong_payload)
+    with pytest.raises(StepsDecodeError):
+        decode_runs(REQUEST.rows[:2], payload)
+
+
+def test_a_payload_with_settlements_is_not_mistaken_for_a_journal_block() -> None:
+    with pytest.raises(StepsDecodeError):
+        decode_steps(REQUEST.rows, encode_payload(REQUEST))
+
+
+def test_a_request_describes_its_steps_groups_and_size() -> None:
+    assert REQUEST.step_kinds == {Step.RESERVE, Step.DECIDE, Step.COMMIT}
+    assert build_request(DECIDE).step_kinds == {Step.DECIDE}
+    assert REQUEST.sides.tolist() == [[0, 1], [0, 1], [2, 0]]
+    assert (REQUEST.settled_count, REQUEST.encoded_bytes) == (3, 3 * 128 + 2 * 24 + 2 * 32)
+    assert build_request(*SETTLEMENTS).sides.shape == (0, 2)
+
+
+def test_remote_times_are_the_latest_prepare_and_decision_times_but_not_deadlines() -> None:
+    assert REQUEST.read_remote_times().tolist() == [700, 801, 650]
+    assert build_request(RESERVE).read_remote_times().tolist() == []
+
+
+def test_joined_requests_keep_their_order() -> None:
+    parts = (SETTLEMENTS[0], RESERVE, SETTLEMENTS[1], DECIDE)
+    joined = join_requests([build_request(part) for part in parts])
+    assert (list_runs(joined), list_settlements(joined)) == ([RESERVE, DECIDE], list(SETTLEMENTS))
+    assert list_runs(join_requests([build_request(part) for part in SETTLEMENTS])) == []
+
+
+def test_a_request_stands_for_one_ordinary_step_per_transfer() -> None:
+    steps = describe_as_steps(REQUEST).steps
+    assert steps[["step", "decider", "time"]].tolist() == [
+        (Step.RESERVE, 1, 9_000),
+        (Step.RESERVE, 1, 9_000),
+        (Step.DECIDE, 0, 700),
+        (Step.COMMIT, 1, 800),
+        (Step.COMMIT, 1, 801),
+        (Step.COMMIT, 2, 650),
+    ]
+
+
+@pytest.mark.parametrize("flags", [Flag.FORCE, Flag.LATE, Flag.LIMIT_EXEMPT])
+def test_flags_that_keep_the_amount_fixed_are_plain(flags: Flag) -> None:
+    assert require_valid_runs(build_request(RESERVE._replace(rows=[row(flags=flags)])), 0) == 0
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        RESERVE._replace(rows=[]),
+        RESERVE._replace(debit_group=2),
+        RESERVE._replace(credit_group=0),
+        RESERVE._replace(credit_group=GROUPS_MAX),
+        RESERVE._replace(debit_group=1, credit_group=0),
+        DECIDE._replace(credit_group=1),
+        DECIDE._replace(debit_group=GROUPS_MAX),
+        DECIDE._replace(debit_group=0, credit_group=1),
+        *(RESERVE._replace(step=step) for step in Step if step not in (Step.RESERVE, Step.DECIDE)),
+        *(RESERVE._replace(rows=[row(kind=kind), row()]) for kind in Kind if kind is not Kind.POST),
+        *(
+            RESERVE._replace(rows=[row(), row(flags=flag)])
+            for flag in (Flag.LINKED, Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)
+        ),
+    ],
+)
+def test_a_run_that_is_not_plain_posts_for_this_group_is_rejected(run: Run) -> None:
+    with pytest.raises(StepsDecodeError, match="not plain posts that group 0"):
+        require_valid_runs(build_request(DECIDE, run), 0)
+
+
+def test_no_bit_of_a_runs_count_step_or_coordinator_can_change_unnoticed() -> None:
+    for word in (0, 1):
+        for bit in range(64):
+            request = build_request(RESERVE)
+            request.runs[0, word] ^= np.uint64(1 << bit)
+            with pytest.raises(StepsDecodeError):
+                require_valid_runs(request, 0)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda valid: [valid._replace(length=0)],
+        lambda valid: [valid._replace(coordinator=0)],
+        lambda valid: [valid._replace(coordinator=GROUPS_MAX)],
+        lambda valid: [valid._replace(position=1 << 63)],
+        lambda valid: [valid._replace(prepared_ns=1 << 63)],
+        lambda valid: [valid._replace(decided_ns=1 << 63)],
+        lambda valid: [valid._replace(decided_ns=0)],
+        lambda valid: [valid._replace(length=(1 << 32) - 1)] * 2,
+        lambda valid: [valid._replace(length=SETTLED_ROWS_MAX), valid],
+    ],
+)
+def test_an_invalid_settlement_is_rejected(change: Callable[[Settlement], list[Settlement]]) -> None:
+    with pytest.raises(StepsDecodeError, match="settlements must name"):
+        require_valid_runs(build_request(*change(SETTLEMENTS[0])), 0)
+
+
+def test_the_largest_settlement_is_valid() -> None:
+    request = build_request(SETTLEMENTS[0]._replace(length=SETTLED_ROWS_MAX))
+    assert require_valid_runs(request, 0) == SETTLED_ROWS_MAX

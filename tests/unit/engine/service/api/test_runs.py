@@ -1,0 +1,203 @@
+"""Tests how a replica admits runs and settlements: validation, the upgrade guard, resharding and deadlocks."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+
+from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import build_steps
+from engine.core.cross_group.step_responses import IN_DOUBT
+from engine.core.records import Flag
+from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest
+from engine.core.runs.results import RunResults
+from engine.replication.interface import LIMITS_FORMAT_LEVEL, RUNS_FORMAT_LEVEL, ReplicaStatus, Role
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
+from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, means_runs_unsupported, send_runs, send_steps
+from engine.service.api.runs import handle_runs
+from engine.service.replica import Replica
+from engine.service.writing.run_queue import RunSubmission
+from engine.service.writing.submission import Caller
+from postingengine.v1.account_pb2 import AccountFlag
+from postingengine.v1.types_pb2 import Uint128
+from tests.support.peer_groups import EPOCH, NEVER_MS, Groups, accounts_of, running
+from tests.support.protocol_rows import row
+from tests.support.run_requests import Run, Settlement, build_request, encode_payload
+from tests.support.scripted_log import ScriptedLog
+
+RESERVE = Run(Step.RESERVE, 0, 1, [row("t1"), row("t2")])
+SETTLEMENT = Settlement(5, 50, 60, 4)
+
+
+class FakeReplica:
+    """Replica "a" of group 0, which only notes the requests that it is asked to log."""
+
+    def __init__(self, *peer_levels: int, is_leader: bool = True) -> None:
+        self.identity, self.is_leader = SimpleNamespace(group=0), is_leader
+        self.submissions: list[RunSubmission] = []
+        peers = (
+            ReplicaStatus(f"peer{number}", Role.FOLLOWER, 0, 0.0, format_level=level)
+            for number, level in enumerate(peer_levels)
+        )
+        status = ScriptedLog().status()._replace(peers=(ReplicaStatus("a", Role.LEADER, 0, 0.0), *peers))
+        self.log = SimpleNamespace(status=lambda: status)
+
+    async def wait_for_accounts(self, deadline_s: float) -> None:
+        """Return at once, because the group already owns its accounts."""
+
+    def not_leader_fault(self) -> Fault:
+        return unavailable(Reason.NOT_LEADER, "another replica leads")
+
+    async def submit_steps(self, submission: RunSubmission) -> None:
+        self.submissions.append(submission)
+
+    async def handle(self, rows: bytes | memoryview, payload: bytes) -> None:
+        await handle_runs(cast(Replica, self), rows, payload, Caller("router", 1), time.monotonic() + 60)
+
+    async def reject(self, rows: bytes, payload: bytes) -> Fault:
+        with pytest.raises(CallFailed) as failure:
+            await self.handle(rows, payload)
+        assert not self.submissions and failure.value.fault.logged is Logged.NO
+        return failure.value.fault
+
+
+def encode(*parts: Run | Settlement) -> tuple[bytes, bytes]:
+    request = build_request(*parts)
+    return request.rows.tobytes(), encode_payload(request)
+
+
+ROWS, PAYLOAD = encode(RESERVE, SETTLEMENT)
+BAD_REQUESTS = {
+    "part of a row": (ROWS[:-1], PAYLOAD, Reason.STEPS_UNREADABLE),
+    "a missing row": (ROWS[:128], PAYLOAD, Reason.STEPS_UNREADABLE),
+    "a cut payload": (ROWS, PAYLOAD[:-8], Reason.STEPS_UNREADABLE),
+    "only a version": (ROWS, PAYLOAD[:2], Reason.STEPS_UNREADABLE),
+    "another group's run": (*encode(RESERVE._replace(debit_group=2)), Reason.STEPS_UNREADABLE),
+    "a linked transfer": (*encode(RESERVE._replace(rows=[row(flags=Flag.LINKED), row()])), Reason.STEPS_UNREADABLE),
+    "too many settled": (*encode(SETTLEMENT._replace(length=SETTLED_ROWS_MAX + 1)), Reason.STEPS_UNREADABLE),
+    "nothing": (*encode(), Reason.BATCH_EMPTY),
+    "too many rows": (*encode(RESERVE._replace(rows=[row()] * (BATCH_TRANSFERS_MAX + 1))), Reason.BATCH_TOO_LARGE),
+    "too many bytes": (
+        *encode(RESERVE._replace(rows=[row()] * BATCH_TRANSFERS_MAX), *[SETTLEMENT._replace(length=1)] * 8192),
+        Reason.BATCH_TOO_LARGE,
+    ),
+}
+
+
+@pytest.mark.parametrize(("rows", "payload", "reason"), BAD_REQUESTS.values(), ids=BAD_REQUESTS)
+async def test_a_malformed_or_oversized_request_is_rejected(rows: bytes, payload: bytes, reason: str) -> None:
+    assert (await FakeReplica().reject(rows, payload)).reason == reason
+
+
+@pytest.mark.parametrize(
+    "invalid_row",
+    [row(""), row(amount=0), row(credit="alice"), row(followed="t0"), row()[:104] + b"\1" + row()[105:]],
+    ids=["no id", "no amount", "one account", "an original", "a timestamp"],
+)
+async def test_an_invalid_transfer_is_reported_by_its_index(invalid_row: bytes) -> None:
+    fault = await FakeReplica().reject(*encode(RESERVE, RESERVE._replace(rows=[invalid_row])))
+    assert fault.item == 2 and not means_runs_unsupported(fault)
+
+
+async def test_rows_are_read_from_any_offset_of_a_message() -> None:
+    replica = FakeReplica()
+    await replica.handle(memoryview(b"---" + ROWS)[3:], PAYLOAD)
+    assert [(logged.record.rows.tobytes(), logged.settled_count) for logged in replica.submissions] == [(ROWS, 4)]
+
+
+@pytest.mark.parametrize("old_level", [0, LIMITS_FORMAT_LEVEL])
+@pytest.mark.parametrize("part", [RESERVE, SETTLEMENT])
+async def test_nothing_is_logged_until_every_replica_can_apply_runs(old_level: int, part: Run | Settlement) -> None:
+    fault = await FakeReplica(RUNS_FORMAT_LEVEL, old_level).reject(*encode(part))
+    assert means_runs_unsupported(fault) and "peer1" in fault.message
+    upgraded = FakeReplica(RUNS_FORMAT_LEVEL, RUNS_FORMAT_LEVEL)
+    await upgraded.handle(*encode(part))
+    assert len(upgraded.submissions) == 1
+
+
+async def test_a_follower_redirects_instead_of_judging_the_upgrade() -> None:
+    assert (await FakeReplica(0, is_leader=False).reject(ROWS, PAYLOAD)).reason == Reason.NOT_LEADER
+
+
+# ---- Two real groups ----
+
+
+class RunningGroups:
+    """Two running groups whose recovery workers stay idle, with access to the replica of group 0."""
+
+    def __init__(self, groups: Groups, replica: Replica) -> None:
+        self.groups, self.replica = groups, replica
+
+    async def send(self, group: int, request: RunRequest, epoch: int = ANY_PLACEMENT) -> RunResults:
+        destination = self.groups.clients[group], self.groups.config.cluster_id
+        return (await send_runs(*destination, request, StepRequestOptions((), epoch), time.monotonic() + 30)).results
+
+    async def reserve(self, transaction: PlannedTransaction, epoch: int = EPOCH) -> RunResults:
+        return await self.send(0, build_request(Run(Step.RESERVE, 0, 1, [transaction.rows])), epoch)
+
+    async def decide_and_settle(self, transaction: PlannedTransaction, reserved: RunResults) -> None:
+        decided = await self.send(1, build_request(Run(Step.DECIDE, 0, 1, [transaction.rows], reserved[1])))
+        await self.send(0, build_request(Settlement(*reserved[:2], max(reserved[1], decided[1]))))
+        assert await self.groups.states(transaction) == [State.COMMITTED, State.POSTED]
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunningGroups]:
+    """Start two groups, and post one transfer with ordinary steps so that both have their transit account."""
+    replicas, start = list[Replica](), Replica.start
+
+    async def note_and_start(replica: Replica) -> None:
+        replicas.append(replica)
+        await start(replica)
+
+    monkeypatch.setattr(Replica, "start", note_and_start)
+    async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
+        cluster, first = RunningGroups(groups, replicas[0]), groups.chain(0)
+        assert (await cluster.reserve(first)).skipped.tolist() == [0]
+        await groups.reserve(first)
+        await groups.send(1, StepCommand(Step.DECIDE, 1, first, (5,)))
+        await groups.send(0, StepCommand(Step.COMMIT, 0, first, (5,)))
+        yield cluster
+
+
+async def test_a_cutover_waits_for_open_runs_and_holds_back_new_ones(cluster: RunningGroups) -> None:
+    pause, (open_post, new_post) = cluster.replica.cross_group_pause, map(cluster.groups.chain, (1, 2))
+    pause.restart_overdue_timer(driver_timeout_s=100)
+    reserved = await cluster.reserve(open_post)
+    draining = asyncio.create_task(pause.pause_and_drain(2))
+    held_back = asyncio.create_task(cluster.reserve(new_post))
+    assert await cluster.groups.states(open_post) == [State.RESERVED, State.NONE] and not draining.done()
+    await cluster.decide_and_settle(open_post, reserved)
+    await draining
+    assert await cluster.groups.states(new_post) == [State.NONE, State.NONE] and not held_back.done()
+    pause.resume()
+    await cluster.decide_and_settle(new_post, await held_back)
+    assert await cluster.groups.balance(0, cluster.groups.debit) == (-15, 0)
+
+
+async def test_a_run_under_another_placement_is_not_logged(cluster: RunningGroups) -> None:
+    with pytest.raises(CallFailed) as failure:
+        await cluster.reserve(cluster.groups.chain(1), EPOCH + 1)
+    assert failure.value.fault.logged is Logged.NO
+    assert await cluster.groups.states(cluster.groups.chain(1)) == [State.NONE, State.NONE]
+
+
+async def test_deadlock_detection_names_a_runs_transfer_by_its_real_digest(cluster: RunningGroups) -> None:
+    groups = cluster.groups
+    groups.debit = accounts_of(groups.config, 0, 2)[1]
+    flags = [AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS]
+    await groups.nodes[0].make_accounts(groups.debit, flags=flags, overdraft_limit=Uint128(low=10))
+    *blockers, waiter = map(groups.chain, (1, 2, 3))
+    assert [(await cluster.reserve(post)).skipped.tolist() for post in (*blockers, waiter)] == [[], [], [0]]
+    steps, as_worker = build_steps([StepCommand(Step.RESERVE, 0, waiter)]), StepRequestOptions((), ANY_PLACEMENT, 2)
+    replies = await send_steps(groups.clients[0], groups.config.cluster_id, steps, as_worker, time.monotonic() + 30)
+    (response,) = replies.answers.entries
+    assert response["flags"] & IN_DOUBT
+    assert response["digest"].tobytes() == max(blocker.digest for blocker in blockers)
+    assert not cluster.replica.machine.book.open_transactions()[:, 2:4].any(), "the lookup must not change the table"
