@@ -18,7 +18,8 @@ RECORDS = 36
 @pytest.mark.parametrize("seed", seeds(4, 40))
 def test_restarts_change_no_hash_no_answer_and_nothing_that_is_known(seed: int) -> None:
     """Each seed restarts three groups a dozen times, and verifies them."""
-    with scratch_folder() as scratch, world(scratch, seed, RECORDS, splits=seed % 2 == 1) as lived:
+    options = {"splits": seed % 2 == 1, "sends_runs": seed % 4 >= 2}
+    with scratch_folder() as scratch, world(scratch, seed, RECORDS, **options) as lived:
         rng = np.random.default_rng(seed)
         for group in range(GROUPS):
             apply_again(scratch / f"r{group}", group, lived.logs[group], rng)

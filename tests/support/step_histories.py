@@ -27,7 +27,7 @@ from engine.core.cross_group.step_record import build_steps, encode_steps, join_
 from engine.core.cross_group.step_responses import StepResponses, read_states
 from engine.core.log_record import Caller, RecordKind, encode_log_record
 from engine.core.placement import compute_account_slot
-from engine.core.record_objects import Event, pack
+from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import AMOUNT_ALL, RECORD_DTYPE, AccountFlag, Flag, Kind
 from engine.core.runs.results import RunResults
 from engine.core.settings import Ledger, Settings, SlotRange
@@ -38,6 +38,7 @@ from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.journal.step_rows import read_remote_times
 from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
+from tests.support.run_requests import Run, Settlement, build_request, encode_run_record
 from tests.support.storage_histories import GENESIS_NS, ROOMY, kill, number_id, record_of, settings_record
 
 GROUPS: Final = 3
@@ -90,6 +91,9 @@ class Sent(NamedTuple):
 
 class World:
     """The state of a multi-group history: the groups, their logs and the states that drivers have seen."""
+
+    sends_runs = False
+    """Whether plain posts are tried as runs and settlements before their ordinary steps."""
 
     def __init__(self, machines: Sequence[StateMachine], seed: int, *, splits: bool = False) -> None:
         """Create the accounts. If `splits` is set, two of them get a bucket in every group."""
@@ -331,6 +335,8 @@ class World:
         if not logged:
             return told
         self.late += logged
+        if self.sends_runs:
+            self._send_as_runs(group, logged)
         time_ns = self._tick()
         steps = join_steps([build_steps(logged, [self._time_of(order, time_ns + 5_000_000_000) for order in logged])])
         time_ns = max(time_ns, int(read_remote_times(steps).max(initial=0)))
@@ -343,6 +349,20 @@ class World:
         )
         return self._learn(group, logged, self.log(group, record))
 
+    def _send_as_runs(self, group: int, orders: list[StepCommand]) -> None:
+        """Log the steps of plain posts as runs and settlements. The ordinary steps that follow are then retries."""
+        parts, time_ns = list[Run | Settlement](), self._tick()
+        for order in filter(_is_for_plain_post, orders):
+            transaction, step_ns = order.transaction, self._time_of(order, time_ns + 5_000_000_000)
+            prepared = self.states.get(transaction.transaction_id, {}).get(group)
+            if order.step in (Step.RESERVE, Step.DECIDE):
+                parts.append(Run(order.step, *transaction.plan.sides[0], [transaction.rows], step_ns))
+            elif order.step is Step.COMMIT and prepared and prepared.transaction.digest == transaction.digest:
+                parts.append(Settlement(prepared.position, prepared.timestamp_ns, step_ns, 1, transaction.coordinator))
+        if parts:
+            request = build_request(*parts)
+            self.log(group, encode_run_record(request, max(time_ns, int(request.read_remote_times().max(initial=0)))))
+
     def _time_of(self, order: StepCommand, deadline_ns: int) -> int:
         return step_time_ns(order, self.states.get(order.transaction.transaction_id, {}), deadline_ns)
 
@@ -354,6 +374,12 @@ class World:
             if logged is not None and (logged.transaction.transaction_id == order.transaction.transaction_id):
                 self.states.setdefault(order.transaction.transaction_id, {})[group] = logged
         return states
+
+
+def _is_for_plain_post(order: StepCommand) -> bool:
+    (first, *other_legs), plan = unpack(order.transaction.rows), order.transaction.plan
+    is_plain = first.kind == Kind.POST and not first.flags and not other_legs
+    return is_plain and plan.sides[0].debit != plan.sides[0].credit == plan.coordinator
 
 
 def identity_of(group: int) -> FolderIdentity:
@@ -376,10 +402,11 @@ def opened_group(path: Path, group: int, limits: StoreLimits, source: int | None
 
 
 @contextmanager
-def world(path: Path, seed: int, records: int, *, splits: bool = False) -> Iterator[World]:
+def world(path: Path, seed: int, records: int, *, splits: bool = False, sends_runs: bool = False) -> Iterator[World]:
     """Yield several groups after `records` random rounds. If `splits` is set, some accounts are split."""
     with ExitStack() as stack:
         machines = [stack.enter_context(opened_group(path / f"w{group}", group, ROOMY)) for group in range(GROUPS)]
         made = World(machines, seed, splits=splits)
+        made.sends_runs |= sends_runs
         made.run(records)
         yield made

@@ -185,6 +185,17 @@ def test_a_failed_run_never_claims_that_nothing_was_logged_if_money_may_move(
     run(work())
 
 
+def test_a_fault_that_may_be_due_to_one_call_is_retried_with_ordinary_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work() -> None:
+        cluster = FourGroups()
+        fail_once(cluster, monkeypatch, Step.RESERVE, overloaded("no room", reason=Reason.DISK_NEARLY_FULL))
+        assert list_results(await post(cluster, THREE_POSTS)) == [NEW] * 3
+        assert not cluster.network.run_requests
+        assert_at_rest(cluster, AFTER_THREE_POSTS)
+
+    run(work())
+
+
 def test_a_run_under_an_outdated_placement_is_routed_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
         cluster = FourGroups()

@@ -138,8 +138,8 @@ class RunningGroups:
         destination = self.groups.clients[group], self.groups.config.cluster_id
         return (await send_runs(*destination, request, StepRequestOptions((), epoch), time.monotonic() + 30)).results
 
-    async def reserve(self, transaction: PlannedTransaction, epoch: int = EPOCH) -> RunResults:
-        return await self.send(0, build_request(Run(Step.RESERVE, 0, 1, [transaction.rows])), epoch)
+    async def reserve(self, transaction: PlannedTransaction) -> RunResults:
+        return await self.send(0, build_request(Run(Step.RESERVE, 0, 1, [transaction.rows])), EPOCH)
 
     async def decide_and_settle(self, transaction: PlannedTransaction, reserved: RunResults) -> None:
         decided = await self.send(1, build_request(Run(Step.DECIDE, 0, 1, [transaction.rows], reserved[1])))
@@ -181,10 +181,14 @@ async def test_a_cutover_waits_for_open_runs_and_holds_back_new_ones(cluster: Ru
     assert await cluster.groups.balance(0, cluster.groups.debit) == (-15, 0)
 
 
-async def test_a_run_under_another_placement_is_not_logged(cluster: RunningGroups) -> None:
+async def test_a_run_under_an_outdated_placement_is_not_logged(
+    cluster: RunningGroups, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Replica, "placement_epoch", EPOCH + 1)
     with pytest.raises(CallFailed) as failure:
-        await cluster.reserve(cluster.groups.chain(1), EPOCH + 1)
-    assert failure.value.fault.logged is Logged.NO
+        await cluster.reserve(cluster.groups.chain(1))
+    assert failure.value.fault.reason == Reason.PLACEMENT_STALE
+    monkeypatch.undo()
     assert await cluster.groups.states(cluster.groups.chain(1)) == [State.NONE, State.NONE]
 
 
