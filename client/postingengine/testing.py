@@ -120,6 +120,11 @@ class Engine:
         """Return an asyncio client of this engine, to be used as a context manager."""
         return AsyncClient(self.address, timeout_s=timeout_s, **self.certificates)
 
+    @property
+    def groups(self) -> int:
+        """The number of groups."""
+        return self._groups
+
     def ledger(self, code: str) -> int:
         """Return the number of the ledger with this code. Raise ValueError if there is none."""
         codes = [ledger.split(":")[0] for ledger in self._ledgers]
