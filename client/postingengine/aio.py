@@ -39,10 +39,11 @@ from postingengine.posting import Posting
 from postingengine.reading import PAGE_ENTRIES, ClientReader, Consistency, Freshness
 from postingengine.results import BatchResults, Result, results_of_chain
 from postingengine.sending import forking
+from postingengine.sending.balancer import Endpoints
 from postingengine.sending.batch import Batch, Waiter
 from postingengine.sending.bulk import BatchCall, BatchItems
 from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, QUEUE_TRANSFERS_MAX, Coalescer
-from postingengine.sending.endpoints import Endpoints, parse_addresses
+from postingengine.sending.endpoints import parse_addresses
 from postingengine.sending.items import CREATE_ACCOUNTS_RPC, UPDATE_ACCOUNTS_RPC, AccountItems, PackedTransfers
 from postingengine.shared import flatten_pages
 from postingengine.statements import Basis, Entry, Listed, PostedBalance, StoredTransfer
@@ -129,6 +130,7 @@ class AsyncClient(Posting):
         calls_in_flight_max: int = CALLS_IN_FLIGHT_MAX,
         queue_transfers_max: int = QUEUE_TRANSFERS_MAX,
         tracer: Tracer | None = None,
+        spread_load: bool = True,
     ) -> None:
         """Create a client. It connects on first use.
 
@@ -141,6 +143,8 @@ class AsyncClient(Posting):
         - `calls_in_flight_max`: the most batches of single posts that are in flight at once.
         - `queue_transfers_max`: the most unfinished posts. Further posts wait for room.
         - `tracer`: an OpenTelemetry tracer. Calls made within a sampled span join its trace.
+        - `spread_load`: spread calls over all routers, and over the processes of each router. If False, the client uses
+          one connection to the first address until that server fails.
 
         Raises ValueError for a malformed address or unusable certificates.
         """
@@ -148,6 +152,7 @@ class AsyncClient(Posting):
         self._addresses, self._timeout_s = parse_addresses(addresses), limit_of(timeout_s)
         self._credentials = chosen(credentials, ca, cert, key)
         self._calls_max, self._queue_max = calls_in_flight_max, queue_transfers_max
+        self._spread_load = spread_load
         self._loop_state: _LoopState | None = None
 
     async def __aenter__(self) -> "AsyncClient":
@@ -648,7 +653,7 @@ class AsyncClient(Posting):
         loop_state = self._loop_state
         if loop_state is None:
             forking.require_grpc()
-            endpoints = Endpoints(self._addresses, self._credentials, self._traces)
+            endpoints = Endpoints(self._addresses, self._credentials, self._traces, spread_load=self._spread_load)
             coalescer = Coalescer(
                 endpoints,
                 calls_in_flight_max=self._calls_max,

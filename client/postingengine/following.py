@@ -17,8 +17,9 @@ from postingengine.faults import Fault, NotFound, Told, Unavailable, fault_of, i
 from postingengine.ids import Id, as_id
 from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
 from postingengine.reading import ClientReader, Consistency
+from postingengine.sending.balancer import Endpoints
 from postingengine.sending.coalescer import CLOSED, Coalescer
-from postingengine.sending.endpoints import Endpoint, Endpoints
+from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import pause_s
 from postingengine.sending.stream import AttemptFailed
 from postingengine.statements import Basis

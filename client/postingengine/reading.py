@@ -17,7 +17,7 @@ from postingengine.amounts import Amount, LedgerName
 from postingengine.faults import Told, fault_of, told_by
 from postingengine.ids import Id, as_id
 from postingengine.messages import account_state, at_least
-from postingengine.sending.endpoints import Endpoints
+from postingengine.sending.balancer import Endpoints
 from postingengine.sending.retry import ATTEMPT_S_MIN, Attempts, pause_s
 from postingengine.statements import Basis
 from postingengine.transfers import Time, time_ns
@@ -124,6 +124,7 @@ class ClientReader:
             pause = pause_s(status, rounds, 1)
             if not status.is_transient or pause + ATTEMPT_S_MIN >= attempts.left_s():
                 raise fault_of(status, outcome_unknown=False, attempts=attempts.count)
+            attempts.avoid_last_server()
             await asyncio.sleep(pause)
 
     async def pages(

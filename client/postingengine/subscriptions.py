@@ -13,8 +13,8 @@ from postingengine import wire
 from postingengine.events import Event, EventBatch, Place, places_of
 from postingengine.faults import Fault, Unavailable
 from postingengine.ids import new_id_bytes
+from postingengine.sending.balancer import Endpoints
 from postingengine.sending.coalescer import CLOSED
-from postingengine.sending.endpoints import Endpoints
 from postingengine.sending.retry import Attempts
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscriptionAction
 

@@ -154,6 +154,7 @@ class Client:
         calls_in_flight_max: int = CALLS_IN_FLIGHT_MAX,
         queue_transfers_max: int = QUEUE_TRANSFERS_MAX,
         tracer: Tracer | None = None,
+        spread_load: bool = True,
     ) -> None:
         """Create a client with the same arguments as `AsyncClient`. It connects and starts its thread on first use."""
         tls_credentials = chosen(credentials, ca, cert, key)
@@ -173,7 +174,9 @@ class Client:
             calls_in_flight_max=calls_in_flight_max - direct_slots,
             queue_transfers_max=queue_transfers_max - direct_slots,
             tracer=tracer,
+            spread_load=spread_load,
         )
+        self._spread_load = spread_load
         self._timeout_s, self._traces = limit_of(timeout_s), None if tracer is None else ClientTracing(tracer)
         self._ledgers: Ledgers = {}
         self._is_closed = False
@@ -182,7 +185,7 @@ class Client:
 
     def _reset_state(self) -> None:
         self._client: AsyncClient = self._make_client()
-        self._direct = DirectSender(self._direct_targets, self._traces)
+        self._direct = DirectSender(self._direct_targets, self._traces, spread_load=self._spread_load)
         self._inbox: deque[Submission] = deque()
         self._is_woken = False
         self._waiting_for_room: set[asyncio.Task[None]] = set()

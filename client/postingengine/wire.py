@@ -22,6 +22,16 @@ KEEP_PLACE: Final = SERVICE + "KeepPlace"
 SUBSCRIBE: Final = SERVICE + "Subscribe"
 HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 
+PROCESS_KEY: Final = "postingengine-process"
+"""Key of the response header with which a router identifies its process, in health checks and posting streams.
+
+The value is the cluster id, the number of processes behind the port and the process's id, separated by spaces.
+"""
+PROCESS_QUERY: Final = b"\x00"
+"""A first message on the binary transport, to which a router with several processes responds with its process id.
+
+It is not valid protobuf, so it cannot be mistaken for a batch.
+"""
 ACCEPTS_KEY: Final = "postingengine-stream"
 ACCEPTS: Final = "timeout_ms"
 """Initial metadata with which a server announces per-batch timeouts on its streams (see posting_service.proto)."""

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import grpc
 from google.protobuf.descriptor import ServiceDescriptor
@@ -119,6 +119,17 @@ class Service(NamedTuple):
     raw: frozenset[str] = frozenset()
 
 
+class _HealthServicer(health.aio.HealthServicer):
+    """The standard health service, which also sends `metadata` with the response to each check."""
+
+    metadata: tuple[tuple[str, str], ...] = ()
+
+    async def Check(self, request: Any, context: Any) -> Any:  # noqa: N802 - the health protocol names it
+        if self.metadata:
+            await context.send_initial_metadata(self.metadata)
+        return await super().Check(request, context)
+
+
 class Server:
     """A gRPC server on one address, with health and reflection."""
 
@@ -155,7 +166,7 @@ class Server:
         if credentials is not None:
             options += (("grpc.server_handshake_timeout_ms", int(HANDSHAKE_S_MAX * 1000)),)
         self._server = grpc.aio.server(options=options)
-        self._health = health.aio.HealthServicer()
+        self._health = _HealthServicer()
         self._server.add_generic_rpc_handlers(
             tuple(grpc.method_handlers_generic_handler(name, handlers) for name, handlers in services.items())
         )
@@ -179,6 +190,10 @@ class Server:
         await self._server.start()
         if self._mixed_port is not None:
             await self._mixed_port.start()
+
+    def set_health_metadata(self, metadata: tuple[tuple[str, str], ...]) -> None:
+        """Send these response headers with every health check, which any caller may make."""
+        self._health.metadata = metadata
 
     async def mark_ready(self) -> None:
         """Report SERVING to health checks."""

@@ -11,7 +11,8 @@ from google.protobuf.message import DecodeError
 
 from postingengine.faults import Fault, Told, fault_of
 from postingengine.results import PACKED_RESULT, BatchResults, require_answers
-from postingengine.sending.endpoints import Endpoint, Endpoints
+from postingengine.sending.balancer import Endpoints
+from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import ATTEMPT_S_MIN, Attempts, pause_s
 from postingengine.sending.stream import AttemptFailed
 
@@ -34,6 +35,8 @@ class BatchItems(Protocol):
 
     ids: Sequence[bytes]
     """The id of each item."""
+    is_small_post: bool
+    """Whether the items are transfers that fit into one message of a posting stream."""
 
     async def send(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> AttemptResults:
         """Send the items with these indexes to a server. Raise `AttemptFailed` if the call fails."""
@@ -46,7 +49,10 @@ class BatchCall:
     """One batch call with its retries. `deadline_s` uses the event loop's clock."""
 
     def __init__(self, endpoints: Endpoints, items: BatchItems, deadline_s: float) -> None:
-        self._items, self._attempts = items, Attempts(endpoints, deadline_s, changes=True)
+        self._items, self._attempts = (
+            items,
+            Attempts(endpoints, deadline_s, changes=True, is_small_post=items.is_small_post),
+        )
         self._packed = bytearray(len(items.ids) * RESULT_BYTES)
         self._statuses: dict[int, Told] = {}
         self._maybe_logged: set[int] = set()
@@ -129,6 +135,7 @@ class BatchCall:
         pause = pause_s(status, rounds, 1)
         if pause + ATTEMPT_S_MIN >= self._attempts.left_s():
             return False
+        self._attempts.avoid_last_server()
         await asyncio.sleep(pause)
         return True
 

@@ -17,10 +17,11 @@ import grpc
 
 from postingengine.faults import NotAdmitted, Told, Unavailable, told_by
 from postingengine.results import PACKED_RESULT, require_answers, result_of
+from postingengine.sending.balancer import Endpoints
 from postingengine.sending.batch import Batch, Waiter
-from postingengine.sending.endpoints import Endpoint, Endpoints
+from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import ATTEMPT_MAX, ATTEMPT_S_MAX, ATTEMPT_S_MIN, pause_s
-from postingengine.sending.stream import AttemptFailed
+from postingengine.sending.stream import REQUEST_BYTES_MAX, AttemptFailed
 from postingengine.tracing import ClientTracing
 from postingengine.transfers import BATCH_TRANSFERS_MAX, RECORD_BYTES
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
@@ -232,14 +233,17 @@ class Coalescer:
             return
         self._sending[batch] = self._sender
         self._send_if_queued()
-        endpoint = self._endpoints.current
+        endpoint = self._endpoints.choose(is_small_post=len(batch.packed) < REQUEST_BYTES_MAX)
         batch.attempts += 1
         timeout_s = max(min(max(batch.deadlines_s) - self._loop.time(), ATTEMPT_S_MAX), 0.0)
         try:
             attempt = min(batch.attempts, ATTEMPT_MAX)
             request = packed_request(batch.packed, attempt, is_shared=self._rows > 1, texts=batch.texts.values())
             on_partial_results = partial(self._take_results, batch) if len(batch) > 1 else None
-            self._handle_response(batch, await endpoint.post(request, timeout_s, batch.above, on_partial_results))
+            response = await endpoint.post(request, timeout_s, batch.above, on_partial_results)
+            self._handle_response(batch, response)
+            if response.faults and batch.told is not None and batch.told.is_transient:
+                self._endpoints.avoid(endpoint)
         except AttemptFailed as failure:
             self._handle_call_failure(batch, endpoint, failure.status)
         except Exception as error:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
 import grpc
@@ -22,6 +23,7 @@ from postingengine.faults import Told, told_by
 from postingengine.ids import ID_BYTES
 from postingengine.results import PACKED_RESULT, Result, result_of
 from postingengine.sending import forking
+from postingengine.sending.balancer import MoveSchedule, pick_index
 from postingengine.sending.batch import Waiter
 from postingengine.sending.endpoints import (
     CONNECT_MS_MAX,
@@ -34,9 +36,11 @@ from postingengine.sending.http2 import MESSAGE_BYTES_MAX, CallEnded, StreamCall
 from postingengine.sending.link import (
     LEADER_RESPONSE_S_MAX,
     BinaryConnection,
+    RouterProcess,
     TransportUpgrader,
     close_abandoned,
     connect_in_thread,
+    parse_process_headers,
 )
 from postingengine.sending.retry import ATTEMPT_S_MAX, pause_s
 from postingengine.sending.stream import BATCH_TIMED_OUT
@@ -96,7 +100,9 @@ class _NoStream(Exception):
 class DirectSender:
     """Sends posts from the calling thread. One thread at a time may post, between `try_acquire` and `release`."""
 
-    def __init__(self, places: Sequence[DirectTarget], traces: ClientTracing | None = None) -> None:
+    def __init__(
+        self, places: Sequence[DirectTarget], traces: ClientTracing | None = None, *, spread_load: bool = True
+    ) -> None:
         """Create the sender without connecting. If there are no servers, `try_acquire` always fails."""
         self._targets, self._target_index, self._traces = places, 0, traces
         self._lock, self._thread = threading.Lock(), 0
@@ -113,6 +119,11 @@ class DirectSender:
         If so, no post waits for the headers of the next stream.
         """
         self._upgrader = TransportUpgrader(takes_leaders=traces is None)  # Traced posts must pass a router.
+        self._moves = MoveSchedule() if spread_load and len(places) > 1 else None
+        self._process: RouterProcess | None = None
+        """The router process of the current stream, or None if the server does not accept spread load."""
+        self._next_stream: tuple[int, Future[StreamCall]] | None = None
+        """The index of the router to which posts are moving, and the stream that is being opened to it."""
         self._batch_number = self._failures = 0
         self._last_response_s = self._resume_s = 0.0
         """Monotonic time of the last response, and the time until which posts must go through the background batcher
@@ -155,6 +166,9 @@ class DirectSender:
         """Close this process's connections. In a forked child, the parent's copies stay open."""
         calls, self._call, self._pending = (self._call, self._pending), None, None
         self._upgrader.end()
+        next_stream, self._next_stream = self._next_stream, None
+        if next_stream is not None:
+            next_stream[1].add_done_callback(close_abandoned)
         for call in calls:
             if call is not None:
                 call.close()
@@ -201,7 +215,7 @@ class DirectSender:
         self._last_response_s, self._failures = time.monotonic(), 0
         if call.is_leaving:
             self.disconnect()
-        elif not call.is_leaders:
+        elif not call.is_leaders and not self._move_if_due():
             self._upgrade_transport(call)
         if isinstance(response, tuple):
             fields, group, log_index = response
@@ -213,8 +227,15 @@ class DirectSender:
             if isinstance(call, BinaryConnection) and call.is_leaders and status.is_transient:
                 self._upgrader.record_loss(call)
                 self.disconnect()
-            return IncompleteAttempt(address, status)
-        return self._results(records, response.results) or IncompleteAttempt(address, response.results)
+            return self._hand_over(address, status)
+        return self._results(records, response.results) or self._hand_over(address, response.results)
+
+    def _hand_over(self, address: str, response: PostTransfersResponse | Told) -> IncompleteAttempt:
+        """Return an attempt for the coalescer to finish. After a transient error, try another router soon."""
+        statuses = [response] if isinstance(response, Told) else [told_by(fault.status) for fault in response.faults]
+        if self._moves is not None and any(status.is_transient for status in statuses):
+            self._moves.hasten()
+        return IncompleteAttempt(address, response)
 
     def _results(self, records: Sequence[bytes], response: PostTransfersResponse) -> list[Result] | None:
         """Decode the results of the posted transfers from a response. Return None if any transfer has no outcome."""
@@ -227,6 +248,34 @@ class DirectSender:
         for entry in response.log_indexes:
             self._record_log_index(entry.group, entry.log_index)
         return [result_of(record[:ID_BYTES], *fields) for record, fields in zip(records, results, strict=True)]
+
+    def _move_if_due(self) -> bool:
+        """Move to a random router now and then, so that clients with the same addresses do not all use the first.
+
+        The new stream is opened in the background, so an unreachable router delays no post. Returns whether the sender
+        has just moved.
+        """
+        if self._moves is None or self._process is None:
+            return False
+        if self._next_stream is None:
+            if self._moves.count_call() and (index := pick_index(len(self._targets))) != self._target_index:
+                self._next_stream = index, connect_in_thread(partial(_open_stream, self._targets[index]))
+            return False
+        index, future = self._next_stream
+        if not future.done():
+            return False
+        self._next_stream = None
+        if future.exception() is not None:
+            return False
+        call = future.result()
+        process = parse_process_headers(bytes(call.headers))
+        if process is None or process.cluster_id != self._process.cluster_id:
+            call.close()
+            return False
+        self.disconnect()
+        self._target_index, self._call = index, call
+        self._upgrader.begin(bytes(call.headers))
+        return True
 
     def _upgrade_transport(self, call: StreamCall | BinaryConnection) -> None:
         """Switch to a faster connection, which uses the binary TCP transport to a router or leader, as soon as one is
@@ -297,7 +346,7 @@ class DirectSender:
         # Servers send this header uncompressed. If a proxy has compressed it, posts use the gRPC channel instead.
         if ACCEPTS_KEY.encode() not in call.headers or ACCEPTS.encode() not in call.headers:
             self._abandon_stream()
-        self._call, self._pending = call, None
+        self._call, self._pending, self._process = call, None, parse_process_headers(bytes(call.headers))
         self._upgrader.begin(bytes(call.headers))
 
     def _abandon_stream(self) -> NoReturn:
@@ -381,6 +430,19 @@ def _connect_with_deadline(target: DirectTarget, until_s: float) -> socket.socke
     except TimeoutError:
         future.add_done_callback(close_abandoned)
         raise
+
+
+def _open_stream(target: DirectTarget) -> StreamCall:
+    """Open a posting stream and wait for its response headers. Raise `CallEnded` or OSError on failure."""
+    timeout_s = CONNECT_MS_MAX / 1000
+    connection = _open_socket(target, timeout_s)
+    try:
+        call = StreamCall(connection, target.address, STREAM_TRANSFERS, is_secure=target.credentials is not None)
+        call.wait_for_headers(time.monotonic() + timeout_s)
+    except BaseException:
+        connection.close()
+        raise
+    return call
 
 
 def _open_socket(target: DirectTarget, timeout_s: float) -> socket.socket:

@@ -1,4 +1,4 @@
-"""Manages the connections to a client's routers or nodes. One server is used at a time, until it fails."""
+"""Manages one connection to a router or node. `balancer` chooses among a client's connections."""
 
 import asyncio
 import contextlib
@@ -15,11 +15,12 @@ import grpc.aio
 from postingengine.certificates import HUNG_UP, Shown
 from postingengine.faults import Told, told_by_error
 from postingengine.sending.greenlets import dispatch_tokens_to_greenlets, native_threads
-from postingengine.sending.link_connection import TransportHost
+from postingengine.sending.link import RouterProcess, parse_router_process
+from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
 from postingengine.sending.stream import REQUEST_BYTES_MAX, AttemptFailed, PartialResultsCallback, PostingStream
 from postingengine.tracing import TRACEPARENT, ClientTracing, RequestSpan
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from postingengine.wire import HEALTH_CHECK, POST_TRANSFERS, STREAM_TRANSFERS, SUBSCRIBE
+from postingengine.wire import HEALTH_CHECK, POST_TRANSFERS, PROCESS_KEY, STREAM_TRANSFERS, SUBSCRIBE
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
@@ -144,11 +145,19 @@ OPTIONS: Final = (
 )
 
 
+_SERVING: Final = b"\x08\x01"
+"""A serialized health check response with the status SERVING."""
+
+
 class Endpoint:
     """The gRPC channel and posting stream for one server."""
 
     def __init__(self, address: str, credentials: Shown | None, traces: ClientTracing | None = None) -> None:
         self.address, self._traces = address, traces
+        self.calls = 0
+        """The number of unary calls and posts in flight."""
+        self.links_by_process: dict[bytes, AsyncBinaryConnection] = {}
+        """The binary transport connections to each process of the router. All endpoints of an address share them."""
         self._credentials, self.version = credentials, 0
         """The TLS credentials, and the version of them that the current channel uses."""
         self._loop = asyncio.get_running_loop()
@@ -168,7 +177,7 @@ class Endpoint:
 
     def enable_liveness_checks(self) -> None:
         """Enable liveness checks, so that the client fails over quickly if this server stalls."""
-        self._monitor = LivenessMonitor(self._is_responsive, self._abort_connection)
+        self._monitor = self._monitor or LivenessMonitor(self._is_responsive, self._abort_connection)
 
     async def call(self, path: str, request: bytes, timeout_s: float) -> bytes:
         """Call a unary method with serialized messages. Raise `AttemptFailed` if the call fails."""
@@ -197,6 +206,7 @@ class Endpoint:
         credentials_version = self.version
         metadata = ((TRACEPARENT, traceparent),) if traceparent else None
         channel = self._open()
+        self.calls += 1
         try:
             with self._monitored():
                 response: bytes = await method(request, timeout=timeout_s, metadata=metadata)
@@ -208,6 +218,8 @@ class Endpoint:
             if task is not None and task.cancelling():
                 raise
             raise AttemptFailed(_CLOSED) from None  # gRPC raises this if the client closed the channel.
+        finally:
+            self.calls -= 1
         self._last_response_s = self._loop.time()
         return response
 
@@ -248,11 +260,14 @@ class Endpoint:
             if not is_large:
                 self._open_stream()
             return PostTransfersResponse.FromString(serialized_response)
+        self.calls += 1
         try:
             with self._monitored():
                 response = await stream.post(request, timeout_s, traceparent, take_part)
         except AttemptFailed as error:
             raise self._handle_failure(error.status, started_s) from None
+        finally:
+            self.calls -= 1
         self._last_response_s = self._loop.time()
         return response
 
@@ -260,6 +275,34 @@ class Endpoint:
     def stream(self) -> PostingStream | None:
         """The long-lived stream on which transfers are posted to this server, or None if none is ready."""
         return self._stream if self._stream is not None and self._stream.is_ready else None
+
+    @property
+    def reaches_leader(self) -> bool:
+        """Whether small posts on this endpoint can bypass the router, because the cluster has one group."""
+        return self._stream is not None and self._stream.is_ready and self._stream.offers_leaders
+
+    async def identify(self) -> RouterProcess | None:
+        """Send a health check, and return the router process that responds.
+
+        Returns None if the server is unreachable or not ready, or does not accept spread load. Nodes, older routers and
+        the routers of a standby do not accept it.
+        """
+        call = self._method(HEALTH_CHECK)(b"", timeout=CONNECT_MS_MAX / 1000)
+        try:
+            is_serving = await call == _SERVING
+            header = dict(await call.initial_metadata() or ()).get(PROCESS_KEY, "")
+        except grpc.aio.AioRpcError:
+            return None
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
+            return None  # gRPC raises this if the client closed the channel.
+        return parse_router_process(str(header)) if is_serving else None
+
+    def disconnect(self) -> None:
+        """Close the connection in the background. The next call opens a new connection."""
+        self._replace_channel()
 
     def _open_stream(self) -> None:
         """Open the posting stream in the background, backing off if the previous stream has ended."""
@@ -287,6 +330,7 @@ class Endpoint:
             host_port[0],
             None if self._credentials is None else self._credentials.tls,
             allows_leaders=self._traces is None,
+            links_by_process=self.links_by_process,
         )
 
     def _method(self, path: str) -> "grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]":
@@ -428,54 +472,6 @@ async def _retire(channel: grpc.aio.Channel, stream: PostingStream | None, grace
         if stream is not None:
             await stream.close()
         await channel.close(grace_s)
-
-
-class Endpoints:
-    """The client's servers, and the one currently in use. Use it only on the event loop."""
-
-    def __init__(
-        self, addresses: Sequence[str], credentials: Shown | None, traces: ClientTracing | None = None
-    ) -> None:
-        if not addresses:
-            raise ValueError("no address given: name at least one router or node as host:port")
-        self._all = [Endpoint(address, credentials, traces) for address in addresses]
-        for endpoint in self._all if len(addresses) > 1 else ():
-            endpoint.enable_liveness_checks()
-        self._current_index = 0
-
-    def __len__(self) -> int:
-        """Return the number of servers."""
-        return len(self._all)
-
-    @property
-    def current(self) -> Endpoint:
-        """The server to use for the next call."""
-        return self._all[self._current_index]
-
-    def find(self, address: str) -> Endpoint:
-        """Return the endpoint with this address."""
-        return next(endpoint for endpoint in self._all if endpoint.address == address)
-
-    def fail_over(self, failed: Endpoint) -> None:
-        """Switch to the next server, unless another failed call has already done so."""
-        if failed is self.current:
-            self._current_index = (self._current_index + 1) % len(self._all)
-
-    async def close(self) -> None:
-        """Close all channels."""
-        for endpoint in self._all:
-            await endpoint.close()
-
-    async def pause(self) -> None:
-        """Close all channels and open none before `resume`. Calls in flight fail and are retried afterwards."""
-        for endpoint in self._all:
-            endpoint.may_connect.clear()
-        await self.close()
-
-    def resume(self) -> None:
-        """Allow channels to be opened again."""
-        for endpoint in self._all:
-            endpoint.may_connect.set()
 
 
 def parse_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:

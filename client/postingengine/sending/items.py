@@ -11,6 +11,7 @@ from postingengine.messages import account_answers, post_answers
 from postingengine.results import PackedIds
 from postingengine.sending.bulk import AttemptResults
 from postingengine.sending.endpoints import Endpoint
+from postingengine.sending.stream import REQUEST_BYTES_MAX
 from postingengine.transfers import BATCH_TRANSFERS_MAX, RECORD_BYTES, chain_of
 from postingengine.v1 import account_pb2
 from postingengine.v1 import posting_service_pb2 as api
@@ -48,6 +49,7 @@ class PackedTransfers:
         _require_count(count, "transfers")
         self._packed, self._texts = packed, texts
         self.ids: Sequence[bytes] = PackedIds(packed, RECORD_BYTES)
+        self.is_small_post = len(packed) < REQUEST_BYTES_MAX
 
     async def send(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> AttemptResults:
         """Post the transfers at these indexes of the batch, over the fastest available connection if the batch is
@@ -73,6 +75,7 @@ class AccountItems:
         _require_count(len(items), method.field)
         self._items, self._method = items, method
         self.ids: Sequence[bytes] = [item.id for item in items]
+        self.is_small_post = False
 
     async def send(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> AttemptResults:
         """Send the accounts or updates with these indexes."""

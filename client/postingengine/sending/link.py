@@ -17,7 +17,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from postingengine.sending.http2 import RESPONSE_BYTES_MAX, CallEnded, left_s
+from postingengine.sending.http2 import RESPONSE_BYTES_MAX, CallEnded, StreamCall, left_s
+from postingengine.wire import PROCESS_KEY
 
 PORT_KEY: Final = "postingengine-link"
 """gRPC metadata key under which a router announces its binary transport port and the cluster id.
@@ -60,6 +61,25 @@ class TransportOffer(NamedTuple):
     greeting: bytes
     leaders: tuple[str, ...] = ()
     """The host:port addresses at which replicas accept posts while they lead."""
+    processes: int = 1
+    """The number of router processes behind the port."""
+
+
+class RouterProcess(NamedTuple):
+    """The router process that a connection has reached."""
+
+    cluster_id: str
+    processes: int
+    """The number of processes behind the router's port."""
+    id: str
+
+
+def parse_router_process(header: str) -> RouterProcess | None:
+    """Parse the value of the `PROCESS_KEY` header, or return None if it is missing or malformed."""
+    match header.split():
+        case [cluster_id, count, process_id, *_] if count.isdecimal():
+            return RouterProcess(cluster_id, int(count), process_id)
+    return None
 
 
 class LeaderBackoff:
@@ -149,7 +169,7 @@ class BinaryConnection:
         self._data += received
 
 
-ConnectionType = TypeVar("ConnectionType", socket.socket, BinaryConnection)
+ConnectionType = TypeVar("ConnectionType", socket.socket, BinaryConnection, StreamCall)
 Dial = Callable[[str, int, float], socket.socket]
 """A function that connects to (host, port, timeout in seconds). An empty host means the gRPC stream's host."""
 
@@ -240,6 +260,11 @@ def parse_offer_headers(headers: bytes) -> TransportOffer | None:
     Return None if it is absent or a proxy compressed it.
     """
     return parse_offer(_find_header(headers, PORT_KEY), _find_header(headers, LEADERS_KEY))
+
+
+def parse_process_headers(headers: bytes) -> RouterProcess | None:
+    """Parse a router's process identity from HPACK-encoded initial metadata, or return None if it has none."""
+    return parse_router_process(_find_header(headers, PROCESS_KEY).decode("ascii", "replace"))
 
 
 def parse_offer(announcement: bytes, leaders: bytes = b"") -> TransportOffer | None:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, cast
 
 from postingengine.sending.http2 import RESPONSE_BYTES_MAX
 from postingengine.sending.link import TransportOffer
-from postingengine.wire import ACCEPTS, ACCEPTS_KEY
+from postingengine.wire import ACCEPTS, ACCEPTS_KEY, PROCESS_QUERY
 
 RECEIVE_BUFFER_BYTES: Final = 64 << 10
 """Size of the receive buffer."""
@@ -29,6 +29,8 @@ class TransportHost(NamedTuple):
     tls: ssl.SSLContext | None
     allows_leaders: bool = True
     """Whether posts may bypass the router and go directly to a leader."""
+    links_by_process: "dict[bytes, AsyncBinaryConnection] | None" = None
+    """The client's connections to the processes behind the router's port, by process id."""
 
 
 class AsyncBinaryConnection(asyncio.BufferedProtocol):
@@ -37,8 +39,12 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
     It supplies its own receive buffer, because with TLS the event loop would otherwise map 256 KiB for each response.
     """
 
-    def __init__(self, host: TransportHost, offer: TransportOffer) -> None:
-        """Create the protocol without connecting."""
+    def __init__(self, host: TransportHost, offer: TransportOffer, *, needs_own_process: bool = False) -> None:
+        """Create the protocol without connecting.
+
+        With `needs_own_process`, connecting fails if the client already has a connection to the same router process.
+        """
+        self._needs_own_process, self.is_duplicate = needs_own_process, False
         self._host, self._offer = host, offer
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
@@ -72,7 +78,21 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
             server_hostname=self._host.name if self._host.tls else None,
         )
         await self._greeted
+        if self._offer.processes > 1 and self._host.links_by_process is not None:
+            await self._claim_process(self._host.links_by_process)
         return ((ACCEPTS_KEY, ACCEPTS),)
+
+    async def _claim_process(self, links: "dict[bytes, AsyncBinaryConnection]") -> None:
+        """Ask which router process accepted this connection, and record the connection in `links`."""
+        await self.write(PROCESS_QUERY)
+        process_id = await self.read()
+        if process_id is None:
+            raise ConnectionResetError("the server closed the connection")
+        for closed_id in [key for key, link in links.items() if link._is_lost or link._is_cancelled]:
+            del links[closed_id]
+        self.is_duplicate = links.setdefault(process_id, self) is not self
+        if self.is_duplicate and self._needs_own_process:
+            raise ConnectionError("the client already has a connection to this router process")
 
     async def write(self, message: bytes) -> None:
         """Send a message. Raise InvalidStateError if the connection is lost.

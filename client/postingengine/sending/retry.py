@@ -8,7 +8,8 @@ from typing import Final, TypeVar
 import grpc
 
 from postingengine.faults import Told, fault_of
-from postingengine.sending.endpoints import Endpoint, Endpoints
+from postingengine.sending.balancer import Endpoints
+from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.stream import AttemptFailed
 
 A = TypeVar("A")
@@ -53,11 +54,14 @@ def describe_timeout(status: Told, before: Told | None) -> Told:
 class Attempts:
     """Runs and counts the attempts of one call. `deadline_s` uses the event loop's clock."""
 
-    def __init__(self, endpoints: Endpoints, deadline_s: float, *, changes: bool) -> None:
+    def __init__(self, endpoints: Endpoints, deadline_s: float, *, changes: bool, is_small_post: bool = False) -> None:
         """Prepare the retries of one call.
 
         `changes` says whether the call is a write, because only a write can have an unknown outcome.
+        `is_small_post` is passed to `Endpoints.choose`.
         """
+        self._is_small_post = is_small_post
+        self._last_endpoint: Endpoint | None = None
         self._endpoints, self._deadline_s, self._is_write = endpoints, deadline_s, changes
         self._loop = asyncio.get_running_loop()
         self.count, self.may_be_logged = 0, False
@@ -75,7 +79,8 @@ class Attempts:
         """
         failures, attempt_s_max = 0, ATTEMPT_S_MAX
         while True:
-            endpoint, limit_s = self._endpoints.current, min(self.left_s(), attempt_s_max)
+            endpoint = self._last_endpoint = self._endpoints.choose(is_small_post=self._is_small_post)
+            limit_s = min(self.left_s(), attempt_s_max)
             self.count += 1
             started_s = self._loop.time()
             try:
@@ -87,6 +92,11 @@ class Attempts:
                 attempt_s_max *= 2  # A large batch may need more time and would otherwise never finish.
             # Outside the `except` block, so that the fault has no chained exception.
             await self._back_off_or_raise(status, endpoint, failures)
+
+    def avoid_last_server(self) -> None:
+        """Prefer other servers for the next attempt, because the last response had transient errors for some items."""
+        if self._last_endpoint is not None:
+            self._endpoints.avoid(self._last_endpoint)
 
     def left_s(self) -> float:
         """Return the seconds left until the deadline."""

@@ -24,10 +24,11 @@ from postingengine.sending.link import (
     LeaderBackoff,
     TransportOffer,
     parse_offer,
+    parse_router_process,
 )
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
-from postingengine.wire import ACCEPTS, ACCEPTS_KEY, numbered_request
+from postingengine.wire import ACCEPTS, ACCEPTS_KEY, PROCESS_KEY, numbered_request
 
 REQUEST_BYTES_MAX: Final = 128 << 10
 """Larger requests use a unary call, because they would delay the messages after them on the stream."""
@@ -72,6 +73,8 @@ class PostingStream:
         self._call = call
         self.is_ready = self.has_responded = False
         """Whether the stream accepts posts, and whether it has returned any response."""
+        self.offers_leaders = False
+        """Whether posts on this stream move to a direct connection to the leader when one is available."""
         self.ended_s: float | None = None
         """Event loop time at which the stream ended, or None while it is open."""
         self._waiting: dict[int, asyncio.Future[PostTransfersResponse]] = {}
@@ -175,7 +178,10 @@ class PostingStream:
                 self.is_ready = True
                 offer = parse_offer(*(str(metadata.get(key, "")).encode() for key in (PORT_KEY, LEADERS_KEY)))
                 if offer is not None and self._host is not None:
+                    process = parse_router_process(str(metadata.get(PROCESS_KEY, "")))
+                    offer = offer._replace(processes=1 if process is None else process.processes)
                     self._faster_transports = FasterTransports(self._host, offer)
+                    self.offers_leaders = bool(offer.leaders) and self._host.allows_leaders
                 await self._dispatch_responses()
         except grpc.aio.AioRpcError as error:
             reason = f"{error.code().name}: {error.details()}"
@@ -252,6 +258,15 @@ class PostingStream:
 
 IDLE_S_MAX: Final = 10.0
 """A binary transport connection that was idle for this long is replaced, because it has no keepalive pings."""
+WORKER_RETRY_PAUSE_S: Final = 1.0
+"""How long posts use the gRPC stream after losing a connection to one of the processes of a router."""
+DUPLICATE_S_MAX: Final = 5.0
+"""How long a second connection to the same router process is used, before the client looks for a missing process."""
+REDIALS_PER_PROCESS_MAX: Final = 5
+"""Bounds the attempts to reach a router process that the client is not connected to yet.
+
+Each attempt reaches the last such process with a probability of one in the number of processes.
+"""
 
 
 class FasterTransports:
@@ -261,6 +276,9 @@ class FasterTransports:
         self._host, self._offer = host, offer
         self._loop = asyncio.get_running_loop()
         self._active: PostingStream | None = None
+        self._connection: AsyncBinaryConnection | None = None
+        """The connection to the router that was opened last."""
+        self._redials, self._redial_at_s = 0, 0.0
         self._is_leaders = False
         """Whether the active connection bypasses the router and goes directly to the leader replica."""
         self._candidate: PostingStream | None = None
@@ -288,9 +306,9 @@ class FasterTransports:
         if self._active.ended_s is not None:
             self._handle_loss(now_s)
             return None
-        if now_s - self._last_used_s > IDLE_S_MAX:
+        if now_s - self._last_used_s > IDLE_S_MAX or (now_s > self._redial_at_s and self._is_idle_duplicate()):
             self._active.end("it was idle")
-            self._active = None
+            self._active, self._redials = None, 0
             return None
         self._last_used_s = now_s
         if not self._active.is_ready:
@@ -314,13 +332,28 @@ class FasterTransports:
                 stream.end(reason)
 
     def _open(self, host: TransportHost, port: int, *, is_leaders: bool = False) -> PostingStream:
-        connection = AsyncBinaryConnection(host, self._offer._replace(port=port))
-        return PostingStream(connection, stall_timeout_s=LEADER_RESPONSE_S_MAX if is_leaders else None)
+        if is_leaders:
+            connection = AsyncBinaryConnection(host, self._offer._replace(port=port, processes=1))
+            return PostingStream(connection, stall_timeout_s=LEADER_RESPONSE_S_MAX)
+        may_redial = self._redials < REDIALS_PER_PROCESS_MAX * self._offer.processes
+        self._connection = AsyncBinaryConnection(host, self._offer, needs_own_process=may_redial)
+        self._redial_at_s = self._loop.time() + DUPLICATE_S_MAX
+        return PostingStream(self._connection)
+
+    def _is_idle_duplicate(self) -> bool:
+        """Return whether the active connection has no pending batch, and shares its router process with another."""
+        if self._is_leaders or self._connection is None or self._active is None:
+            return False
+        return self._connection.is_duplicate and not self._active._waiting
 
     def _handle_loss(self, now_s: float) -> None:
         self._active = None
         if self._is_leaders:
             self._leaders_pause.record_failure(now_s)
+        elif self._connection is not None and self._connection.is_duplicate:
+            self._redials += 1
+        elif self._host.links_by_process:  # The port has been reachable, and other processes probably still serve it.
+            self._redials, self._no_link_until_s = 0, now_s + WORKER_RETRY_PAUSE_S
         else:
             self._no_link_until_s = now_s + ROUTER_RETRY_PAUSE_S
 

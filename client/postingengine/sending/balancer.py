@@ -1,0 +1,240 @@
+"""Chooses the connection for each call, so that load spreads over the routers and over the processes of each router.
+
+1. A client starts with one connection to its first address. That is its *current* connection.
+2. After the client has become busy, it sends health checks in the background to find the router processes behind all
+   its addresses, and keeps one connection to each. A call therefore never waits for a router that is down.
+3. A call uses the current connection if that is idle, and otherwise the connection with the fewest calls in flight.
+4. The current connection moves to a random router now and then, which spreads clients that make one call at a time.
+
+A connection that fails is avoided for a while. If no connection is known to be healthy, the addresses are tried in
+order. Nodes and older routers do not identify themselves, so they are used only in that way.
+"""
+
+import asyncio
+import random
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from postingengine.certificates import Shown
+from postingengine.sending.endpoints import Endpoint
+from postingengine.sending.link import RouterProcess
+from postingengine.sending.stream import REDIALS_PER_PROCESS_MAX
+from postingengine.tracing import ClientTracing
+
+CONNECTIONS_PER_ADDRESS_MAX: Final = 16
+DISCOVERY_INTERVAL_S: Final = 5.0
+"""Interval between the searches for router processes, while the client is making calls."""
+AVOID_FIRST_S: Final = 1.0
+AVOID_S_MAX: Final = 60.0
+"""Longest time for which a failed connection is avoided. The time doubles if the connection fails again soon."""
+STEADY_S: Final = 10.0
+"""A connection that works for this long after it was avoided starts again with `AVOID_FIRST_S`."""
+CALLS_BEFORE_FIRST_MOVE: Final = 32
+CALLS_BETWEEN_MOVES_MIN: Final = 1024
+MOVE_INTERVAL_S: Final = 60.0
+
+pick_index: Final = random.SystemRandom().randrange
+"""Return a random index. Forked or seeded processes would all make the same choice with the shared generator."""
+
+
+class MoveSchedule:
+    """Decides when a client moves to a random router.
+
+    Moves are rare, because a new connection is slower for its first posts. They must recur, because a restarted router
+    would otherwise never get its clients back.
+    """
+
+    def __init__(self) -> None:
+        self._calls_left, self._earliest_s = CALLS_BEFORE_FIRST_MOVE, 0.0
+
+    def hasten(self) -> None:
+        """Make the next move due soon, because the router has returned a transient error."""
+        self._calls_left, self._earliest_s = 1, min(self._earliest_s, time.monotonic() + AVOID_FIRST_S)
+
+    def count_call(self) -> bool:
+        """Count a call, and return whether a move is due."""
+        self._calls_left -= 1
+        if self._calls_left > 0 or time.monotonic() < self._earliest_s:
+            return False
+        self._calls_left, self._earliest_s = CALLS_BETWEEN_MOVES_MIN, time.monotonic() + MOVE_INTERVAL_S
+        return True
+
+
+class Endpoints:
+    """The client's connections to its servers. Use it only on the event loop."""
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        credentials: Shown | None,
+        traces: ClientTracing | None = None,
+        *,
+        spread_load: bool = True,
+    ) -> None:
+        if not addresses:
+            raise ValueError("no address given: name at least one router or node as host:port")
+        self._credentials, self._traces, self._spreads_load = credentials, traces, spread_load
+        self._loop = asyncio.get_running_loop()
+        self._by_address = [[Endpoint(address, credentials, traces)] for address in addresses]
+        for (endpoint,) in self._by_address if len(addresses) > 1 else ():
+            endpoint.enable_liveness_checks()
+        self.current = self._by_address[0][0]
+        """The connection for event streams, and for other calls while it is idle."""
+        self._healthy: list[Endpoint] = []
+        """One connection to each router process that is known to be serving."""
+        self._avoided: dict[Endpoint, tuple[float, float]] = {}
+        """For each connection that has failed: until when it is avoided, and for how many seconds."""
+        self._moves = MoveSchedule() if len(addresses) > 1 else None
+        self._is_move_due = self._has_concurrent_calls = self._is_in_use = self._is_paused = False
+        self._discovery: asyncio.Task[None] | None = None
+        self._next_discovery_s = 0.0
+
+    def __len__(self) -> int:
+        """Return the number of addresses."""
+        return len(self._by_address)
+
+    def choose(self, *, is_small_post: bool = False) -> Endpoint:
+        """Return the connection for the next call.
+
+        Small posts stay on the current connection if it bypasses the router, because they then cost no router any work.
+        """
+        current = self.current
+        if not self._spreads_load or (is_small_post and current.reaches_leader):
+            return current
+        if current.calls and not self._has_concurrent_calls:
+            self._has_concurrent_calls, self._is_in_use, self._next_discovery_s = True, True, 0.0
+        if self._moves is not None and self._moves.count_call():
+            self._is_move_due, self._is_in_use, self._next_discovery_s = True, True, 0.0
+        if self._is_in_use and self._discovery is None and self._loop.time() >= self._next_discovery_s:
+            self._start_discovery()
+        if not current.calls:
+            return current
+        return min((current, *self._healthy), key=lambda endpoint: endpoint.calls)
+
+    def find(self, address: str) -> Endpoint:
+        """Return a connection to this address, preferring the current connection."""
+        return next(endpoint for endpoint in (self.current, *self._all) if endpoint.address == address)
+
+    def avoid(self, endpoint: Endpoint) -> None:
+        """Prefer other healthy connections for a while, because this connection returned a transient error."""
+        if endpoint in self._healthy:
+            self._healthy.remove(endpoint)
+            now_s = self._loop.time()
+            until_s, pause_s = self._avoided.get(endpoint, (0.0, 0.0))
+            pause_s = min(2 * pause_s, AVOID_S_MAX) if pause_s and now_s - until_s < STEADY_S else AVOID_FIRST_S
+            self._avoided[endpoint] = now_s + pause_s, pause_s
+            self._next_discovery_s = min(self._next_discovery_s, now_s + pause_s)
+        if endpoint is self.current and self._healthy and not endpoint.reaches_leader:
+            self.current = self._healthy[pick_index(len(self._healthy))]
+
+    def fail_over(self, failed: Endpoint) -> None:
+        """Switch to a healthy connection or to the next address, unless another failed call has already done so."""
+        self.avoid(failed)
+        if failed is not self.current:
+            return
+        if self._healthy:
+            self.current = self._healthy[pick_index(len(self._healthy))]
+        else:
+            index = next(index for index, endpoints in enumerate(self._by_address) if failed in endpoints)
+            self.current = self._by_address[(index + 1) % len(self._by_address)][0]
+
+    async def close(self) -> None:
+        """Close all channels."""
+        self._is_in_use = self._has_concurrent_calls = False
+        if (discovery := self._discovery) is not None:
+            discovery.cancel()
+            await asyncio.wait({discovery})
+        self._healthy.clear()
+        await asyncio.gather(*(endpoint.close() for endpoint in self._all))
+
+    async def pause(self) -> None:
+        """Close all channels and open none before `resume`. Calls in flight fail and are retried afterwards."""
+        self._is_paused = True
+        for endpoint in self._all:
+            endpoint.may_connect.clear()
+        await self.close()
+
+    def resume(self) -> None:
+        """Allow channels to be opened again."""
+        self._is_paused = False
+        for endpoint in self._all:
+            endpoint.may_connect.set()
+
+    @property
+    def _all(self) -> list[Endpoint]:
+        return [endpoint for endpoints in self._by_address for endpoint in endpoints]
+
+    def _start_discovery(self) -> None:
+        if not self._is_paused:
+            self._next_discovery_s = self._loop.time() + DISCOVERY_INTERVAL_S
+            self._discovery = self._loop.create_task(self._discover())
+            self._discovery.add_done_callback(self._forget_discovery)
+
+    def _forget_discovery(self, _: "asyncio.Task[None]") -> None:
+        self._discovery = None
+
+    async def _discover(self) -> None:
+        """Update the healthy connections. Only routers of the current server's cluster count."""
+        process = await self.current.identify()
+        if process is None:
+            return
+        async with asyncio.TaskGroup() as searches:
+            for endpoints in self._by_address:
+                searches.create_task(self._discover_address(endpoints, process.cluster_id))
+        if self._is_move_due and self._healthy and not self.current.reaches_leader:
+            self.current = self._healthy[pick_index(len(self._healthy))]
+        self._is_move_due = False
+
+    async def _discover_address(self, endpoints: list[Endpoint], cluster_id: str) -> None:
+        """Connect to each process behind one address, adding to `endpoints` as needed."""
+        reached_ids, processes = set[str](), 1
+        # Check working connections first, so that they keep their processes if another connection is a duplicate.
+        unchecked = sorted(endpoints, key=lambda known: (known is not self.current, known not in self._healthy))
+        while unchecked:
+            endpoint = unchecked.pop(0)
+            if self._loop.time() < self._avoided.get(endpoint, (0.0, 0.0))[0]:
+                continue
+            redials = REDIALS_PER_PROCESS_MAX * processes if len(reached_ids) < processes else 0
+            process = await self._connect_to_new_process(endpoint, cluster_id, reached_ids, redials)
+            if process is None:
+                continue
+            reached_ids.add(process.id)
+            processes = process.processes
+            if self._has_concurrent_calls and len(endpoints) < min(processes, CONNECTIONS_PER_ADDRESS_MAX):
+                unchecked.append(self._add_endpoint(endpoints))
+
+    async def _connect_to_new_process(
+        self, endpoint: Endpoint, cluster_id: str, reached_ids: set[str], redials: int
+    ) -> RouterProcess | None:
+        """Mark a connection as healthy if it reaches a process that is not in `reached_ids`, and return that process.
+
+        The kernel picks the process for each connection, so the connection is reopened up to `redials` times.
+        """
+        for _ in range(1 + redials):
+            avoided_before = self._avoided.get(endpoint)
+            process = await endpoint.identify()
+            if self._avoided.get(endpoint) != avoided_before:
+                break  # A call failed on the connection meanwhile.
+            is_usable = process is not None and process.cluster_id == cluster_id
+            if process is not None and is_usable and process.id not in reached_ids:
+                if endpoint not in self._healthy:
+                    self._healthy.append(endpoint)
+                return process
+            if endpoint in self._healthy:
+                self._healthy.remove(endpoint)
+            if endpoint is self.current or endpoint.calls:
+                break
+            endpoint.disconnect()
+            if not is_usable:
+                break
+        return None
+
+    def _add_endpoint(self, endpoints: list[Endpoint]) -> Endpoint:
+        first = endpoints[0]
+        endpoint = Endpoint(first.address, self._credentials, self._traces)
+        endpoint.links_by_process = first.links_by_process
+        first.enable_liveness_checks()
+        endpoint.enable_liveness_checks()
+        endpoints.append(endpoint)
+        return endpoint

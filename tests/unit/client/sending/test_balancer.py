@@ -1,0 +1,121 @@
+"""Tests that clients spread their calls over routers, and only over servers that accept spread load."""
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from itertools import count
+
+import pytest
+from grpc_health.v1 import health_pb2_grpc
+
+from engine.rpc import faults
+from engine.rpc.server import _HealthServicer
+from postingengine import AsyncClient, Client, Transfer
+from postingengine.sending import balancer, direct
+from postingengine.wire import PROCESS_KEY
+from tests.support.client_fake_server import Served, until
+from tests.support.client_fakes import FakePosting, ServingStreams
+from tests.support.ports import free_address
+
+A, B = bytes([1]) * 16, bytes([2]) * 16
+WAIT_S_MAX = 30.0
+PROCESS_IDS = count()
+
+
+def identity(cluster: str = "ours") -> tuple[tuple[str, str], ...]:
+    return ((PROCESS_KEY, f"{cluster} 1 {next(PROCESS_IDS)}"),)
+
+
+@asynccontextmanager
+async def router(metadata: tuple[tuple[str, str], ...]) -> AsyncIterator[tuple[str, FakePosting]]:
+    fake, health = FakePosting(), _HealthServicer()
+    server, health.metadata = ServingStreams(fake, tells=metadata), metadata
+    health_pb2_grpc.add_HealthServicer_to_server(health, server.server)
+    async with server:
+        yield server.address, fake
+
+
+async def post_concurrently(client: AsyncClient, calls: int = 4) -> None:
+    for results in await asyncio.gather(*(client.post_batch([Transfer(A, B, 1, 1)]) for _ in range(calls))):
+        assert results.results()[0].posted
+
+
+async def post_until(client: AsyncClient, condition: Callable[[], object], calls: int = 4) -> None:
+    async with asyncio.timeout(WAIT_S_MAX):
+        while not condition():
+            await post_concurrently(client, calls)
+
+
+async def test_concurrent_calls_reach_every_router_but_no_node_and_no_other_cluster() -> None:
+    async with (
+        router(identity()) as (first, first_fake),
+        router(()) as (node, node_fake),
+        router(identity("theirs")) as (foreign, foreign_fake),
+        router(identity()) as (last, last_fake),
+        AsyncClient([first, node, free_address(), foreign, last]) as client,
+    ):
+        await post_until(client, lambda: min(len(first_fake.batches), len(last_fake.batches)) > 100)
+    assert not node_fake.batches and not foreign_fake.batches
+    assert set(first_fake.attempts + last_fake.attempts) == {1}, "a call was sent to the address that is down"
+
+
+async def test_without_spreading_only_the_first_router_is_used() -> None:
+    async with (
+        router(identity()) as (first, first_fake),
+        router(identity()) as (second, second_fake),
+        AsyncClient([first, second], spread_load=False) as client,
+    ):
+        await post_until(client, lambda: len(first_fake.batches) > 300)
+    assert not second_fake.batches
+
+
+async def test_a_client_with_one_call_at_a_time_moves_to_the_router_that_it_picks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with (
+        router(identity()) as (first, first_fake),
+        router(identity()) as (second, second_fake),
+        AsyncClient([first, second]) as client,
+    ):
+        healthy = client._get_loop_state().endpoints._healthy
+        monkeypatch.setattr(balancer, "pick_index", lambda _: [endpoint.address for endpoint in healthy].index(second))
+        await post_until(client, lambda: second_fake.batches, calls=1)
+        calls_before = len(first_fake.batches)
+        await post_until(client, lambda: len(second_fake.batches) > 50, calls=1)
+        assert len(first_fake.batches) == calls_before
+
+
+async def test_a_router_that_cannot_reach_a_group_is_avoided_and_later_used_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(balancer, "AVOID_FIRST_S", 0.2)
+    async with (
+        router(identity()) as (first, first_fake),
+        router(identity()) as (second, second_fake),
+        AsyncClient([first, second]) as client,
+    ):
+        await post_until(client, lambda: second_fake.batches)
+        failing = first_fake if client._get_loop_state().endpoints.current.address == first else second_fake
+        transfer = Transfer(A, B, 1, 1, id=bytes([7]) * 16)
+        failing.item_faults[bytes([7]) * 16] = deque([faults.outcome_unknown("no leader")] * 1000)
+        assert (await client.post_transfer(transfer)).posted
+        calls_before = len(failing.batches)
+        await post_until(client, lambda: len(failing.batches) > calls_before + 20)
+
+
+@pytest.mark.parametrize(("cluster", "moves"), [("ours", True), ("theirs", False)])
+def test_single_blocking_posts_move_only_to_a_router_of_the_same_cluster(
+    monkeypatch: pytest.MonkeyPatch, cluster: str, moves: bool
+) -> None:
+    monkeypatch.setattr(direct, "pick_index", lambda _: 1)
+    with (
+        Served(identity()) as first,
+        Served(identity(cluster)) as second,
+        Client([first.address, second.address]) as client,
+    ):
+        until(lambda: client.post(A, B, 1, ledger=1) and second.fake.streams_opened and not client._direct._next_stream)
+        for _ in range(20):
+            assert client.post(A, B, 1, ledger=1).posted
+        assert len(second.fake.batches) == (20 if moves else 0)
+        assert client._running_loop is None, "a post left the caller's thread"
