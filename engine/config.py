@@ -104,6 +104,7 @@ def _find_pitfalls_in_node(node: Any, seen: set[int]) -> Iterator[str]:
 CONFIG_BYTES_MAX: Final = 1 << 20
 REPLICAS_MAX: Final = 9
 ROUTERS_MAX: Final = 64
+ROUTER_PROCESSES_MAX: Final = 64
 LEDGER_CODE_CHARACTERS_MAX: Final = 32
 HOT_WINDOW_S_MAX: Final = 3600
 LEDGER_SCALE_MAX: Final = 38
@@ -199,8 +200,8 @@ class GroupConfig(_Section, frozen=True):
     """
 
 
-class RouterConfig(_Section, frozen=True):
-    """One entry of the `routers` list: the addresses of a router."""
+class RouterConfig(_Section, frozen=True, omit_defaults=True):
+    """One entry of the `routers` list: the addresses of a router, and its number of processes."""
 
     grpc: str
     """The host:port on which the router serves the gRPC API. Clients connect to this address."""
@@ -220,6 +221,11 @@ class RouterConfig(_Section, frozen=True):
     `router.tokens`).
 
     It requires the `security` section.
+    """
+    processes: int = 1
+    """The number of worker processes that serve the router's ports, at most 64.
+
+    One process uses about one core. Raise it if the router's CPU is busy and its machine has idle cores.
     """
 
     def __post_init__(self) -> None:
@@ -287,9 +293,9 @@ class LimitsConfig(_Section, frozen=True):
     Raise it for callers that send many large batches concurrently.
     """
     caller_transfers_per_s_max: int = 10_000_000
-    """Maximum transfers per second per caller through one process of a secure cluster.
+    """Maximum transfers per second per caller through one router or replica of a secure cluster.
 
-    A read counts as one transfer. Lower it to rate-limit callers.
+    The worker processes of a router share this rate. A read counts as one transfer. Lower it to rate-limit callers.
     """
     read_deadline_ms_default: int = 5000
     """Deadline in milliseconds for reads whose caller set none. Raise it if such callers run long reads."""
@@ -631,6 +637,9 @@ def _find_config_problems(config: ClusterConfig) -> Iterator[str]:
     yield from _ledger_problems(config.ledgers)
     yield from _group_problems(config.groups)
     yield from _address_problems(config)
+    for router in config.routers:
+        if not 1 <= router.processes <= ROUTER_PROCESSES_MAX:
+            yield f"routers: processes must be from 1 to {ROUTER_PROCESSES_MAX}, not {router.processes}"
     yield from _limit_problems(config.limits)
     yield from _hot_accounts_problems(config.hot_accounts)
 

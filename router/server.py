@@ -27,7 +27,7 @@ from engine.rpc.security.certificates import (
     unprotected_port_warnings,
     watch_certificates,
 )
-from engine.rpc.server import CallLimiter, Handlers, wrap_stream_handler, wrap_unary_handler
+from engine.rpc.server import CallLimiter, Handlers, Server, wrap_stream_handler, wrap_unary_handler
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, build_transport_metadata
@@ -47,6 +47,8 @@ from router.split.buckets import BucketManager
 from router.split.rebalancing import Rebalancer
 from router.split.splitting import AccountSplitter
 from router.subscriptions import CursorHandler, SubscribeHandler
+from router.workers.identity import ProcessIdentity
+from router.workers.shared_state import SharedCallerLimits, SharedHealth, Worker
 
 POSTING_SERVICE: Final = "postingengine.v1.PostingService"
 ADMIN_SERVICE: Final = "postingengine.v1.AdminService"
@@ -63,18 +65,26 @@ class Router:
     """One router with its listeners, request handlers and background tasks."""
 
     def __init__(
-        self, config: ClusterConfig, section: RouterConfig, *, joins: bool = False, file: Path | None = None
+        self,
+        config: ClusterConfig,
+        section: RouterConfig,
+        *,
+        joins: bool = False,
+        file: Path | None = None,
+        worker: Worker | None = None,
     ) -> None:
         """Prepare to serve at `section.grpc`. Call this inside a running event loop.
 
         `joins` means that the ports are shared with a running router during a hot restart. `file` is the path from
-        which `config` was read. Raises `EngineStopped`.
+        which `config` was read. `worker` is given if this process is one of several behind the router's ports. Raises
+        `EngineStopped`.
         """
-        self._joins = joins
+        self._joins, self._worker = joins, worker
         self._config, self._address, self._link = config, section.grpc, section.link
         router_index = _router_index(config, section)
         self._security = security = load_security(config, router_name(router_index))
-        self._tracing = tracing = set_up_tracing(router_name(router_index))
+        instance = router_name(router_index) + ("" if worker is None else f"/{worker.number}")
+        self._tracing = tracing = set_up_tracing(instance)
         traced_client_factory = (
             None if tracing is None else partial(create_group_client, factory=partial(TracedGroupClient, tracing))
         )
@@ -94,25 +104,39 @@ class Router:
             self._calls, batches_max, self._stream_metadata, self._requests.observer_for("StreamTransfers")
         )
         self._subscriptions = Subscriptions(SubscribeHandler(self._directory, config.limits).stream_events)
+        self._identity = ProcessIdentity(config, 1 if worker is None else worker.shared.count)
+        self._create_listeners(section, file)
+        self._refreshing: asyncio.Task[None] | None = None
+
+    def _create_listeners(self, section: RouterConfig, file: Path | None) -> None:
+        config, security, worker = self._config, self._security, self._worker
         access = AccessControl(config.cluster_id, lambda: self._directory.roles, self._wait_for_roles)
-        rules = CallerRules(access, CallerLimits(config.limits))
+        limits = (
+            CallerLimits(config.limits) if worker is None else SharedCallerLimits(config.limits, worker, time.monotonic)
+        )
+        rules = CallerRules(access, limits)
+        self._shares_ports = self._joins or worker is not None
         self._server = make_server(
             section.grpc,
             self._services(),
             security,
             rules,
             tokens=_token_port(config, section, security),
-            joins=joins,
+            joins=self._shares_ports,
         )
-        self._new_groups = GroupConfigReloader(config, file, self._server, self._directory.add_groups)
+        self._server.set_health_metadata(self._identity.metadata)
+        self._health: Server | SharedHealth = self._server
         stream_handler = self._server.services[POSTING_SERVICE]["StreamTransfers"]
+        if worker is not None:
+            self._health = SharedHealth(worker, self._server, lambda: len(self._directory.config.groups))
+            stream_handler = self._identity.wrap_stream_handler(stream_handler)
+        self._new_groups = GroupConfigReloader(config, file, self._health, self._directory.add_groups)
         self._links = ClientTransportServer(section.link, config.cluster_id, stream_handler, security)
+        caller_metrics = CallerMetrics(self._calls, self._requests, self._posting.transfer_counters, rules)
+        self.collect_metrics = RouterMetrics(caller_metrics, self._buckets, self._rebalancing).collect
         self._metrics: MetricsServer | None = None
-        if (metrics := metrics_address(section)) is not None:
-            caller_metrics = CallerMetrics(self._calls, self._requests, self._posting.transfer_counters, rules)
-            router_metrics = RouterMetrics(caller_metrics, self._buckets, self._rebalancing)
-            self._metrics = MetricsServer(metrics, router_metrics.collect, security)
-        self._refreshing: asyncio.Task[None] | None = None
+        if worker is None and (metrics := metrics_address(section)) is not None:
+            self._metrics = MetricsServer(metrics, self.collect_metrics, security)
 
     async def start(self) -> None:
         """Start listening.
@@ -123,10 +147,10 @@ class Router:
             await self._directory.refresh()  # Leave callers with the old router until the placement is known.
         if self._metrics is not None:
             await self._metrics.start(joins=self._joins)
-        await self._links.start(joins=self._joins)
+        await self._links.start(joins=self._shares_ports)
         await self._server.start()
         self._refreshing = asyncio.create_task(self._run_background_tasks())
-        logger.info("router serves at %s", self._address)
+        logger.info("%s serves at %s", "router" if self._worker is None else "worker", self._address)
 
     async def stop(self) -> None:
         """Refuse new calls, wait up to the drain timeout for running calls, and close all connections."""
@@ -145,10 +169,13 @@ class Router:
             await asyncio.to_thread(self._tracing.close)
 
     def _stream_metadata(self) -> Metadata:
-        """Return the stream metadata that gives clients the binary transport's address and the direct-post
-        addresses.
+        """Return the stream metadata that gives clients the binary transport's address, the direct-post
+        addresses and the identity of this process.
         """
-        return build_transport_metadata(self._link, self._config.cluster_id, self._directory.direct_post_addresses)
+        transports = build_transport_metadata(
+            self._link, self._config.cluster_id, self._directory.direct_post_addresses
+        )
+        return (*transports, *self._identity.metadata)
 
     async def _wait_for_roles(self) -> None:
         """Wait until a node has reported the access-control roles, for at most `ROLES_WAIT_S_MAX`."""
@@ -156,15 +183,14 @@ class Router:
 
     async def _run_background_tasks(self) -> None:
         refresh_task = asyncio.create_task(self._directory.refresh_periodically())
-        background_tasks = [
-            asyncio.create_task(coroutine)
-            for coroutine in (self._buckets.refresh_periodically(), self._rebalancing.run())
-        ]
+        background_tasks = [asyncio.create_task(self._buckets.refresh_periodically())]
+        if self._worker is None or self._worker.number == 0:  # More rebalancers would only repeat the same reads.
+            background_tasks.append(asyncio.create_task(self._rebalancing.run()))
         try:
             with watch_certificates(self._security):
                 await self._directory.loaded.wait()
                 await self._new_groups.start()
-                await self._server.mark_ready()
+                await self._health.mark_ready()
                 await refresh_task
         finally:
             refresh_task.cancel()

@@ -79,6 +79,8 @@ class ClusterShape(NamedTuple):
     routers: int = 1
     port: int | None = None
     """Port of the first router, or None for any free port."""
+    router_processes: int = 1
+    """Number of worker processes per router."""
 
 
 class ExistingCluster(NamedTuple):
@@ -110,7 +112,10 @@ def new_cluster_text(
         groups="\n".join(
             format_group_section(group, shape.replicas, addresses, keys=keys) for group in existing_cluster.groups
         ),
-        routers="\n".join(_router_line(next(requested_addresses, None), addresses) for _ in range(shape.routers)),
+        routers="\n".join(
+            _router_line(next(requested_addresses, None), addresses, shape.router_processes)
+            for _ in range(shape.routers)
+        ),
     )
 
 
@@ -226,5 +231,6 @@ def replica_folder(group: int, name: str) -> str:
     return f"group-{group}/{name}"
 
 
-def _router_line(grpc_address: str | None, addresses: Iterator[str]) -> str:
-    return f'  - {{grpc: "{grpc_address or next(addresses)}", link: "{next(addresses)}", metrics: "{next(addresses)}"}}'
+def _router_line(grpc_address: str | None, addresses: Iterator[str], processes: int) -> str:
+    keys = f'grpc: "{grpc_address or next(addresses)}", link: "{next(addresses)}", metrics: "{next(addresses)}"'
+    return f"  - {{{keys}}}" if processes == 1 else f"  - {{{keys}, processes: {processes}}}"

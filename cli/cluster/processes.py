@@ -7,7 +7,7 @@ import click
 
 from cli.cluster.kernels import compile_with_progress, write_byte_code
 from cli.options import process_config_option
-from engine.config import SecurityConfig, load_config
+from engine.config import ROUTER_PROCESSES_MAX, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process.logs import set_up_logs, start_stderr_filter
 from engine.rpc.process.new_groups import RELOAD_SIGNAL
@@ -52,10 +52,18 @@ def node(config_path: Path, group: int, replica: str) -> None:
     help="Process id of a running instance of this router. The new process takes over and stops it without "
     "interrupting callers.",
 )
-def router(config_path: Path, number: int, after: int | None) -> None:
+@click.option(
+    "--processes",
+    type=click.IntRange(1, ROUTER_PROCESSES_MAX),
+    help="Number of worker processes that serve the router's ports. Each uses about one core. The default is the "
+    "router's `processes` in cluster.yml, or 1.",
+)
+def router(config_path: Path, number: int, after: int | None, processes: int | None) -> None:
     """Run one router in the foreground.
 
     SIGTERM shuts the router down cleanly. A router holds no state, so killing it loses nothing.
+
+    With several processes, this command supervises the workers. It restarts a worker that dies, and passes on signals.
     """
     signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
     config = load_config(config_path)
@@ -65,10 +73,15 @@ def router(config_path: Path, number: int, after: int | None) -> None:
     # Imported late so that `--help` does not load the compiled kernels.
     from engine.rpc.process.process import run_process
     from router.server import run_router
+    from router.workers.supervisor import WorkerSupervisor
 
     set_up_logs({"cluster": config.cluster_id, "router": number})
     if isinstance(config.security, SecurityConfig):
         start_stderr_filter()
+    processes = processes or config.routers[number].processes
+    if processes > 1:
+        WorkerSupervisor(config, number, config_path, processes).run(after)
+        return
     run_process(run_router(config, config.routers[number], after, config_path))
 
 

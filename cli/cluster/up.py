@@ -63,7 +63,7 @@ from cli.options import (
     secure_option,
 )
 from cli.security.certs import secure_cluster
-from engine.config import ClusterConfig, SecurityConfig, load_config
+from engine.config import ROUTER_PROCESSES_MAX, ClusterConfig, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.rpc.process.logs import format_utc_time
@@ -75,6 +75,15 @@ RELOAD_S_MAX: Final = 2.0 * READY_S_MAX
 PROCESSES_FILE: Final = "processes.json"
 """File in the logs folder that has the same contents as `--ready-file`."""
 
+router_processes_option = click.option(
+    "--router-processes",
+    type=click.IntRange(1, ROUTER_PROCESSES_MAX),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Number of worker processes per router in a new cluster.yml.",
+)
+
 
 @click.command()
 @folder_option
@@ -82,6 +91,7 @@ PROCESSES_FILE: Final = "processes.json"
 @groups_option
 @replicas_option
 @routers_option
+@router_processes_option
 @port_option
 @ledger_option
 @secure_option
@@ -111,6 +121,7 @@ def up(
     groups: int,
     replicas: int,
     routers: int,
+    router_processes: int,
     port: int | None,
     ledgers: tuple[str, ...],
     secure: bool,
@@ -134,7 +145,9 @@ def up(
     early_reloads = list[int]()
     # Otherwise an early reload would kill this process.
     signal.signal(RELOAD, lambda signal_number, _: early_reloads.append(signal_number))
-    path, config = _load_or_create_config(folder, config_path, ClusterShape(groups, replicas, routers, port), ledgers)
+    path, config = _load_or_create_config(
+        folder, config_path, ClusterShape(groups, replicas, routers, port, router_processes), ledgers
+    )
     logs = folder / LOGS_FOLDER
 
     hosts = {}
@@ -334,13 +347,26 @@ def _pluralize(number: int, noun: str) -> str:
 @groups_option
 @replicas_option
 @routers_option
+@router_processes_option
 @port_option
 @ledger_option
-def init(folder: Path, groups: int, replicas: int, routers: int, port: int | None, ledgers: tuple[str, ...]) -> None:
+def init(
+    folder: Path,
+    groups: int,
+    replicas: int,
+    routers: int,
+    router_processes: int,
+    port: int | None,
+    ledgers: tuple[str, ...],
+) -> None:
     """Write a cluster.yml for this machine.
 
     The file gets free ports, a new cluster id and the ledgers that you name. An existing file is never overwritten.
     Start the cluster with `posting-engine up --folder FOLDER`.
     """
-    write_new_cluster(folder, parse_ledgers(ledgers) or DEFAULT_LEDGERS, ClusterShape(groups, replicas, routers, port))
+    write_new_cluster(
+        folder,
+        parse_ledgers(ledgers) or DEFAULT_LEDGERS,
+        ClusterShape(groups, replicas, routers, port, router_processes),
+    )
     click.echo(f"Wrote {folder / FILE_NAME}. Start it with: posting-engine up --folder {folder}")

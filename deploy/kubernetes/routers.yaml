@@ -28,6 +28,7 @@ spec:
       containers:
         - name: router
           image: posting-engine:0.1.0
+          # To use several cores per pod, add `--processes N`, and request N times the CPU and memory below.
           args: [router, --config, /etc/posting-engine/cluster.yml, --number, "0"]
           ports:
             - {name: grpc, containerPort: 7000}

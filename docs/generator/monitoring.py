@@ -14,7 +14,7 @@ from engine.rpc.process.metrics import PREFIX
 
 SOURCES: Final = {
     "Replicas": ["engine/service/metrics/exposition.py"],
-    "Routers": ["router/metrics.py", "router/request_context.py"],
+    "Routers": ["router/metrics.py", "router/request_context.py", "router/workers/metrics.py"],
     "Replicas and routers": ["engine/rpc/process/metrics.py", "engine/rpc/security/caller_limits.py"],
     "`match --follow`": ["cli/matching/folder_watch.py"],
 }

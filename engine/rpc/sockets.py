@@ -67,6 +67,25 @@ async def listen(
         raise address_in_use(f"[{host}]:{port}" if ":" in host else f"{host}:{port}") from error
 
 
+async def reserve_port(host: str, port: int, *, joins: bool = False) -> list[socket.socket]:
+    """Return sockets that keep a port for listeners that set SO_REUSEPORT, even while none of them is listening.
+
+    The sockets receive no connections. Raises `EngineStopped` (ADDRESS_IN_USE) if another process listens on the port
+    or has reserved it, unless `joins` is true and that process shares the port.
+    """
+    try:
+        # Listening for a moment decides between two processes that bind at the same time.
+        reservations = await bind_sockets(host, port, joins=joins, listens=not joins)
+    except OSError as error:
+        raise address_in_use(f"[{host}]:{port}" if ":" in host else f"{host}:{port}") from error
+    for reservation in reservations:
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        if not joins:
+            reservation.shutdown(socket.SHUT_RD)
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    return reservations
+
+
 async def dial(
     protocol: asyncio.BaseProtocol, host: str, port: int, tls: ssl.SSLContext | None = None, *, name: str = ""
 ) -> None:

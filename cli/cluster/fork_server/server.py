@@ -44,7 +44,7 @@ def _preload_modules() -> None:
     """
     import engine.service.node  # noqa: F401
     import router.direct_post_metrics
-    import router.server  # noqa: F401
+    import router.workers.supervisor  # noqa: F401
     from cli.cluster.kernels import pin_loaded_kernels
 
     pin_loaded_kernels()

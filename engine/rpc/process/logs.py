@@ -125,7 +125,7 @@ class JsonFormatter(logging.Formatter):
 
     def __init__(self, common: dict[str, object]) -> None:
         super().__init__()
-        self._common = common
+        self.common = common
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as JSON, without a trailing newline."""
@@ -134,7 +134,7 @@ class JsonFormatter(logging.Formatter):
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),
-            **self._common,
+            **self.common,
         }
         line.update({name: getattr(record, name) for name in EXTRA_FIELDS if hasattr(record, name)})
         if record.exc_info:
@@ -163,6 +163,13 @@ def set_up_logs(common: dict[str, object], level: int = logging.INFO) -> None:
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level)
+
+
+def add_log_fields(**fields: object) -> None:
+    """Add fields to every later log line of this process."""
+    for handler in logging.getLogger().handlers:
+        if isinstance(handler.formatter, JsonFormatter):
+            handler.formatter.common = handler.formatter.common | fields
 
 
 # Rate limiting for log lines about events that can occur thousands of times per second.

@@ -53,8 +53,17 @@ def counter(name: str, help_text: str, value: float) -> Metric:
 class MetricsServer:
     """The HTTP server for `/metrics`. `address` has the form host:port."""
 
-    def __init__(self, address: str, collect: MetricsSource, security: Security | None = None) -> None:
+    def __init__(
+        self,
+        address: str,
+        collect: MetricsSource,
+        security: Security | None = None,
+        *,
+        adds_process_metrics: bool = True,
+    ) -> None:
+        """Set `adds_process_metrics` to False if `collect` already returns the standard `process_` metrics."""
         self._address, self._collect, self._security = address, collect, security
+        self._adds_process_metrics = adds_process_metrics
         self._server: sockets.Listener | None = None
         self._connections = 0
 
@@ -101,7 +110,8 @@ class MetricsServer:
         try:
             metrics = [*await self._collect(), *self._certificate_metrics()]
             content_type = CONTENT_TYPE_LATEST if accepts_open_metrics else CONTENT_TYPE_PLAIN_0_0_4
-            return _response("200 OK", render_metrics(metrics, with_traces=accepts_open_metrics), content_type)
+            body = render_metrics(metrics, with_traces=accepts_open_metrics, with_process=self._adds_process_metrics)
+            return _response("200 OK", body, content_type)
         except Exception:
             logger.exception("the metrics could not be collected")
             return _response("500 Internal Server Error", b"the metrics could not be collected: see the log\n")
@@ -112,13 +122,14 @@ class MetricsServer:
             yield gauge("certificate_expires_seconds", "Seconds until the certificate of this process expires.", left_s)
 
 
-def render_metrics(metrics: Iterable[Metric], *, with_traces: bool = False) -> bytes:
-    """Render metrics in Prometheus's text format, adding the process's memory, CPU time and open files.
+def render_metrics(metrics: Iterable[Metric], *, with_traces: bool = False, with_process: bool = True) -> bytes:
+    """Render metrics in Prometheus's text format. `with_process` adds the process's memory, CPU time and open files.
 
     If `with_traces` is true, the format is OpenMetrics, in which histograms carry trace ids as exemplars.
     """
     registry = CollectorRegistry()
-    ProcessCollector(registry=registry)
+    if with_process:
+        ProcessCollector(registry=registry)
     registry.register(_StaticCollector(list(metrics)))
     if not with_traces:
         return generate_latest(registry)

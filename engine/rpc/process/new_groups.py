@@ -9,15 +9,12 @@ import logging
 import signal
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 import msgspec
 
 from engine.config import ClusterConfig, load_config
 from engine.exit_codes import EngineStopped
-
-if TYPE_CHECKING:  # Client-only programs do not import the server.
-    from engine.rpc.server import Server
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -47,11 +44,22 @@ def only_adds_groups(before: ClusterConfig, after: ClusterConfig) -> bool:
     )
 
 
+class HealthConditions(Protocol):
+    """The part of a server that publishes conditions through its health checks."""
+
+    async def set_health_condition(self, name: str, *, is_met: bool) -> None:
+        """Set the health check result for `name`."""
+
+
 class GroupConfigReloader:
     """Applies groups added to cluster.yml to a running process. Use it only on the event loop."""
 
     def __init__(
-        self, config: ClusterConfig, path: Path | None, server: "Server", apply_config: Callable[[ClusterConfig], None]
+        self,
+        config: ClusterConfig,
+        path: Path | None,
+        server: HealthConditions,
+        apply_config: Callable[[ClusterConfig], None],
     ) -> None:
         """Start from `config`, which was read from `path`. If `path` is None, nothing is reloaded.
 
