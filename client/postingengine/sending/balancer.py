@@ -24,7 +24,7 @@ from postingengine.tracing import ClientTracing
 
 CONNECTIONS_PER_ADDRESS_MAX: Final = 16
 DISCOVERY_INTERVAL_S: Final = 5.0
-"""Interval between the searches for router processes, while the client is making calls."""
+"""Interval between the searches for router processes, for a client that makes concurrent calls."""
 AVOID_FIRST_S: Final = 1.0
 AVOID_S_MAX: Final = 60.0
 """Longest time for which a failed connection is avoided. The time doubles if the connection fails again soon."""
@@ -167,7 +167,9 @@ class Endpoints:
 
     def _start_discovery(self) -> None:
         if not self._is_paused:
-            self._next_discovery_s = self._loop.time() + DISCOVERY_INTERVAL_S
+            # A client without concurrent calls uses the result only to move or to fail over.
+            interval_s = DISCOVERY_INTERVAL_S if self._has_concurrent_calls else MOVE_INTERVAL_S
+            self._next_discovery_s = self._loop.time() + interval_s
             self._discovery = self._loop.create_task(self._discover())
             self._discovery.add_done_callback(self._forget_discovery)
 
