@@ -1,9 +1,12 @@
 """Tests how the metrics of several workers are added up."""
 
+from unittest import mock
+
 from prometheus_client.metrics_core import Metric
 
 from engine.rpc.process.metrics import PREFIX, Histogram, counter, gauge, histogram_metric, render_metrics
-from router.workers.metrics import sum_metrics
+from router.workers.metrics import CombinedMetrics, _Snapshot, sum_metrics
+from router.workers.shared_state import SharedState
 
 
 def build_metrics(calls: int, split_accounts: int, durations_s: dict[str, list[float]]) -> list[Metric]:
@@ -23,3 +26,19 @@ def test_the_sum_equals_the_metrics_of_one_process_that_did_all_the_work() -> No
     workers = [*build_metrics(1, 4, {"Post": [0.5]}), *build_metrics(2, 5, {"Post": [2.0], "Get": [0.25]})]
     single = build_metrics(3, 5, {"Post": [0.5, 2.0], "Get": [0.25]})
     assert render_metrics(sum_metrics(workers), with_process=False) == render_metrics(single, with_process=False)
+
+
+async def test_counters_survive_a_dead_or_slow_worker_and_its_gauges_end_with_it() -> None:
+    shared, channel = SharedState(1), mock.AsyncMock()
+    combined = CombinedMetrics([channel], shared)
+
+    async def scrape(snapshot: _Snapshot | None, *, is_listening: bool = True) -> tuple[float, float]:
+        channel.fetch.return_value, shared.is_listening[0] = snapshot, is_listening
+        values = {sample.name: sample.value for metric in await combined.collect() for sample in metric.samples}
+        return values[PREFIX + "router_calls_refused_total"], values.get(PREFIX + "router_calls", 0)
+
+    assert await scrape(_Snapshot(100, build_metrics(5, 0, {}))) == (5, 5)
+    assert await scrape(None) == (5, 5)
+    assert await scrape(None, is_listening=False) == (5, 0)
+    assert await scrape(_Snapshot(101, build_metrics(1, 0, {}))) == (6, 1)
+    assert await scrape(_Snapshot(101, build_metrics(2, 0, {}))) == (7, 2)
