@@ -1,5 +1,6 @@
 """Tests that the kernel and a real state machine match the model on random histories with runs and settlements."""
 
+from copy import copy
 from random import Random
 
 import pytest
@@ -48,7 +49,7 @@ def play_in_memory(random: Random) -> set[str]:
 def play_in_storage(random: Random) -> set[str]:
     """Play a history on a store that crashes and restarts, and finally verify the store from its first block."""
     with scratch_folder() as scratch:
-        storage_random = Random(hash(random.getstate()[1]))  # Drawing from `random` would change the history.
+        storage_random = copy(random)  # Drawing from `random` would change the history.
         twins = StoredTwins(scratch / "data", storage_random.choice((TINY, TINY, ROOMY)), storage_random)
         try:
             play_run_history(random, RECORDS, twins)

@@ -10,7 +10,7 @@ from engine.core.cross_group.states import Step
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Kind, as_words
 from engine.core.runs.request import RunRequest
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, overloaded, stale_placement
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, overloaded, refused, stale_placement
 from engine.rpc.steps import RunReplies, StepRequestOptions
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.single_transfer import TABLE
@@ -185,10 +185,15 @@ def test_a_failed_run_never_claims_that_nothing_was_logged_if_money_may_move(
     run(work())
 
 
-def test_a_fault_that_may_be_due_to_one_call_is_retried_with_ordinary_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "fault", [overloaded("no room", reason=Reason.DISK_NEARLY_FULL), refused(Reason.CALL_UNKNOWN, "an old follower")]
+)
+def test_a_run_that_is_refused_for_a_full_disk_or_an_old_follower_is_repeated_as_ordinary_steps(
+    fault: Fault, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def work() -> None:
         cluster = FourGroups()
-        fail_once(cluster, monkeypatch, Step.RESERVE, overloaded("no room", reason=Reason.DISK_NEARLY_FULL))
+        fail_once(cluster, monkeypatch, Step.RESERVE, fault)
         assert list_results(await post(cluster, THREE_POSTS)) == [NEW] * 3
         assert not cluster.network.run_requests
         assert_at_rest(cluster, AFTER_THREE_POSTS)
