@@ -9,6 +9,7 @@ import pytest
 from engine.core.outcomes import Outcome
 from engine.service.recovery.worker import RecoveryWorker
 from engine.service.writing.batcher import Batcher
+from engine.service.writing.in_doubt import InDoubtResolver
 from engine.service.writing.submission import Caller, Priority, Submission
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
@@ -27,7 +28,11 @@ async def test_a_payer_in_doubt_keeps_its_order_and_delays_no_other_call(
 ) -> None:
     requests, may_decide = list[tuple[int, Caller]](), asyncio.Event()
     post, step = Batcher.post, Batcher.step
-    is_undecided = False
+    wait_for_change, waiting_sizes, is_undecided = InDoubtResolver._wait_for_change, list[int](), False
+
+    async def record_wait(resolver: InDoubtResolver, accounts: Any, submission: Submission, *arguments: Any) -> bool:
+        waiting_sizes.append(submission.count)
+        return await wait_for_change(resolver, accounts, submission, *arguments)
 
     async def record_post(batcher: Batcher, rows: Any, caller: Caller, *arguments: Any) -> Submission:
         requests.append((len(rows), caller))
@@ -52,6 +57,7 @@ async def test_a_payer_in_doubt_keeps_its_order_and_delays_no_other_call(
         refused_later = asyncio.create_task(cluster.post(cluster.pay(payer, missing, 5)))
         await until(lambda: is_undecided, "the payer's money is reserved")
         monkeypatch.setattr(Batcher, "post", record_post)
+        monkeypatch.setattr(InDoubtResolver, "_wait_for_change", record_wait)
 
         async def call(*transfers: Transfer) -> list[int]:
             padding = [cluster.pay(bank, shop) for _ in PADDING_POSTED]
@@ -63,7 +69,8 @@ async def test_a_payer_in_doubt_keeps_its_order_and_delays_no_other_call(
         # The payment of 4 would fit now. It must not overtake the payment of 8, which fits after the refusal.
         in_doubt = asyncio.create_task(call(cluster.pay(payer, shop, 8), cluster.pay(payer, shop, 4)))
         unrelated = asyncio.create_task(call(cluster.pay(bank, shop)))
-        await until(lambda: bool(requests) if ignores_mark else unrelated.done(), "the merged request is served")
+        await until(lambda: bool(waiting_sizes) and (ignores_mark or unrelated.done()), "the leader waits")
+        assert waiting_sizes[0] == (requests[0][0] if ignores_mark else 2), "only the payer's own request may wait"
         assert requests[0][0] == 2 * FEW_ROWS_MAX + 3 and not in_doubt.done()
         assert (requests[0][1].priority is Priority.LIVE) != ignores_mark
         may_decide.set()
