@@ -188,9 +188,8 @@ class GeneralDriver:
         """
         if not self.may_be_on_record or failed.fault.logged is Logged.UNKNOWN:
             return failed
-        return CallFailed(
-            outcome_unknown(f"{failed.fault.message} (the chain is in progress; retry with the same ids)")
-        )
+        message = f"{failed.fault.message} (the chain is in progress; retry with the same ids)"
+        return CallFailed(outcome_unknown(message)._replace(group=failed.fault.group))
 
     async def finish(self, deadline_s: float) -> None:
         """Send the two-phase commit steps that remain after the caller's response.

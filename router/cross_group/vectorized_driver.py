@@ -544,14 +544,14 @@ class VectorizedDriver:
 
         A transfer that a group has already logged is reported as "outcome unknown".
         """
+        message = f"{fault.message} (the transfer is in progress; retry with the same id)"
+        in_progress_fault = outcome_unknown(message)._replace(group=fault.group)
         for row in rows[~self._table.can_respond.take(self._table_index(rows))].tolist():
             is_on_record = self.is_on_record(row)
             if not is_on_record and fault.reason == Reason.PLACEMENT_STALE:
                 self.is_stale[row] = True
             elif is_on_record and fault.logged is Logged.NO:
-                self.faults[row] = outcome_unknown(
-                    f"{fault.message} (the transfer is in progress; retry with the same id)"
-                )
+                self.faults[row] = in_progress_fault
             else:
                 self.faults[row] = fault
         self._is_active[rows] = False
