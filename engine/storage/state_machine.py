@@ -36,6 +36,7 @@ from engine.core.cross_group.step_responses import ON_RECORD, StepResponses
 from engine.core.cross_group.step_summary import StepSummary, summarize_steps
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import (
+    RULES_8,
     LogRecord,
     LogRecordDamaged,
     RecordKind,
@@ -229,12 +230,9 @@ def preload_first_steps(loader: BatchLoader, ids: IdempotencyIndex, record: LogR
     """Preload a log record of two-phase commit steps before Raft commits it, without adding its ids to the Bloom
     filter.
 
-    Returns None unless the record has ordinary steps in the compact format that each start a transaction in this group.
-    Steps that end a prepared transaction are not worth preloading, because no caller waits for them. Raises
-    `StepsDecodeError`.
+    Returns None unless the record uses the compact format and every step starts a transaction in this group. Steps that
+    end a prepared transaction are not worth preloading, because no caller waits for them. Raises `StepsDecodeError`.
     """
-    if is_run_payload(record.extra):
-        return None
     buffer, steps, summary = _read_steps(record)
     if not steps.compact or not summary.kinds <= FIRST_STEPS:
         return None
@@ -443,7 +441,7 @@ class StateMachine:
         loaded_record: LoadedEvents | LoadedSteps | None = None
         if kind == RecordKind.EVENTS:
             loaded_record = load_events(self.loader, self._ids, self._decode(log_index, record), is_preload=True)
-        elif kind == RecordKind.STEPS:
+        elif kind == RecordKind.STEPS and read_format_version(record) != RULES_8:  # Runs are not preloaded.
             with _translate_step_errors(log_index):
                 loaded_record = preload_first_steps(self.loader, self._ids, self._decode(log_index, record))
         if loaded_record is not None:

@@ -66,10 +66,10 @@ DEADLINE_MARGIN_S: Final = 0.005
 """A request ends this long before its callers' last deadline, so that they receive the transport's more
 specific error.
 """
-SETTLEMENT_WAIT_S: Final = 0.01
-"""How long the settlements of many transfers wait for DECIDE runs that they can travel with."""
-SMALL_SETTLEMENT_WAIT_S: Final = 0.05
-"""How long the settlements of fewer than `BULK_ROWS_MIN` transfers wait, so that many callers share one request."""
+SETTLEMENT_WAIT_S_MAX: Final = 0.05
+"""How long settlements wait for DECIDE runs that they can travel with, or for other settlements."""
+IDLE_SETTLEMENT_WAIT_S: Final = 0.01
+"""Bulk settlements stop waiting if the group was sent no runs during this time, because none is likely to follow."""
 BULK_ROWS_MIN: Final = 256
 """The number of transfers from which runs or settlements count as bulk.
 
@@ -179,6 +179,8 @@ class StepSender:
         """Settlements that wait for DECIDE runs until `_settlement_timer` fires."""
         self._settlement_timer: asyncio.TimerHandle | None = None
         self._waiting_settled_count = 0
+        self._has_recent_runs = False
+        """Whether the group has answered runs since `_settlement_timer` was set."""
         self._new_queue: deque[_PendingSteps] = deque()
         self._continuation_queue: deque[_PendingSteps] = deque()
         """Queued two-phase commit steps of transactions that a group has already logged.
@@ -261,17 +263,20 @@ class StepSender:
         """Keep settlements until DECIDE runs take them along, or until their wait ends."""
         self._settlements.append(pending_steps)
         self._waiting_settled_count += pending_steps.settled_count
-        loop, timer = asyncio.get_running_loop(), self._settlement_timer
-        due_s = loop.time() + (
-            SETTLEMENT_WAIT_S if self._waiting_settled_count >= BULK_ROWS_MIN else SMALL_SETTLEMENT_WAIT_S
-        )
-        if timer is None or due_s < timer.when():
-            if timer is not None:
-                timer.cancel()
-            self._settlement_timer = loop.call_at(due_s, self._release_settlements)
+        if self._settlement_timer is None:
+            self._wait_for_runs(asyncio.get_running_loop().time() + SETTLEMENT_WAIT_S_MAX)
 
-    def _release_settlements(self) -> None:
-        """Queue the held settlements for requests of their own."""
+    def _wait_for_runs(self, until_s: float) -> None:
+        loop, self._has_recent_runs = asyncio.get_running_loop(), False
+        check_s = min(until_s, loop.time() + IDLE_SETTLEMENT_WAIT_S)
+        self._settlement_timer = loop.call_at(check_s, self._release_settlements_if_due, check_s, until_s)
+
+    def _release_settlements_if_due(self, check_s: float, until_s: float) -> None:
+        """Queue the held settlements for requests of their own, unless they should wait longer."""
+        is_busy = self._has_recent_runs or bool(self._requests)
+        if check_s < until_s and (is_busy or self._waiting_settled_count < BULK_ROWS_MIN):
+            self._wait_for_runs(until_s)
+            return
         self._continuation_queue += self._settlements
         self._settlements.clear()
         self._settlement_timer, self._waiting_settled_count = None, 0
@@ -402,6 +407,7 @@ class StepSender:
             if means_runs_unsupported(error.fault):
                 self._runs_rejected_until_s = asyncio.get_running_loop().time() + RUNS_RETRY_S
             raise
+        self._has_recent_runs = True
         results_by_call = split_results(replies.results, [len(request.rows) for request in requests])
         return [RunReplies(results, replies.log_index) for results in results_by_call]
 

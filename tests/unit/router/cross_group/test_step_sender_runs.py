@@ -15,7 +15,7 @@ from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overlo
 from engine.rpc.steps import ANY_PLACEMENT, RunReplies, StepReplies, StepRequestOptions
 from engine.service.writing.run_queue import REQUEST_BYTES_MAX
 from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX
-from router.cross_group.step_sender import BULK_ROWS_MIN, RUNS_RETRY_S, StepSender
+from router.cross_group.step_sender import BULK_ROWS_MIN, IDLE_SETTLEMENT_WAIT_S, RUNS_RETRY_S, StepSender
 from tests.support.fake_router import run
 from tests.support.protocol_rows import laid_out, row
 from tests.support.run_requests import Run, Settlement, build_request
@@ -106,6 +106,21 @@ def test_settlements_that_find_no_runs_share_a_request_of_their_own() -> None:
         await asyncio.gather(first, group.send(settle(3)))
         await group.send(settle(4))
         assert group.sizes == [(0, 5), (0, 4)]
+
+    run(work())
+
+
+@pytest.mark.parametrize("is_busy", [True, False])
+def test_bulk_settlements_wait_longer_for_decide_runs_while_the_group_has_traffic(is_busy: bool) -> None:
+    async def work() -> None:
+        group = Group()
+        settled = group.send(settle(BULK_ROWS_MIN))
+        for _ in range(4):
+            await asyncio.sleep(IDLE_SETTLEMENT_WAIT_S / 2)
+            if is_busy:
+                await group.send(reserve(), sent_as=STARTING)
+        await asyncio.gather(settled, group.send(decide(BULK_ROWS_MIN)))
+        assert group.sizes[-1] == (BULK_ROWS_MIN, BULK_ROWS_MIN if is_busy else 0)
 
     run(work())
 
