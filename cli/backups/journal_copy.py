@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 import grpc
 
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.replication.interface import FORMAT_LEVEL
 from engine.rpc.batch import read_fields
 from engine.rpc.faults import UNAVAILABLE, CallFailed, fault_from_rpc_error
 from engine.rpc.group_client import GroupClient
@@ -262,7 +263,9 @@ class JournalCopier:
             self._clients[group.group].call_replica(
                 replica.address,
                 NOTE_BACKUP,
-                NoteBackupRequest(cluster_id=self._cluster_id, group=group.group, as_of=as_of_ns).SerializeToString(),
+                NoteBackupRequest(
+                    cluster_id=self._cluster_id, group=group.group, as_of=as_of_ns, format_level=FORMAT_LEVEL
+                ).SerializeToString(),
                 REPORT_TIMEOUT_S,
             )
             for group in self._groups

@@ -143,6 +143,8 @@ class Replica:
         """The number of bytes that the background scrub has verified."""
         self.backed_up_ns = 0
         """The group time covered by the latest backup reported to this process, or 0 if none was reported."""
+        self.outdated_backup_until_s = 0.0
+        """The event loop time until which a backup of an earlier release is presumed to be running."""
         self.disk_bytes_free: int | None = None
         """Free space on the store's disk, or None before the first measurement."""
         self._read_since_s: float | None = None

@@ -1,8 +1,23 @@
-"""Guards for features whose log records would stop a replica of an earlier release."""
+"""Guards for features whose log records would stop a replica or a backup of an earlier release."""
 
-from engine.replication.interface import LIMITS_FORMAT_LEVEL
+import asyncio
+import logging
+from typing import Final
+
+from engine.replication.interface import LIMITS_FORMAT_LEVEL, RUNS_FORMAT_LEVEL
 from engine.rpc.faults import Fault, Reason, refused
 from engine.service.replica import Replica
+
+LOG: Final = logging.getLogger(__name__)
+OUTDATED_BACKUP_S: Final = 300.0
+"""How long a backup of an earlier release is presumed to be running after its last report.
+
+`backup --follow` reports every few seconds, but not while it waits for a group that is restarting.
+"""
+OUTDATED_BACKUP_MESSAGE: Final = (
+    "a backup of an earlier release is running, so transfers between groups keep their older and slower format: "
+    "upgrade the standbys, then restart `posting-engine backup` with this release"
+)
 
 
 def upgrade_fault(replica: Replica, feature: str, level: int = LIMITS_FORMAT_LEVEL) -> Fault | None:
@@ -20,3 +35,23 @@ def upgrade_fault(replica: Replica, feature: str, level: int = LIMITS_FORMAT_LEV
             )
             return refused(Reason.CALL_UNKNOWN, message)
     return None
+
+
+def note_backup_release(replica: Replica, format_level: int) -> None:
+    """Remember a backup's report if that backup could not copy runs. Call this on the event loop."""
+    if format_level >= RUNS_FORMAT_LEVEL:
+        return
+    now_s = asyncio.get_running_loop().time()
+    if now_s >= replica.outdated_backup_until_s:
+        LOG.warning(OUTDATED_BACKUP_MESSAGE)
+    replica.outdated_backup_until_s = now_s + OUTDATED_BACKUP_S
+
+
+def runs_upgrade_fault(replica: Replica) -> Fault | None:
+    """Return a fault that refuses runs while a replica or a running backup could not read them, or else None.
+
+    Backups count because routers send runs without anyone choosing them, and `upgrade` does not restart a backup.
+    """
+    if asyncio.get_running_loop().time() < replica.outdated_backup_until_s:
+        return refused(Reason.CALL_UNKNOWN, OUTDATED_BACKUP_MESSAGE)
+    return upgrade_fault(replica, "runs of plain posts", RUNS_FORMAT_LEVEL)

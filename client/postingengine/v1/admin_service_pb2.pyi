@@ -692,14 +692,16 @@ class ReadJournalResponse(_message.Message):
     def __init__(self, blocks: _Optional[bytes] = ..., saved_log_index: _Optional[int] = ..., records: _Optional[_Iterable[_Union[LoggedRecord, _Mapping]]] = ..., path: _Optional[_Iterable[int]] = ..., saved_position: _Optional[int] = ...) -> None: ...
 
 class NoteBackupRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "as_of")
+    __slots__ = ("cluster_id", "group", "as_of", "format_level")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     AS_OF_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_LEVEL_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     as_of: int
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., as_of: _Optional[int] = ...) -> None: ...
+    format_level: int
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., as_of: _Optional[int] = ..., format_level: _Optional[int] = ...) -> None: ...
 
 class NoteBackupResponse(_message.Message):
     __slots__ = ()

@@ -12,6 +12,7 @@ from engine.rpc.message_parts import encode_varint
 from engine.rpc.server import Context, deadline_s
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
+from engine.service.upgrade import note_backup_release
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.pages import JournalCopyCursor, open_page
 from postingengine.v1.admin_service_pb2 import (
@@ -90,9 +91,10 @@ class JournalServicer:
         return (group,) if settings is None else list_group_lineage(settings.cuts, group)
 
     async def NoteBackup(self, request: NoteBackupRequest, _: Context) -> NoteBackupResponse:  # noqa: N802
-        """Record the time that the latest backup covers, for the metrics."""
+        """Record the time that the latest backup covers, for the metrics, and the formats that it can copy."""
         self._require_same_cluster(request)
         self._replica.backed_up_ns = max(self._replica.backed_up_ns, request.as_of)
+        note_backup_release(self._replica, request.format_level)
         return NoteBackupResponse()
 
     def _require_same_cluster(self, request: _Request) -> None:

@@ -9,10 +9,9 @@ from engine.core.cross_group.step_record import StepsDecodeError
 from engine.core.records import RECORD_BYTES, as_words
 from engine.core.runs.request import RunRequest, decode_runs, require_valid_runs
 from engine.core.validation import fault_text, faults_of
-from engine.replication.interface import RUNS_FORMAT_LEVEL
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.service.replica import Replica
-from engine.service.upgrade import upgrade_fault
+from engine.service.upgrade import runs_upgrade_fault
 from engine.service.writing.run_queue import REQUEST_BYTES_MAX, RunSubmission
 from engine.service.writing.submission import Caller
 
@@ -22,13 +21,13 @@ async def handle_runs(
 ) -> RunSubmission:
     """Validate, log and apply a request, and return it with its results. `deadline_s` is in event loop time.
 
-    Raises `CallFailed`. If a replica of the group cannot apply runs, the reason is CALL_UNKNOWN and nothing is logged.
+    Raises `CallFailed`. If a replica or a backup cannot read runs, the reason is CALL_UNKNOWN and nothing is logged.
     """
     request, settled_count = _read_valid_request(rows, payload, replica.identity.group)
     await replica.wait_for_accounts(deadline_s)
     if not replica.is_leader:
         raise CallFailed(replica.not_leader_fault())
-    if version_fault := upgrade_fault(replica, "runs of plain posts", RUNS_FORMAT_LEVEL):
+    if version_fault := runs_upgrade_fault(replica):
         raise CallFailed(version_fault)
     submission = RunSubmission(request, settled_count, caller, deadline_s, asyncio.get_running_loop())
     await replica.submit_steps(submission)

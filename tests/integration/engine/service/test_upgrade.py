@@ -1,0 +1,59 @@
+"""Tests that a group logs no runs while a backup of an earlier release is running."""
+
+import asyncio
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+
+from cli.main import posting_engine
+from engine.core.runs.request import NO_ROWS, NO_RUNS, RunRequest
+from engine.rpc.faults import CallFailed
+from engine.rpc.group_client import GroupClient
+from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, means_runs_unsupported, send_runs
+from engine.service import upgrade
+from postingengine.v1.admin_service_pb2 import NoteBackupRequest
+from tests.support.running_node import CLUSTER_ID, Node, cluster, running_node
+
+SETTLEMENT = RunRequest(NO_ROWS, NO_RUNS, np.array([[0, 1, 1, 1 | 1 << 32]], np.uint64))
+"""A valid request to group 0 that settles nothing."""
+
+
+async def accepts_runs(node: Node) -> bool:
+    client = GroupClient(0, [node.address])
+    try:
+        await send_runs(client, CLUSTER_ID, SETTLEMENT, StepRequestOptions((), ANY_PLACEMENT), time.monotonic() + 30)
+    except CallFailed as error:
+        if means_runs_unsupported(error.fault):
+            return False
+        raise
+    finally:
+        await client.close()
+    return True
+
+
+async def report_as_earlier_release(node: Node) -> None:
+    await node.admin.NoteBackup(NoteBackupRequest(cluster_id=CLUSTER_ID), timeout=30)
+
+
+async def test_runs_wait_until_an_outdated_backup_has_stopped_reporting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with running_node(cluster(tmp_path)) as node:
+        assert await accepts_runs(node)
+        await report_as_earlier_release(node)
+        assert not await accepts_runs(node)
+        monkeypatch.setattr(upgrade, "OUTDATED_BACKUP_S", 0.0)
+        await report_as_earlier_release(node)
+        assert await accepts_runs(node)
+    assert caplog.messages.count(upgrade.OUTDATED_BACKUP_MESSAGE) == 1
+
+
+async def test_a_backup_of_this_release_does_not_delay_runs(tmp_path: Path) -> None:
+    async with running_node(cluster(tmp_path)) as node:
+        arguments = ["backup", str(tmp_path / "archive"), "--server", node.address]
+        result = await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments)
+        assert result.exit_code == 0, result.output
+        assert await accepts_runs(node)
