@@ -18,12 +18,20 @@ from tests.equality.acts import read_lines
 from tests.equality.comparing import Difference, first_difference
 from tests.equality.histories import Writer
 from tests.equality.play import play
+from tests.equality.run_histories import RunWriter
 from tests.equality.scripts import places
 from tests.equality.seen_histories import SeenWriter
 from tests.equality.split_histories import BalancingWriter, FreeingWriter, SplitWriter
 
 ACTS = 14
-WRITERS = {"": Writer, "split": SplitWriter, "seen": SeenWriter, "balancing": BalancingWriter, "freeing": FreeingWriter}
+WRITERS = {
+    "": Writer,
+    "split": SplitWriter,
+    "seen": SeenWriter,
+    "balancing": BalancingWriter,
+    "freeing": FreeingWriter,
+    "runs": RunWriter,
+}
 
 
 def main() -> int:
@@ -38,6 +46,7 @@ def main() -> int:
     parser.add_argument("--split", action="store_true", help="of split accounts with limits")
     parser.add_argument("--balancing", action="store_true", help="of split accounts that are balanced")
     parser.add_argument("--freeing", action="store_true", help="of chains that spend what they free of a split account")
+    parser.add_argument("--runs", action="store_true", help="with batches of plain posts, which are sent as runs")
     parser.add_argument("--seen", action="store_true", help="with everything that callers see, in any weather")
     parser.add_argument("--whole", action="store_true", help="do not look for a smaller history: count only")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes")
