@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.cluster import Cluster
+from tests.chaos.mixed_cluster import MixedCluster
 
 
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]:
+def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MixedCluster]:
     """Three replicas of one group and a router, or what `CLUSTER` in the test's file says, started and answering."""
-    made = Cluster(tmp_path / "cluster", **getattr(request.module, "CLUSTER", {}))
+    made = MixedCluster(tmp_path / "cluster", **getattr(request.module, "CLUSTER", {}))
     made.start(*made.nodes, *made.routers)
     made.describe()
     yield made

@@ -3,15 +3,21 @@
 The load spans three groups and includes posts, chains, reversals, and reservations that are committed, released or
 expire. A few failpoints run by default. Set CRASHPOINTS to a comma-separated list for others. Set CRASHPOINTS=all or
 run `make crashpoints` for all of them.
+
+That load mostly crashes a process at an ordinary step. The failpoints that runs and settlements pass are therefore
+tested a second time, with a load that needs no ordinary steps until the process has crashed.
 """
 
 import asyncio
 import os
 import time
+from pathlib import Path
 from typing import Final
 
 import pytest
 
+from tests.chaos.mixed_cluster import MixedCluster
+from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_transfers
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.mixed_caller import HOLD_S_MAX, MixedCaller
 
@@ -49,6 +55,11 @@ ALL: Final = (
     "courier-before-sent",
     "courier-after-sent",
 )
+RUN_POINTS: Final = (
+    *(f"node-{side}-{step}-logged" for step in ("reserve", "decide", "commit") for side in ("before", "after")),
+    *(point for point in ALL if point.startswith("router")),
+)
+"""The failpoints that runs and settlements pass. A settlement counts as a COMMIT step."""
 
 
 def chosen() -> tuple[str, ...]:
@@ -67,20 +78,59 @@ async def test_every_chain_ends_whole_whatever_dies_where(cluster: Cluster) -> N
     assert cluster.verify(cluster.nodes) == []
 
 
-async def crash_at(cluster: Cluster, caller: MixedCaller, point: str, number: int) -> None:
+async def test_runs_and_settlements_survive_a_crash_at_each_step(cluster: Cluster, tmp_path: Path) -> None:
+    points = [point for point in chosen() if point in RUN_POINTS]
+    if not points:
+        pytest.skip("runs pass none of the failpoints in CRASHPOINTS")
+    caller = await prepare_run_caller(cluster)
+    for number, point in enumerate(points):
+        await crash_at(cluster, caller, point, number, BATCH_TRANSFERS)
+    assert caller.books.were_unknown > 0, "no call was ever unanswered: the kills hit idle processes"
+    assert await caller.check_answers(caller.books.told) == []
+    counts = count_run_transfers(cluster, tmp_path / "archive")
+    print(f"transfers in runs: {dict(counts)}")
+    assert min(counts["decided"], counts["settled"], counts["skipped"]) > 0
+    assert counts["reserved"] > counts["settled"], "no crash left a transfer of a run to be finished by ordinary steps"
+    assert cluster.stop(*cluster.routers, *cluster.nodes) == [0] * (2 + GROUPS * REPLICAS), cluster.outputs()
+    assert cluster.verify(cluster.nodes) == []
+
+
+async def test_a_decide_run_that_is_acknowledged_before_it_is_logged_is_found(cluster: MixedCluster) -> None:
+    caller = await prepare_run_caller(cluster)
+    point = "node-before-decide-logged"
+    cluster.plant("decide-run-logged-late", *armed_for(cluster, point, 0))
+    with pytest.raises(AssertionError, match=r"account \w+ has -?\d+, not"):
+        await crash_at(cluster, caller, point, 0, BATCH_TRANSFERS)
+
+
+async def prepare_run_caller(cluster: Cluster) -> BatchCaller:
+    """Return a caller that sends only plain posts, after it has made all groups create their transit accounts."""
+    caller = BatchCaller([cluster.address_of(name) for name in cluster.routers], seed=SEED)
+    caller.plain_share = 1.0
+    await caller.open_accounts()
+    await caller.post_batches(5)
+    return caller
+
+
+async def crash_at(cluster: Cluster, caller: MixedCaller, point: str, number: int, batch: int = 6) -> None:
     """Arm one process, or for a recovery worker all nodes, and let the load bring it to its failpoint; then heal and
     check."""
     armed = armed_for(cluster, point, number)
     cluster.kill(*armed)
     cluster.start(*armed, environment={"POSTING_ENGINE_FAILPOINT": f"{point}:{3 if point.startswith('node') else 1}"})
+    if isinstance(caller, BatchCaller):  # Retries of calls to a starting process would use ordinary steps.
+        for name in armed:
+            cluster.until_serving(name)
     stopped, before = asyncio.Event(), len(caller.books.told)
-    load = asyncio.create_task(caller.ask_until(stopped))
+    load = asyncio.create_task(caller.ask_until(stopped, batch=batch))
     try:
         fallen = await until_fallen(cluster, caller, load, point)
         await asyncio.sleep(0.3)  # some load while it is away
     finally:
         stopped.set()
         await load
+    if isinstance(cluster, MixedCluster):  # A planted bug ends with the crash, so that recovery runs correct code.
+        cluster.programs.clear()
     still_armed = [name for name in armed if name in cluster.running]
     cluster.kill(*still_armed)
     cluster.start(*fallen, *still_armed)
@@ -88,7 +138,7 @@ async def crash_at(cluster: Cluster, caller: MixedCaller, point: str, number: in
     await caller.settle()
     await at_rest(caller)
     wrong = await caller.check_balances() + await caller.check_audits(GROUPS)
-    wrong += await caller.check_answers(caller.books.told[before:])
+    wrong = wrong or await caller.check_answers(caller.books.told[before:])
     assert wrong == [], f"{point}\n{cluster.outputs()}"
 
 

@@ -1,0 +1,32 @@
+"""A test cluster in which chosen processes run an earlier release or have a planted bug."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.forked_servers import Forked
+
+
+class MixedCluster(Cluster):
+    """A `Cluster` whose processes need not all run the code under test."""
+
+    def _begin(self) -> None:
+        super()._begin()
+        self.programs: dict[str, Sequence[str]] = {}
+        """The command that replaces `posting-engine` when a process starts, keyed by the name of the process."""
+
+    def plant(self, bug: str, *names: str) -> None:
+        """Give the named processes one of the bugs in `tests.chaos.planted`, from their next start on."""
+        self.programs |= dict.fromkeys(names, (sys.executable, "-m", "tests.chaos.planted", bug))
+
+    def start_process(
+        self, name: str, arguments: list[str], environment: Mapping[str, str]
+    ) -> "subprocess.Popen[bytes] | Forked":
+        """Start the process with its entry in `programs`, or with the code under test if it has none."""
+        if name not in self.programs:
+            return super().start_process(name, arguments, environment)
+        command, variables = [*self.programs[name], *arguments], {**os.environ, **environment}
+        with (self.folder / f"{name}.txt").open("ab") as output:
+            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=variables)

@@ -1,0 +1,44 @@
+"""Runs a real node or router with a planted bug: `python -m tests.chaos.planted BUG ARGUMENT...`."""
+
+import asyncio
+import sys
+from contextlib import AbstractContextManager
+from typing import Any, Final
+from unittest import mock
+
+from cli.main import main
+from engine.core.cross_group.states import Step
+from engine.core.runs.results import RunResults
+from engine.service.replica import Replica
+from engine.service.writing.run_queue import RunSubmission
+from tests.simulation.groups.faults import skipped_transfer_decided
+
+LOGGING_DELAY_S: Final = 0.2
+"""How long an acknowledged run stays unlogged, which leaves time for the response to reach the caller."""
+
+
+def decide_run_logged_late() -> AbstractContextManager[Any]:
+    """Make the coordinator acknowledge DECIDE runs before it logs them, which loses credits only if it crashes."""
+    submit_steps, tasks = Replica.submit_steps, set[asyncio.Task[None]]()
+
+    async def submit_later(replica: Replica, submission: RunSubmission) -> None:
+        await asyncio.sleep(LOGGING_DELAY_S)
+        await submit_steps(replica, submission)
+
+    async def submit(replica: Replica, submission: Any) -> Any:
+        if not isinstance(submission, RunSubmission) or Step.DECIDE not in submission.step_kinds:
+            return await submit_steps(replica, submission)
+        task = asyncio.create_task(submit_later(replica, submission))
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
+        submission.results = RunResults(replica.machine.book.next_position, replica.now_ns())
+        return submission
+
+    return mock.patch.object(Replica, "submit_steps", submit)
+
+
+BUGS: Final = {"decide-run-logged-late": decide_run_logged_late, "skipped-transfer-decided": skipped_transfer_decided}
+
+if __name__ == "__main__":
+    with BUGS[sys.argv.pop(1)]():
+        main()
