@@ -172,7 +172,7 @@ chaos: setup ## kill processes and simulate power failures: KILLS=number IMAGES=
 	AT_LENGTH=1 KILLS=$(KILLS) IMAGES=$(IMAGES) SEED=$(SEED) $(BIN)/pytest -q -s tests/chaos
 
 chaos-controls: setup ## check that `posting-engine chaos` finds planted faults
-	$(BIN)/pytest -q -v tests/unit/chaos/test_judge_planted_faults.py
+	$(BIN)/pytest -q -v tests/unit/chaos/test_judge_planted_faults.py tests/chaos/test_chaos_runs.py
 
 crashpoints: setup ## kill nodes and routers at each step of a cross-group transaction: SEED=first
 	CRASHPOINTS=all CRASHPOINTS_ENDED_S=5 SEED=$(SEED) $(BIN)/pytest -q -s tests/chaos/test_crashpoints.py
@@ -181,6 +181,7 @@ simulate: setup ## simulate the replicated log and whole clusters in virtual tim
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed $(SEED) --groups 3 --both
 	$(BIN)/python -m tests.equality --seeds $(SEEDS) --seed $(SEED)
 	$(BIN)/python -m tests.equality --split --seeds $(SEEDS) --seed $(SEED)
+	$(BIN)/python -m tests.equality --runs --seeds $(SEEDS) --seed $(SEED)
 
 clean: ## remove .venv and all generated files, but keep ./data
 	rm -rf $(VENV) $(BUILD) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

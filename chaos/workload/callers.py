@@ -23,6 +23,10 @@ WALLET_FUNDS: Final = 1_500
 """A wallet's opening balance in minor units. It is low enough that some payments are refused."""
 PAYROLL_FUNDS: Final = 10**9
 PRICE_MAX: Final = 900
+BURST_PAYMENTS_MAX: Final = 16
+"""The most payments that one scenario sends at once."""
+REPEATED_BURST_FRACTION: Final = 0.5
+"""The fraction of bursts that are sent a second time, to check that a batch repeats its outcomes."""
 DEFAULT_TIMEOUT_S: Final = 10.0
 SHORT_TIMEOUTS_S: Final = (0.03, 0.1, 0.5, 2.0)
 SHORT_TIMEOUT_FRACTION: Final = 0.2
@@ -84,6 +88,7 @@ class Scenarios:
             self.pay: 30,
             self.pay_with_fee: 12,
             self.pay_out: 12,
+            self.pay_in_burst: 3,
             self.reserve_and_settle: 16,
             self.read_balances: 14,
             self.read_historical_balances: 6,
@@ -132,6 +137,19 @@ class Scenarios:
     async def pay_out(self) -> None:
         """Pay wages to a wallet from the shared payroll account."""
         await self._post("payroll", [new_leg("POST", PAYROLL, self._rng.choice(self._wallets), self._pick_price())])
+
+    async def pay_in_burst(self) -> None:
+        """Post several independent payments at once through one server, so that the client sends them as one batch.
+
+        Routers post the cross-group transfers of a batch by another protocol than single transfers.
+        """
+        payments = [
+            [new_leg("POST", *self._rng.sample(self._wallets, 2), self._pick_price())]
+            for _ in range(self._rng.randint(2, BURST_PAYMENTS_MAX))
+        ]
+        for _ in range(2 if self._rng.random() < REPEATED_BURST_FRACTION else 1):
+            server, timeout_s = self._pick_server(), self._pick_timeout()
+            await asyncio.gather(*(self._post("bursts", legs, timeout_s, server=server) for legs in payments))
 
     async def reserve_and_settle(self) -> None:
         """Reserve a card payment, then commit it fully or in parts, release it, or let it expire."""
@@ -199,17 +217,22 @@ class Scenarios:
         return not isinstance(await self._post(scenario_name, legs, timeout_s, was_unknown=True), Fault)
 
     async def _post(
-        self, by: str, legs: Sequence[RecordedLeg], timeout_s: float | None = None, *, was_unknown: bool = False
+        self,
+        by: str,
+        legs: Sequence[RecordedLeg],
+        timeout_s: float | None = None,
+        *,
+        server: int | None = None,
+        was_unknown: bool = False,
     ) -> list[LegResult] | Fault:
         """Post a payment's transfers atomically, and queue them for a retry if their outcome is unknown.
 
         `was_unknown` means that an earlier attempt may have posted them, even if this attempt is rejected.
         """
-        if timeout_s is None:
-            is_impatient = self._rng.random() < SHORT_TIMEOUT_FRACTION
-            timeout_s = self._rng.choice(SHORT_TIMEOUTS_S) if is_impatient else DEFAULT_TIMEOUT_S
+        timeout_s = self._pick_timeout() if timeout_s is None else timeout_s
+        server = self._pick_server() if server is None else server
         try:
-            results = await self._recorder.post(by, legs, self._pick_server(), timeout_s)
+            results = await self._recorder.post(by, legs, server, timeout_s)
         except asyncio.CancelledError:
             self.unanswered.append((by, legs))
             raise
@@ -223,6 +246,10 @@ class Scenarios:
 
     def _pick_server(self) -> int:
         return self._rng.randrange(len(self._recorder.servers))
+
+    def _pick_timeout(self) -> float:
+        is_impatient = self._rng.random() < SHORT_TIMEOUT_FRACTION
+        return self._rng.choice(SHORT_TIMEOUTS_S) if is_impatient else DEFAULT_TIMEOUT_S
 
     def _pick_price(self) -> int:
         return self._rng.randint(1, PRICE_MAX)

@@ -47,7 +47,7 @@ class RunPlan(NamedTuple):
 
     ledger: int
     rate: float
-    """Workload scenarios, such as a payment or a balance read, started per second. Each makes one to four calls."""
+    """Workload scenarios, such as a payment or a balance read, started per second. Most make one to four calls."""
     seconds: float | None
     """The duration of the load, or None to run until stopped."""
     settle_s: float
