@@ -1,0 +1,271 @@
+"""Tests a rolling upgrade from the previous release, with real processes of both releases under cross-group load.
+
+Set PREVIOUS_RELEASE to a checkout of commit 351d2de2 in which `make setup` has run. The tests are skipped without it.
+"""
+
+import asyncio
+import os
+import re
+import subprocess
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from engine.exit_codes import ExitCode
+from engine.storage.archive.manifest import is_archive, read_manifest
+from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
+from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
+from tests.chaos.mixed_cluster import MixedCluster
+from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_records, count_run_transfers, read_run_records
+from tests.chaos.test_crashpoints import at_rest, until_fallen
+from tests.support.ports import LOOPBACK, free_address
+from tests.support.processes.backed_up_cluster import back_up
+from tests.support.processes.calls import HEAL_S_MAX, PATIENT_CALL_S, open_channel, until_answered
+from tests.support.processes.cluster import HASH_SEED, STOP_S_MAX, VERIFY_S_MAX, run
+
+CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
+OLD_COMMAND: Final = (str(Path(CHECKOUT, ".venv/bin/posting-engine").absolute()),)
+GROUPS: Final = 2
+UNKNOWN_FORMAT: Final = "log record format 8 is unknown"
+STAGE_TRANSFERS: Final = 20 * BATCH_TRANSFERS
+"""The number of transfers that are answered in each stage of an upgrade."""
+
+pytestmark = [pytest.mark.long, pytest.mark.skipif(not CHECKOUT, reason="PREVIOUS_RELEASE names no checkout")]
+
+OpenCluster = Callable[[Path], MixedCluster]
+
+
+@pytest.fixture
+def open_old_cluster() -> Iterator[OpenCluster]:
+    """Return a function that starts the cluster in a folder with the previous release."""
+    clusters = list[MixedCluster]()
+
+    def start(folder: Path) -> MixedCluster:
+        path = folder / "cluster.yml"
+        path.write_text(re.sub(re.escape(LOOPBACK) + r":\d+", lambda _: free_address(), path.read_text()))
+        clusters.append(cluster := MixedCluster.of(folder))
+        cluster.programs = dict.fromkeys((*cluster.nodes, *cluster.routers), OLD_COMMAND)
+        cluster.start(*cluster.programs)
+        for name in cluster.programs:
+            cluster.until_serving(name)
+        return cluster
+
+    yield start
+    for cluster in clusters:
+        cluster.close()
+
+
+def run_old(*arguments: object) -> None:
+    """Run a command of the previous release, which must succeed."""
+    command = [*OLD_COMMAND, *map(str, arguments)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=VERIFY_S_MAX, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def init_old(folder: Path, replicas: int, routers: int) -> Path:
+    """Write a cluster.yml with the previous release, and return its folder."""
+    run_old("init", "--folder", folder, "--groups", GROUPS, "--replicas", replicas, "--routers", routers)
+    path = folder / "cluster.yml"
+    path.write_text(re.sub(r"^hash_seed: .*$", f"hash_seed: {HASH_SEED}", path.read_text(), flags=re.MULTILINE))
+    return folder
+
+
+async def restart(cluster: MixedCluster, *names: str, is_old: bool = False) -> None:
+    """Restart processes one at a time with the code under test, or with the previous release."""
+    for name in names:
+        if name in cluster.running:
+            assert await asyncio.to_thread(cluster.stop, name) == [0], cluster.outputs()
+        cluster.programs.pop(name, None)
+        if is_old:
+            cluster.programs[name] = OLD_COMMAND
+        cluster.start(name)
+        await asyncio.to_thread(cluster.until_serving, name)
+
+
+async def wait_until(condition: Callable[[], object]) -> None:
+    """Poll a blocking condition without stopping the load."""
+    async with asyncio.timeout(HEAL_S_MAX):
+        while not await asyncio.to_thread(condition):
+            await asyncio.sleep(0.1)
+
+
+async def wait_for_transfers(caller: BatchCaller) -> None:
+    """Wait until the running load has received `STAGE_TRANSFERS` more outcomes."""
+    target_count = len(caller.books.told) + STAGE_TRANSFERS
+    await wait_until(lambda: len(caller.books.told) >= target_count)
+
+
+@asynccontextmanager
+async def load(cluster: MixedCluster, caller: BatchCaller, *routers: str) -> AsyncIterator["asyncio.Task[None]"]:
+    """Send batches through the named routers until the block exits."""
+    caller.use_routers([cluster.address_of(name) for name in routers])
+    stopped = asyncio.Event()
+    task = asyncio.create_task(caller.ask_until(stopped, tasks=2, batch=BATCH_TRANSFERS))
+    try:
+        yield task
+    finally:
+        stopped.set()
+        await task
+
+
+async def open_caller(cluster: MixedCluster) -> BatchCaller:
+    """Return a caller with funded accounts, whose requests are mostly plain posts."""
+    caller = BatchCaller([cluster.router], seed=1)
+    caller.plain_share = 0.7
+    await caller.open_accounts()
+    return caller
+
+
+async def check_books(cluster: MixedCluster, caller: BatchCaller, router: str) -> None:
+    """Retry all unanswered requests through a router, and compare the balances with the outcomes."""
+    caller.use_routers([cluster.address_of(router)])
+    await caller.settle()
+    await at_rest(caller)
+    assert await caller.check_balances() + await caller.check_audits(GROUPS) == [], cluster.outputs()
+
+
+async def retry_runs_through_old_router(cluster: MixedCluster, caller: BatchCaller, point: str) -> None:
+    """Crash the new router at a failpoint, and have the old router repeat both its answered and unanswered requests."""
+    cluster.kill("router")
+    cluster.start("router", environment={"POSTING_ENGINE_FAILPOINT": f"{point}:5"})
+    cluster.until_serving("router")
+    answered_count, plain_share, caller.plain_share = len(caller.books.told), caller.plain_share, 1.0
+    async with load(cluster, caller, "router") as task:
+        await until_fallen(cluster, caller, task, point)
+    caller.plain_share = plain_share
+    assert caller.books.unknown
+    await check_books(cluster, caller, "router1")
+    assert await caller.check_answers(caller.books.told[answered_count:]) == []
+    await restart(cluster, "router")
+
+
+async def test_a_rolling_upgrade_with_open_transactions_loses_nothing(
+    open_old_cluster: OpenCluster, tmp_path: Path
+) -> None:
+    cluster = open_old_cluster(init_old(tmp_path / "cluster", replicas=3, routers=2))
+    caller = await open_caller(cluster)
+
+    # A new router serves old groups, and then a group in which one replica is still old.
+    async with load(cluster, caller, *cluster.routers):
+        await wait_for_transfers(caller)
+        await restart(cluster, "router")
+        await wait_for_transfers(caller)
+        await restart(cluster, "a", "b")
+        await restart(cluster, "c", is_old=True)  # A new replica takes the lead.
+        await wait_for_transfers(caller)
+        assert [count_run_records(cluster, group) for group in range(GROUPS)] == [0, 0]
+        await restart(cluster, "a", "b", is_old=True)  # The upgrade can still be rolled back.
+        await wait_for_transfers(caller)
+    await check_books(cluster, caller, "router")
+
+    # The old release leaves transactions open in group 0, which is upgraded while their coordinator is down.
+    async with load(cluster, caller, "router1"):
+        await wait_for_transfers(caller)
+        cluster.kill(*cluster.replicas_of(1))
+        await wait_until(lambda: caller.books.unknown)
+    await restart(cluster, "router1", is_old=True)
+    await restart(cluster, *cluster.replicas)
+    open_transactions = await list_open_transactions(cluster, 0)
+    assert open_transactions
+    cluster.start(*cluster.replicas_of(1))
+    await check_books(cluster, caller, "router")
+
+    # Group 0 accepts runs, while group 1 is old.
+    async with load(cluster, caller, *cluster.routers):
+        await wait_until(lambda: count_run_records(cluster, 0))
+        await wait_for_transfers(caller)
+    await retry_runs_through_old_router(cluster, caller, "router-before-decide-sent")
+    assert count_run_records(cluster, 1) == 0
+
+    # Both groups accept runs, while one router is old.
+    async with load(cluster, caller, *cluster.routers):
+        await restart(cluster, *cluster.replicas_of(1))
+        await wait_until(lambda: count_run_records(cluster, 1))
+        await wait_for_transfers(caller)
+    for point in ("router-before-decide-sent", "router-after-decide-sent"):
+        await retry_runs_through_old_router(cluster, caller, point)
+
+    async with load(cluster, caller, *cluster.routers):
+        await restart(cluster, "router1")
+        await wait_for_transfers(caller)
+    await check_books(cluster, caller, "router1")
+    assert await caller.check_answers(caller.books.told) == []
+    counts = count_run_transfers(cluster, tmp_path / "archive")
+    print(f"{len(caller.books.told)} requests, {len(open_transactions)} open at the upgrade, in runs: {dict(counts)}")
+    assert min(counts["reserved"], counts["decided"], counts["skipped"], counts["settled"]) > 0
+    assert set(cluster.stop(*cluster.routers, *cluster.nodes)) == {0}, cluster.outputs()
+    assert cluster.verify(cluster.nodes) == []
+
+    # An old replica refuses data that holds runs, and leaves it intact.
+    cluster.programs["a"] = OLD_COMMAND
+    cluster.start("a")
+    assert cluster.running["a"].wait(STOP_S_MAX) != ExitCode.OK
+    assert UNKNOWN_FORMAT in cluster.output("a")
+    assert cluster.verify(["a"]) == []
+
+
+async def list_open_transactions(cluster: MixedCluster, group: int) -> list[OpenChain]:
+    """Return the open transactions of one group, even if the other group is down."""
+    async with asyncio.timeout(HEAL_S_MAX), open_channel(cluster.router) as channel:
+        admin, request = AdminServiceStub(channel), ListOpenRequest(groups=[group])
+        return list((await until_answered(lambda: admin.ListOpen(request, timeout=PATIENT_CALL_S))).chains)
+
+
+async def test_an_old_backup_delays_runs_and_an_old_standby_stops_without_damage(
+    open_old_cluster: OpenCluster, tmp_path: Path
+) -> None:
+    cluster, archive = open_old_cluster(init_old(tmp_path / "cluster", replicas=1, routers=1)), tmp_path / "archive"
+    caller = await open_caller(cluster)
+    await caller.post_batches(5)
+    back_up(cluster, tmp_path / "early archive")  # A new backup can already copy from old nodes.
+    follow = ["backup", str(archive), "--follow", "--server", cluster.router]
+    cluster.programs["backup"] = OLD_COMMAND
+    cluster.running["backup"] = cluster.start_process("backup", follow, {})
+    await wait_for_backup(cluster, archive)
+    run_old("standby", archive, "--to", tmp_path / "standby", "--replicas", 1)
+    standby = open_old_cluster(tmp_path / "standby")
+
+    await restart(cluster, *cluster.nodes)
+    await wait_for_backup(cluster, archive)
+    await restart(cluster, "router")
+    await caller.post_batches(10)
+    await wait_for_backup(cluster, archive)
+    assert [count_run_records(cluster, group) for group in range(GROUPS)] == [0, 0]
+
+    # The nodes are restarted so that the test need not wait until they forget the old backup.
+    cluster.kill("backup")
+    await restart(cluster, *cluster.nodes, "router")
+    await caller.post_batches(10)
+    await check_books(cluster, caller, "router")
+    assert all(count_run_records(cluster, group) for group in range(GROUPS))
+    back_up(cluster, archive)
+    await wait_until(lambda: all(UNKNOWN_FORMAT in standby.output(name) for name in standby.nodes))
+
+    standby.close()
+    await restart(standby, *standby.nodes, "router")
+    first_run_index, _ = next(read_run_records(cluster, 0))
+    await wait_until(lambda: standby.applied().get("a", 0) >= first_run_index)
+    assert set(standby.stop("router", *standby.nodes)) == {0}, standby.outputs()
+    promotion = run("promote", "--folder", str(standby.folder), "--yes")
+    assert promotion.returncode == 0, promotion.stderr
+    standby.start(*standby.nodes, "router")
+    await check_books(standby, caller, "router")
+    assert await caller.check_answers(caller.books.told) == []
+    assert set(standby.stop("router", *standby.nodes)) == {0}, standby.outputs()
+    assert standby.verify(standby.nodes) == []
+
+
+async def wait_for_backup(cluster: MixedCluster, archive: Path) -> None:
+    """Wait until the running `backup --follow` has completed two more rounds, so that the nodes have its report."""
+
+    def read_end_ns() -> int:
+        assert cluster.running["backup"].poll() is None, cluster.output("backup")
+        return read_manifest(archive).last_ns if is_archive(archive) else 0
+
+    for _ in range(2):
+        now_ns = time.time_ns()
+        await wait_until(lambda now_ns=now_ns: read_end_ns() > now_ns)
