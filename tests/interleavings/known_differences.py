@@ -1,0 +1,203 @@
+"""The known ways in which several groups respond unlike one group. The checker fails on every other difference.
+
+Each entry has a script of the same name in `examples/`. After a difference is fixed, the test of its script fails until
+the entry and the script are deleted.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from engine.core.records import AMOUNT_ALL, Kind
+from tests.equality.acts import Batch, Leg, Transfer, Update
+from tests.interleavings.history import FAULT, History, Request, Step
+from tests.interleavings.model import ID_REUSED, POSTED, REFUSED
+from tests.interleavings.scenario import Action, legs_of
+
+ABORTED: Final = "CHAIN_ABORTED"
+UNDERFUNDED: Final = ("INSUFFICIENT_FUNDS", "CREDIT_LIMIT_EXCEEDED")
+
+
+class Mismatch(NamedTuple):
+    """A step whose recorded response differs from the model's response at some position of an order."""
+
+    history: History
+    step: Step
+    expected: str
+
+
+class KnownDifference(NamedTuple):
+    """A name, and the signatures of the observations that the difference excuses."""
+
+    name: str
+    response: Callable[[Mismatch], bool] | None = None
+    """Whether a step may have its recorded response instead of the model's."""
+    order: Callable[[History, Step, Step], bool] | None = None
+    """Whether a step may take effect before an earlier step of its batch."""
+    delay: Callable[[History, Request], bool] | None = None
+    """Whether a request may finish late."""
+
+
+def _accounts(legs: list[Leg]) -> set[str]:
+    return {name for leg in legs for name in (leg.debit, leg.credit)}
+
+
+def _split_accounts(history: History, request: Request) -> set[str]:
+    """Return the split accounts that a request's transfers use."""
+    return _accounts(legs_of(request.operation.command)) & history.split_accounts(request)
+
+
+def _spans_homes(history: History, request: Request) -> bool:
+    """Return whether the accounts of a request's transfers may have different home groups."""
+    homes = {history.homes[name] for name in _accounts(legs_of(request.operation.command))}
+    return len(homes) > 1 or history.has_grown(request)
+
+
+def _has_chain(request: Request) -> bool:
+    command = request.operation.command
+    return isinstance(command, Batch) and any(len(chain) > 1 for chain in command.chains)
+
+
+def _is_full_reversal(step: Step) -> bool:
+    return len(step.chain) == 1 and step.chain[0].kind is Kind.REVERSE and step.chain[0].amount == AMOUNT_ALL
+
+
+# ---- Requests that several groups reject ----
+
+
+def _chain_follows_several_coordinators(mismatch: Mismatch) -> bool:
+    originals = {leg.of for leg in mismatch.step.chain if leg.of}
+    return mismatch.step.response == f"{FAULT}CHAIN_OF_SEVERAL_DECIDERS" and len(originals) > 1
+
+
+def _chain_takes_what_is_left(mismatch: Mismatch) -> bool:
+    takes_all = any(leg.amount == AMOUNT_ALL for leg in mismatch.step.chain)
+    return mismatch.step.response == f"{FAULT}BALANCING_IN_CHAIN" and takes_all
+
+
+def _chain_needs_another_bucket(mismatch: Mismatch) -> bool:
+    history, step, _ = mismatch
+    follows = len(step.chain) > 1 and any(leg.of for leg in step.chain)
+    is_split = bool(_split_accounts(history, step.request))
+    return step.response == f"{FAULT}FUNDS_IN_ANOTHER_BUCKET" and follows and is_split
+
+
+# ---- The order of a batch ----
+
+
+def _row_runs_early_across_groups(history: History, step: Step, _: Step) -> bool:
+    return _spans_homes(history, step.request) and not step.response.startswith(POSTED)
+
+
+def _row_overtakes_across_groups(history: History, step: Step, _: Step) -> bool:
+    return _spans_homes(history, step.request) and step.response.startswith(POSTED)
+
+
+def _row_overtakes_underfunded_bucket(history: History, step: Step, _: Step) -> bool:
+    return not _spans_homes(history, step.request) and bool(_split_accounts(history, step.request))
+
+
+# ---- Reused ids ----
+
+
+def _id_posts_twice_on_split_account(mismatch: Mismatch) -> bool:
+    history, step, expected = mismatch
+    has_other_counterparty = expected in (f"{ID_REUSED}_WITH_DIFFERENT_{side}_ACCOUNT" for side in ("DEBIT", "CREDIT"))
+    return has_other_counterparty and ID_REUSED not in step.response and bool(_split_accounts(history, step.request))
+
+
+# ---- Aborted transactions ----
+
+
+def _deadlock_aborts_chain(mismatch: Mismatch) -> bool:
+    history, step, _ = mismatch
+    rivals = [other for other in history.concurrent_with(step.request) if _has_chain(other)]
+    shares_account = any(step.accounts & _accounts(legs_of(other.operation.command)) for other in rivals)
+    return step.response == ABORTED and len(step.chain) > 1 and shares_account
+
+
+def _abandoned_transaction_aborts(mismatch: Mismatch) -> bool:
+    request = mismatch.step.request
+    return mismatch.step.response == ABORTED and request.calm_s > request.start_s + 30
+
+
+def _deadlock_on_buckets_lasts(history: History, request: Request) -> bool:
+    chains = [other for other in (request, *history.concurrent_with(request)) if _has_chain(other)]
+    is_aborted = any(step.response == ABORTED for chain in chains for step in chain.steps)
+    return len(chains) > 1 and is_aborted and request.is_finished and bool(_split_accounts(history, request))
+
+
+# ---- Wrong responses on split accounts ----
+
+
+def _full_reversal_loses_its_funding(mismatch: Mismatch) -> bool:
+    history, step, expected = mismatch
+    accounts = _split_accounts(history, step.request)
+    has_rival = any(
+        accounts & _accounts(legs_of(other.operation.command)) for other in history.concurrent_with(step.request)
+    )
+    return _is_full_reversal(step) and step.response in UNDERFUNDED and expected.startswith(POSTED) and has_rival
+
+
+def _misrouted_transfer_reads_as_refused(mismatch: Mismatch) -> bool:
+    history, read, _ = mismatch
+    if not isinstance(read.item, Transfer) or read.response not in ("FOLLOWED_MISSING", REFUSED):
+        return False
+    return any(
+        any(leg.id == read.item.id for leg in step.chain)
+        and any(leg.of for leg in step.chain)
+        and read.request.overlaps(step.request)
+        and _split_accounts(history, step.request)
+        for step in history.steps
+    )
+
+
+def _full_reversal_names_the_wrong_limit(mismatch: Mismatch) -> bool:
+    _, step, expected = mismatch
+    return _is_full_reversal(step) and (step.response, expected) == UNDERFUNDED
+
+
+def _lost_message_stalls_funding(history: History, request: Request) -> bool:
+    earlier = (other for other in history.requests if request.start_s - 35 < other.start_s <= request.start_s)
+    has_loss = any(other.action in (Action.LOSE_REQUEST, Action.STORM) for other in earlier)
+    return has_loss and request.is_finished and bool(_split_accounts(history, request))
+
+
+# ---- Updates of split accounts ----
+
+
+def _closing_needs_freezing(mismatch: Mismatch) -> bool:
+    step = mismatch.step
+    return isinstance(step.item, Update) and step.item.closed and step.response == f"{FAULT}ACCOUNT_NOT_FROZEN"
+
+
+def _concurrent_updates(history: History, step: Step) -> list[Update]:
+    """Return the updates of the step's split accounts that ran at the same time."""
+    accounts = step.accounts & history.split_accounts(step.request)
+    commands = (other.operation.command for other in history.concurrent_with(step.request))
+    return [command for command in commands if isinstance(command, Update) and command.name in accounts]
+
+
+def _buckets_close_one_by_one(mismatch: Mismatch) -> bool:
+    history, step, expected = mismatch
+    is_closing = any(update.closed for update in _concurrent_updates(history, step))
+    return is_closing and step.response.endswith("_FROZEN") and expected.endswith("_CLOSED")
+
+
+KNOWN_DIFFERENCES: Final = (
+    KnownDifference("chain-follows-several-coordinators", response=_chain_follows_several_coordinators),
+    KnownDifference("chain-takes-what-is-left", response=_chain_takes_what_is_left),
+    KnownDifference("chain-needs-another-bucket", response=_chain_needs_another_bucket),
+    KnownDifference("row-runs-early-across-groups", order=_row_runs_early_across_groups),
+    KnownDifference("row-overtakes-across-groups", order=_row_overtakes_across_groups),
+    KnownDifference("row-overtakes-underfunded-bucket", order=_row_overtakes_underfunded_bucket),
+    KnownDifference("id-posts-twice-on-split-account", response=_id_posts_twice_on_split_account),
+    KnownDifference("deadlock-aborts-chain", response=_deadlock_aborts_chain),
+    KnownDifference("abandoned-transaction-aborts", response=_abandoned_transaction_aborts),
+    KnownDifference("deadlock-on-buckets-lasts", delay=_deadlock_on_buckets_lasts),
+    KnownDifference("full-reversal-loses-its-funding", response=_full_reversal_loses_its_funding),
+    KnownDifference("misrouted-transfer-reads-as-refused", response=_misrouted_transfer_reads_as_refused),
+    KnownDifference("full-reversal-names-the-wrong-limit", response=_full_reversal_names_the_wrong_limit),
+    KnownDifference("lost-message-stalls-funding", delay=_lost_message_stalls_funding),
+    KnownDifference("closing-needs-freezing", response=_closing_needs_freezing),
+    KnownDifference("buckets-close-one-by-one", response=_buckets_close_one_by_one),
+)

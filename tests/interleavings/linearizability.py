@@ -1,0 +1,112 @@
+"""Searches for an order of a history's steps in which the one-group model gives every recorded response.
+
+The order must respect real time: a step that ended before another request started comes first. The steps of one batch
+keep their order. A known difference relaxes one of these rules for the steps that match its signature, and the search
+then continues, so a known difference cannot hide an unknown one later in the same run.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from tests.equality.acts import Read, Statement, Transfer
+from tests.interleavings.history import History, Step
+from tests.interleavings.known_differences import KnownDifference, Mismatch
+from tests.interleavings.model import OneGroup
+
+
+class Placement(NamedTuple):
+    """A step in a candidate order."""
+
+    step: Step
+    overruled: str | None
+    """The model's response, if a known difference overrules it."""
+    differences: tuple[KnownDifference, ...]
+
+
+class OrderSearch:
+    """A depth-first search over the orders of one history, which may use the given known differences."""
+
+    def __init__(self, history: History, allowed: Sequence[KnownDifference]) -> None:
+        self._history, self._allowed = history, allowed
+        self._visited: set[tuple[frozenset[Step], str]] = set()
+        self._depth = -1
+        self.mismatch: Mismatch | None = None
+        """After a failed search, the step at which the longest order ended."""
+
+    def run(self) -> set[KnownDifference] | None:
+        """Return the known differences that a valid order uses, or None if no order is valid."""
+        steps = sorted(self._history.steps, key=lambda step: (step.end_s, step.index))
+        order = self._extend([], OneGroup(), steps)
+        return None if order is None else {known for placement in order for known in placement.differences}
+
+    def _extend(self, order: list[Placement], model: OneGroup, remaining: list[Step]) -> list[Placement] | None:
+        if not remaining:
+            return order
+        candidates = list(self._candidates(remaining))
+        if len(candidates) > 1:
+            state = frozenset(remaining), model.fingerprint()
+            if state in self._visited:
+                return None
+            self._visited.add(state)
+        is_model_current = True
+        for step, differences in candidates:
+            model = model if is_model_current else _replay(order)
+            is_read = isinstance(step.item, Read | Transfer | Statement)
+            expected = model.apply(step.item)
+            is_model_current = is_read
+            placement = Placement(step, None, differences)
+            if expected != step.response:
+                mismatch = Mismatch(self._history, step, expected)
+                excuse = next((known for known in self._allowed if known.response and known.response(mismatch)), None)
+                if excuse is not None:
+                    model, is_model_current = _replay(order), False
+                if excuse is None or not model.impose(step.item, step.response, expected):
+                    if len(order) > self._depth:
+                        self._depth, self.mismatch = len(order), mismatch
+                    continue
+                placement = Placement(step, expected, (*differences, excuse))
+            complete = self._extend([*order, placement], model, [other for other in remaining if other is not step])
+            if complete is not None or is_read:  # A read changes nothing, so placing it later cannot help.
+                return complete
+            is_model_current = False
+        return None
+
+    def _candidates(self, remaining: list[Step]) -> Iterator[tuple[Step, tuple[KnownDifference, ...]]]:
+        """Yield each step that may come next, with the known differences that let it overtake steps of its batch."""
+        for step in remaining:
+            if step.request.start_s >= remaining[0].end_s:
+                continue
+            overtaken = [other for other in remaining if other.request is step.request and other.index < step.index]
+            excuses = [self._find_overtaking_excuse(step, earlier) for earlier in overtaken]
+            if all(excuses):
+                yield step, tuple(filter(None, excuses))
+
+    def _find_overtaking_excuse(self, step: Step, earlier: Step) -> KnownDifference | None:
+        matching = (known for known in self._allowed if known.order and known.order(self._history, step, earlier))
+        return next(matching, None)
+
+
+def _replay(order: list[Placement]) -> OneGroup:
+    """Rebuild the model's state, which is cheaper than copying the state before every step."""
+    model = OneGroup()
+    for step, overruled, _ in order:
+        if overruled is not None:
+            model.impose(step.item, step.response, overruled)
+        elif not isinstance(step.item, Read | Transfer | Statement):
+            model.apply(step.item)
+    return model
+
+
+def explain(history: History, allowed: Sequence[KnownDifference]) -> set[KnownDifference] | Mismatch:
+    """Return a minimal set of known differences that explains a history, or the step that nothing explains."""
+    if OrderSearch(history, ()).run() is not None:
+        return set()
+    search = OrderSearch(history, allowed)
+    needed = search.run()
+    if needed is None:
+        assert search.mismatch is not None
+        return search.mismatch
+    for known in reversed(allowed):
+        if known in needed and len(needed) > 1:
+            needed = OrderSearch(history, [other for other in allowed if other in needed - {known}]).run() or needed
+    return needed
