@@ -24,6 +24,7 @@ from engine.storage.folder import open_folder
 from engine.storage.journal.block import decode_header
 from engine.storage.verify.verify import verify
 from tests.support.archives import back_up
+from tests.support.protocol_rows import laid_out
 from tests.support.run_requests import Run, Settlement, build_request, encode_payload, encode_run_record
 from tests.support.step_histories import GROUPS, World, identity_of, opened_group
 from tests.support.storage_histories import ROOMY, number_id
@@ -114,6 +115,16 @@ def test_a_settlement_and_a_recovery_worker_commit_each_transfer_once(payments: 
     assert payments.log_step(StepCommand(Step.COMMIT, 0, third, (7,))) == (State.COMMITTED, ON_RECORD)
     payments.log_runs(0, settlement)
     assert (book.next_position - end, book.open_transaction_count) == (3, 0)
+
+
+def test_a_settlement_ignores_a_refused_row_that_has_the_id_of_an_open_transaction(payments: Payments) -> None:
+    payment, book = payments.payment(5), payments.machines[0].book
+    settlement = payments.reserve_and_decide(payment)
+    chain = laid_out(payments.payment(1).rows, payment.rows, sides=((0, 1), (0, 1)))
+    assert payments.log_step(StepCommand(Step.RESERVE, 0, chain)) == (State.REFUSED, 0)
+    for position, open_count in ((book.next_position - 1, 1), (settlement.position, 0)):
+        payments.log_runs(0, settlement._replace(position=position))
+        assert book.open_transaction_count == open_count
 
 
 @pytest.mark.parametrize("is_valid", [False, True], ids=["another group's run", "an earlier record version"])
