@@ -41,6 +41,7 @@ class FakeReplica:
     def __init__(self, *peer_levels: int, is_leader: bool = True) -> None:
         self.identity, self.is_leader = SimpleNamespace(group=0), is_leader
         self.submissions: list[RunSubmission] = []
+        self.outdated_backup_until_s = 0.0
         peers = (
             ReplicaStatus(f"peer{number}", Role.FOLLOWER, 0, 0.0, format_level=level)
             for number, level in enumerate(peer_levels)
@@ -119,6 +120,12 @@ async def test_nothing_is_logged_until_every_replica_can_apply_runs(old_level: i
     upgraded = FakeReplica(RUNS_FORMAT_LEVEL, RUNS_FORMAT_LEVEL)
     await upgraded.handle(*encode(part))
     assert len(upgraded.submissions) == 1
+
+
+async def test_nothing_is_logged_while_a_backup_of_an_earlier_release_follows_the_journal() -> None:
+    replica = FakeReplica()
+    replica.outdated_backup_until_s = asyncio.get_running_loop().time() + 3600
+    assert means_runs_unsupported(await replica.reject(*encode(RESERVE)))
 
 
 async def test_a_follower_redirects_instead_of_judging_the_upgrade() -> None:
