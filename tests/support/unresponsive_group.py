@@ -57,5 +57,7 @@ async def without(config: ClusterConfig, group: int) -> AsyncIterator[tuple[Runn
         (here,), (there,) = cluster.accounts(1 - group), cluster.accounts(group)
         await cluster.node.make_accounts(here, there)
         assert await cluster.post(cluster.pay(here, there, 5, reference=INVOICE)) == [1]
-    async with running_node(config, group=1 - group), silent(config, group), routing(config) as cluster:
+    # The unresponsive group listens first. gRPC shares connections within a process, so a connection refused to the
+    # healthy node would make the router report "connection refused" as well.
+    async with silent(config, group), running_node(config, group=1 - group), routing(config) as cluster:
         yield cluster, here, there
