@@ -129,7 +129,7 @@ async def wait_before_retry(since_s: float, sent_s: float, deadline_s: float) ->
     """
     now_s = asyncio.get_running_loop().time()
     remaining_s = deadline_s - now_s - max(STUCK_PAUSE_S, 2 * (now_s - sent_s))
-    if remaining_s <= 0:
+    if remaining_s < 1e-6:  # A shorter sleep may not advance the clock, and the caller would retry without end.
         return False
     await asyncio.sleep(min(remaining_s, max(STUCK_PAUSE_S, (now_s - since_s) / STUCK_PAUSE_DIVISOR)))
     return True
