@@ -272,7 +272,7 @@ class LimitsConfig(_Section, frozen=True):
 
     A lower value shortens each round of the apply thread, at the cost of throughput.
     """
-    stream_batches_in_flight_max: int = 16
+    stream_batches_in_flight_max: int = 64
     """Maximum number of unanswered batches on one StreamTransfers call.
 
     At the limit the server stops reading from the stream. Raise it if a single stream cannot keep the cluster busy.

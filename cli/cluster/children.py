@@ -23,7 +23,7 @@ SERVER_ENVIRONMENT: Final = {
     # By default glibc maps and unmaps memory for every 1 MiB message. Keeping it in the heap halves the cost of a gRPC
     # call.
     "MALLOC_MMAP_THRESHOLD_": str(16 << 20),
-    "MALLOC_TRIM_THRESHOLD_": str(64 << 20),
+    "MALLOC_TRIM_THRESHOLD_": str(256 << 20),
     **(_LEGACY_GRPC_LISTENER if version("grpcio").startswith("1.85.") else {}),
 }
 """Default environment variables for nodes and routers. The supervisor's own environment overrides them."""
