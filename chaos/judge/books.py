@@ -106,17 +106,23 @@ def _check_never_overdrawn(facts: HistoryFacts, statement: _Statement, findings:
 def _check_balance_reads(facts: HistoryFacts, lines: dict[str, _Statement], findings: CheckFindings) -> None:
     """Check that every balance that was read during the run equals the account's totals at some point in its final
     statement.
+
+    A read normally shows a point in the account's journal. A linearizable read of several accounts may instead show one
+    booking time in all groups. The two orders differ if a cross-group debit is committed after a later transfer.
     """
     valid_totals = {
         name: set(statement.running_totals())
         for name, statement in lines.items()
         if name not in facts.multi_group_accounts
     }
+    snapshot_totals = {name: set(zip(*_totals_by_time(lines[name].lines)[1:], strict=True)) for name in valid_totals}
     for call in chain.from_iterable(map(facts.answered_calls, (BALANCES, OWN, STALE))):
+        may_be_snapshot = call.operation == BALANCES and len(call.names) > 1
         for name, balance in zip(call.names, call.result, strict=True):
             if name not in valid_totals or (call.responded_ns or 0) > lines[name].asked_ns:
                 continue
-            if (balance.debits, balance.credits) not in valid_totals[name]:
+            totals = balance.debits, balance.credits
+            if totals not in valid_totals[name] and not (may_be_snapshot and totals in snapshot_totals[name]):
                 message = (
                     f"a read of {name} returned credits {balance.credits} and debits {balance.debits}, which it "
                     "never had"
