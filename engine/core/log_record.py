@@ -40,6 +40,10 @@ The format version also selects the rules, so that a record has the same outcome
    (`engine.core.velocity_limits`).
 8. Used only for STEPS records that hold runs and settlements (`engine.core.runs`). The caller table lists a caller's
    settled transfers after the record's last row, because they become journal rows too.
+9. Used only in groups that have a bucket of a split account. A transfer that depends on an earlier transfer of its
+   caller also waits if that transfer found a bucket underfunded. A bucket that cannot cover a full reversal reports
+   that, instead of preparing a part. A bucket stores no refusal for a step that was routed without knowledge of the
+   split (`engine.core.kernel.steps`).
 """
 
 import struct
@@ -61,8 +65,9 @@ RULES_5: Final = 5
 RULES_6: Final = 6
 RULES_7: Final = 7
 RULES_8: Final = 8
+RULES_9: Final = 9
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
-READABLE_VERSIONS: Final = range(1, RULES_8 + 1)
+READABLE_VERSIONS: Final = range(1, RULES_9 + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")

@@ -19,6 +19,7 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_steps, join_steps, legs_carried
 from engine.core.cross_group.step_responses import requested_leg_amount
+from engine.core.log_record import FORMAT_VERSION
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import Event, pack, unpack
@@ -284,9 +285,12 @@ class HistoryOfLives(StepHistory):
         return event
 
 
-def run_step_history(random: Random, records: int, drawn: type[StepHistory] = StepHistory) -> Twins:
+def run_step_history(
+    random: Random, records: int, drawn: type[StepHistory] = StepHistory, rules: int = FORMAT_VERSION
+) -> Twins:
     """Run one random history of EVENTS and STEPS on model and kernel. Raises AssertionError if they differ."""
     twins = Twins(expiries_per_record_max=random.choice((1, 2, 1 << 16)))
+    twins.rules = rules
     history = drawn(random, twins.model)
     twins.settings(settings(), history.next_time())
     twins.apply(history.opening(), history.next_time())

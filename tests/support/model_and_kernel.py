@@ -58,6 +58,8 @@ class Twins:
         )
         self.replayed = LedgerState(0, accounts=1, reservations=1, transactions=1)
         self.known = KnownIds()
+        self.rules = FORMAT_VERSION
+        """The format version of the records that are applied next."""
         self.outcomes: Counter[int] = Counter()
         self.faults: Counter[int] = Counter()
         self.events: Counter[str] = Counter()
@@ -93,9 +95,12 @@ class Twins:
         return [result.outcome for result in answer.results]
 
     def _apply(self, batch: Words, timestamp_ns: int, runs: Sequence[range] = ()) -> ModelBatchResult:
+        self.model.rules = self.rules
         answer = self.model.apply(batch.tobytes(), timestamp_ns, runs)
         in_order = np.array([(run.start, len(run)) for run in runs], np.uint64).reshape(-1, 2)
-        applied = apply_staged_batch(self.book, stage_batch(batch, self.known.known(batch), in_order), timestamp_ns)
+        applied = apply_staged_batch(
+            self.book, stage_batch(batch, self.known.known(batch), in_order), timestamp_ns, self.rules
+        )
         if len(applied.rows):
             replay_rows(self.replayed, applied.rows, applied.timestamp_ns, applied.origins)
         else:
@@ -105,9 +110,9 @@ class Twins:
         self._compare(answer, applied)
         return answer
 
-    def apply_steps(self, record: StepRecord, timestamp_ns: int, rules: int = FORMAT_VERSION) -> ModelStepResult:
+    def apply_steps(self, record: StepRecord, timestamp_ns: int, rules: int | None = None) -> ModelStepResult:
         """Apply one STEPS record to both, and compare everything."""
-        self.model.rules = rules
+        self.model.rules = rules = rules or self.rules
         answer = self.model.apply_steps(record, timestamp_ns)
         mine, known = record._replace(rows=record.rows.copy()), self.known.known(record.rows)
         # Covers both paths: with an outline, as on a replica, and without.

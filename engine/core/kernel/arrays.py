@@ -98,6 +98,7 @@ WORK_COUNT_WORDS: Final = 9
 RULES_2: Final = np.uint64(log_record.RULES_2)
 RULES_3: Final = np.uint64(log_record.RULES_3)
 RULES_5: Final = np.uint64(log_record.RULES_5)
+RULES_9: Final = np.uint64(log_record.RULES_9)
 
 
 class LedgerTables(NamedTuple):

@@ -26,7 +26,16 @@ from engine.core.kernel.accounts import (
     overflows,
     sum_used,
 )
-from engine.core.kernel.arrays import LEG_REMOTE, NOW, RULES_2, RULES_5, RULES_VERSION, LedgerTables, WorkArrays
+from engine.core.kernel.arrays import (
+    LEG_REMOTE,
+    NOW,
+    RULES_2,
+    RULES_5,
+    RULES_9,
+    RULES_VERSION,
+    LedgerTables,
+    WorkArrays,
+)
 from engine.core.kernel.constants import (
     FLAG_BALANCING_CREDIT,
     FLAG_BALANCING_DEBIT,
@@ -112,7 +121,12 @@ def check_variable_amount(
         extract_flag_bits(last_word) & BALANCING == FLAG_BALANCING_CREDIT and work.counts[RULES_VERSION] >= RULES_2
     )
     if has_local_side and not is_coordinator and (is_reversal or (by_credit and is_credit_remote)):
+        must_cover = is_reversal and work.counts[RULES_VERSION] >= RULES_9
+        if must_cover and is_less(prepared_low, prepared_high, low, high):
+            low, high = prepared_low, prepared_high  # The router read the remaining amount from the coordinator.
         refusal = _check_prepare_in_doubt(tables, work, record_index, low, high)
+        if must_cover and refusal == ACCEPTED:
+            refusal = _check_buckets_cover_reversal(tables, work, record_index, low, high)
         low, high = _compute_preparable_amount(tables, work, record_index, low, high)
         return refusal, low, high
     caps_by_credit = by_credit and is_debit_remote and (is_coordinator or work.counts[RULES_VERSION] < RULES_5)
@@ -195,8 +209,31 @@ def check_bucket_covers(
     account_row = work.credit_rows[record_index] if by_credit else work.debit_rows[record_index]
     if work.counts[RULES_VERSION] < RULES_5 or account_row < 0 or accounts[account_row, FLAGS_WORD] & BUCKET == ZERO:
         return ACCEPTED
+    if work.counts[RULES_VERSION] >= RULES_9 and extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
+        return ACCEPTED  # `_check_buckets_cover_reversal` has checked it.
     available_low, available_high = _cap_at_available(accounts, account_row, np.int64(by_credit), low, high)
     return reason | UNDERFUNDED_BIT if is_less(available_low, available_high, low, high) else ACCEPTED
+
+
+@outlined
+def _check_buckets_cover_reversal(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, low: U64, high: U64
+) -> U64:
+    """Check that a participant's buckets of split accounts with a limit cover a full reversal of (low, high).
+
+    A bucket must not prepare only a part, because the coordinator would then refuse the reversal permanently although
+    other buckets may have the money.
+    """
+    if extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO:
+        return ACCEPTED
+    for side in range(2):
+        account_row = work.debit_rows[record_index] if side else work.credit_rows[record_index]
+        limited_bucket = BUCKET | (CREDIT_LIMITED if side else DEBIT_LIMITED)
+        if tables.accounts[account_row, FLAGS_WORD] & limited_bucket == limited_bucket:
+            available_low, available_high = _cap_at_available(tables.accounts, account_row, side, low, high)
+            if is_less(available_low, available_high, low, high):
+                return (OUTCOME_CREDIT_LIMIT_EXCEEDED if side else OUTCOME_INSUFFICIENT_FUNDS) | UNDERFUNDED_BIT
+    return ACCEPTED
 
 
 @helper

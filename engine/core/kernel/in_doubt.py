@@ -13,7 +13,8 @@ because it can be paid if the other group refuses the first. A payment of 11 is 
 In an ordered range of a batch, a later record must not overtake an in-doubt record if that could change either outcome.
 It *waits*, which means that it is reported as in doubt without a reason. Two records depend on each other if they share
 an id, or share an *order-sensitive* account. An account is order-sensitive if it has a limit, or if either record is a
-balancing transfer or an account update.
+balancing transfer or an account update. From format version 9 on, records wait in the same way behind a transfer that
+found a split account's bucket underfunded.
 """
 
 from typing import Final
@@ -230,9 +231,9 @@ def mark_update_in_doubt(tables: LedgerTables, work: WorkArrays, account_row: I6
 def activate_wait_table(work: WorkArrays, start: I64) -> bool:
     """Start tracking which later transfers must wait behind the deferred transfer at batch index `start`.
 
-    The transfer was deferred because its outcome depends on an undecided cross-group transaction. Tracking applies only
-    within a range of the batch that must stay in order. Outside such a range, this function does nothing and returns
-    False.
+    The transfer was deferred because its outcome depends on an undecided cross-group transaction or on other buckets of
+    a split account. Tracking applies only within a range of the batch that must stay in order. Outside such a range,
+    this function does nothing and returns False.
     """
     record_index, counts = np.uint64(start), work.counts
     if record_index < counts[WAIT_RANGE_END]:

@@ -3,6 +3,10 @@ transaction.
 
 `engine.core.cross_group.states` defines the allowed transitions. Any other step is ignored, and its response points at
 a stored row of the transaction. As in `engine.core.kernel.apply`, the batch is overwritten with the journal rows.
+
+The response IN_DOUBT with the reason ACCOUNT_IS_SPLIT means that the step was routed by an outdated map of split
+accounts (`_has_outdated_route`). It uses that flag because routers of earlier releases retry such a step, and their
+callers then get a retryable fault until the map is refreshed.
 """
 
 from typing import Final
@@ -11,7 +15,7 @@ import numpy as np
 
 from engine.core.batch_io import ReservationEnd
 from engine.core.jit import entry, helper, outlined
-from engine.core.kernel.accounts import ACCEPTED, MASK_32, SHIFT_32
+from engine.core.kernel.accounts import ACCEPTED, BUCKET, FLAGS_WORD, MASK_32, SHIFT_32
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     FIRST_POSITION,
@@ -20,6 +24,7 @@ from engine.core.kernel.arrays import (
     RULES_2,
     RULES_3,
     RULES_5,
+    RULES_9,
     RULES_VERSION,
     STEPS_TYPE,
     TABLES_TYPE,
@@ -29,10 +34,11 @@ from engine.core.kernel.arrays import (
     WorkArrays,
 )
 from engine.core.kernel.chain import add_reversed, save_commit_origin, save_reversal_origin
-from engine.core.kernel.check_amount import UNDERFUNDED_BIT, check_bucket_covers
+from engine.core.kernel.check_amount import BALANCING, UNDERFUNDED_BIT, check_bucket_covers
 from engine.core.kernel.check_transfer import check_transfer, find_original
 from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_IN_ANOTHER_GROUP,
+    OUTCOME_ACCOUNT_IS_SPLIT,
     OUTCOME_CHAIN_FAILED,
     OUTCOME_FOLLOWED_MISSING,
     OUTCOME_POSTED,
@@ -107,6 +113,7 @@ from engine.core.kernel.stored_records import (
     RELEASE,
     RESERVE,
     REVERSE,
+    extract_flag_bits,
     extract_kind,
     extract_leg,
     extract_outcome,
@@ -440,6 +447,9 @@ def _apply_first_step(
         if refusal == ACCEPTED:
             work.batch[first_record, AMOUNT], work.batch[first_record, AMOUNT + 1] = low, high
     if refusal != ACCEPTED:
+        is_final = refusal & _PROVISIONAL == ZERO
+        if is_final and not is_coordinator and leg_count == 1 and _has_outdated_route(tables, work, first_record):
+            refusal = OUTCOME_ACCOUNT_IS_SPLIT | IN_DOUBT_BIT
         if refusal & _PROVISIONAL != ZERO:
             remove_new_transits(tables, work, first_record, leg_count, account_count)
             write_provisional_response(
@@ -448,6 +458,28 @@ def _apply_first_step(
             return row_index
         return _refuse_transaction(tables, work, steps, step_index, row_index, STATE_REFUSED, refusal, failed_leg)
     return _accept_transaction(tables, work, steps, step_index, step, row_index)
+
+
+@outlined
+def _has_outdated_route(tables: LedgerTables, work: WorkArrays, record_index: I64) -> bool:
+    """Return whether a single transfer reached this participant only because its router does not know of a split.
+
+    A router that knows of the split runs the transfer in one group, unless it is a balancing transfer or follows an
+    original transfer that ran here. The participant must not store a refusal for such a step, because a retry on the
+    new route may never come here. The id would then be refused in this group and posted in the other. See
+    `test_a_commit_that_is_read_as_refused_is_never_posted`.
+    """
+    last_word, debit, credit = (
+        work.batch[record_index, LAST_WORD],
+        work.debit_rows[record_index],
+        work.credit_rows[record_index],
+    )
+    if work.counts[RULES_VERSION] < RULES_9 or extract_flag_bits(last_word) & BALANCING != ZERO:
+        return False
+    has_bucket = (debit >= 0 and tables.accounts[debit, FLAGS_WORD] & BUCKET != ZERO) or (
+        credit >= 0 and tables.accounts[credit, FLAGS_WORD] & BUCKET != ZERO
+    )
+    return bool(has_bucket and (extract_kind(last_word) <= RESERVE or find_original(tables, work, record_index) < 0))
 
 
 @helper

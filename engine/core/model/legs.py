@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from engine.core.cross_group.plan import LegGroups
 from engine.core.cross_group.required_funds import LegAmounts, required_reservations
 from engine.core.cross_group.states import State, TransactionState
-from engine.core.log_record import RULES_2, RULES_5
+from engine.core.log_record import RULES_2, RULES_5, RULES_9
 from engine.core.model.rules import (
     BALANCE_BOUND,
     PREPARED_AMOUNT_MAX,
@@ -149,7 +149,8 @@ class LegRules(LedgerRules):
             )
         if refusal is None and accounts and amount_role is AmountRole.SECURES:
             local_event = local_event._replace(amount=leg.amount)
-            return self._check_prepare_in_doubt(local_event), self._compute_preparable_amount(local_event)
+            refusal = self._check_prepare_in_doubt(local_event) or self._check_buckets_cover_reversal(local_event)
+            return refusal, self._compute_preparable_amount(local_event)
         if refusal is None and accounts and event.kind not in (Kind.COMMIT, Kind.RELEASE):
             refusal = self._check_balance_limits(local_event)
         amount = leg.amount if refusal else self._compute_leg_amount(local_event, accounts is not None, is_coordinator)
@@ -167,8 +168,37 @@ class LegRules(LedgerRules):
         accounts, by_credit = self.find_leg_accounts(leg.event, leg.side), reason is Outcome.CREDIT_LIMIT_EXCEEDED
         if self.rules < RULES_5 or accounts is None or not (bucket := self.accounts[accounts[by_credit]]).is_head:
             return None
+        if self.rules >= RULES_9 and leg.event.kind == Kind.REVERSE:
+            return None  # `_check_buckets_cover_reversal` has checked it.
         available = self.available_to_credit(bucket) if by_credit else self.available_to_debit(bucket)
         return Underfunded(reason) if max(0, available) < leg.amount + leg.returned else None
+
+    def _check_buckets_cover_reversal(self, local_event: Event) -> Underfunded | None:
+        """Check that a participant's buckets of split accounts with a limit cover a full reversal."""
+        if self.rules < RULES_9 or local_event.kind != Kind.REVERSE or local_event.flags & Flag.FORCE:
+            return None
+        for account_id, limit, available, reason in (
+            (local_event.credit, _DEBITS_LIMITED, self.available_to_debit, Outcome.INSUFFICIENT_FUNDS),
+            (local_event.debit, _CREDITS_LIMITED, self.available_to_credit, Outcome.CREDIT_LIMIT_EXCEEDED),
+        ):
+            account = self.accounts[account_id]
+            is_insufficient = max(0, available(account)) < self._amount_to_prepare_max(local_event)
+            if account.is_head and account.flags & limit and is_insufficient:
+                return Underfunded(reason)
+        return None
+
+    def has_outdated_route(self, leg: StepLeg) -> bool:
+        """Return whether a single transfer reached this participant only because its router does not know of a split.
+
+        A router that knows of the split runs the transfer in one group, unless it is a balancing transfer or follows an
+        original transfer that ran here.
+        """
+        event = leg.event
+        if self.rules < RULES_9 or event.flags & _BALANCING:
+            return False
+        accounts = (self.accounts.get(account_id) for account_id in self.find_leg_accounts(event, leg.side) or ())
+        has_bucket = any(account is not None and account.is_head for account in accounts)
+        return has_bucket and not (event.kind in DEPENDENT_KINDS and event.followed in self.history)
 
     def _find_amount_role(self, leg: StepLeg, is_coordinator: bool) -> AmountRole:
         """Return whether a cross-group transfer's amount is fixed, determined by this group or determined by another
@@ -241,7 +271,11 @@ class LegRules(LedgerRules):
         )
 
     def _amount_to_prepare_max(self, local_event: Event) -> int:
-        return self.history[local_event.followed].moved if local_event.kind == Kind.REVERSE else local_event.amount
+        """Return the most that a transfer can move. For a full reversal, the router may have measured that amount."""
+        if local_event.kind != Kind.REVERSE:
+            return local_event.amount
+        original_amount = self.history[local_event.followed].moved
+        return min(original_amount, local_event.amount) if self.rules >= RULES_9 else original_amount
 
     def _choose_remote_refusal(self, leg: StepLeg) -> Outcome:
         """Return the refusal reason for a cross-group transfer whose amount exceeds what the other group could

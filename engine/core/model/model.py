@@ -12,7 +12,7 @@ from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX
 from engine.core.business_days import DayEnds
 from engine.core.limit_zones import LimitZone, with_zone
-from engine.core.log_record import RULES_2
+from engine.core.log_record import RULES_2, RULES_9
 from engine.core.model.rules import InDoubt, LedgerRules, Underfunded, is_internal_account
 from engine.core.model.state import ModelAccount, RecordedChain, StoredRecord
 from engine.core.outcomes import Outcome, ResultFlag
@@ -83,7 +83,8 @@ class Model(LedgerRules):
         self._waiting_events: list[Event] = []
         """The deferred transfers and account commands in the current ordered range of the batch.
 
-        They await a cross-group decision. An ordered range holds records that their caller wants applied in order.
+        They await a cross-group decision, or money from other buckets of a split account. An ordered range holds
+        records that their caller wants applied in order.
         """
 
     # ---- One log record ----
@@ -117,7 +118,8 @@ class Model(LedgerRules):
                 next((ordered_range for ordered_range in in_order if len(results) in ordered_range), None), []
             )
             results += self._store_as_failed(events) if chain_index in refused_chains else self._apply_chain(events)
-            if results[-1].flags & ResultFlag.IN_DOUBT:
+            is_underfunded = results[-1].flags & ResultFlag.SHORT and self.rules >= RULES_9
+            if results[-1].flags & ResultFlag.IN_DOUBT or is_underfunded:
                 self._waiting_events += events
         return self._finish_batch(results)
 

@@ -359,6 +359,9 @@ class StepModel(LegRules, Model):
                     and len(decoded_step.legs) == 1
                 ):
                     refusal = self.check_bucket_covers(leg._replace(amount=amount), Outcome(decoded_step.reason))
+                is_single_prepare = not is_coordinator and len(decoded_step.legs) == 1
+                if isinstance(refusal, Outcome) and is_single_prepare and self.has_outdated_route(leg):
+                    refusal = InDoubt(Outcome.ACCOUNT_IS_SPLIT)
                 if isinstance(refusal, Underfunded | InDoubt):
                     flag = SHORT if isinstance(refusal, Underfunded) else IN_DOUBT
                     return ReportedState(None, flag, reason=refusal.reason, leg=leg.number)
