@@ -13,7 +13,14 @@ from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import Words
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
-from engine.rpc.group_client import MERGED_CALLS, RETRY_ELSEWHERE_REASONS, SPLIT_EPOCH_KEY, GroupClient, epoch_metadata
+from engine.rpc.group_client import (
+    MERGED_CALLS,
+    RESENDS_WAITING,
+    RETRY_ELSEWHERE_REASONS,
+    SPLIT_EPOCH_KEY,
+    GroupClient,
+    epoch_metadata,
+)
 from engine.rpc.message_parts import MessageParts, encode_varint, join_parts, prepend_field
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, Metadata
 from engine.rpc.texts import NO_TEXTS, Texts, packed_texts, select_referenced_texts
@@ -73,6 +80,8 @@ async def post_local(
             texts=packed_texts(select_referenced_texts(transfers, texts))
         ).SerializeToString()
     request, metadata = prepend_field(_PACKED_FIELD, transfers, other_fields), _routing_metadata(caller, epochs)
+    if len(transfers) > 1 and not is_shared:
+        metadata = (*metadata, RESENDS_WAITING)
     with client.expect_prompt_response() if is_shared else nullcontext():
         _, response, follows_lost_attempt = await post_with_retries(client, request, deadline_s, metadata)
     return _read_local_response(response, follows_lost_attempt)

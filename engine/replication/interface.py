@@ -59,6 +59,7 @@ class ReplicaHealth(NamedTuple):
 NEVER_HEARD_S: Final = 1e9
 LIMITS_FORMAT_LEVEL: Final = 1
 RUNS_FORMAT_LEVEL: Final = 2
+BUCKET_RULES_FORMAT_LEVEL: Final = 2
 FORMAT_LEVEL: Final = RUNS_FORMAT_LEVEL
 """Version number that tells peer replicas which kinds of log records this release can apply.
 

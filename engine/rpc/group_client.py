@@ -678,6 +678,12 @@ MERGED_CALLS: Final = ("merged-calls", "yes")
 The group treats the post as live traffic, and does not wait for undecided cross-group transactions. A transfer that
 would have to wait is returned with the flag IN_DOUBT and no outcome. Earlier releases ignore the entry.
 """
+RESENDS_WAITING: Final = ("resends-waiting", "yes")
+"""The gRPC metadata entry by which a router asks a group to keep a batch in order behind an underfunded bucket.
+
+The group then returns the later transfers that depend on the underfunded one with the flag IN_DOUBT and no outcome, and
+the router sends them again. Earlier releases ignore the entry.
+"""
 SNAPSHOT_TIME_KEY: Final = "postingengine-moment"
 """Metadata key for the point in time at which a router reads balances from several groups, in nanoseconds UTC as
 decimal digits.

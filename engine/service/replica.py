@@ -28,6 +28,7 @@ from engine.service.reused_ids.checker import IdChecker
 from engine.service.reused_ids.findings import ReusedIdFindings
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import AnyStepSubmission, Batcher
+from engine.service.writing.bucket_rules import BucketRules
 from engine.service.writing.clock import GroupClock
 from engine.service.writing.cross_group_pause import CrossGroupPause
 from engine.service.writing.in_doubt import InDoubtResolver, InDoubtStepCache
@@ -113,6 +114,7 @@ class Replica:
         self.deadlock_detector = DeadlockDetector(self.now_ns)
         self._in_doubt = InDoubtResolver(machine, self.applier, self.batcher, self.transaction_waiter, self.now_ns)
         self.batcher.needs_ordered_record = partial(self._in_doubt.needs_ordered_record, log.status)
+        self.batcher.uses_bucket_rules = BucketRules(machine, log.status).are_in_force
         self.steps_in_doubt = InDoubtStepCache(machine, self.applier, self.now_ns)
         self.hot_accounts = HotAccountStatistics(
             place.config.hot_accounts, lambda: machine.book, lambda: self.is_leader, groups=len(place.config.groups)

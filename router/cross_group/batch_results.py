@@ -11,7 +11,7 @@ from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState
 from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT, Outcome, ResultFlag
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, with_item_index
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, stale_placement, with_item_index
 from engine.rpc.responses import BatchResponse, Results, empty_results
 from router.cross_group.classify import RowIndexes
 from router.cross_group.general_driver import GeneralDriver, StepReply
@@ -20,6 +20,7 @@ from router.cross_group.single_transfer import SingleTransferDriver
 from router.cross_group.vectorized_driver import VectorizedDriver
 
 _UNDECIDED_FLAGS: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SHORT)
+_BEHIND_STALE_ROW: Final = stale_placement("an earlier transfer of the batch must be routed again; retry the same ids")
 _OPAQUE_RESULT: Final = np.dtype((np.void, RESULT_DTYPE.itemsize))
 """A result as plain bytes, which NumPy copies several times faster than a result with fields."""
 
@@ -81,6 +82,11 @@ class BatchResults:
         fault = self.faults.get(row)
         return fault.logged is Logged.UNKNOWN if fault else row not in self.stale or row in self.recorded
 
+    def is_held_back(self, rows: RowIndexes) -> npt.NDArray[np.bool_]:
+        """Return a mask of the transfers in `rows` that their group last held back behind an earlier transfer."""
+        is_held_back: npt.NDArray[np.bool_] = (self.results["flags"][rows] & ResultFlag.IN_DOUBT) != 0
+        return is_held_back
+
     def merge_retry(self, rows: RowIndexes, retry: "BatchResults") -> None:
         """Merge the results of transfers that were posted again under a newer placement, and reset the `stale` list."""
         newly_logged_rows, self.stale = [row for row in rows.tolist() if row in self.newly_logged], []
@@ -133,7 +139,8 @@ class BatchResults:
         flags = response.results["flags"]
         missing_bucket_indexes = [fault.item or 0 for fault in response.faults if fault.reason == Reason.BUCKET_MISSING]
         is_elsewhere, is_underfunded = (flags & ResultFlag.DECIDED_ELSEWHERE) != 0, (flags & ResultFlag.SHORT) != 0
-        return UndecidedRows(is_elsewhere, is_underfunded, rows[missing_bucket_indexes])
+        waiting_rows = rows[(flags & ResultFlag.IN_DOUBT) != 0]
+        return UndecidedRows(is_elsewhere, is_underfunded, rows[missing_bucket_indexes], waiting_rows)
 
     def store_vectorized(self, rows: RowIndexes, driver: VectorizedDriver, driver_rows: RowIndexes) -> None:
         """Store a vectorized driver's results for transfers with the batch indexes `rows` and driver indexes
@@ -199,6 +206,16 @@ class BatchResults:
         else:
             self._store_faults(rows, ((index, fault) for index in range(len(rows))))
 
+    def fail_behind(self, rows: RowIndexes, earlier_rows: RowIndexes) -> bool:
+        """If one of `earlier_rows` has no outcome, give its fault to `rows`, which must not overtake it.
+
+        Returns whether that was the case.
+        """
+        open_rows = earlier_rows[self.results["outcome"][earlier_rows] == 0]
+        if len(open_rows):
+            self.fail(rows, self.faults.get(int(open_rows[0]), _BEHIND_STALE_ROW))
+        return bool(len(open_rows))
+
     def fail_with_error(self, rows: RowIndexes, failed: CallFailed) -> None:
         """Give the transfers at the indexes `rows` the fault of a failed call."""
         self.fail(rows, failed.fault)
@@ -252,3 +269,5 @@ class UndecidedRows(NamedTuple):
 
     They have the fault BUCKET_MISSING.
     """
+    waiting: RowIndexes
+    """The indexes of the transfers that the group held back, because they may depend on an underfunded transfer."""

@@ -69,6 +69,7 @@ from router.cross_group.vectorized_driver import VectorizedDriver
 from router.split.funds import Verdict, contended
 from router.split.map import SplitMap
 from router.split.shortfall_retry import IN_ANOTHER_BUCKET, OUT_OF_REACH, PULLS_MAX, ChainRelief, Unit, owing_units
+from router.split.waiting_rows import WaitingRows
 
 FEW_ROWS_MAX: Final = 8
 """A batch with at most this many unlinked cross-group transfers is divided by pair of groups.
@@ -217,12 +218,13 @@ class BatchDispatcher:
 
     # ---- Rows that need money from other buckets ----
 
-    async def _fund_local_rows(self, group: int, units: list[Unit]) -> None:
-        rows = np.sort(np.concatenate([unit.rows for unit in units]))
+    async def _fund_local_rows(self, group: int, units: list[Unit], waiting_rows: RowIndexes = _NO_ROWS) -> None:
+        rows = np.sort(np.concatenate([waiting_rows, *(unit.rows for unit in units)]))
+        waiting = WaitingRows(np.searchsorted(rows, waiting_rows), self._results.is_held_back(rows))
         for unit in units:
             unit.rows = np.searchsorted(rows, unit.rows)
         await self._run_detached(
-            rows, lambda dispatcher: dispatcher._local.fund_and_post(group, units, self._deadline_s)
+            rows, lambda dispatcher: dispatcher._local.fund_and_post(group, units, waiting, self._deadline_s)
         )
 
     async def _run_detached(
@@ -614,6 +616,7 @@ class BatchDispatcher:
         """
         chain_funding = ChainRelief(driver, self._network.splits.funds, self._network.splits.read_remaining)
         is_known = partial(self._is_known, rows, driver.own.groups)
+        driver.read_remaining = self._network.splits.read_remaining
         try:
             unfunded_buckets = await chain_funding.find_reversal_buckets(self._network.splits, self._deadline_s)
             if unfunded_buckets and not self._is_detached:

@@ -32,13 +32,15 @@ from engine.core.cross_group.states import REFUSED_STATES, VALIDATED_STEPS, Stat
 from engine.core.cross_group.step_record import build_steps, step_time_ns
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, SHORT, read_state, requested_leg_amount
 from engine.core.outcomes import Outcome
+from engine.core.record_objects import unpack
 from engine.core.records import RECORD_BYTES, Kind
 from engine.core.split.buckets import choose_anchor_account
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, outcome_unknown
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, outcome_unknown, stale_placement
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
 from router.cross_group.step_sender import Sender, wait_before_retry
 from router.split.funds import Ruling, Verdict
 from router.split.map import SplitMap
+from router.split.required_amount import ReadRemainingAmounts
 
 SenderLookup = Callable[[int], Sender]
 """A function that returns the sender of two-phase commit steps for a group.
@@ -109,11 +111,13 @@ class GeneralDriver:
         """Called with a group's number whenever that group reports a state for the transaction."""
         self.log_indexes: dict[int, int] = {}
         self.measured = dict[int, tuple[int, Ruling]]()
-        """The amount that a balancing transfer may move, as measured across all buckets of a split account.
+        """The amount that a balancing transfer or a full reversal may move on a split account.
 
         Each key is a group, and each value is a pair: the outcome to report if that group's bucket is underfunded, and
         the decision that contains the measured amount.
         """
+        self.read_remaining: ReadRemainingAmounts | None = None
+        """Reads how much of an original transfer can still be reversed. See `_refuse_for_credit_limit`."""
         self._transactions_by_digest = {own.digest: own}
         self._sender_of, self._sent_as, self._deadline_ns = sender_of, sent_as, deadline_ns
 
@@ -248,6 +252,8 @@ class GeneralDriver:
             and command.transaction.digest == self.own.digest
         ):
             command = _as_measured(command, *self.measured[command.group])
+        if command.step is Step.DECIDE:
+            command = await self._refuse_for_credit_limit(command, deadline_s) or command
         sender, record = (
             self._sender_of(command.group),
             build_steps([command], [step_time_ns(command, self.states, self._deadline_ns)]),
@@ -278,12 +284,33 @@ class GeneralDriver:
         response = responses.entries[0]
         if response["flags"] & SHORT:
             raise BucketUnderfunded(command.transaction, command.group, int(response["leg"]), int(response["reason"]))
+        if response["reason"] == Outcome.ACCOUNT_IS_SPLIT:
+            raise CallFailed(stale_placement("an account of this transfer was split; retry with the same id"))
         if response["flags"] & OTHER_TRANSACTION:
             other_transaction = decode_transaction(responses.transactions)
             if contains_original(other_transaction, self.own):
                 raise OriginalElsewhere(other_transaction)
         logged_state = read_state(responses, 0, command.transaction, command.group)
         return StepReply(self._intern_transaction(logged_state), bool(response["flags"] & ON_RECORD), replies.log_index)
+
+    async def _refuse_for_credit_limit(self, decide: StepCommand, deadline_s: float) -> StepCommand | None:
+        """Return an ABORT to replace `decide` if a full reversal exceeds only the credited account's limit.
+
+        DECIDE carries the smaller of the prepared amounts. A coordinator that has neither account cannot tell which
+        group prepared too little, and would report INSUFFICIENT_FUNDS. Raises `CallFailed`.
+        """
+        transaction = decide.transaction
+        if self.read_remaining is None or transaction.leg_count > 1 or len(transaction.participants) <= 1:
+            return None
+        (event,), (groups,) = unpack(transaction.rows), transaction.plan.sides
+        # A reversal credits its debit account, and debits its credit account.
+        credited_amount, debited_amount = (self.states[group].amounts[0] for group in groups)
+        if event.kind != Kind.REVERSE or credited_amount >= debited_amount:
+            return None
+        remaining_amounts = await self.read_remaining(transaction.coordinator, [event.followed], deadline_s)
+        if not credited_amount < remaining_amounts.get(event.followed, 0) <= debited_amount:
+            return None
+        return StepCommand(Step.ABORT, transaction.coordinator, transaction, reason=Outcome.CREDIT_LIMIT_EXCEEDED)
 
     def _intern_transaction(self, logged: TransactionState | None) -> TransactionState | None:
         """Return the group's state with one shared object per distinct transaction, because they compare by
@@ -317,7 +344,7 @@ class GeneralDriver:
 
 
 def _as_measured(command: StepCommand, reason: int, decision: Ruling) -> StepCommand:
-    """Cap a balancing transfer's amount in `command` at the amount measured across the split account's buckets.
+    """Cap the amount of a balancing transfer or a full reversal in `command` at the amount that was measured.
 
     The refusal reason is set only if it is needed, because earlier releases accept the step only without a reason.
     """

@@ -15,6 +15,7 @@ from engine.core.cross_group.plan import LegGroups, PlanFault, PlannedTransactio
 from engine.core.outcomes import Outcome
 from engine.core.records import LINKED_BIT, Words
 from engine.rpc.faults import CallFailed, Reason, outcome_unknown
+from router.cross_group.background_work import run_past_deadline
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import RowIndexes
 from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver, OriginalElsewhere, plan_fault_to_error
@@ -30,6 +31,7 @@ from router.split.shortfall_retry import (
     unit_of,
     units_of,
 )
+from router.split.waiting_rows import WaitingRows, join_waiting_payments
 
 MISSING_BUCKET_ATTEMPTS_MAX: Final = 4
 """The maximum number of attempts to post transfers to a group that keeps reporting a missing split-account bucket."""
@@ -42,10 +44,10 @@ RedirectChains = Callable[[Sequence[RowIndexes]], Awaitable[None]]
 
 Each chain is given by the batch indexes of its legs.
 """
-FundBuckets = Callable[[int, list[Unit]], Awaitable[None]]
+FundBuckets = Callable[[int, list[Unit], RowIndexes], Awaitable[None]]
 """A function that finishes transfers and chains for which a group's bucket of a split account had too little money.
 
-Each of them ends with an outcome or a fault.
+It then posts the transfers that wait behind them, given by batch index. Each ends with an outcome or a fault.
 """
 PostAtHomeGroups = Callable[[int, RowIndexes], Awaitable[None]]
 """A function that posts a group's balancing transfer in its accounts' home groups. It raises `CallFailed`."""
@@ -68,9 +70,9 @@ class LocalDriver:
 
     async def post(self, group: int, rows: RowIndexes) -> None:
         """Post transfers to `group`, and fund its split-account buckets where necessary, until each has a result."""
-        underfunded_units = await self._post(group, rows)
+        underfunded_units, waiting_rows = await self._post(group, rows)
         if underfunded_units:
-            await self._fund_buckets(group, underfunded_units)
+            await self._fund_buckets(group, underfunded_units, waiting_rows)
 
     async def post_chain(self, rows: RowIndexes, own: PlannedTransaction) -> bool:
         """Post one chain to its only group, and return whether that group reported a different coordinator."""
@@ -80,26 +82,43 @@ class LocalDriver:
         )
         undecided_rows = self.results.store_local(group, rows, response)
         if undecided_rows.underfunded.any():
-            await self._fund_buckets(group, self._underfunded_units(rows, undecided_rows.underfunded))
+            await self._fund_buckets(group, self._underfunded_units(rows, undecided_rows.underfunded), rows[:0])
         return bool(undecided_rows.elsewhere.any())
 
-    async def fund_and_post(self, group: int, units: list[Unit], deadline_s: float) -> "asyncio.Task[None] | None":
+    async def fund_and_post(
+        self, group: int, units: list[Unit], waiting: WaitingRows, deadline_s: float
+    ) -> "asyncio.Task[None] | None":
         """Move money into the group's split-account buckets for these transfers and chains, and post them again.
 
-        Returns the task that is still running at the deadline, or None.
+        The waiting transfers are posted afterwards. Returns the task that is still running at the deadline, or None.
         """
+        return await run_past_deadline(self._fund_in_order(group, units, waiting), deadline_s)
+
+    async def _fund_in_order(self, group: int, units: list[Unit], waiting: WaitingRows) -> None:
         splits, fail = self._context.network.splits, self.results.fail_with_error
         apply_decisions = partial(self._apply_funding_decisions, group)
         shortfall_retry = ShortUnits(
             group, splits.funds, splits.read_remaining, self._post_again, apply_decisions, fail
         )
-        return await shortfall_retry.settle(units, deadline_s)
+        transfers = self._context.transfers
+        while units:
+            is_in_order = bool(len(waiting.rows))
+            units, waiting_rows = join_waiting_payments(transfers, units, waiting)
+            await shortfall_retry.settle(units, self._context.deadline_s, is_in_order=is_in_order)
+            if not len(waiting_rows) or self.results.fail_behind(
+                waiting_rows, np.concatenate([unit.rows for unit in units])
+            ):
+                return
+            units, waiting_rows = await self._post(group, waiting_rows)
+            waiting = WaitingRows(waiting_rows, self.results.is_held_back(np.arange(len(transfers))))
 
-    async def _post(self, group: int, rows: RowIndexes) -> list[Unit]:
-        """Post transfers to one group, and return the transfers and chains for which a split-account bucket was
-        underfunded.
+    async def _post(self, group: int, rows: RowIndexes) -> tuple[list[Unit], RowIndexes]:
+        """Post transfers to one group.
+
+        Returns the transfers and chains for which a split-account bucket was underfunded, and the indexes of the
+        transfers that must wait for them.
         """
-        pending_rows, underfunded_units, context = rows, list[Unit](), self._context
+        pending_rows, context = rows, self._context
         for _ in range(MISSING_BUCKET_ATTEMPTS_MAX):
             try:
                 response = await context.network.post_local(
@@ -112,19 +131,25 @@ class LocalDriver:
                 break
             undecided_rows = self.results.store_local(group, pending_rows, response)
             await self._redirect(_select_chains(context.transfers, pending_rows, undecided_rows.elsewhere))
-            underfunded_units += self._underfunded_units(pending_rows, undecided_rows.underfunded)
-            pending_rows = undecided_rows.missing_bucket
-            if not len(pending_rows) or not await self._create_missing_buckets(group, pending_rows):
-                break
-        return underfunded_units
+            underfunded_units = self._underfunded_units(pending_rows, undecided_rows.underfunded)
+            waiting_rows, missing_rows = undecided_rows.waiting, undecided_rows.missing_bucket
+            failed_rows = np.setdiff1d(pending_rows[[fault.item or 0 for fault in response.faults]], missing_rows)
+            if self.results.fail_behind(waiting_rows, failed_rows):
+                waiting_rows = waiting_rows[:0]
+            has_created_buckets = bool(len(missing_rows)) and await self._create_missing_buckets(group, missing_rows)
+            pending_rows = np.union1d(waiting_rows, missing_rows) if has_created_buckets else waiting_rows
+            if underfunded_units or not len(pending_rows):
+                return underfunded_units, pending_rows
+        return [], rows[:0]
 
     async def _post_again(self, group: int, units: Sequence[Unit], _: float) -> list[Unit]:
         rows = np.sort(np.concatenate([unit.rows for unit in units]))
         tries = {int(unit.rows[0]): unit.tries for unit in units}
-        underfunded_units = await self._post(group, rows)
+        underfunded_units, waiting_rows = await self._post(group, rows)
         for unit in underfunded_units:
             unit.tries = tries[int(unit.rows[0])]
-        return underfunded_units
+        still_waiting = set(waiting_rows.tolist())
+        return underfunded_units + [unit for unit in units if int(unit.rows[0]) in still_waiting]
 
     def select_transfers(self, rows: RowIndexes) -> Words:
         """Return the batch's transfers at the indexes `rows`, shape (n, 16). The caller must not modify them."""

@@ -18,7 +18,7 @@ from router.cross_group.classify import confine_internal_accounts
 from router.cross_group.general_driver import SenderLookup
 from router.split.funds import Funds
 from router.split.map import SplitMap
-from router.split.required_amount import Rests, Source
+from router.split.required_amount import ReadRemainingAmounts
 
 # COMMIT, HOLD and RELEASE steps that are sent after the caller's response. The queue is bounded, and recovery workers
 # finish the transactions that do not fit.
@@ -128,12 +128,6 @@ PostLocal = Callable[[int, Words, float, int], Awaitable[LocalPostResponse]]
 
 Its arguments are the group, the transfers, the deadline and the epoch of the map of split accounts. The epoch is 0 if
 the map routed none of the transfers. It raises `CallFailed`.
-"""
-ReadRemainingAmounts = Callable[[int, Sequence[Source], float], Awaitable[Rests]]
-"""A function that reads from a group the remaining amounts of reservations, reversible transfers and accounts.
-
-Its arguments are the group, the sources and the deadline. The read is linearizable, and unknown sources are omitted. It
-raises `CallFailed`.
 """
 MakeBuckets = Callable[[int, Sequence[bytes], float], Awaitable[None]]
 """A function that creates a group's buckets of split accounts, called with (group, accounts, deadline).

@@ -447,7 +447,8 @@ class VectorizedDriver:
         """Mark transfers for rerouting if a recent account split explains why the participant misses their originals.
 
         After a split, the original transfer may have run entirely in the coordinator. The participant's refusal would
-        then be wrong and must not be forwarded.
+        then be wrong and must not be forwarded. Only a participant of an earlier release logs that refusal. A newer one
+        logs nothing and reports ACCOUNT_IS_SPLIT, which leads here too.
         """
         self._misses_original[rows] = False
         if self._reroutes is None:
@@ -535,6 +536,8 @@ class VectorizedDriver:
         else:
             self._prepared_ns[rows] = responses["timestamp"]
             self._misses_original[rows] = (states == _REFUSED) & (responses["reason"] == _ORIGINAL_MISSING)
+            if has_flags:
+                self._misses_original[rows] |= responses["reason"] == Outcome.ACCOUNT_IS_SPLIT
         if has_flags:
             handed_over_rows = rows[(flags & (OTHER_TRANSACTION | SHORT)) != 0]
             self.is_general[handed_over_rows], self._is_active[handed_over_rows] = True, False

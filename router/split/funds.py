@@ -211,6 +211,8 @@ class Need(NamedTuple):
     """and whether it has."""
     is_open: bool = False
     """Whether some group has reserved anything for it."""
+    is_in_order: bool = False
+    """Whether each of the `wants` may be funded only after all earlier ones."""
 
 
 class _Waiting(NamedTuple):
@@ -507,7 +509,10 @@ class _Plan:
         """Return the verdict on each unit; None: the account has less than that."""
         self._granted.pop(need.ticket, None)
         before = self._wanted.get(need.group, 0)
-        rulings = [self._one(need.group, want) for want in need.wants]
+        rulings = list[Ruling | None]()
+        for want in need.wants:
+            must_wait = need.is_in_order and rulings and rulings[-1] is not _ASK_AGAIN
+            rulings.append(rulings[-1] if must_wait else self._one(need.group, want))
         granted = self._wanted.get(need.group, 0) - before
         if granted:
             self._granted[need.ticket] = (need.group, granted)

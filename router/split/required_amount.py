@@ -4,7 +4,7 @@ The functions are pure. Their inputs are the rows and the remaining amounts of t
 accounts that determine how much the rows move.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -56,6 +56,12 @@ Source = bytes | Draw
 Rests = Mapping[Source, int]
 """What is left of each, at least 0, minor units."""
 NO_RESTS: Final[Rests] = MappingProxyType({})
+ReadRemainingAmounts = Callable[[int, Sequence[Source], float], Awaitable[Rests]]
+"""A function that reads from a group the remaining amounts of reservations, reversible transfers and accounts.
+
+Its arguments are the group, the sources and the deadline. The read is linearizable, and unknown sources are omitted. It
+raises `CallFailed`.
+"""
 
 
 def legs_of(rows: bytes, sides: Sequence[GroupsOfLeg] | None = None, group: int = 0) -> list[Leg]:

@@ -22,10 +22,9 @@ from engine.core.records import AMOUNT_ALL, Kind, Words
 from engine.core.split.pools import AccountSide
 from engine.rpc.faults import CallFailed, Reason, refused
 from engine.rpc.steps import StepRequestOptions
-from router.cross_group.background_work import FUNDING_EXTENSION_S, run_past_deadline
 from router.cross_group.classify import RowIndexes
 from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver
-from router.cross_group.network import ReadRemainingAmounts, SplitAccountServices
+from router.cross_group.network import SplitAccountServices
 from router.cross_group.step_sender import Sender
 from router.split.funds import LATER, Funds, Need, Ruling, Verdict, Want, contended
 from router.split.map import SplitMap
@@ -33,6 +32,7 @@ from router.split.required_amount import (
     NO_RESTS,
     Draw,
     Leg,
+    ReadRemainingAmounts,
     Rests,
     Source,
     as_secured,
@@ -164,16 +164,16 @@ class ShortUnits:
     ) -> None:
         self._group, self._funds, self._post, self._end, self._fail = group, funds, post, end, fail
         self._rests = _Rests(group, read_rests)
-        self._ticket = funds.ticket()
+        self._ticket, self._is_in_order = funds.ticket(), False
 
-    async def settle(self, units: list[Unit], deadline_s: float) -> "asyncio.Task[None] | None":
-        """Give every unit an outcome or a fault by the deadline, on the loop's clock. Return what goes on for those
-        that have none by then: whoever asks again may have no more time."""
-        return await run_past_deadline(self._settle(units, deadline_s + FUNDING_EXTENSION_S), deadline_s)
+    async def settle(self, units: list[Unit], deadline_s: float, *, is_in_order: bool) -> None:
+        """Give every unit an outcome or a fault by the deadline, on the event loop's clock.
 
-    async def _settle(self, units: list[Unit], deadline_s: float) -> None:
+        With `is_in_order`, no unit is funded before the earlier units that draw on the same account.
+        """
+        self._is_in_order = is_in_order
         while units:
-            units = self._without_exhausted(units)
+            units = self._without_exhausted(sorted(units, key=lambda unit: int(unit.rows[0])))
             by_draw: dict[Draw, list[Unit]] = {}
             for unit in units:
                 by_draw.setdefault(unit.draw, []).append(unit)
@@ -181,10 +181,14 @@ class ShortUnits:
             units = [unit for part in left for unit in part]
 
     def _without_exhausted(self, units: list[Unit]) -> list[Unit]:
+        remaining_units, blocked_draws = list[Unit](), set[Draw]()
         for unit in units:
-            if unit.tries > PULLS_MAX:
+            if unit.tries > PULLS_MAX or unit.draw in blocked_draws:
                 self._fail(unit.rows, CallFailed(contended()))
-        return [unit for unit in units if unit.tries <= PULLS_MAX]
+                blocked_draws.update([unit.draw] if self._is_in_order else ())
+            else:
+                remaining_units.append(unit)
+        return remaining_units
 
     async def _round(self, draw: Draw, units: list[Unit], deadline_s: float) -> list[Unit]:
         try:
@@ -201,7 +205,14 @@ class ShortUnits:
         rests = await self._rests.read((one for unit in units for one in unit.sources), deadline_s)
         for unit in units:
             unit.look(rests)
-        need = Need(draw.account, draw.side, self._group, tuple(unit.want for unit in units), self._ticket)
+        need = Need(
+            draw.account,
+            draw.side,
+            self._group,
+            tuple(unit.want for unit in units),
+            self._ticket,
+            is_in_order=self._is_in_order,
+        )
         verdicts = await self._funds.relieve(need, deadline_s)
         proven = [
             one
@@ -272,8 +283,23 @@ class ChainRelief:
                     return Ruling(Verdict.OUT_OF_REACH)
             is_sure = ruling.verdict is not Verdict.REFUSE or not await self._rests.changed(sources, rests, deadline_s)
             if ruling.verdict is not Verdict.LATER and is_sure:
-                return ruling
+                return self._measure_reversal(short, rests) if ruling.verdict is Verdict.ASK_AGAIN else ruling
             await asyncio.sleep(LATER_PAUSE_S)
+
+    def _measure_reversal(self, short: BucketUnderfunded, rests: Rests) -> Ruling:
+        """Return the ruling for a transaction whose bucket was funded, and cap a full reversal at its remaining amount.
+
+        A participant does not know how much of the original was reversed before, and would require all of it. The cap
+        stays valid because the remaining amount only shrinks.
+        """
+        own = self._driven.own
+        leg, is_own = legs_of(own.rows)[0], short.transaction.digest == own.digest
+        is_full_reversal = own.leg_count == 1 and leg.kind is Kind.REVERSE and leg.amount == AMOUNT_ALL
+        if not (is_own and is_full_reversal) or short.group == own.coordinator or leg.followed not in rests:
+            return Ruling(Verdict.ASK_AGAIN)
+        ruling = Ruling(Verdict.MOVE, rests[leg.followed])
+        self._driven.measured[short.group] = short.reason, ruling
+        return ruling
 
     async def _ruling(self, chain: PlannedTransaction, draw: Draw, group: int, want: Want, deadline_s: float) -> Ruling:
         self._pulled_to[draw.account] = group
@@ -321,9 +347,9 @@ class ChainRelief:
     async def find_reversal_buckets(self, splits: SplitAccountServices, deadline_s: float) -> list[tuple[Draw, int]]:
         """Return the account sides, each with its group, that must be funded before a full reversal is reserved.
 
-        A group other than the coordinator never answers SHORT to a full reversal. It reserves what its bucket has, and
-        the coordinator refuses the reversal permanently if that is too little. The accounts' homes are therefore asked
-        whether the accounts are split, because this router's map may be old. Raises `CallFailed`.
+        Until all of its replicas are upgraded, a participant never answers SHORT to a full reversal. It reserves what
+        its bucket has, and the coordinator refuses the reversal permanently if that is too little. The accounts' homes
+        are therefore asked whether the accounts are split, because this router's map may be old. Raises `CallFailed`.
         """
         own = self._driven.own
         if self._driven.states or own.leg_count > 1 or not own.is_cross_group:

@@ -1,4 +1,4 @@
-"""Known faults of split accounts. Each test asserts the right behavior, which an account that is not split shows."""
+"""Past and present faults of split accounts. Each test asserts the behavior of an account that is not split."""
 
 import asyncio
 
@@ -10,14 +10,14 @@ from tests.equality.play import id_of
 from tests.support.split_cluster import NO_ANSWER, SplitCluster, run_scenario
 
 
-def with_and_without(split: str, reason: str) -> pytest.MarkDecorator:
-    """Run a test without the split, where it must pass, and with the split, where it is expected to fail."""
-    known_fault = pytest.mark.xfail(strict=True, raises=AssertionError, reason=reason)
-    cases = [pytest.param("", id="not split"), pytest.param(split, id="split", marks=known_fault)]
+def with_and_without(split: str, known_fault: str = "") -> pytest.MarkDecorator:
+    """Run a test without the split and with it. If `known_fault` gives a reason, the second run is expected to fail."""
+    marks = [pytest.mark.xfail(strict=True, raises=AssertionError, reason=known_fault)] if known_fault else []
+    cases = [pytest.param("", id="not split"), pytest.param(split, id="split", marks=marks)]
     return pytest.mark.parametrize("split", cases)
 
 
-@with_and_without("split fees", "a bucket never answers SHORT to a full reversal that another group decides")
+@with_and_without("split fees")
 def test_a_full_refund_is_posted_although_another_payment_spends_from_its_bucket(split: str) -> None:
     history = f"""
     account user
@@ -45,7 +45,7 @@ def test_a_full_refund_is_posted_although_another_payment_spends_from_its_bucket
     assert run_scenario(homes, history, scenario) == "POSTED"
 
 
-@with_and_without("split left\nsplit right", "deadlock detection does not cover chains that wait for buckets")
+@with_and_without("split left\nsplit right")
 def test_one_of_two_chains_that_need_each_others_money_is_posted(split: str) -> None:
     history = f"""
     account bank
@@ -82,7 +82,7 @@ def test_two_payments_to_one_account_cannot_share_an_id(split: str) -> None:
     assert responses == ["POSTED", "ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT", "posted 0/10"]
 
 
-@with_and_without("split pool", "a row that waits for another bucket does not hold back the later rows of its batch")
+@with_and_without("split pool")
 def test_a_batch_keeps_its_order_if_a_row_needs_money_from_another_bucket(split: str) -> None:
     history = f"""
     account bank
@@ -98,7 +98,7 @@ def test_a_batch_keeps_its_order_if_a_row_needs_money_from_another_bucket(split:
     assert run_scenario(homes, history, lambda cluster: cluster.send_with_retries(batch)) == "POSTED, POSTED, POSTED"
 
 
-@with_and_without("split pool by=other", "the home logs a refusal for a commit that an old map sent to it by mistake")
+@with_and_without("split pool by=other")
 def test_a_commit_that_is_read_as_refused_is_never_posted(split: str) -> None:
     commit = "commit pool user 10 id=c of=h"
 
@@ -124,7 +124,6 @@ def test_a_commit_that_is_read_as_refused_is_never_posted(split: str) -> None:
     assert "refused" not in stored
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a third group cannot tell which side was underfunded")
 def test_a_full_reversal_that_a_third_group_decides_names_the_limit_that_refused_it() -> None:
     """This fault does not need a split account."""
     history = """

@@ -1,5 +1,6 @@
 """Creates, reads and checks this group's buckets. A bucket holds one group's part of a split account's balance."""
 
+from collections import Counter
 from collections.abc import Container
 from typing import Final, NamedTuple
 
@@ -153,9 +154,14 @@ async def read_buckets(
     if not request.whole:
         return await replica.read(Consistency(), deadline_s, job)
     requester_ids = {request.asking[offset : offset + ID_BYTES] for offset in range(0, len(request.asking), ID_BYTES)}
-    return await read_after_transactions(
-        replica, Consistency(), deadline_s, lambda: _find_unsettled(replica, ids, requester_ids), job
-    )
+    replica.deadlock_detector.awaiting_proof.update(requester_ids)
+    try:
+        return await read_after_transactions(
+            replica, Consistency(), deadline_s, lambda: _find_unsettled(replica, ids, requester_ids), job
+        )
+    finally:
+        if requester_ids:
+            replica.deadlock_detector.awaiting_proof -= Counter(requester_ids)
 
 
 def _find_unsettled(replica: Replica, ids: Words, requester_ids: Container[bytes]) -> OpenReferences:

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.settings import Settings
 from engine.rpc.faults import CallFailed, stale_placement
-from engine.rpc.group_client import EPOCH_KEY, SNAPSHOT_TIME_KEY, SPLIT_EPOCH_KEY, is_read_only
+from engine.rpc.group_client import EPOCH_KEY, RESENDS_WAITING, SNAPSHOT_TIME_KEY, SPLIT_EPOCH_KEY, is_read_only
 from engine.rpc.server import Context, HandlerDecorator, UnaryHandler
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.replica import Replica
@@ -36,6 +36,8 @@ class RequestMetadata(NamedTuple):
     """Whether the client posts directly to the leader. See `AT_LEADER`."""
     snapshot_ns: int
     """The point in time for a consistent read across groups, or 0 to read the current state."""
+    resends_waiting: bool = False
+    """Whether the router retries the transfers that wait behind an underfunded bucket. See `RESENDS_WAITING`."""
 
 
 def parse_request_metadata(context: Context) -> RequestMetadata:
@@ -106,6 +108,7 @@ def _parse_metadata(metadata: Metadata) -> RequestMetadata:
         bool(headers.get(SPLIT_EPOCH_KEY)),
         AT_LEADER[0][0] in headers,
         int(snapshot_time) if snapshot_time.isdecimal() and len(snapshot_time) < len(str(1 << 64)) else 0,
+        RESENDS_WAITING[0] in headers,
     )
 
 

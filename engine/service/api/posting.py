@@ -445,6 +445,7 @@ class PostingServicer:
             batch.is_shared,
             epoch,
             is_merged=is_merged,
+            resends_waiting=is_merged or sender.resends_waiting,
         )
         response = await post(self._replica, batch.words, faults, caller, deadline, batch.texts)
         if sender.uses_directory:

@@ -32,13 +32,14 @@ from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, measure
 from engine.core.cross_group.step_responses import (
     IN_DOUBT,
     OTHER_TRANSACTION,
+    SHORT,
     StepResponses,
     join_step_responses,
     split_step_responses,
 )
 from engine.core.kernel.open_transactions import DIGEST, POSITION
 from engine.core.kernel.step_payload import are_single_transfer_steps
-from engine.core.records import LINKED_BIT, RECORD_BYTES, Flag, Words, extract_flags
+from engine.core.records import LINKED_BIT, RECORD_BYTES, Flag, Kind, Words, extract_flags, extract_kinds
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.service.account_metadata import outdated_replicas
@@ -175,6 +176,10 @@ async def _log_and_apply(
         if (answers.entries["flags"] & IN_DOUBT).any():
             await replica.steps_in_doubt.remember(submission.record, answers.entries)
             await _handle_in_doubt(replica, submission.record, answers, caller)
+        if replica.deadlock_detector.awaiting_proof and _is_recovery_worker(caller):
+            await _report_blockers(
+                replica, submission.record, answers, _find_awaiting_proof(replica, submission.record, answers)
+            )
     return StepBatchResult(answers, submission.log_index)
 
 
@@ -186,16 +191,41 @@ async def _handle_in_doubt(replica: Replica, record: StepRecord, answers: StepRe
     transaction into each step's response, for deadlock detection.
     """
     in_doubt_indexes = np.flatnonzero(answers.entries["flags"] & IN_DOUBT)
-    accounts, pair_indexes = np.unique(
-        accounts_in_doubt(record, answers.entries, in_doubt_indexes), axis=0, return_inverse=True
-    )
+    accounts = np.unique(accounts_in_doubt(record, answers.entries, in_doubt_indexes), axis=0)
     await _end_overdue(replica, accounts.reshape(-1, 2))
-    if caller.epoch is None and caller.attempt > 1:  # the sender is a recovery worker
-        blockers = await _find_greatest_blockers(replica, accounts)
-        for step_index, pair_index in zip(in_doubt_indexes.tolist(), pair_indexes.reshape(-1).tolist(), strict=True):
-            if (blocker := blockers[pair_index]) is not None:
-                answers.entries["digest"][step_index] = np.void(blocker.digest)
-                answers.entries["timestamp"][step_index] = blocker.hops
+    if _is_recovery_worker(caller):
+        await _report_blockers(replica, record, answers, in_doubt_indexes)
+
+
+def _is_recovery_worker(caller: Caller) -> bool:
+    return caller.epoch is None and caller.attempt > 1
+
+
+def _find_awaiting_proof(replica: Replica, record: StepRecord, answers: StepResponses) -> npt.NDArray[np.int64]:
+    """Return the indexes of the underfunded steps that are blocked by the open transactions on their bucket.
+
+    An underfunded step is not blocked while other buckets can fund it. It is blocked once its router has found the
+    whole account underfunded, because the proof of that refusal waits here for those transactions.
+    """
+    indexes = np.flatnonzero(answers.entries["flags"] & SHORT)
+    is_waiting = [
+        chain_id.tobytes() in replica.deadlock_detector.awaiting_proof for chain_id in record.steps["chain_id"][indexes]
+    ]
+    return indexes[np.array(is_waiting, np.bool_)]
+
+
+async def _report_blockers(
+    replica: Replica, record: StepRecord, answers: StepResponses, indexes: npt.NDArray[np.int64]
+) -> None:
+    """Write the blocking transaction into the responses to the steps at `indexes`, for deadlock detection."""
+    if not len(indexes):
+        return
+    accounts, pair_indexes = np.unique(accounts_in_doubt(record, answers.entries, indexes), axis=0, return_inverse=True)
+    blockers = await _find_greatest_blockers(replica, accounts)
+    for step_index, pair_index in zip(indexes.tolist(), pair_indexes.reshape(-1).tolist(), strict=True):
+        if (blocker := blockers[pair_index]) is not None:
+            answers.entries["digest"][step_index] = np.void(blocker.digest)
+            answers.entries["timestamp"][step_index] = blocker.hops
 
 
 async def _end_overdue(replica: Replica, accounts: Words) -> None:
@@ -392,7 +422,9 @@ def _require_plans(record: StepRecord, is_complete: Flags, group: int) -> None:
     _require(steps["leg"] < steps["legs"], Reason.STEPS_UNREADABLE, "step {} names a leg that its chain does not have")
     reasons = (steps["reason"] != 0) == (steps["step"] == Step.ABORT)
     if not reasons.all():
-        reasons |= measured_step_mask(steps) & (extract_flags(record.rows[first_rows, 15]) & _BALANCING != 0)
+        last_words = record.rows[first_rows, 15]
+        is_prepared_reversal = (steps["step"] == Step.RESERVE) & (extract_kinds(last_words) == Kind.REVERSE)
+        reasons |= measured_step_mask(steps) & ((extract_flags(last_words) & _BALANCING != 0) | is_prepared_reversal)
     _require(reasons, Reason.STEPS_UNREADABLE, "step {} is an ABORT without a reason, or has one and is not")
 
 

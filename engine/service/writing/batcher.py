@@ -71,7 +71,11 @@ class Batcher:
         self._limits, self._clock_ns, self._loop, self._address_of = limits, clock_ns, loop, address_of
         self._proposals = ProposalTracker(log, loop, self._pump_soon)
         self.duplicates = DuplicateTally()
-        self.steps = StepQueue(limits, clock_ns=clock_ns, loop=loop, duplicates=self.duplicates)
+        self.uses_bucket_rules: Callable[[], bool] = lambda: False
+        """Callback that decides whether the next log record may have format version 9 (`bucket_rules`)."""
+        self.steps = StepQueue(
+            limits, clock_ns=clock_ns, loop=loop, duplicates=self.duplicates, uses_bucket_rules=self._uses_bucket_rules
+        )
         self.runs = RunQueue(limits, clock_ns=clock_ns, loop=loop, duplicates=self.duplicates)
         self._transfers = TransferQueue(
             limits,
@@ -80,6 +84,7 @@ class Batcher:
             duplicates=self.duplicates,
             wake=self._pump_soon,
             keeps_order=self._keeps_order,
+            uses_bucket_rules=self._uses_bucket_rules,
         )
         self.needs_ordered_record: Callable[[bool], bool] = lambda _: False
         """Callback that decides whether the next log record must process each call's transfers strictly in order.
@@ -373,6 +378,9 @@ class Batcher:
             if proposal is not None:
                 self._ready_proposals.append(proposal)
         return self._ready_proposals.popleft() if self._ready_proposals else None
+
+    def _uses_bucket_rules(self) -> bool:
+        return self.uses_bucket_rules()
 
     def _keeps_order(self) -> bool:
         return self.needs_ordered_record(self.steps.are_in_flight or self.runs.are_in_flight)

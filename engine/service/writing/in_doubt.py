@@ -114,7 +114,8 @@ class InDoubtResolver:
         Transfers that are still blocked at the deadline get a fault. `words` holds all of the call's transfer rows,
         shape (n, 16). If several callers share the batch, the deadline is shortened so that one blocked transfer does
         not delay the other callers. The affected callers then retry. A batch of merged calls is not retried here, and
-        keeps its IN_DOUBT flags for the router.
+        keeps its IN_DOUBT flags for the router. So do the transfers after an underfunded bucket, because the router
+        must fund that bucket first.
         """
         if submission.caller.is_merged:
             return
@@ -135,7 +136,7 @@ class InDoubtResolver:
                 submission.fail_rows(rows, error.fault)  # the other rows keep their outcomes
                 return
             submission.merge_retry(rows, retry)
-            rows = rows[_find_in_doubt_rows(retry)]
+            rows = _find_in_doubt_rows(submission)
 
     async def _wait_for_change(
         self, accounts: Words, submission: Submission, rows: npt.NDArray[np.int64], since_s: float, deadline_s: float
@@ -167,7 +168,11 @@ class InDoubtResolver:
 
 
 def _find_in_doubt_rows(submission: Submission) -> npt.NDArray[np.int64]:
-    return np.flatnonzero(submission.results["flags"] & ResultFlag.IN_DOUBT)
+    """Return the indexes of the blocked transfers that the leader must retry."""
+    flags = submission.results["flags"]
+    if submission.caller.resends_waiting and len(underfunded_rows := np.flatnonzero(flags & ResultFlag.SHORT)):
+        flags = flags[: underfunded_rows[0]]
+    return np.flatnonzero(flags & ResultFlag.IN_DOUBT)
 
 
 def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> Words:

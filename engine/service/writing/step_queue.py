@@ -11,6 +11,7 @@ their total cost.
 import asyncio
 import struct
 from collections import deque
+from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Final, NamedTuple, cast
 
@@ -36,7 +37,7 @@ from engine.core.cross_group.step_record import (
 )
 from engine.core.cross_group.step_responses import StepResponses, join_step_responses, split_step_responses
 from engine.core.kernel.step_payload import RUN_WORDS
-from engine.core.log_record import CALLER, FORMAT_VERSION, RULES_5, RULES_7, RecordKind, encode_log_record
+from engine.core.log_record import CALLER, FORMAT_VERSION, RULES_5, RULES_7, RULES_9, RecordKind, encode_log_record
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import RECORD_BYTES, Flag, as_words
 from engine.core.validation import faults_of
@@ -355,8 +356,13 @@ class StepQueue:
         clock_ns: TimestampSource,
         loop: asyncio.AbstractEventLoop,
         duplicates: DuplicateTally,
+        uses_bucket_rules: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Start with an empty queue. `clock_ns` timestamps the records."""
+        """Start with an empty queue.
+
+        `clock_ns` timestamps the records, and `uses_bucket_rules` reports whether they get format version 9.
+        """
+        self._uses_bucket_rules = uses_bucket_rules
         self._clock_ns, self._loop, self._duplicates = clock_ns, loop, duplicates
         self._bytes_max, self._age_s_max = limits.step_queue_bytes_max, limits.queue_age_ms_max / 1000
         steps_target = STEPS_TARGET_MULTIPLIER * max(1, limits.log_record_bytes_target // RECORD_BYTES)
@@ -453,13 +459,14 @@ class StepQueue:
         timestamp_ns, caller = self._clock_ns(single_step.remote_time_ns), submission.caller
         callers = [RecordCaller(0, 1, caller.identity, submission.first_seen_ns, caller.attempt)]
         duplicate_summary = self._duplicates.take()
+        version = RULES_7 if validates_exempt_transfer(single_step) else FORMAT_VERSION
         return encode_log_record(
             RecordKind.STEPS,
             single_step.row,
             timestamp_ns=timestamp_ns,
             callers=callers,
             extra=single_step.payload,
-            version=RULES_7 if validates_exempt_transfer(single_step) else FORMAT_VERSION,
+            version=RULES_9 if self._uses_bucket_rules() else version,
             duplicates=duplicate_summary,
         )
 
@@ -488,7 +495,7 @@ class StepQueue:
             timestamp_ns=timestamp_ns,
             callers=callers,
             extra=encoded_steps,
-            version=version,
+            version=RULES_9 if self._uses_bucket_rules() else version,
             duplicates=duplicate_summary,
         )
 

@@ -64,6 +64,8 @@ class Caller(msgspec.Struct, frozen=True):
     """
     is_merged: bool = False
     """Whether a router merged several calls into the batch, and will itself retry the transfers that are in doubt."""
+    resends_waiting: bool = False
+    """Whether the router will itself retry the transfers that wait behind an underfunded bucket of a split account."""
 
 
 class MissingRows(NamedTuple):

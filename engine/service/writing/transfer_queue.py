@@ -22,6 +22,7 @@ from engine.core.log_record import (
     HEADER_BYTES,
     RULES_6,
     RULES_7,
+    RULES_9,
     VELOCITY_LIMITS_VERSION,
     RecordKind,
     encode_log_record,
@@ -235,13 +236,16 @@ class TransferQueue:
         duplicates: DuplicateTally,
         wake: Callable[[], None] = lambda: None,
         keeps_order: Callable[[], bool] = lambda: False,
+        uses_bucket_rules: Callable[[], bool] = lambda: False,
     ) -> None:
         """Set up empty queues.
 
         `clock_ns` is the leader's clock (UTC). `wake` is called when queued transfers have waited long enough to be
         logged. `keeps_order` reports whether the next log record must process each call's transfers strictly in order.
+        `uses_bucket_rules` reports whether it may have format version 9, which keeps that order behind underfunded
+        buckets too.
         """
-        self._keeps_order = keeps_order
+        self._keeps_order, self._uses_bucket_rules = keeps_order, uses_bucket_rules
         self._clock_ns, self._loop, self._duplicates = clock_ns, loop, duplicates
         self._queue = AdmissionQueue(
             bytes_max=limits.admission_queue_bytes_max,
@@ -382,7 +386,7 @@ class TransferQueue:
         if not submission.needs_ordering:
             return False
         if self._is_in_order is None:
-            self._is_in_order = self._keeps_order()
+            self._is_in_order = self._uses_bucket_rules() or self._keeps_order()
         return self._is_in_order
 
     def _encode(self, parts: list[SubmissionSlice]) -> bytes:
@@ -409,6 +413,10 @@ class TransferQueue:
             version = RULES_6
         if has_exempt_row(as_words(rows)):
             version = RULES_7
+        ordered_callers = [call_slice.submission.caller for call_slice in parts if call_slice.is_in_order]
+        # A router of an earlier release would not resend the transfers that wait behind an underfunded bucket.
+        if ordered_callers and all(caller.resends_waiting for caller in ordered_callers) and self._uses_bucket_rules():
+            version = RULES_9
         return encode_log_record(
             RecordKind.EVENTS,
             rows,

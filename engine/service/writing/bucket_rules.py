@@ -1,0 +1,49 @@
+"""Decides whether a leader logs records of format version 9, whose rules concern the buckets of split accounts."""
+
+from collections.abc import Callable
+from typing import Final
+
+import numpy as np
+
+from engine.core.kernel.accounts import FLAGS_WORD, SHARE
+from engine.core.ledger_state import LedgerState
+from engine.replication.interface import BUCKET_RULES_FORMAT_LEVEL, LogStatus
+from engine.storage.state_machine import StateMachine
+
+ACCOUNTS_PER_SCAN: Final = 1 << 18
+"""The number of accounts that are examined at once, which bounds the temporary memory of a scan."""
+
+
+class BucketRules:
+    """Tracks whether this group has a bucket, and whether all readers of its log know format version 9.
+
+    A group without buckets keeps the older versions, because the rules would make no difference there.
+    """
+
+    def __init__(self, machine: StateMachine, status: Callable[[], LogStatus]) -> None:
+        """Scan the accounts that exist so far. Create this object before the apply thread starts."""
+        self._machine, self._status = machine, status
+        self._book: LedgerState | None = None
+        self._scanned_count = 0
+        self._has_buckets = False
+        self._scan_new_accounts()
+        machine.on_rows.append(lambda _: self._scan_new_accounts())
+
+    def _scan_new_accounts(self) -> None:
+        """Look for a bucket among the accounts that were created since the last scan."""
+        book = self._machine.book
+        if book is not self._book:
+            self._book, self._scanned_count = book, 0
+        while not self._has_buckets and self._scanned_count < book.account_count:
+            flags = book.account_rows()[self._scanned_count : self._scanned_count + ACCOUNTS_PER_SCAN, FLAGS_WORD]
+            self._has_buckets = bool(np.bitwise_or.reduce(flags) & SHARE)
+            self._scanned_count += len(flags)
+
+    def are_in_force(self) -> bool:
+        """Return whether the next log record should have format version 9. Call this on the event loop."""
+        if not self._has_buckets:
+            return False
+        status = self._status()
+        return all(
+            peer.replica == status.replica or peer.format_level >= BUCKET_RULES_FORMAT_LEVEL for peer in status.peers
+        )
