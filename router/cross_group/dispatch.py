@@ -64,12 +64,19 @@ from router.cross_group.network import (
     build_batch_context,
 )
 from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX, RunPart, RunQueue, build_merge_key
+from router.cross_group.shortfall_retry import (
+    IN_ANOTHER_BUCKET,
+    OUT_OF_REACH,
+    PULLS_MAX,
+    ChainRelief,
+    Unit,
+    owing_units,
+)
 from router.cross_group.single_transfer import SenderPair, SingleTransferDriver
 from router.cross_group.vectorized_driver import VectorizedDriver
-from router.split.funds import Verdict, contended
-from router.split.map import SplitMap
-from router.split.shortfall_retry import IN_ANOTHER_BUCKET, OUT_OF_REACH, PULLS_MAX, ChainRelief, Unit, owing_units
-from router.split.waiting_rows import WaitingRows
+from router.cross_group.waiting_rows import WaitingRows
+from router.funding.funds import Verdict, contended
+from router.split_map import SplitMap
 
 FEW_ROWS_MAX: Final = 8
 """A batch with at most this many unlinked cross-group transfers is divided by pair of groups.

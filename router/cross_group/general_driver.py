@@ -38,9 +38,9 @@ from engine.core.split.buckets import choose_anchor_account
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, outcome_unknown, stale_placement
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
 from router.cross_group.step_sender import Sender, wait_before_retry
-from router.split.funds import Ruling, Verdict
-from router.split.map import SplitMap
-from router.split.required_amount import ReadRemainingAmounts
+from router.funding.funds import Ruling, Verdict
+from router.funding.required_amount import ReadRemainingAmounts
+from router.split_map import SplitMap
 
 SenderLookup = Callable[[int], Sender]
 """A function that returns the sender of two-phase commit steps for a group.

@@ -20,9 +20,7 @@ from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import RowIndexes
 from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver, OriginalElsewhere, plan_fault_to_error
 from router.cross_group.network import BatchContext
-from router.split.funds import Ruling, Verdict
-from router.split.required_amount import balanced, legs_of
-from router.split.shortfall_retry import (
+from router.cross_group.shortfall_retry import (
     OUT_OF_REACH,
     REQUEST_ROWS_MAX,
     ShortUnits,
@@ -31,7 +29,9 @@ from router.split.shortfall_retry import (
     unit_of,
     units_of,
 )
-from router.split.waiting_rows import WaitingRows, join_waiting_payments
+from router.cross_group.waiting_rows import WaitingRows, join_waiting_payments
+from router.funding.funds import Ruling, Verdict
+from router.funding.required_amount import balanced, legs_of
 
 MISSING_BUCKET_ATTEMPTS_MAX: Final = 4
 """The maximum number of attempts to post transfers to a group that keeps reporting a missing split-account bucket."""

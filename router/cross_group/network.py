@@ -16,9 +16,9 @@ from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.steps import StepRequestOptions
 from router.cross_group.classify import confine_internal_accounts
 from router.cross_group.general_driver import SenderLookup
-from router.split.funds import Funds
-from router.split.map import SplitMap
-from router.split.required_amount import ReadRemainingAmounts
+from router.funding.funds import Funds
+from router.funding.required_amount import ReadRemainingAmounts
+from router.split_map import SplitMap
 
 # COMMIT, HOLD and RELEASE steps that are sent after the caller's response. The queue is bounded, and recovery workers
 # finish the transactions that do not fit.

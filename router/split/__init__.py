@@ -12,7 +12,8 @@ both rows. Group 0's journal is the *directory* of split accounts, and each rout
 **The steps** of a payment from a split account with a limit:
 
 1. The router sends the transfer to the other account's home group, which posts it if the local bucket covers it.
-2. If the bucket is underfunded, the group logs nothing and responds SHORT.
+2. If the bucket is underfunded, the group logs nothing and responds SHORT. It also holds back the batch's later
+   transfers that depend on this one.
 3. The router reads all buckets. If they have enough in total, it moves money to the underfunded bucket and posts the
    transfer again.
 4. If they do not, the router reads the buckets a second time. Inflow and outflow only grow, so the second reading's
@@ -32,8 +33,8 @@ split is logged in the home group first, and any router's background round compl
 responds SHORT. The router moves the missing 20 plus half of group 0's remaining 50, so the buckets hold 25 and 75. The
 payment then leaves 25 and 25. A further payment of 60 is refused after two readings have bounded the funds at 50.
 
-**Modules.** `map` routes rows, and `buckets` reads, creates and funds buckets. `funds`, `shortfall_retry` and
-`required_amount` implement steps 3 to 5. `reads` combines the buckets for balances and statements. `splitting`,
-`closing` and `rebalancing` manage an account's life cycle. The pure arithmetic is in `engine.core.split`, and
-docs/internals/split-accounts.md gives the reasons for the design.
+**Modules.** `buckets` reads, creates and funds buckets, and `reads` combines them for balances and statements.
+`splitting`, `closing` and `rebalancing` manage an account's life cycle. Routing and funding live elsewhere:
+`router.split_map` routes rows, and `router.funding` and `router.cross_group.shortfall_retry` implement steps 3 to 5.
+The pure arithmetic is in `engine.core.split`, and docs/internals/split-accounts.md gives the reasons for the design.
 """

@@ -45,10 +45,10 @@ from router.cross_group.network import BackgroundCommits, SplitAccountServices
 from router.cross_group.step_sender import StepSenders
 from router.directory import ClusterDirectory
 from router.fan_out import gather_responses, require_all
+from router.funding.funds import Funds, Late, SplitState, Whole
+from router.funding.required_amount import BALANCES, Draw, Rests, Source
 from router.request_context import CALLER_KEY
-from router.split.funds import Funds, Late, SplitState, Whole
-from router.split.map import SplitEntry, SplitMap
-from router.split.required_amount import BALANCES, Draw, Rests, Source
+from router.split_map import SplitEntry, SplitMap
 
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
 READ_BUCKETS: Final = "/engine.peer.v1.PeerService/ReadBuckets"

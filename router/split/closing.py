@@ -30,8 +30,8 @@ from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.split.pools import AccountSide, bucket_balance, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.rpc.faults import NOT_FROZEN, CallFailed, Reason, unavailable
 from engine.rpc.message_codec import ID_BYTES
+from router.funding.funds import SplitState
 from router.split.buckets import NONCE_BYTES, BucketManager
-from router.split.funds import SplitState
 
 GUARD_MARGIN_S: Final = 30
 """How long the reservation that blocks the closing of a non-empty split account outlasts the request's deadline.

@@ -36,8 +36,8 @@ from postingengine.v1.posting_service_pb2 import (
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
 from postingengine.v1.types_pb2 import Basis, ReadPoint
 from router.fan_out import CallGroup, gather_responses, has_passed, require_all
+from router.funding.funds import contended
 from router.split.buckets import BucketManager
-from router.split.funds import contended
 
 SNAPSHOT_ATTEMPTS_MAX: Final = 10
 """The maximum number of attempts to read a consistent snapshot from all groups."""

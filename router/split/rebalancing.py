@@ -30,8 +30,8 @@ from engine.core.split.rebalancer import BucketDemand, plan_rebalance_moves, smo
 from engine.rpc.faults import CallFailed
 from postingengine.v1.admin_service_pb2 import HotAccount, ReportHeatRequest, ReportHeatResponse
 from router.directory import ClusterDirectory
+from router.funding.funds import Late, SplitState
 from router.split.buckets import CALLER, DIRECTORY_GROUP, BucketManager
-from router.split.funds import Late, SplitState
 from router.split.splitting import AccountSplitter
 
 ROUND_INTERVAL_S: Final = 15.0

@@ -29,10 +29,10 @@ from postingengine.v1.admin_service_pb2 import (
     SplitAccountResponse,
 )
 from router.directory import ClusterDirectory
+from router.funding.funds import Need, SplitState, Verdict, Want
 from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
 from router.split.buckets import DIRECTORY_GROUP, NONCE_BYTES, BucketManager, BucketReport, bucket_row_from_report
 from router.split.closing import SplitAccountCloser
-from router.split.funds import Need, SplitState, Verdict, Want
 
 SPLITS_MAX: Final = 4096
 """The maximum number of accounts that one cluster can ever split, because every router keeps them in memory."""

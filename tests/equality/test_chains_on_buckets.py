@@ -3,7 +3,7 @@
 import pytest
 
 from engine.rpc.faults import Reason
-from router.split.shortfall_retry import ChainRelief
+from router.cross_group.shortfall_retry import ChainRelief
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout
 from tests.equality.play import play

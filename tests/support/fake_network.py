@@ -31,8 +31,8 @@ from engine.rpc.responses import empty_results
 from engine.rpc.steps import RunReplies, StepReplies, StepRequestOptions
 from router.cross_group.network import BackgroundCommits, GroupNetwork, LocalPostResponse, SplitAccountServices
 from router.cross_group.step_sender import SendRuns, StepSender
-from router.split.funds import Funds
-from router.split.map import SplitEntry, SplitMap
+from router.funding.funds import Funds
+from router.split_map import SplitEntry, SplitMap
 from tests.support.fake_groups import FakeGroups, id_of
 from tests.support.fake_runs import FakeRuns
 from tests.support.run_requests import encode_payload

@@ -18,8 +18,8 @@ from engine.core.settings import list_slot_owners
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, MergeAccountRequest, SplitAccountRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.transfer_pb2 import Transfer
+from router.funding.funds import SplitState
 from router.server import Router
-from router.split.funds import SplitState
 from tests.support.ports import free_address
 from tests.support.running_node import Node, channel_to, cluster, identity, running_node, transfer
 

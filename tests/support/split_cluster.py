@@ -13,8 +13,8 @@ from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import decode_steps
 from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.tcp_transport.frames import Metadata
+from router.funding.funds import SplitState
 from router.split.buckets import BucketManager
-from router.split.funds import SplitState
 from router.split.rebalancing import Rebalancer
 from router.split.splitting import AccountSplitter
 from tests.equality.acts import read_lines

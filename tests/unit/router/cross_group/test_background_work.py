@@ -18,7 +18,7 @@ from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import RowIndexes
 from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback
 from router.cross_group.network import GroupNetwork
-from router.split.funds import contended
+from router.funding.funds import contended
 from tests.model.ledger import Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.fake_groups import FakeGroups

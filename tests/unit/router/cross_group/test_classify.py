@@ -10,7 +10,7 @@ from engine.rpc.responses import empty_results
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import ClassifiedBatch, classify_batch, split_by_group_pair
 from router.cross_group.network import LocalPostResponse
-from router.split.funds import contended
+from router.funding.funds import contended
 
 
 def batch(*linked: bool) -> Words:

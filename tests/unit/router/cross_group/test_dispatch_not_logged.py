@@ -26,9 +26,9 @@ from engine.rpc.steps import StepReplies, StepRequestOptions
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.dispatch import BatchDispatcher
 from router.cross_group.network import GroupNetwork, LocalPostResponse
+from router.cross_group.shortfall_retry import REQUEST_ROWS_MAX
 from router.cross_group.step_sender import Sender
-from router.split.funds import Funds, Need, Ruling, Verdict
-from router.split.shortfall_retry import REQUEST_ROWS_MAX
+from router.funding.funds import Funds, Need, Ruling, Verdict
 from tests.model.ledger import Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.fake_groups import FakeGroups

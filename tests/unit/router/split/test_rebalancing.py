@@ -8,9 +8,9 @@ from engine.config import HotAccountsConfig, HotAccountsPolicy
 from engine.core.records import AccountFlag
 from engine.core.split.pools import AccountCounters, AccountSide, BucketBalances, BucketMove, spendable_amount
 from postingengine.v1.admin_service_pb2 import GroupHeat, HotAccount, ReportHeatResponse
-from router.split.funds import SplitState
-from router.split.map import SplitEntry, SplitMap
+from router.funding.funds import SplitState
 from router.split.rebalancing import MINUTE_NS, ROUND_INTERVAL_S, Rebalancer
+from router.split_map import SplitEntry, SplitMap
 
 DEBITS = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 ROUND_NS = int(ROUND_INTERVAL_S * 10**9)

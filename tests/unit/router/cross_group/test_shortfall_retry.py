@@ -17,10 +17,10 @@ from engine.core.records import AMOUNT_ALL, Flag, Kind, Words, as_words
 from engine.core.split.pools import AccountSide
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.steps import StepReplies, StepRequestOptions
+from router.cross_group.shortfall_retry import refuse_alone
 from router.cross_group.step_sender import StepSender
-from router.split.funds import Want
-from router.split.required_amount import Draw, draw_of, legs_of, single_wants, sources_for, want_of
-from router.split.shortfall_retry import refuse_alone
+from router.funding.funds import Want
+from router.funding.required_amount import Draw, draw_of, legs_of, single_wants, sources_for, want_of
 from tests.support.protocol_rows import row
 
 GROUP = 3

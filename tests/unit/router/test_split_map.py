@@ -18,7 +18,7 @@ from engine.rpc.faults import CallFailed, Reason, unavailable
 from router.cross_group.classify import confine_internal_accounts
 from router.cross_group.network import BackgroundCommits
 from router.split.buckets import BucketManager
-from router.split.map import SplitEntry, SplitMap
+from router.split_map import SplitEntry, SplitMap
 from tests.support.fake_groups import id_of
 from tests.support.fake_network import HASH_SEED, group_of_slot, names_in
 from tests.support.protocol_rows import linked, row

@@ -19,8 +19,8 @@ import numpy.typing as npt
 
 from engine.core.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, Flag, Words, extract_flags
 from router.cross_group.classify import RowIndexes
-from router.split.required_amount import Draw, single_wants
-from router.split.shortfall_retry import Unit
+from router.cross_group.shortfall_retry import Unit
+from router.funding.required_amount import Draw, single_wants
 
 
 class WaitingRows(NamedTuple):

@@ -26,12 +26,12 @@ from router.cross_group.claims import IdClaimRegistry
 from router.cross_group.dispatch import BatchDispatcher
 from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver
 from router.cross_group.network import BackgroundCommits, GroupNetwork, LocalPostResponse
+from router.cross_group.shortfall_retry import ChainRelief
 from router.cross_group.step_sender import StepSender
+from router.funding.funds import Funds, Late, Need, Ruling, SplitState, Verdict, Want, Whole, _Account
+from router.funding.required_amount import Rests
 from router.split.buckets import BucketManager, BucketReport
-from router.split.funds import Funds, Late, Need, Ruling, SplitState, Verdict, Want, Whole, _Account
-from router.split.map import SplitEntry, SplitMap
-from router.split.required_amount import Rests
-from router.split.shortfall_retry import ChainRelief
+from router.split_map import SplitEntry, SplitMap
 from tests.simulation.virtual_loop import virtually
 from tests.support.fake_groups import id_of
 from tests.support.fake_network import HASH_SEED, group_of_slot, names_in
@@ -300,7 +300,7 @@ def test_many_callers_spend_one_account_to_zero_without_one_false_refusal() -> N
 
 def test_an_account_that_is_always_short_remembers_a_bounded_number_of_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
-        monkeypatch.setattr("router.split.funds.TICKETS_MAX", 5)
+        monkeypatch.setattr("router.funding.funds.TICKETS_MAX", 5)
         bank, until_s = Bank(0, 0), asyncio.get_running_loop().time() + 60
         bank.under_way_s = 1.0
         asked = [asyncio.create_task(bank.funds.relieve(need(bank, 1, 10), until_s)) for _ in range(12)]

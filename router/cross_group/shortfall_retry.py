@@ -26,9 +26,8 @@ from router.cross_group.classify import RowIndexes
 from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver
 from router.cross_group.network import SplitAccountServices
 from router.cross_group.step_sender import Sender
-from router.split.funds import LATER, Funds, Need, Ruling, Verdict, Want, contended
-from router.split.map import SplitMap
-from router.split.required_amount import (
+from router.funding.funds import LATER, Funds, Need, Ruling, Verdict, Want, contended
+from router.funding.required_amount import (
     NO_RESTS,
     Draw,
     Leg,
@@ -45,6 +44,7 @@ from router.split.required_amount import (
     spread,
     want_of,
 )
+from router.split_map import SplitMap
 
 PULLS_MAX: Final = 16
 """How often one unit is asked for again after a pull."""

@@ -13,7 +13,7 @@ from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.outcomes import Outcome
 from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind, Words, extract_flags, extract_kinds
 from engine.core.split.pools import AccountSide
-from router.split.funds import Want
+from router.funding.funds import Want
 
 BALANCES: Final = {
     AccountSide.DEBIT: Flag.BALANCING_DEBIT,
