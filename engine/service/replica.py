@@ -97,9 +97,13 @@ class Replica:
         members = self.members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
         self._quorum_monitor = QuorumMonitor(log, place.group, members.peers, self._loop.time)
         self.started_s = self._loop.time()
-        limits = place.config.limits
         self.batcher = Batcher(
-            log, limits, clock_ns=self.clock.stamp_ns, loop=self._loop, address_of=members.address_of, failed=failed
+            log,
+            place.config.limits,
+            clock_ns=self.clock.stamp_ns,
+            loop=self._loop,
+            address_of=members.address_of,
+            failed=failed,
         )
         self.applier = Applier(
             machine,
@@ -107,14 +111,16 @@ class Replica:
             self._loop,
             answered=self.batcher.deliver_results,
             failed=failed,
-            group_records_max=limits.apply_group_records_max,
+            group_records_max=place.config.limits.apply_group_records_max,
         )
         self.batcher.set_preloader(self.applier.prepare)
         self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
         self.deadlock_detector = DeadlockDetector(self.now_ns)
         self._in_doubt = InDoubtResolver(machine, self.applier, self.batcher, self.transaction_waiter, self.now_ns)
         self.batcher.needs_ordered_record = partial(self._in_doubt.needs_ordered_record, log.status)
-        self.batcher.uses_bucket_rules = BucketRules(machine, log.status).are_in_force
+        self.batcher.uses_bucket_rules = BucketRules(
+            machine, log.status, lambda: self._loop.time() < self.outdated_backup_until_s
+        ).are_in_force
         self.steps_in_doubt = InDoubtStepCache(machine, self.applier, self.now_ns)
         self.hot_accounts = HotAccountStatistics(
             place.config.hot_accounts, lambda: machine.book, lambda: self.is_leader, groups=len(place.config.groups)

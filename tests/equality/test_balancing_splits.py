@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from engine.core.log_record import read_format_version
+from engine.core.log_record import RULES_5, RULES_9, read_format_version
 from engine.rpc.faults import CallFailed, Reason, outcome_unknown
+from engine.service.writing.bucket_rules import BucketRules
 from router.cross_group.general_driver import GeneralDriver
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
@@ -130,7 +131,11 @@ def test_nor_do_they_pay_what_another_bucket_holds_for_it(first: str, second: st
     assert told[2:] == ["POSTED", "POSTED", "posted 8/3, reserved 0/5, available 35"]
 
 
-def test_what_was_measured_is_posted_by_the_groups_if_its_router_gets_no_further(monkeypatch) -> None:
+@pytest.mark.parametrize("version", [RULES_5, RULES_9])
+def test_what_was_measured_is_posted_by_the_groups_if_its_router_gets_no_further(version: int, monkeypatch) -> None:
+    if version != RULES_9:
+        monkeypatch.setattr(BucketRules, "are_in_force", lambda _: False)
+
     async def no_further(driven: GeneralDriver, deadline_s: float) -> None:
         await driven._run_round(deadline_s)
         raise CallFailed(outcome_unknown("it died"))
@@ -140,7 +145,7 @@ def test_what_was_measured_is_posted_by_the_groups_if_its_router_gets_no_further
             patch.setattr(GeneralDriver, "drive_to_decision", no_further)
             await player.play_on(read_lines(PAID_BACK))
         told = await player.play_on(read_lines(f"wait 10\nread c\n{PAID_BACK}\nread b"))
-        assert (versions(one, 0), versions(one, 1)) == ({3, 5}, {3})
+        assert (versions(one, 0), versions(one, 1)) == ({3, version}, {3})
         return told
 
     assert after_overdraft(story)[1:] == ["posted 8/8, available 40", "POSTED replayed", "posted 8/0"]

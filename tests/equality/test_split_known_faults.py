@@ -136,3 +136,23 @@ def test_a_full_reversal_that_a_third_group_decides_names_the_limit_that_refused
     reversal = "reverse loan user all id=undo of=lent"
     outcome = run_scenario({"user": 0, "loan": 1, "shop": 2}, history, lambda cluster: cluster.send(reversal))
     assert outcome == "CREDIT_LIMIT_EXCEEDED"
+
+
+@with_and_without("split fees")
+@pytest.mark.parametrize(("funds", "outcome"), [(4, "POSTED"), (3, "INSUFFICIENT_FUNDS")])
+def test_a_full_refund_needs_only_the_amount_that_was_not_refunded_before(split: str, funds: int, outcome: str) -> None:
+    history = f"""
+    account user
+    account shop
+    account payer
+    account fees limit=debits
+    post user fees 10 id=fee + post user shop 90 id=pay
+    reverse user fees 6 id=part of=fee
+    post fees user 4 id=out
+    {split}
+    post payer fees {funds} id=in
+    wait 11
+    """
+    refund = "reverse user fees all id=refund of=fee"
+    homes = {"user": 0, "fees": 1, "shop": 2, "payer": 2}
+    assert run_scenario(homes, history, lambda cluster: cluster.send(refund)) == outcome

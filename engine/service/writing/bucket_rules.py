@@ -20,9 +20,14 @@ class BucketRules:
     A group without buckets keeps the older versions, because the rules would make no difference there.
     """
 
-    def __init__(self, machine: StateMachine, status: Callable[[], LogStatus]) -> None:
-        """Scan the accounts that exist so far. Create this object before the apply thread starts."""
-        self._machine, self._status = machine, status
+    def __init__(
+        self, machine: StateMachine, status: Callable[[], LogStatus], has_outdated_backup: Callable[[], bool]
+    ) -> None:
+        """Scan the accounts that exist so far. Create this object before the apply thread starts.
+
+        `has_outdated_backup` reports whether a backup of an earlier release is copying the group's journal.
+        """
+        self._machine, self._status, self._has_outdated_backup = machine, status, has_outdated_backup
         self._book: LedgerState | None = None
         self._scanned_count = 0
         self._has_buckets = False
@@ -41,7 +46,7 @@ class BucketRules:
 
     def are_in_force(self) -> bool:
         """Return whether the next log record should have format version 9. Call this on the event loop."""
-        if not self._has_buckets:
+        if not self._has_buckets or self._has_outdated_backup():
             return False
         status = self._status()
         return all(

@@ -360,7 +360,8 @@ class StepQueue:
     ) -> None:
         """Start with an empty queue.
 
-        `clock_ns` timestamps the records, and `uses_bucket_rules` reports whether they get format version 9.
+        `clock_ns` timestamps the records, and `uses_bucket_rules` reports whether those with a RESERVE step get format
+        version 9.
         """
         self._uses_bucket_rules = uses_bucket_rules
         self._clock_ns, self._loop, self._duplicates = clock_ns, loop, duplicates
@@ -460,13 +461,15 @@ class StepQueue:
         callers = [RecordCaller(0, 1, caller.identity, submission.first_seen_ns, caller.attempt)]
         duplicate_summary = self._duplicates.take()
         version = RULES_7 if validates_exempt_transfer(single_step) else FORMAT_VERSION
+        if single_step.step == Step.RESERVE and self._uses_bucket_rules():
+            version = RULES_9
         return encode_log_record(
             RecordKind.STEPS,
             single_step.row,
             timestamp_ns=timestamp_ns,
             callers=callers,
             extra=single_step.payload,
-            version=RULES_9 if self._uses_bucket_rules() else version,
+            version=version,
             duplicates=duplicate_summary,
         )
 
@@ -489,13 +492,15 @@ class StepQueue:
         )
         if validates_exempt_transfer(joined_record):
             version = RULES_7
+        if self._uses_bucket_rules() and (joined_record.steps["step"] == Step.RESERVE).any():
+            version = RULES_9
         return encode_log_record(
             RecordKind.STEPS,
             rows,
             timestamp_ns=timestamp_ns,
             callers=callers,
             extra=encoded_steps,
-            version=RULES_9 if self._uses_bucket_rules() else version,
+            version=version,
             duplicates=duplicate_summary,
         )
 

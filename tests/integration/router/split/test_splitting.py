@@ -28,6 +28,7 @@ from engine.rpc.steps import StepRequestOptions
 from postingengine import AsyncClient
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import SplitAccountResponse
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.v1.transfer_pb2 import TransferFlag
 from router.directory import ClusterDirectory
 from router.split import rebalancing
@@ -88,7 +89,10 @@ async def test_under_a_steady_load_moves_are_few_and_one_way_and_hardly_seen_in_
             spent = [
                 cluster.pay(account, one) for one, n in zip(customers, POSTS_A_ROUND, strict=True) for _ in range(n)
             ]
-            assert set(await cluster.post(*spent, cluster.pay(bank, account, INCOMES[number]))) == {POSTED}
+            # The batch is shared, because a single caller's batch would stay in one log record to keep its order.
+            request = PostTransfersRequest(transfers=[*spent, cluster.pay(bank, account, INCOMES[number])], shared=True)
+            response = await cluster.node.posting.PostTransfers(request, timeout=CALL_S)
+            assert {result.outcome for result in response.results} == {POSTED}
             loaded, now_ns = await cluster.log_records(), 10**18 + int(number * ROUND_INTERVAL_S * 1e9)
             before = await cluster.collect(account)
             await cluster.rebalancing.rebalance(before, now_ns, time.monotonic() + CALL_S)

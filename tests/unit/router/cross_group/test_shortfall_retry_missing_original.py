@@ -58,6 +58,7 @@ def test_it_is_not_asked_again_and_again_what_is_in_doubt() -> None:
 def test_groups_are_asked_seldom_for_what_they_cannot_judge_for_long(is_batched: bool) -> None:
     class Doubts:
         group = asked = 0
+        accepts_runs = False
 
         async def send_once(self, record: StepRecord, _: StepRequestOptions, __: float) -> StepReplies:
             self.asked += 1
