@@ -8,6 +8,7 @@ accounts, regardless of crashes. Any later leader of the new group can safely re
 import asyncio
 import logging
 import math
+import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
@@ -29,6 +30,8 @@ FOLLOWER_POLL_INTERVAL_S: Final = 0.2
 """Polling interval of a follower, which notifies other groups of the cutover only if it becomes leader."""
 RETRY_BACKOFF_RANGE_S: Final = (1.0, 30.0)
 """Initial and maximum backoff after a failed cutover attempt."""
+RETRY_JITTER_RANGE: Final = (0.75, 1.0)
+"""Range of the random factor on each backoff, without which two new groups would block each other at every retry."""
 
 COPY_LAG_RECORDS_MAX: Final = 1 << 8
 """Largest lag, in log records, at which a new group may start a cutover.
@@ -93,13 +96,15 @@ class CutoverDriver:
 
     async def _run(self) -> None:
         now_s, backoff_s, next_attempt_s = asyncio.get_running_loop().time, RETRY_BACKOFF_RANGE_S[0], 0.0
+        jitter = random.Random(self._replica.identity.group)
         while self._copier is not None and not self._copier.is_done:
             if self._replica.leads_log and self._copier.is_caught_up and now_s() >= next_attempt_s:
                 self._copier.is_urgent = await self._attempt_cutover()
                 # the copy will soon reach the cutover; another attempt would pause clients
                 if self._copier.is_urgent:
                     backoff_s = RETRY_BACKOFF_RANGE_S[1]
-                next_attempt_s, backoff_s = now_s() + backoff_s, min(2 * backoff_s, RETRY_BACKOFF_RANGE_S[1])
+                next_attempt_s = now_s() + backoff_s * jitter.uniform(*RETRY_JITTER_RANGE)
+                backoff_s = min(2 * backoff_s, RETRY_BACKOFF_RANGE_S[1])
             await asyncio.sleep(POLL_INTERVAL_S)
         while not await self._notify_if_leader():
             await asyncio.sleep(NOTIFY_RETRY_INTERVAL_S if self._replica.is_leader else FOLLOWER_POLL_INTERVAL_S)
