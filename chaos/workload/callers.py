@@ -143,10 +143,8 @@ class Scenarios:
 
         Routers post the cross-group transfers of a batch by another protocol than single transfers.
         """
-        payments = [
-            [new_leg("POST", *self._rng.sample(self._wallets, 2), self._pick_price())]
-            for _ in range(self._rng.randint(2, BURST_PAYMENTS_MAX))
-        ]
+        pairs = (self._rng.sample(self._wallets, 2) for _ in range(self._rng.randint(2, BURST_PAYMENTS_MAX)))
+        payments = [[new_leg("POST", payer, payee, self._pick_price())] for payer, payee in pairs]
         for _ in range(2 if self._rng.random() < REPEATED_BURST_FRACTION else 1):
             server, timeout_s = self._pick_server(), self._pick_timeout()
             await asyncio.gather(*(self._post("bursts", legs, timeout_s, server=server) for legs in payments))
