@@ -12,12 +12,12 @@ from tests.equality.comparing import first_difference
 from tests.equality.run_histories import RunWriter
 
 ACTS = 8
-SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 16) if seed % 3)]
+SEEDS = [(1,), pytest.param([seed for seed in range(2, 16) if seed % 3], marks=pytest.mark.long)]
 """Multiples of 3 are left out, because their histories have concurrent callers and therefore no batches."""
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_runs_give_the_results_of_a_single_group(seed, monkeypatch):
+@pytest.mark.parametrize("seeds", SEEDS)
+def test_runs_give_the_results_of_a_single_group(seeds, monkeypatch):
     counts = Counter()
 
     def count_runs(_cluster, _process, _machine, committed, results):
@@ -27,6 +27,8 @@ def test_runs_give_the_results_of_a_single_group(seed, monkeypatch):
             counts.update(settled=settled_count, skipped=len(results.skipped))
 
     monkeypatch.setattr(Cluster, "watched", count_runs)
-    difference = first_difference(seed, ACTS, RunWriter)
-    assert difference is None, f"{difference}\npython -m tests.equality --runs --seeds 1 --seed {seed} --acts {ACTS}"
+    for seed in seeds:
+        difference = first_difference(seed, ACTS, RunWriter)
+        replay = f"python -m tests.equality --runs --seeds 1 --seed {seed} --acts {ACTS}"
+        assert difference is None, f"{difference}\n{replay}"
     assert counts["settled"] and counts["skipped"], counts
