@@ -15,6 +15,7 @@ from postingengine.v1.finding_pb2 import (
     ListTransfersRequest,
     ListTransfersResponse,
 )
+from postingengine.v1.history_pb2 import TRANSFER_STEP_EXPIRED, GetTransferHistoryRequest, GetTransferHistoryResponse
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
     GetAccountsResponse,
@@ -57,6 +58,13 @@ release c hot id=q# of=y#
 commit hot a 1 id=o# of=old flags=KEEP_REST
 """
 EXPIRING = "reserve hot b 4 id=e timeout=1 + reserve c a 11 id=e2 timeout=1\nreserve hot c 13 id=e3 timeout=1"
+EXPIRING_SIDES = {
+    "hot": [("e", 0, 2), ("e3", 2, 2)],
+    "a": [("e2", 0, 3)],
+    "b": [("e", 1, 3)],
+    "c": [("e2", 2, 2), ("e3", 2, 3)],
+}
+"""Each account's part in `EXPIRING`: the reservation, the group that books the side, and the `sums_of` index."""
 POOR = "account poor limit=debits\nsplit poor\npost b poor 1000 id=fill\n"
 NAMES = ("a", "b", "c", "hot")
 LATE_S = 0.05
@@ -115,6 +123,22 @@ async def had(player: Player, name: str, moment_ns: int) -> list[int]:
     return [sum(column) for column in zip(*(sums_of(one.balance) for one in told), strict=True)]
 
 
+async def expected_snapshot(player: Player, name: str, moment_ns: int) -> list[int]:
+    """Return the sums of the read models, without the reservations whose deadline had passed at `moment_ns`.
+
+    A snapshot ends a reservation at its deadline, but a group's read models end it when that group logs the expiry.
+    """
+    sums = await had(player, name, moment_ns)
+    for reservation, group, index in EXPIRING_SIDES[name]:
+        request = GetTransferHistoryRequest(id=id_of(reservation))
+        history = await player.cluster.call("GetTransferHistory", request, GetTransferHistoryResponse, CALL_S)
+        deadline_ns = history.transfer.timestamp + history.transfer.transfer.timeout_s * 10**9
+        expiries = [event for event in history.events if (event.step, event.group) == (TRANSFER_STEP_EXPIRED, group)]
+        if deadline_ns <= moment_ns and all(expiry.timestamp > moment_ns for expiry in expiries):
+            sums[index] -= number(history.transfer.moved)
+    return sums
+
+
 @pytest.mark.parametrize("skew_s", [0.0, pytest.param(-0.04, marks=pytest.mark.long)])
 def test_a_busy_split_account_tells_a_balance_that_it_had(skew_s: float) -> None:
     async def read(player: Player) -> None:
@@ -138,7 +162,8 @@ def test_a_page_of_accounts_is_of_one_moment(codes: list[int]) -> None:
             assert len(page.accounts) == (2 if codes else 4) and not any(map(player._fault, page.accounts))
             moment_ns = page.accounts[0].read_at.as_of
             for one in page.accounts:
-                assert sums_of(one.state.balances) == await had(player, name_of(one.state.account.id), moment_ns)
+                expected = await expected_snapshot(player, name_of(one.state.account.id), moment_ns)
+                assert sums_of(one.state.balances) == expected
 
     while_busy(read)
 
