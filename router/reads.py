@@ -30,7 +30,7 @@ from router.fan_out import (
 from router.merge_responses import merge_transfer_records, outdated_coordinators, to_group_record
 from router.request_context import Handler, ServerContext, caller_metadata, parse_request, request_deadline_s
 from router.split.buckets import BucketManager
-from router.split.reads import SplitAccountReader, is_bucket, items_needing_snapshot
+from router.split.reads import BucketReading, SplitAccountReader, is_bucket, items_needing_snapshot
 from router.split.splitting import SplitAccountUpdater
 
 REQUEST_ITEMS_MAX: Final = 8190
@@ -116,8 +116,33 @@ class ReadHandlers:
         return response.SerializeToString()
 
     async def get_accounts(self, request: bytes, context: ServerContext) -> bytes:
-        """Serve GetAccounts from the home groups. A linearizable read returns one snapshot if all groups respond."""
-        query, caller = parse_request(posting_service_pb2.GetAccountsRequest, request), self._caller(context)
+        """Serve GetAccounts from the home groups. A linearizable read returns one snapshot if all groups respond.
+
+        The buckets of the accounts in the split map are read concurrently with the home groups, to save a round trip.
+        """
+        query = parse_request(posting_service_pb2.GetAccountsRequest, request)
+        _check_item_count(query.ids)
+        early_read = None
+        if split_accounts := [account for account in query.ids if self.is_in_split_map(account)]:
+            call_group, deadline_s = self.bind_caller(context), self._caller(context).deadline_s
+            early_read = asyncio.create_task(
+                self.split_reader.read_buckets(query, split_accounts, call_group, deadline_s)
+            )
+        try:
+            responses = await self._read_accounts(query, context, early_read)
+        finally:
+            if early_read is not None:
+                early_read.cancel()
+        return posting_service_pb2.GetAccountsResponse(accounts=responses).SerializeToString()
+
+    async def _read_accounts(
+        self,
+        query: posting_service_pb2.GetAccountsRequest,
+        context: ServerContext,
+        early_read: Awaitable[BucketReading] | None,
+    ) -> list[account_pb2.AccountAnswer]:
+        """Return the response for each account. `early_read` must have been started under the current placement."""
+        caller, epoch = self._caller(context), self._directory.placement.epoch
         items_by_group, call_group = self._items_by_group(query.ids), self.fan_out.bind_caller(caller)
         if any(len(account) != ID_BYTES for account in query.ids):  # Let one group reject the whole request.
             items_by_group = {min(items_by_group): [*range(len(query.ids))]}
@@ -150,14 +175,16 @@ class ReadHandlers:
             if needs_snapshot
             else [index for index, account_response in enumerate(responses) if is_bucket(account_response)]
         )
-        fault = await self.combine_into_snapshot(query, responses, items, context)
+        if self._directory.placement.epoch != epoch:  # The early read may have missed a new group.
+            early_read = None
+        fault = await self.combine_into_snapshot(query, responses, items, context, early_read=early_read)
         # Responses from different times would look like one snapshot, so the failed group's items get the fault.
         if fault is not None and all(responses[item].HasField("read_at") for item in items):
             for item in [item for item in items if responses[item].read_at.group == fault.group] or items:
                 responses[item] = account_pb2.AccountAnswer(
                     fault=faults.fault_to_status(faults.with_item_index(fault, item))
                 )
-        return posting_service_pb2.GetAccountsResponse(accounts=responses).SerializeToString()
+        return responses
 
     async def combine_into_snapshot(
         self,
@@ -166,6 +193,8 @@ class ReadHandlers:
         items: Sequence[int],
         context: ServerContext,
         wait_policy: WaitPolicy = WAIT_UNTIL_DEADLINE,
+        *,
+        early_read: Awaitable[BucketReading] | None = None,
     ) -> Fault | None:
         """Read the accounts at the indexes `items` again as one snapshot, with each split account's buckets combined.
 
@@ -180,7 +209,7 @@ class ReadHandlers:
         call_group, deadline_s = self.bind_caller(context, wait_policy), self._caller(context).deadline_s
         try:
             combined_responses = await self.split_reader.read_accounts(
-                snapshot_request, [responses[item] for item in items], call_group, deadline_s
+                snapshot_request, [responses[item] for item in items], call_group, deadline_s, early_read
             )
         except CallFailed as error:
             if error.fault.reason in MOVED_REASONS:

@@ -1,12 +1,16 @@
 """Reads a split account as one account: its balance, its balance at a past time and its statement.
 
-The buckets must be read at one point in time, or a sum could miss money or count it twice. Each group first waits for
-the account's open transactions (`engine.service.reading.atomic_reads`) and reports its current time. The latest of
-these times becomes the snapshot time, because every acknowledged transfer is booked by then. Each group then reports
-its balances as of that time (`engine.service.reading.snapshot_reads`).
+The buckets must be read at one point in time, or a sum could miss money or count it twice. That takes two round trips:
 
-A group cannot do this if it runs an earlier release, if its clock is far behind, or if the account was updated since.
-The read then tries a later time, until all groups return the same values twice in a row.
+1. Each group waits for the account's open transactions (`engine.service.reading.atomic_reads`) and reports its current
+   time. The latest of these times becomes the snapshot time, because every acknowledged transfer is booked by then.
+2. Each group reports its balances as of that time (`engine.service.reading.snapshot_reads`).
+
+Requests that do not depend on each other must be sent together, because every further step waits for the slowest group
+again. `tests/equality/test_read_round_trips.py` counts the steps.
+
+A group cannot serve the snapshot if it runs an earlier release, if its clock is far behind, or if the account was
+updated since. The read then tries a later time, and also accepts the same values from all groups twice in a row.
 """
 
 import asyncio
@@ -48,9 +52,18 @@ _LINEARIZABLE_READ: Final = GetAccountsRequest()
 K = TypeVar("K")
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
+U = TypeVar("U")
 _BalanceResponse = AccountAnswer | GetBalanceAtResponse
 _ResponsesByAccount = dict[bytes, dict[int, AccountAnswer]]
 """Account responses, keyed by account id and then by group."""
+
+
+class BucketReading(NamedTuple):
+    """The current state of split accounts in every group. The groups were read at different times."""
+
+    responses: _ResponsesByAccount
+    share_ids: Mapping[bytes, Mapping[int, bytes]]
+    """The ids of the share accounts, by account and group. Empty unless the request needs the state of each bucket."""
 
 
 class SplitAccountReader:
@@ -62,29 +75,47 @@ class SplitAccountReader:
 
     # ---- Current balances ----
 
+    async def read_buckets(
+        self, request: GetAccountsRequest, accounts: Sequence[bytes], call_group: CallGroup, deadline_s: float
+    ) -> BucketReading:
+        """Read the split `accounts` from all groups in one round trip, with the options of `request`.
+
+        Raises `CallFailed`.
+        """
+        needs_shares = request.with_buckets and request.consistency.WhichOneof("level") != "stale"
+        return BucketReading(
+            *await _run_together(
+                _read_from_groups(dict.fromkeys(self._groups(), accounts), request, call_group),
+                self._read_share_ids(accounts if needs_shares else (), deadline_s),
+            )
+        )
+
     async def read_accounts(
         self,
         request: GetAccountsRequest,
         home_responses: Sequence[AccountAnswer],
         call_group: CallGroup,
         deadline_s: float,
+        early_read: Awaitable[BucketReading] | None = None,
     ) -> list[AccountAnswer]:
         """Return the accounts as of one point in time, with each split account's buckets combined.
 
-        `home_responses` holds the responses that the accounts' home groups have just given. Raises `CallFailed`.
+        `home_responses` holds the responses that the accounts' home groups have just given. `early_read` is a call of
+        `read_buckets` that was started for this request, under the same placement as `call_group`. It saves a round
+        trip if it covers every split account. Raises `CallFailed`.
         """
         is_stale = request.consistency.WhichOneof("level") == "stale"
         split_accounts = [
             account for account, response in zip(request.ids, home_responses, strict=True) if is_bucket(response)
         ]
-        share_ids = (
-            await self._read_share_ids(split_accounts, deadline_s) if request.with_buckets and not is_stale else {}
-        )
-        split_ids_by_group = {
+        reading = await early_read if early_read is not None and split_accounts else None
+        if reading is None or not reading.responses.keys() >= set(split_accounts):
+            reading = await self.read_buckets(request, split_accounts, call_group, deadline_s)
+        share_ids = {account: reading.share_ids.get(account, {}) for account in split_accounts}
+        ids_by_group = {
             group: [*split_accounts, *(group_ids[group] for group_ids in share_ids.values() if group in group_ids)]
             for group in self._groups()
         }
-        ids_by_group = {group: [*group_ids] for group, group_ids in split_ids_by_group.items()}
         for account, response in zip(request.ids, home_responses, strict=True):
             if not is_bucket(response):
                 ids_by_group[response.read_at.group].append(account)
@@ -92,7 +123,7 @@ class SplitAccountReader:
             account: {response.read_at.group: response}
             for account, response in zip(request.ids, home_responses, strict=True)
         }
-        responses |= await _read_from_groups(split_ids_by_group, request, call_group)
+        responses |= {account: reading.responses[account] for account in split_accounts}
         if not is_stale:
             snapshot_ns, read_as_of = (
                 max(_read_times(_flatten(responses).values())),
@@ -103,7 +134,7 @@ class SplitAccountReader:
             )
             await self._sync_outdated_buckets(responses, deadline_s)
         combined_responses = [
-            self._combine_buckets(account, responses, share_ids.get(account, {}))
+            self._combine_buckets(account, responses, share_ids[account])
             if is_bucket(response)
             else responses[account][response.read_at.group]
             for account, response in zip(request.ids, home_responses, strict=True)
@@ -127,22 +158,21 @@ class SplitAccountReader:
         The snapshot covers both the set of accounts and their balances. `first` is the page that the home groups have
         just listed, and `list_at` lists it again as of a given time. Raises `CallFailed`.
         """
+        expected_split = _split_ids(first)
 
-        async def read(
-            snapshot_ns: int, page: ListAccountsResponse | None = None
-        ) -> tuple[ListAccountsResponse, _ResponsesByAccount]:
-            page = await list_at(snapshot_ns) if page is None else page
-            split = [response.state.account.id for response in page.accounts if is_bucket(response)]
-            homes = {response.state.account.id: {response.read_at.group: response} for response in page.accounts}
-            return page, homes | await _read_from_groups(
-                dict.fromkeys(self._groups(), split), _LINEARIZABLE_READ, call_group, snapshot_ns
+        async def read_split(accounts: Sequence[bytes], snapshot_ns: int) -> _ResponsesByAccount:
+            ids_by_group = dict.fromkeys(self._groups(), accounts)
+            return await _read_from_groups(ids_by_group, _LINEARIZABLE_READ, call_group, snapshot_ns)
+
+        async def read(snapshot_ns: int) -> tuple[ListAccountsResponse, _ResponsesByAccount]:
+            page, buckets = await _run_together(list_at(snapshot_ns), read_split(expected_split, snapshot_ns))
+            buckets |= await read_split(
+                [account for account in _split_ids(page) if account not in buckets], snapshot_ns
             )
+            return page, _page_responses(page, buckets)
 
-        initial_read = await read(0, first)
-        snapshot_ns, has_split = (
-            max(_read_times(_flatten(initial_read[1]).values())),
-            any(map(is_bucket, first.accounts)),
-        )
+        initial_read = first, _page_responses(first, await read_split(expected_split, 0))
+        snapshot_ns, has_split = max(_read_times(_flatten(initial_read[1]).values())), bool(expected_split)
         page, responses = await _read_snapshot(
             snapshot_ns, initial_read, read, lambda result: _flatten(result[1]), has_split=has_split
         )
@@ -582,6 +612,16 @@ def is_bucket(answer: AccountAnswer) -> bool:
     return ACCOUNT_FLAG_BUCKET in answer.state.account.flags
 
 
+def _split_ids(page: ListAccountsResponse) -> list[bytes]:
+    return [response.state.account.id for response in page.accounts if is_bucket(response)]
+
+
+def _page_responses(page: ListAccountsResponse, buckets: _ResponsesByAccount) -> _ResponsesByAccount:
+    """Return the responses for a page's accounts, taking those of split accounts from `buckets`."""
+    homes = {response.state.account.id: {response.read_at.group: response} for response in page.accounts}
+    return homes | {account: buckets[account] for account in _split_ids(page)}
+
+
 def items_needing_snapshot(responses: Sequence[AccountAnswer]) -> list[int]:
     """Return the indexes of the accounts in a response that must be read again to form one consistent snapshot.
 
@@ -616,6 +656,16 @@ async def _read_from_groups(
     return responses
 
 
+async def _run_together(first: Awaitable[T], second: Awaitable[U]) -> tuple[T, U]:
+    """Await two reads concurrently. If either read fails, cancel the other read and raise the exception."""
+    first_task, second_task = asyncio.ensure_future(first), asyncio.ensure_future(second)
+    try:
+        return await asyncio.gather(first_task, second_task)
+    finally:
+        first_task.cancel()
+        second_task.cancel()
+
+
 async def _read_snapshot(
     snapshot_ns: int,
     before: T | None,
@@ -626,28 +676,45 @@ async def _read_snapshot(
 ) -> T:
     """Read from several groups as of one time, and retry with a later time if a group cannot serve that snapshot.
 
-    Two equal reads in a row also count as a snapshot, so a result that equals `before` does not wait for a slow clock.
+    Two equal reads in a row also count as a snapshot. If the snapshot read is slow, the current values are therefore
+    read concurrently and compared with `before`, so that a quiet account does not wait for a slow clock. That check
+    never delays or fails a snapshot read that succeeds, because the cause may be a slow group instead of a slow clock.
+
     A group of an earlier release ignores the snapshot time without an error, and its response is accepted unless an
     account is split. Raises `CallFailed`.
     """
     fault = contended()
     for _ in range(SNAPSHOT_ATTEMPTS_MAX):
         snapshot_read, is_same = asyncio.ensure_future(read(snapshot_ns)), _has_equal_values
+        current_read: asyncio.Future[T] | None = None
         try:
             await asyncio.wait({snapshot_read}, timeout=CLOCK_WAIT_THRESHOLD_S)
-            if before is not None and not snapshot_read.done():
-                current = await read(0)
-                if _is_unchanged(extract_responses(before), extract_responses(current)) and not snapshot_read.done():
-                    return current
+            previous = before  # `before` must stay a read that ended before the snapshot read started.
+            for _ in range(2):  # The second read is needed only if `before` does not include the share accounts.
+                if previous is None or snapshot_read.done():
+                    break
+                current_read = asyncio.ensure_future(read(0))
+                await asyncio.wait({snapshot_read, current_read}, return_when=asyncio.FIRST_COMPLETED)
+                if snapshot_read.done() or current_read.exception() is not None:
+                    break
+                earlier, current = extract_responses(previous), extract_responses(current_read.result())
+                if _is_unchanged(earlier, current):
+                    return current_read.result()
+                previous = current_read.result()
+                if current.keys() <= earlier.keys():
+                    break
             new_result = await snapshot_read
             if not has_split or _read_times(extract_responses(new_result).values()) <= {snapshot_ns}:
                 return new_result
         except CallFailed as error:
             if error.fault.reason != Reason.MOMENT_UNKNOWN:
                 raise
-            fault, new_result, is_same = error.fault, await read(0), _is_unchanged
+            # A read that is already under way supplies the next snapshot time without another round trip.
+            fault, new_result, is_same = error.fault, await (current_read or read(0)), _is_unchanged
         finally:
             snapshot_read.cancel()
+            if current_read is not None:
+                current_read.cancel()
         if before is not None and is_same(extract_responses(before), extract_responses(new_result)):
             return new_result
         before, snapshot_ns = new_result, max(_read_times(extract_responses(new_result).values()))
