@@ -153,7 +153,8 @@ class Caller(Player):
         if result.stored.outcome == Outcome.POSTED:
             is_release = result.stored.transfer.kind == transfer_pb2.TRANSFER_KIND_RELEASE
             return f"{POSTED} {0 if is_release else number(result.stored.moved)}"
-        return REFUSED if act.id in self._linked_ids() else Outcome(result.stored.outcome).name
+        is_reason_hidden = not result.stored.outcome or act.id in self._linked_ids()
+        return REFUSED if is_reason_hidden else Outcome(result.stored.outcome).name
 
     def _linked_ids(self) -> set[str]:
         batches = (command for command in self._history.scenario.commands() if isinstance(command, Batch))

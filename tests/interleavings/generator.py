@@ -1,12 +1,11 @@
 """Generates small random scenarios.
 
-Each seed enables a random subset of the features, so that some scenarios repeat a few features often. The generator
-applies its own operations to the one-group model, and picks amounts near the balances that result, because most faults
-show only when an account has just enough or just too little.
+Each seed has one feature as its focus and enables a few others, so that a scenario repeats its features often enough
+for them to meet. The generator applies its own operations to the one-group model, and picks amounts near the balances
+that result, because most faults show only when an account has just enough or just too little.
 """
 
 import random
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
@@ -19,23 +18,26 @@ from tests.interleavings.model import POSTED, OneGroup
 from tests.interleavings.scenario import Action, Command, Interruption, Merge, Operation, Scenario, Until, legs_of
 
 FEATURES: Final = {
-    "reservations": 0.4,
-    "reversals": 0.5,
-    "chains": 0.4,
-    "batches": 0.3,
-    "balancing": 0.15,
-    "force": 0.1,
-    "reused ids": 0.15,
-    "updates": 0.2,
-    "rounds": 0.25,
-    "merges": 0.1,
-    "growth": 0.15,
+    "payments": 2,
+    "reservations": 4,
+    "reversals": 5,
+    "chains": 4,
+    "batches": 3,
+    "updates": 3,
+    "balancing": 1,
+    "force": 1,
+    "reused ids": 1,
+    "merges": 1,
+    "growth": 2,
 }
-"""The probability with which a seed enables each feature."""
+"""The weight with which each feature becomes the focus of a seed."""
+EXTRA_FEATURE_CHANCE: Final = 0.15
+FOCUS_CHANCE: Final = 0.85
+"""The probability that the generator uses the focus feature wherever it has the choice."""
 ACTIONS: Final = {
     Action.STOP: 5,
     Action.DELAY: 3,
-    Action.KILL: 5,
+    Action.KILL: 6,
     Action.RESTART: 1,
     Action.LOSE_REQUEST: 1,
     Action.LOSE_RESPONSE: 1,
@@ -45,7 +47,6 @@ ACTIONS: Final = {
 """The weight of each action."""
 ROUND_S: Final = 15.0
 """The interval of the servers' maintenance. All maps of split accounts are also fresh after this time."""
-INTERRUPTIONS_MAX: Final = 4
 
 
 def generate_scenario(seed: int) -> Scenario:
@@ -58,50 +59,71 @@ class _Generator:
 
     def __init__(self, seed: int) -> None:
         self._random = rng = random.Random(seed)
-        self._features = {name for name, chance in FEATURES.items() if rng.random() < chance}
+        (self._focus,) = rng.choices(list(FEATURES), list(FEATURES.values()))
+        self._features = {self._focus} | {name for name in FEATURES if rng.random() < EXTRA_FEATURE_CHANCE}
+        self._has_rounds = rng.random() < (0.6 if self._focus == "updates" else 0.15)
         self._groups = rng.choice((2, 2, 3))
-        self._hot = ["pool", "fund"][: rng.choice((1, 2) if "chains" in self._features else (1, 1, 1, 2))]
+        self._hot = ["pool", "fund"][: 2 if rng.random() < (0.7 if self._focus == "chains" else 0.15) else 1]
+        self._exhaustion_chance = rng.choice((0.1, 0.3, 0.9))
+        self._accounts: dict[str, Opening] = {}
         self._plain = ["ann", "bob", "cy"]
         self._model = OneGroup()
         self._operations: list[Operation] = []
         self._posted: list[Leg] = []
         self._followable: list[Leg] = []
         self._split: list[str] = []
-        self._ids = self._rounds = self._interruptions = 0
+        self._ids = self._rounds = 0
 
     def generate(self) -> Scenario:
+        """Fund the hot accounts, split them, move money on their buckets, and end with two interrupted operations."""
         rng = self._random
         self._open_accounts()
         for name in self._hot:
-            if rng.random() < 0.8:
-                self._add(Batch(((self._payment(name, is_spending=False),),)))
-        for _ in range(rng.choice((0, 0, 1, 2))):
-            self._add(self._write())
+            self._add(self._deposit(name))
+        for _ in range(rng.choice((0, 1, 1))):
+            self._add(self._preparation())
+        # One router keeps its old map if it gets no request between the splits and the last operations.
+        keeps_old_map = not self._has_rounds and rng.random() < 0.55
+        early_router, late_router = (OTHER_ROUTER, ROUTER) if keeps_old_map else ("", "")
         for name in self._hot:
-            if rng.random() < 0.9:
-                self._split.append(name)
-                self._add(Split(name), interruption_chance=0.15)
-        if "rounds" in self._features:
+            if rng.random() < 0.95:
+                self._add(self._split_account(name), early_router, 0.0 if keeps_old_map else 0.2)
+        if rng.random() < (0.4 if len(self._hot) > 1 else 0.8):
+            self._add(self._deposit(rng.choice(self._hot)), early_router)
+        if self._has_rounds:
             self._wait_for_round(is_just_before=False)
-        length = rng.randint(3, 5)
-        for position in range(length):
-            if "rounds" in self._features and self._rounds < 3 and position and rng.random() < 0.25:
-                self._wait_for_round(is_just_before=rng.random() < 0.6)
-            self._add(self._command(), interruption_chance=1.0 if position == length - 1 else 0.5)
-        if "updates" in self._features and rng.random() < 0.7:
+        for _ in range(rng.choice((0, 1, 1, 2)) or self._focus in ("reservations", "updates")):
+            self._add(self._preparation(), early_router, 0.0 if keeps_old_map else 0.2)
+        if self._uses("updates", 0.5):
+            if rng.random() < 0.4:
+                self._add(self._command(), late_router, 1.0)
             self._close_account(rng.choice(self._hot))
+        else:
+            for _ in range(2):
+                if self._has_rounds and rng.random() < 0.5:
+                    self._wait_for_round(is_just_before=rng.random() < 0.5)
+                self._add(self._command(), late_router, 1.0)
         return Scenario(self._groups, tuple(self._operations))
 
+    def _uses(self, feature: str, chance: float) -> bool:
+        """Decide whether to use a feature. `chance` applies if the feature is enabled but is not the focus."""
+        return feature in self._features and self._random.random() < (
+            FOCUS_CHANCE if feature == self._focus else chance
+        )
+
     def _open_accounts(self) -> None:
-        rng = self._random
+        rng, limits = self._random, ("debits",) * 5 + ("credits",) * 4 + ("",)
+        limit, home = rng.choice(limits), rng.randrange(self._groups)
         for name in self._hot:
-            limit = rng.choice(("debits",) * 5 + ("credits",) * 2 + ("",))
-            overdraft = rng.choice((0, 0, 0, 0, 5)) if limit else 0
-            self._add(Opening(name, rng.randrange(self._groups), limit, overdraft), ROUTER)
+            self._accounts[name] = Opening(name, home, limit, 5 if limit and rng.random() < 0.15 else 0)
+            limit = limit if rng.random() < 0.7 else rng.choice(limits)
+            home = (home + (rng.random() < 0.8)) % self._groups
         for index, name in enumerate(self._plain):
-            home = index % self._groups if rng.random() < 0.7 else rng.randrange(self._groups)
-            is_limited = name == "cy" and rng.random() < (0.8 if "batches" in self._features else 0.3)
-            self._add(Opening(name, home, "debits" * is_limited), ROUTER)
+            home = index % self._groups if name != "cy" else rng.randrange(self._groups)
+            is_limited = name == "cy" and (self._uses("batches", 0.7) or rng.random() < 0.2)
+            self._accounts[name] = Opening(name, home, self._limit("pool") if is_limited else "")
+        for opening in self._accounts.values():
+            self._add(opening, ROUTER)
 
     def _add(self, command: Command, router: str = "", interruption_chance: float = 0.0) -> None:
         """Append an operation, and possibly an interruption with rivals."""
@@ -109,12 +131,13 @@ class _Generator:
         router = router or rng.choice((ROUTER, OTHER_ROUTER))
         follows_pause = bool(self._operations) and self._is_just_before_round(self._operations[-1].command)
         interruption = None
-        if follows_pause or (self._interruptions < INTERRUPTIONS_MAX and rng.random() < interruption_chance):
-            self._interruptions += 1
+        if follows_pause or rng.random() < interruption_chance:
             (action,) = rng.choices(list(ACTIONS), list(ACTIONS.values()))
             rivals = [self._rival(command, router, action) for _ in range(rng.choice((1, 1, 2)))]
             if follows_pause:
                 action, rivals = rng.choice((Action.STOP, action)), [Operation(Wait(1.0)), *rivals[1:]]
+            if action is Action.KILL and legs_of(command):  # A caller often looks a transfer up before it retries.
+                rivals.insert(0, Operation(Transfer(legs_of(command)[-1].id), rng.choice((ROUTER, OTHER_ROUTER))))
             interruption = Interruption(action, None, tuple(rivals))
         self._operations.append(Operation(command, router, interruption))
         for applied in (command, *(rival.command for rival in self._operations[-1].rivals)):
@@ -142,28 +165,39 @@ class _Generator:
             pair = (name, "ann") if balance > 0 else ("ann", name)
             self._add(Batch(((Leg(Kind.POST, *pair, abs(balance), self._new_id()),),)))
         self._add(self._update(name, frozen=True), interruption_chance=0.3)
-        if "rounds" in self._features:
+        if self._has_rounds:
             self._wait_for_round(is_just_before=True)
-        self._interruptions = 0
         self._add(self._update(name, frozen=True, closed=True), interruption_chance=1.0)
 
     # ---- Commands ----
 
+    def _deposit(self, name: str) -> Batch:
+        """Return a payment that adds to a hot account's available amount, possibly as part of a chain."""
+        deposit = self._payment(name, is_spending=False)
+        if self._random.random() < 0.25:
+            other = Leg(Kind.POST, *self._random.sample(self._plain[:2], 2), 1, self._new_id())
+            return Batch(((deposit, other),))
+        return Batch(((deposit,),))
+
+    def _preparation(self) -> Command:
+        """Return an operation that changes the state on which the last operations work."""
+        if self._random.random() < 0.25:
+            return self._command()
+        leg = self._payment(self._random.choice(self._hot), is_spending=self._random.random() < 0.8, spared=1)
+        return Batch(((replace(leg, kind=Kind.RESERVE) if self._uses("reservations", 0.5) else leg,),))
+
     def _command(self) -> Command:
         rng = self._random
-        choices: list[tuple[float, Callable[[], Command]]] = [(10, self._write), (1, self._read)]
         unsplit = [name for name in self._hot if name not in self._split]
-        if unsplit:
-            choices.append((1, lambda: self._split_account(unsplit[0])))
-        if "growth" in self._features:
-            choices.append((3, self._grow))
-        if "merges" in self._features and self._split:
-            choices.append((2, lambda: Merge(rng.choice(self._split))))
-        if "updates" in self._features:
-            choices.append((1, self._change_account))
-        weights, makers = zip(*choices, strict=True)
-        command: Command = rng.choices(makers, weights)[0]()
-        return command
+        if unsplit and rng.random() < 0.2:
+            return self._split_account(unsplit[0])
+        if self._uses("growth", 0.4) and rng.random() < 0.6:
+            return self._grow()
+        if self._split and self._uses("merges", 0.3) and rng.random() < 0.5:
+            return Merge(rng.choice(self._split))
+        if self._uses("updates", 0.3) and rng.random() < 0.6:
+            return self._change_account()
+        return self._read() if rng.random() < 0.08 else self._write()
 
     def _rival(self, target: Command, target_router: str, action: Action) -> Operation:
         """Return an operation that competes with `target` or observes it."""
@@ -171,19 +205,19 @@ class _Generator:
         router = OTHER_ROUTER if target_router == ROUTER else ROUTER
         if action is not Action.STOP and rng.random() < 0.25:
             router = target_router
-        draw = rng.random()
-        if draw < 0.05:
-            return Operation(Wait(rng.choice((1.0, 4.0, 4.0, 35.0))))
-        if legs and draw < (0.45 if action is Action.KILL else 0.15):
-            return Operation(Transfer(rng.choice(legs).id), router)
-        if legs and draw < 0.6 and rng.random() < 0.15:
-            return Operation(target, router)  # An impatient caller retries before the first attempt has ended.
-        if isinstance(target, Batch) and len(target.chains[0]) > 1 and draw < 0.6:
+        if rng.random() < 0.05:
+            return Operation(Wait(rng.choice((1.0, 4.0, 4.0, 4.0, 35.0))))
+        if legs and rng.random() < 0.15:  # An impatient caller retries or looks before the first attempt has ended.
+            return Operation(rng.choice((target, Transfer(rng.choice(legs).id))), router)
+        if isinstance(target, Batch) and len(target.chains[0]) > 1 and rng.random() < 0.65:
             mirrored = tuple(replace(leg, id=self._new_id()) for leg in reversed(target.chains[0]))
             return Operation(Batch((tuple(map(self._vary, mirrored)),)), router)
-        names = [name for leg in legs for name in (leg.debit, leg.credit) if name in self._hot]
-        if names and draw < 0.75:
-            return Operation(Batch(((self._payment(rng.choice(names), is_spending=True),),)), router)
+        contested = [(name, leg) for leg in legs for name in (leg.debit, leg.credit) if name in self._hot]
+        if contested and rng.random() < 0.6:
+            name, leg = rng.choice(contested)
+            needed = next((posted.amount for posted in self._posted if posted.id == leg.of), leg.amount)
+            payment = self._payment(name, is_spending=True, spared=needed if rng.random() < 0.6 else 0)
+            return Operation(Batch(((payment,),)), router)
         return Operation(self._command(), router)
 
     def _vary(self, leg: Leg) -> Leg:
@@ -217,9 +251,9 @@ class _Generator:
 
     def _write(self) -> Batch:
         rng = self._random
-        if "reused ids" in self._features and rng.random() < 0.25 and (reused := self._reuse_id()):
+        if self._uses("reused ids", 0.25) and (reused := self._reuse_id()):
             return Batch(((reused,),))
-        if "batches" in self._features and rng.random() < 0.5:
+        if self._uses("batches", 0.4):
             chains = [self._chain()]
             for _ in range(rng.choice((1, 1, 2))):
                 chains.append((self._dependent_leg(chains[-1][-1]),) if rng.random() < 0.75 else self._chain())
@@ -228,9 +262,9 @@ class _Generator:
 
     def _chain(self) -> Chain:
         rng = self._random
-        if "chains" not in self._features or rng.random() < 0.5:
+        if not self._uses("chains", 0.4):
             return (self._leg(),)
-        if len(self._hot) > 1 and rng.random() < 0.4:
+        if len(self._hot) > 1 and rng.random() < 0.6:
             return tuple(self._payment(name, is_spending=True) for name in rng.sample(self._hot, 2))
         legs = [self._leg(is_linked=True)]
         for _ in range(rng.choice((1, 1, 1, 2))):
@@ -242,43 +276,56 @@ class _Generator:
 
     def _leg(self, *, is_linked: bool = False) -> Leg:
         rng = self._random
-        if self._followable and rng.random() < 0.4:
-            reservations = [leg for leg in self._followable[-3:] if leg.kind is Kind.RESERVE]
-            return self._follow(rng.choice(reservations or self._followable))
+        reservations = [leg for leg in self._followable if leg.kind is Kind.RESERVE]
+        postings = [
+            leg for leg in self._followable if leg.kind is not Kind.RESERVE and {leg.debit, leg.credit} & {*self._hot}
+        ]
+        if reservations and self._uses("reservations", 0.5):
+            return self._follow(
+                reservations[-1] if rng.random() < 0.7 else rng.choice(reservations), is_linked=is_linked
+            )
+        if postings and self._uses("reversals", 0.4):
+            return self._follow(postings[0] if rng.random() < 0.5 else rng.choice(postings), is_linked=is_linked)
         name = rng.choice(self._hot if rng.random() < 0.9 else self._plain)
-        leg = self._payment(name, is_spending=rng.random() < (0.6 if self._available(name) else 0.25))
-        if "reservations" in self._features and rng.random() < 0.45:
+        leg = self._payment(name, is_spending=rng.random() < (0.75 if self._available(name) else 0.4))
+        if self._uses("reservations", 0.4):
             return replace(leg, kind=Kind.RESERVE)
-        if "balancing" in self._features and not is_linked and rng.random() < 0.4:
+        if not is_linked and self._uses("balancing", 0.4):
             flag = Flag.BALANCING_DEBIT if leg.debit == name else Flag.BALANCING_CREDIT
             return replace(leg, flags=flag, amount=rng.choice((leg.amount, 99)))
-        if "force" in self._features and rng.random() < 0.3:
-            return replace(leg, flags=Flag.FORCE)
-        return leg
+        return replace(leg, flags=Flag.FORCE) if self._uses("force", 0.3) and rng.random() < 0.6 else leg
 
-    def _payment(self, name: str, *, is_spending: bool) -> Leg:
-        """Return a transfer that uses up or adds to the amount that an account has available."""
+    def _payment(self, name: str, *, is_spending: bool, spared: int = 0) -> Leg:
+        """Return a transfer that adds to an account's available amount, or spends from all but `spared` of it."""
         rng = self._random
-        other = rng.choice([other for other in self._plain * 4 + self._hot if other != name])
-        available, amount = self._available(name), rng.randint(2, 12)
+        # Deposits mostly arrive in other groups and spending mostly starts at the home, so that buckets run short.
+        prefers_home = rng.random() < (0.55 if is_spending else 0.2)
+        others = [
+            other for other in self._plain * 4 + self._hot if other != name and (is_spending or not self._limit(other))
+        ]
+        preferred = [
+            other for other in others if (self._accounts[other].home == self._accounts[name].home) == prefers_home
+        ]
+        other = rng.choice(preferred or others)
+        available, amount = self._available(name) - spared, rng.randint(2, 12)
         if is_spending and available > 0:
-            amount = rng.choice(
-                (available, available + 1, (available + 1) // 2, *rng.choices(range(1, available + 1), k=2))
-            )
+            amount = available if rng.random() < self._exhaustion_chance else rng.randint(1, available)
+            amount = available + 1 if not spared and rng.random() < 0.15 else amount
         is_debit = is_spending != (self._limit(name) == "credits")
         return Leg(Kind.POST, *((name, other) if is_debit else (other, name)), amount, self._new_id())
 
     def _can_follow(self, leg: Leg) -> bool:
         return leg.kind is Kind.RESERVE or (leg.kind in (Kind.POST, Kind.COMMIT) and "reversals" in self._features)
 
-    def _follow(self, original: Leg) -> Leg:
+    def _follow(self, original: Leg, *, is_linked: bool = False) -> Leg:
         """Return a commit, release or reversal of a transfer."""
         rng = self._random
         kind = rng.choice((Kind.COMMIT, Kind.COMMIT, Kind.RELEASE)) if original.kind is Kind.RESERVE else Kind.REVERSE
         whole = min(original.amount, 12)
         amount = (
-            0 if kind is Kind.RELEASE else rng.choice((AMOUNT_ALL, AMOUNT_ALL, whole, rng.randint(1, max(1, whole))))
+            AMOUNT_ALL if rng.random() < (0.2 if is_linked else 0.6) else rng.choice((whole, rng.randint(1, whole)))
         )
+        amount = 0 if kind is Kind.RELEASE else amount
         flags = Flag.KEEP_REST if kind is Kind.COMMIT and amount < whole and rng.random() < 0.5 else Flag.NONE
         return Leg(kind, original.debit, original.credit, amount, self._new_id(), original.id, flags)
 
@@ -290,9 +337,16 @@ class _Generator:
 
     def _forward(self, earlier: Leg) -> Leg:
         """Return a payment that passes on the money of an earlier transfer."""
-        payer = earlier.debit if earlier.kind in (Kind.REVERSE, Kind.RELEASE) else earlier.credit
-        payee = self._random.choice([name for name in self._plain + self._hot if name != payer])
-        return Leg(Kind.POST, payer, payee, min(earlier.amount, 12) or 1, self._new_id())
+        source, target = earlier.debit, earlier.credit
+        if earlier.kind in (Kind.REVERSE, Kind.RELEASE):
+            source, target = target, source
+        # With a credit limit, it is the debit side of the earlier transfer that gains room.
+        is_mirrored = self._limit(source) == "credits"
+        name = source if is_mirrored else target
+        other = self._random.choice([source, target, *self._plain])
+        other = other if other != name else (target if is_mirrored else source)
+        pair = (other, name) if is_mirrored else (name, other)
+        return Leg(Kind.POST, *pair, min(earlier.amount, 12) or 1, self._new_id())
 
     def _reuse_id(self) -> Leg | None:
         """Return a different payment with the id and the hot account of a posted one, which nothing refers to."""
@@ -310,8 +364,7 @@ class _Generator:
         return varied if varied != original else replace(original, amount=original.amount + 1)
 
     def _limit(self, name: str) -> str:
-        openings = (operation.command for operation in self._operations)
-        return next(command.limit for command in openings if isinstance(command, Opening) and command.name == name)
+        return self._accounts[name].limit
 
     def _available(self, name: str) -> int:
         account = self._model.ledger.accounts[id_of(name)]

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from tests.equality.acts import Read, Statement, Transfer
 from tests.interleavings.history import History, Step
 from tests.interleavings.known_differences import KnownDifference, Mismatch
-from tests.interleavings.model import OneGroup
+from tests.interleavings.model import OneGroup, agrees
 
 
 class Placement(NamedTuple):
@@ -55,7 +55,7 @@ class OrderSearch:
             expected = model.apply(step.item)
             is_model_current = is_read
             placement = Placement(step, None, differences)
-            if expected != step.response:
+            if not agrees(step.response, expected):
                 mismatch = Mismatch(self._history, step, expected)
                 excuse = next((known for known in self._allowed if known.response and known.response(mismatch)), None)
                 if excuse is not None:

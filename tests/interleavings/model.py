@@ -38,6 +38,11 @@ def summarize(outcomes: list[str]) -> str:
     return Outcome.CHAIN_ABORTED.name if Outcome.CHAIN_ABORTED.name in outcomes else REFUSED
 
 
+def agrees(response: str, expected: str) -> bool:
+    """Return whether a response matches the model's. A read may report a refusal before the reason is settled."""
+    return response == expected or (response == REFUSED and not expected.startswith((POSTED, FAULT)))
+
+
 def format_entries(entries: list[tuple[str, int]]) -> str:
     """Format a statement's transfer ids and signed amounts, ignoring their order and entries of zero."""
     return " ".join(f"{name}{amount:+}" for name, amount in sorted(entries) if amount) or "empty"
