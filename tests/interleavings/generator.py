@@ -103,7 +103,13 @@ class _Generator:
                 if self._has_rounds and rng.random() < 0.5:
                     self._wait_for_round(is_just_before=rng.random() < 0.5)
                 self._add(self._command(), late_router, 1.0)
-        return Scenario(self._groups, tuple(self._operations))
+        return Scenario(self._groups, tuple(map(self._vary_interruption, self._operations)))
+
+    def _vary_interruption(self, operation: Operation) -> Operation:
+        """Sometimes replace an interruption by a crash that the caller follows with an immediate retry."""
+        if operation.interruption is None or self._random.random() > 0.2:
+            return operation
+        return replace(operation, interruption=Interruption(Action.KILL))
 
     def _uses(self, feature: str, chance: float) -> bool:
         """Decide whether to use a feature. `chance` applies if the feature is enabled but is not the focus."""
@@ -181,6 +187,10 @@ class _Generator:
 
     def _preparation(self) -> Command:
         """Return an operation that changes the state on which the last operations work."""
+        if self._rounds and self._posted and self._random.random() < 0.5:
+            # Paying the latest transfer back leaves a bucket with demand but no money, which the rebalancer acts on.
+            latest = self._posted[-1]
+            return Batch(((Leg(Kind.POST, latest.credit, latest.debit, min(latest.amount, 12), self._new_id()),),))
         if self._random.random() < 0.25:
             return self._command()
         leg = self._payment(self._random.choice(self._hot), is_spending=self._random.random() < 0.8, spared=1)
@@ -310,7 +320,7 @@ class _Generator:
         available, amount = self._available(name) - spared, rng.randint(2, 12)
         if is_spending and available > 0:
             amount = available if rng.random() < self._exhaustion_chance else rng.randint(1, available)
-            amount = available + 1 if not spared and rng.random() < 0.15 else amount
+            amount = available + 1 if not spared and rng.random() < 0.3 else amount
         is_debit = is_spending != (self._limit(name) == "credits")
         return Leg(Kind.POST, *((name, other) if is_debit else (other, name)), amount, self._new_id())
 

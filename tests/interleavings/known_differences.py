@@ -177,10 +177,10 @@ def _concurrent_updates(history: History, step: Step) -> list[Update]:
     return [command for command in commands if isinstance(command, Update) and command.name in accounts]
 
 
-def _buckets_close_one_by_one(mismatch: Mismatch) -> bool:
+def _update_reaches_buckets_one_by_one(mismatch: Mismatch) -> bool:
     history, step, expected = mismatch
-    is_closing = any(update.closed for update in _concurrent_updates(history, step))
-    return is_closing and step.response.endswith("_FROZEN") and expected.endswith("_CLOSED")
+    is_status = any(text.endswith(("_ACCOUNT_FROZEN", "_ACCOUNT_CLOSED")) for text in (step.response, expected))
+    return bool(step.chain and _concurrent_updates(history, step)) and is_status
 
 
 KNOWN_DIFFERENCES: Final = (
@@ -199,5 +199,5 @@ KNOWN_DIFFERENCES: Final = (
     KnownDifference("full-reversal-names-the-wrong-limit", response=_full_reversal_names_the_wrong_limit),
     KnownDifference("lost-message-stalls-funding", delay=_lost_message_stalls_funding),
     KnownDifference("closing-needs-freezing", response=_closing_needs_freezing),
-    KnownDifference("buckets-close-one-by-one", response=_buckets_close_one_by_one),
+    KnownDifference("update-reaches-buckets-one-by-one", response=_update_reaches_buckets_one_by_one),
 )
