@@ -181,6 +181,7 @@ simulate: setup ## simulate the replicated log and whole clusters in virtual tim
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed $(SEED) --groups 3 --both
 	$(BIN)/python -m tests.equality --seeds $(SEEDS) --seed $(SEED)
 	$(BIN)/python -m tests.equality --split --seeds $(SEEDS) --seed $(SEED)
+	$(BIN)/python -m tests.interleavings --seeds $(SEEDS) --seed $(SEED)
 	$(BIN)/python -m tests.equality --runs --seeds $(SEEDS) --seed $(SEED)
 
 clean: ## remove .venv and all generated files, but keep ./data

@@ -88,3 +88,4 @@ nav:
       - internals/resharding.md
       - internals/matching.md
       - internals/testing.md
+      - internals/interleavings.md

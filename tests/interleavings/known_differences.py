@@ -7,14 +7,15 @@ the entry and the script are deleted.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from engine.core.records import AMOUNT_ALL, Kind
-from tests.equality.acts import Batch, Leg, Transfer, Update
+from engine.core.records import AMOUNT_ALL
+from tests.equality.acts import Batch, Leg, Update
 from tests.interleavings.history import FAULT, History, Request, Step
-from tests.interleavings.model import ID_REUSED, POSTED, REFUSED
+from tests.interleavings.model import ID_REUSED, POSTED
 from tests.interleavings.scenario import Action, legs_of
 
 ABORTED: Final = "CHAIN_ABORTED"
-UNDERFUNDED: Final = ("INSUFFICIENT_FUNDS", "CREDIT_LIMIT_EXCEEDED")
+STALL_S: Final = 30.0
+"""The time after which a group aborts a stuck transaction, and a router gives up a round of funding."""
 
 
 class Mismatch(NamedTuple):
@@ -57,10 +58,6 @@ def _has_chain(request: Request) -> bool:
     return isinstance(command, Batch) and any(len(chain) > 1 for chain in command.chains)
 
 
-def _is_full_reversal(step: Step) -> bool:
-    return len(step.chain) == 1 and step.chain[0].kind is Kind.REVERSE and step.chain[0].amount == AMOUNT_ALL
-
-
 # ---- Requests that several groups reject ----
 
 
@@ -92,10 +89,6 @@ def _row_overtakes_across_groups(history: History, step: Step, _: Step) -> bool:
     return _spans_homes(history, step.request) and step.response.startswith(POSTED)
 
 
-def _row_overtakes_underfunded_bucket(history: History, step: Step, _: Step) -> bool:
-    return not _spans_homes(history, step.request) and bool(_split_accounts(history, step.request))
-
-
 # ---- Reused ids ----
 
 
@@ -117,49 +110,17 @@ def _deadlock_aborts_chain(mismatch: Mismatch) -> bool:
 
 def _abandoned_transaction_aborts(mismatch: Mismatch) -> bool:
     request = mismatch.step.request
-    return mismatch.step.response == ABORTED and request.calm_s > request.start_s + 30
+    return mismatch.step.response == ABORTED and request.calm_s > request.start_s + STALL_S
 
 
-def _deadlock_on_buckets_lasts(history: History, request: Request) -> bool:
-    chains = [other for other in (request, *history.concurrent_with(request)) if _has_chain(other)]
-    is_aborted = any(step.response == ABORTED for chain in chains for step in chain.steps)
-    return len(chains) > 1 and is_aborted and request.is_finished and bool(_split_accounts(history, request))
-
-
-# ---- Wrong responses on split accounts ----
-
-
-def _full_reversal_loses_its_funding(mismatch: Mismatch) -> bool:
-    history, step, expected = mismatch
-    accounts = _split_accounts(history, step.request)
-    has_rival = any(
-        accounts & _accounts(legs_of(other.operation.command)) for other in history.concurrent_with(step.request)
-    )
-    return _is_full_reversal(step) and step.response in UNDERFUNDED and expected.startswith(POSTED) and has_rival
-
-
-def _misrouted_transfer_reads_as_refused(mismatch: Mismatch) -> bool:
-    history, read, _ = mismatch
-    if not isinstance(read.item, Transfer) or read.response not in ("FOLLOWED_MISSING", REFUSED):
-        return False
-    return any(
-        any(leg.id == read.item.id for leg in step.chain)
-        and any(leg.of for leg in step.chain)
-        and read.request.overlaps(step.request)
-        and _split_accounts(history, step.request)
-        for step in history.steps
-    )
-
-
-def _full_reversal_names_the_wrong_limit(mismatch: Mismatch) -> bool:
-    _, step, expected = mismatch
-    return _is_full_reversal(step) and (step.response, expected) == UNDERFUNDED
+# ---- Delays ----
 
 
 def _lost_message_stalls_funding(history: History, request: Request) -> bool:
-    earlier = (other for other in history.requests if request.start_s - 35 < other.start_s <= request.start_s)
+    earlier = (other for other in history.requests if request.start_s - STALL_S < other.start_s <= request.start_s)
     has_loss = any(other.action in (Action.LOSE_REQUEST, Action.STORM) for other in earlier)
-    return has_loss and request.is_finished and bool(_split_accounts(history, request))
+    has_outcome = request.is_finished and all(step.response != ABORTED for step in request.steps)
+    return has_loss and has_outcome and bool(_split_accounts(history, request))
 
 
 # ---- Updates of split accounts ----
@@ -189,14 +150,9 @@ KNOWN_DIFFERENCES: Final = (
     KnownDifference("chain-needs-another-bucket", response=_chain_needs_another_bucket),
     KnownDifference("row-runs-early-across-groups", order=_row_runs_early_across_groups),
     KnownDifference("row-overtakes-across-groups", order=_row_overtakes_across_groups),
-    KnownDifference("row-overtakes-underfunded-bucket", order=_row_overtakes_underfunded_bucket),
     KnownDifference("id-posts-twice-on-split-account", response=_id_posts_twice_on_split_account),
     KnownDifference("deadlock-aborts-chain", response=_deadlock_aborts_chain),
     KnownDifference("abandoned-transaction-aborts", response=_abandoned_transaction_aborts),
-    KnownDifference("deadlock-on-buckets-lasts", delay=_deadlock_on_buckets_lasts),
-    KnownDifference("full-reversal-loses-its-funding", response=_full_reversal_loses_its_funding),
-    KnownDifference("misrouted-transfer-reads-as-refused", response=_misrouted_transfer_reads_as_refused),
-    KnownDifference("full-reversal-names-the-wrong-limit", response=_full_reversal_names_the_wrong_limit),
     KnownDifference("lost-message-stalls-funding", delay=_lost_message_stalls_funding),
     KnownDifference("closing-needs-freezing", response=_closing_needs_freezing),
     KnownDifference("update-reaches-buckets-one-by-one", response=_update_reaches_buckets_one_by_one),

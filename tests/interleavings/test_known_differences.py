@@ -1,0 +1,24 @@
+"""Checks that every known difference still occurs, so that the entry of a fixed difference gets deleted."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.interleavings.checker import sweep
+from tests.interleavings.known_differences import KNOWN_DIFFERENCES, KnownDifference
+from tests.interleavings.scenario import parse_script
+
+EXAMPLES = Path(__file__).parent / "examples"
+
+
+def test_the_examples_and_the_entries_have_the_same_names() -> None:
+    assert {path.stem for path in EXAMPLES.iterdir()} == {known.name for known in KNOWN_DIFFERENCES}
+
+
+@pytest.mark.parametrize("known", KNOWN_DIFFERENCES, ids=lambda known: known.name)
+def test_a_known_difference_still_occurs_in_its_example(known: KnownDifference) -> None:
+    for verdict in sweep(parse_script((EXAMPLES / f"{known.name}.txt").read_text()), seed=1):
+        assert verdict.violation is None, verdict.history.format()
+        if known in verdict.known:
+            return
+    pytest.fail(f"{known.name} no longer occurs; delete its example and its entry in known_differences.py")

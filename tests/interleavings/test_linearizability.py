@@ -1,0 +1,63 @@
+"""Tests the search for a valid order on histories that are written by hand."""
+
+from tests.interleavings.caller import items_of
+from tests.interleavings.history import History, Request, Step
+from tests.interleavings.known_differences import KnownDifference, Mismatch
+from tests.interleavings.linearizability import explain
+from tests.interleavings.scenario import parse_script
+
+Observation = tuple[str, float, float, str]
+"""A script line, the times of its start and its end, and its responses."""
+
+ACCOUNTS: list[Observation] = [
+    ("account pool limit=debits", 0, 0.1, "ACCOUNT_CREATED"),
+    ("account ann", 0, 0.1, "ACCOUNT_CREATED"),
+]
+DEPOSIT: Observation = ("post ann pool 5 id=in", 1, 3, "POSTED")
+FALSE_REFUSAL = KnownDifference("false refusal", response=lambda mismatch: mismatch.expected == "POSTED")
+ANY_ORDER = KnownDifference("any order", order=lambda *_: True)
+
+
+def history_of(*observations: Observation) -> History:
+    observed = [*ACCOUNTS, *observations]
+    history = History(parse_script("\n".join(line for line, *_ in observed)))
+    for operation, (_, start_s, end_s, responses) in zip(history.scenario.operations, observed, strict=True):
+        request = Request(operation, start_s, end_s)
+        items = zip(items_of(operation.command), responses.split(" ; "), strict=True)
+        request.steps = [Step(request, index, *item, end_s) for index, item in enumerate(items)]
+        history.requests.append(request)
+    return history
+
+
+def test_concurrent_requests_may_take_effect_in_either_order() -> None:
+    for response in ("POSTED", "INSUFFICIENT_FUNDS"):
+        assert explain(history_of(DEPOSIT, ("post pool ann 5 id=out", 2, 4, response)), ()) == set()
+
+
+def test_a_request_must_see_the_requests_that_ended_before_it() -> None:
+    mismatch = explain(history_of(DEPOSIT, ("post pool ann 5 id=out", 4, 5, "INSUFFICIENT_FUNDS")), ())
+    assert isinstance(mismatch, Mismatch)
+    assert (str(mismatch.step), mismatch.expected) == ("post pool ann 5 id=out", "POSTED")
+
+
+def test_two_reads_during_one_write_cannot_go_back_in_time() -> None:
+    old, new = "posted 0/0, available 0", "posted 0/5, available 5"
+    assert explain(history_of(DEPOSIT, ("read pool", 1, 1.5, old), ("read pool", 2, 2.5, new)), ()) == set()
+    backwards = history_of(DEPOSIT, ("read pool", 1, 1.5, new), ("read pool", 2, 2.5, old))
+    assert isinstance(explain(backwards, ()), Mismatch)
+
+
+def test_a_batch_keeps_its_order_unless_a_known_difference_allows_another() -> None:
+    history = history_of(("post ann pool 5 id=in ; post pool ann 5 id=out", 1, 2, "POSTED ; INSUFFICIENT_FUNDS"))
+    assert isinstance(explain(history, ()), Mismatch)
+    assert explain(history, (ANY_ORDER,)) == {ANY_ORDER}
+
+
+def test_a_known_difference_does_not_hide_a_later_fault() -> None:
+    refused: Observation = ("post pool ann 5 id=out", 4, 5, "INSUFFICIENT_FUNDS")
+    allowed = (FALSE_REFUSAL, ANY_ORDER)
+    assert explain(history_of(DEPOSIT, refused, ("read pool", 6, 7, "posted 0/5, available 5")), allowed) == {
+        FALSE_REFUSAL
+    }
+    lost_money = history_of(DEPOSIT, refused, ("read pool", 6, 7, "posted 5/5, available 0"))
+    assert isinstance(explain(lost_money, allowed), Mismatch)

@@ -1,0 +1,57 @@
+"""Runs the checker on fixed seeds, and checks that it reports a planted fault."""
+
+from pathlib import Path
+
+import pytest
+
+from router.split.closing import SplitAccountCloser
+from tests.interleavings.__main__ import main
+from tests.interleavings.checker import check
+from tests.interleavings.generator import generate_scenario
+from tests.interleavings.scenario import parse_script
+
+QUICK_SEEDS = range(1, 4)
+LONG_SEEDS = range(4, 28)
+
+
+@pytest.mark.parametrize("seed", [*QUICK_SEEDS, *(pytest.param(seed, marks=pytest.mark.long) for seed in LONG_SEEDS)])
+def test_every_interleaving_responds_like_one_group(seed: int) -> None:
+    assert main(["--seeds", "1", "--seed", str(seed), "--jobs", "1"]) == 0
+
+
+def test_the_printed_history_of_a_run_reproduces_that_run() -> None:
+    history = check(generate_scenario(1).at_call(2), 1).history
+    assert any(request.interrupted_call for request in history.requests)
+    assert parse_script(history.format()) == history.scenario
+    repeated = check(history.scenario, 1).history
+    assert repeated.format() == history.format()
+    assert repeated.requests[-1].end_s == history.requests[-1].end_s
+
+
+@pytest.mark.long
+def test_a_planted_fault_is_reported_with_a_minimal_history(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    async def place_no_guard(*_: object) -> None:
+        """Let the home decide a closing by its own bucket alone."""
+
+    script = tmp_path / "closing.txt"
+    script.write_text("""
+        account pool home=0 limit=debits
+        account ann home=0
+        account bob home=1
+        post ann bob 3 id=unrelated ! kill 1
+        split pool
+        post bob pool 5 id=in
+        update pool id=freeze version=1 frozen
+        update pool id=close version=2 frozen closed
+    """)
+    arguments = ["--script", str(script), "--jobs", "1"]
+    assert main(arguments) == 0
+    monkeypatch.setattr(SplitAccountCloser, "_place_guard", place_no_guard)
+    assert main(arguments) == 1
+    report = capsys.readouterr().out
+    assert "update gets ACCOUNT_UPDATED instead of ACCOUNT_NOT_EMPTY" in report
+    assert "id=in" in report
+    assert "unrelated" not in report
+    assert f"--script {script} --seed 1" in report
