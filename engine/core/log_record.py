@@ -44,6 +44,8 @@ The format version also selects the rules, so that a record has the same outcome
    caller also waits if that transfer found a bucket underfunded. A bucket that cannot cover a full reversal reports
    that, instead of preparing a part. A bucket stores no refusal for a step that was routed without knowledge of the
    split (`engine.core.kernel.steps`).
+11. Used only for records in which a caller's transfers are *tentative*. A tentative transfer that would be refused is
+    reported as in doubt instead, and nothing is stored (`engine.core.kernel.in_doubt`).
 """
 
 import struct
@@ -66,8 +68,9 @@ RULES_6: Final = 6
 RULES_7: Final = 7
 RULES_8: Final = 8
 RULES_9: Final = 9
+RULES_11: Final = 11
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
-READABLE_VERSIONS: Final = range(1, RULES_9 + 1)
+READABLE_VERSIONS: Final = (*range(1, RULES_9 + 1), RULES_11)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")
@@ -91,10 +94,14 @@ NO_DUPLICATES: Final = DUPLICATES.pack(0, 0, 1)
 CALLER: Final = struct.Struct("<IIHHIQ")
 """The binary layout of one entry in a log record's caller table, which says who submitted each range of rows.
 
-Its fields are the first row, the row count, the request's attempt number, the size of the caller's identity, 1 if the
-rows must stay in order (from version 6 on), and the time at which the request was first seen (ns UTC).
+Its fields are the first row, the row count, the request's attempt number, the size of the caller's identity, the flags
+below, and the time at which the request was first seen (ns UTC).
 """
-NO_ORDERED_RANGES: Final[Words] = np.empty((0, 2), np.uint64)
+IN_ORDER: Final = 1
+"""The caller flag, from version 6 on, for rows that must stay in order."""
+TENTATIVE: Final = 2
+"""The caller flag, from version 11 on, for transfers that must not be refused. It requires `IN_ORDER`."""
+NO_ORDERED_RANGES: Final[Words] = np.empty((0, 3), np.uint64)
 
 if HEADER.size != HEADER_BYTES:
     raise AssertionError("the header is 64 bytes")
@@ -132,6 +139,8 @@ class Caller(NamedTuple):
     """Whether the caller's transfers must stay in order, even if an earlier one has to wait for a cross-group
     decision.
     """
+    is_tentative: bool = False
+    """Whether a transfer that would be refused is left without an outcome. It requires `is_in_order`."""
 
 
 class DuplicateCount(NamedTuple):
@@ -166,7 +175,7 @@ class LogRecord(NamedTuple):
     def ordered_ranges(self) -> Words:
         """The ranges of the log record's transfers that must be applied in the order in which their caller sent them.
 
-        Each of the `r` ranges is a pair (first row, row count). Shape (r, 2).
+        Each of the `r` ranges holds the first row, the row count and the caller's flags. Shape (r, 3).
         """
         if self.version < RULES_6:
             return NO_ORDERED_RANGES
@@ -174,7 +183,7 @@ class LogRecord(NamedTuple):
         table = np.frombuffer(self.preamble, "<u4", caller_count * words_per_caller, HEADER_BYTES).reshape(
             caller_count, words_per_caller
         )
-        return np.ascontiguousarray(table[table[:, 3] != 0, :2], np.uint64)
+        return np.ascontiguousarray(table[table[:, 3] != 0][:, (0, 1, 3)], np.uint64)
 
 
 class LogRecordDamaged(ValueError):
@@ -197,10 +206,11 @@ def encode_log_record(
     """
     row_pieces = (rows,) if isinstance(rows, bytes | bytearray | memoryview) else rows
     table, names = bytearray(), bytearray()
-    for first_row, count, identity, first_seen_ns, attempt, is_in_order in callers:
+    for first_row, count, identity, first_seen_ns, attempt, is_in_order, is_tentative in callers:
         name = identity.encode()
         names += name
-        table += CALLER.pack(first_row, count, min(attempt, 0xFFFF), len(name), is_in_order, first_seen_ns)
+        flags = IN_ORDER * is_in_order | TENTATIVE * is_tentative
+        table += CALLER.pack(first_row, count, min(attempt, 0xFFFF), len(name), flags, first_seen_ns)
     padding = -(len(table) + len(names)) % 8
     header = HEADER.pack(
         0,
@@ -302,7 +312,7 @@ def read_callers(preamble: bytes | memoryview) -> tuple[Caller, ...]:
     view, (_, _, _, _, _, caller_count, *_) = memoryview(preamble), HEADER.unpack_from(preamble)
     callers, name_offset = [], HEADER_BYTES + caller_count * CALLER.size
     for caller_index in range(caller_count):
-        first_row, row_count, attempt, name_bytes, in_order, first_seen_ns = CALLER.unpack_from(
+        first_row, row_count, attempt, name_bytes, flags, first_seen_ns = CALLER.unpack_from(
             view, HEADER_BYTES + caller_index * CALLER.size
         )
         callers.append(
@@ -312,7 +322,8 @@ def read_callers(preamble: bytes | memoryview) -> tuple[Caller, ...]:
                 bytes(view[name_offset : name_offset + name_bytes]).decode(),
                 first_seen_ns,
                 attempt,
-                bool(in_order),
+                bool(flags & IN_ORDER),
+                bool(flags & TENTATIVE),
             )
         )
         name_offset += name_bytes

@@ -684,6 +684,12 @@ RESENDS_WAITING: Final = ("resends-waiting", "yes")
 The group then returns the later transfers that depend on the underfunded one with the flag IN_DOUBT and no outcome, and
 the router sends them again. Earlier releases ignore the entry.
 """
+TENTATIVE_POST: Final = ("tentative", "yes")
+"""The gRPC metadata entry by which a router asks a group to refuse none of a post's transfers.
+
+The group responds at once. A transfer that it would refuse, and any later one that depends on it, has the flag IN_DOUBT
+and no outcome. Earlier releases ignore the entry, and so does a group that still has a replica of such a release.
+"""
 SNAPSHOT_TIME_KEY: Final = "postingengine-moment"
 """Metadata key for the point in time at which a router reads balances from several groups, in nanoseconds UTC as
 decimal digits.

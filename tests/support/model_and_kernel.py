@@ -24,7 +24,7 @@ from engine.core.cross_group.step_record import StepRecord, encode_steps
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, build_step_responses
 from engine.core.cross_group.step_summary import summarize_steps
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import FORMAT_VERSION, RULES_3, RULES_8
+from engine.core.log_record import FORMAT_VERSION, IN_ORDER, RULES_3, RULES_8, TENTATIVE
 from engine.core.model.model import Model, ModelBatchResult
 from engine.core.model.rules import BALANCE_BOUND
 from engine.core.model.runs import ModelRunResult, RunModel
@@ -85,19 +85,25 @@ class Twins:
         sent_by_routers = batch.view(RECORD_DTYPE).reshape(-1)["kind"] == Kind.BUCKET
         return self._apply(batch[(faults == Fault.NONE) | sent_by_routers].copy(), timestamp_ns)
 
-    def apply_in_order(self, events: list[Event], timestamp_ns: int, runs: Sequence[range]) -> ModelBatchResult:
-        """Apply valid events, keeping the events within each of `runs` in order."""
-        return self._apply(as_words(b"".join(map(pack, events))).copy(), timestamp_ns, runs)
+    def apply_in_order(
+        self, events: list[Event], timestamp_ns: int, runs: Sequence[range], tentative: Sequence[range] = ()
+    ) -> ModelBatchResult:
+        """Apply valid events, keeping the events within each of `runs` in order. Some runs may be `tentative`."""
+        return self._apply(as_words(b"".join(map(pack, events))).copy(), timestamp_ns, runs, tentative)
 
     def apply_unchecked(self, events: list[Event], timestamp_ns: int) -> list[int]:
         """Apply the events without validation; return the outcomes."""
         answer = self._apply(as_words(b"".join(map(pack, events))).copy(), timestamp_ns)
         return [result.outcome for result in answer.results]
 
-    def _apply(self, batch: Words, timestamp_ns: int, runs: Sequence[range] = ()) -> ModelBatchResult:
+    def _apply(
+        self, batch: Words, timestamp_ns: int, runs: Sequence[range] = (), tentative: Sequence[range] = ()
+    ) -> ModelBatchResult:
         self.model.rules = self.rules
-        answer = self.model.apply(batch.tobytes(), timestamp_ns, runs)
-        in_order = np.array([(run.start, len(run)) for run in runs], np.uint64).reshape(-1, 2)
+        answer = self.model.apply(batch.tobytes(), timestamp_ns, runs, tentative)
+        in_order = np.array(
+            [(run.start, len(run), IN_ORDER | TENTATIVE * (run in tentative)) for run in runs], np.uint64
+        ).reshape(-1, 3)
         applied = apply_staged_batch(
             self.book, stage_batch(batch, self.known.known(batch), in_order), timestamp_ns, self.rules
         )

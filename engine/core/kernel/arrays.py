@@ -99,6 +99,8 @@ RULES_2: Final = np.uint64(log_record.RULES_2)
 RULES_3: Final = np.uint64(log_record.RULES_3)
 RULES_5: Final = np.uint64(log_record.RULES_5)
 RULES_9: Final = np.uint64(log_record.RULES_9)
+RULES_11: Final = np.uint64(log_record.RULES_11)
+TENTATIVE: Final = np.uint64(log_record.TENTATIVE)
 
 
 class LedgerTables(NamedTuple):
@@ -211,7 +213,7 @@ class WorkArrays(NamedTuple):
     ordered_ranges: U64Array
     """The ranges of the batch whose transfers must be applied in the order in which their caller sent them.
 
-    Each of the `r` ranges is a pair (first record, length), in ascending order. Shape (r, 2).
+    Each of the `r` ranges holds the first record, the length and the caller's flags, in ascending order. Shape (r, 3).
     """
     wait_table: U64Array
     """A hash table of the ids and accounts of transfers that are deferred until a cross-group transaction is decided.

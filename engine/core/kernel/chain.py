@@ -41,7 +41,7 @@ from engine.core.kernel.constants import (
     STATE_NONE,
     STATE_RELEASED,
 )
-from engine.core.kernel.in_doubt import IN_DOUBT_BIT, activate_wait_table, check_wait_table
+from engine.core.kernel.in_doubt import IN_DOUBT_BIT, activate_wait_table, check_wait_table, is_tentative
 from engine.core.kernel.reservations import (
     COMMITTED,
     POSITION,
@@ -132,6 +132,8 @@ def apply_new_chain(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
         leg_row, leg = row_index + record_index - start, np.uint64(record_index - start)
         refusal, low, high, target = check_transfer(tables, work, record_index, True)
         if refusal != ACCEPTED:
+            if refusal & _PROVISIONAL == ZERO and is_tentative(work, start):
+                refusal |= IN_DOUBT_BIT
             if refusal & _PROVISIONAL != ZERO:
                 _discard_chain(tables, work, start, end, row_index, record_index, refusal)
                 return row_index

@@ -15,6 +15,10 @@ It *waits*, which means that it is reported as in doubt without a reason. Two re
 an id, or share an *order-sensitive* account. An account is order-sensitive if it has a limit, or if either record is a
 balancing transfer or an account update. From format version 9 on, records wait in the same way behind a transfer that
 found a split account's bucket underfunded.
+
+From version 11 on, an ordered range can be *tentative*. A router asks for that while earlier transfers of the same
+batch are still running in other groups. Every transfer of such a range that would be refused is in doubt, and the
+router sends it again after those transfers have outcomes (`router.cross_group.batch_order`).
 """
 
 from typing import Final
@@ -45,8 +49,10 @@ from engine.core.kernel.arrays import (
     REMOTE_DEADLINE_COUNT,
     RESERVATION_HIGH_WATER,
     RULES_2,
+    RULES_11,
     RULES_VERSION,
     TABLES_TYPE,
+    TENTATIVE,
     WAIT_RANGE_END,
     LedgerTables,
     WorkArrays,
@@ -225,6 +231,18 @@ def mark_update_in_doubt(tables: LedgerTables, work: WorkArrays, account_row: I6
     decided_bits = (account[DEBITS_RESERVED] ^ debits_low) | (account[DEBITS_RESERVED + 1] ^ debits_high)
     decided_bits |= (account[CREDITS_RESERVED] ^ credits_low) | (account[CREDITS_RESERVED + 1] ^ credits_high)
     return refusal | IN_DOUBT_BIT if refusal == OUTCOME_LIMIT_BELOW_USE or decided_bits == ZERO else refusal
+
+
+@outlined
+def is_tentative(work: WorkArrays, start: I64) -> bool:
+    """Return whether the transfer at batch index `start` must be reported as in doubt instead of being refused."""
+    if work.counts[RULES_VERSION] < RULES_11:
+        return False
+    record_index, ranges = np.uint64(start), work.ordered_ranges
+    for range_index in range(len(ranges)):
+        if ranges[range_index, 0] <= record_index < ranges[range_index, 0] + ranges[range_index, 1]:
+            return bool(ranges[range_index, 2] & TENTATIVE != ZERO)
+    return False
 
 
 @outlined

@@ -12,7 +12,7 @@ from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX
 from engine.core.business_days import DayEnds
 from engine.core.limit_zones import LimitZone, with_zone
-from engine.core.log_record import RULES_2, RULES_9
+from engine.core.log_record import RULES_2, RULES_9, RULES_11
 from engine.core.model.rules import InDoubt, LedgerRules, Underfunded, is_internal_account
 from engine.core.model.state import ModelAccount, RecordedChain, StoredRecord
 from engine.core.outcomes import Outcome, ResultFlag
@@ -86,15 +86,22 @@ class Model(LedgerRules):
         They await a cross-group decision, or money from other buckets of a split account. An ordered range holds
         records that their caller wants applied in order.
         """
+        self._is_tentative = False
+        """Whether the current range of the batch reports a transfer as in doubt instead of refusing it."""
 
     # ---- One log record ----
 
-    def apply(self, packed: bytes, timestamp_ns: int, in_order: Sequence[range] = ()) -> ModelBatchResult:
+    def apply(
+        self, packed: bytes, timestamp_ns: int, in_order: Sequence[range] = (), tentative: Sequence[range] = ()
+    ) -> ModelBatchResult:
         """Apply a log record of packed transfers and account commands.
 
-        `in_order` lists the ranges of rows that must stay in order.
+        `in_order` lists the ranges of rows that must stay in order. `tentative` lists those of them in which no
+        transfer may be refused.
         """
-        return self.apply_chains(split_into_chains(unpack(packed)), timestamp_ns, in_order=in_order)
+        return self.apply_chains(
+            split_into_chains(unpack(packed)), timestamp_ns, in_order=in_order, tentative=tentative
+        )
 
     def apply_chains(
         self,
@@ -102,6 +109,7 @@ class Model(LedgerRules):
         timestamp_ns: int,
         refused_chains: Collection[int] = frozenset(),
         in_order: Sequence[range] = (),
+        tentative: Sequence[range] = (),
     ) -> ModelBatchResult:
         """Apply a log record of transfers and account commands that is already divided into linked chains and single
         records.
@@ -117,6 +125,7 @@ class Model(LedgerRules):
             self._waiting_events = waiting_by_range.get(
                 next((ordered_range for ordered_range in in_order if len(results) in ordered_range), None), []
             )
+            self._is_tentative = self.rules >= RULES_11 and any(len(results) in rows for rows in tentative)
             results += self._store_as_failed(events) if chain_index in refused_chains else self._apply_chain(events)
             is_underfunded = results[-1].flags & ResultFlag.SHORT and self.rules >= RULES_9
             if results[-1].flags & ResultFlag.IN_DOUBT or is_underfunded:
@@ -256,6 +265,8 @@ class Model(LedgerRules):
         chain, has_failed = RecordedChain(), False
         for event in events:
             refusal = Outcome.CHAIN_FAILED if has_failed else self.check_transfer(event)
+            if self._is_tentative and isinstance(refusal, Outcome):
+                refusal = InDoubt(refusal)
             if isinstance(refusal, Underfunded | InDoubt):
                 self._restore(accounts, originals)
                 self._discard_chain(chain)

@@ -15,7 +15,7 @@ from engine.core.velocity_limits import find_exempt_rows, find_limit_commands, h
 from engine.rpc.batch import clamp_attempt, read_batch, require_count
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
 from engine.rpc.faults import NOT_FROZEN, CallFailed, Fault, Logged, outcome_unknown, time_to_answer_s, with_item_index
-from engine.rpc.group_client import MERGED_CALLS
+from engine.rpc.group_client import MERGED_CALLS, TENTATIVE_POST
 from engine.rpc.message_codec import accounts_to_rows, updates_to_rows
 from engine.rpc.near_ids import make_ids
 from engine.rpc.responses import (
@@ -50,7 +50,7 @@ from engine.service.reading.snapshot_reads import accounts_at
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.subscriptions.cursors import SubscriptionCursors
-from engine.service.upgrade import upgrade_fault
+from engine.service.upgrade import runs_upgrade_fault, upgrade_fault
 from engine.service.writing.submission import Caller, Priority, Submission, words_of_results
 from engine.settings.ledgers import list_ledgers
 from engine.storage.cross_group.open_transactions import OpenReferences
@@ -437,7 +437,8 @@ class PostingServicer:
             faults = sorted(
                 {**index_faults_by_item(extra_faults), **index_faults_by_item(faults)}.values(), key=fault_item_index
             )
-        is_merged = sender.epoch is not None and MERGED_CALLS in (context.invocation_metadata() or ())
+        router_metadata = () if sender.epoch is None else context.invocation_metadata() or ()
+        is_merged = MERGED_CALLS in router_metadata
         caller = Caller(
             sender.identity or peer_address(context),
             batch.attempt,
@@ -446,6 +447,8 @@ class PostingServicer:
             epoch,
             is_merged=is_merged,
             resends_waiting=is_merged or sender.resends_waiting,
+            # Tentative records came with the same release as runs.
+            is_tentative=TENTATIVE_POST in router_metadata and runs_upgrade_fault(self._replica) is None,
         )
         response = await post(self._replica, batch.words, faults, caller, deadline, batch.texts)
         if sender.uses_directory:

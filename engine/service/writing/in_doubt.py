@@ -113,11 +113,11 @@ class InDoubtResolver:
 
         Transfers that are still blocked at the deadline get a fault. `words` holds all of the call's transfer rows,
         shape (n, 16). If several callers share the batch, the deadline is shortened so that one blocked transfer does
-        not delay the other callers. The affected callers then retry. A batch of merged calls is not retried here, and
-        keeps its IN_DOUBT flags for the router. So do the transfers after an underfunded bucket, because the router
+        not delay the other callers. The affected callers then retry. A merged or tentative batch is not retried here,
+        and keeps its IN_DOUBT flags for the router. So do the transfers after an underfunded bucket, because the router
         must fund that bucket first.
         """
-        if submission.caller.is_merged:
+        if submission.caller.is_merged or submission.caller.is_tentative:
             return
         rows, since_s = _find_in_doubt_rows(submission), asyncio.get_running_loop().time()
         if submission.caller.is_shared:

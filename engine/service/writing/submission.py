@@ -66,6 +66,8 @@ class Caller(msgspec.Struct, frozen=True):
     """Whether a router merged several calls into the batch, and will itself retry the transfers that are in doubt."""
     resends_waiting: bool = False
     """Whether the router will itself retry the transfers that wait behind an underfunded bucket of a split account."""
+    is_tentative: bool = False
+    """Whether a transfer that would be refused is reported as in doubt, so that the router can send it again later."""
 
 
 class MissingRows(NamedTuple):

@@ -23,6 +23,7 @@ from engine.core.log_record import (
     RULES_6,
     RULES_7,
     RULES_9,
+    RULES_11,
     VELOCITY_LIMITS_VERSION,
     RecordKind,
     encode_log_record,
@@ -383,6 +384,8 @@ class TransferQueue:
         return rows
 
     def _must_keep_order(self, submission: Submission) -> bool:
+        if submission.caller.is_tentative:
+            return True
         if not submission.needs_ordering:
             return False
         if self._is_in_order is None:
@@ -399,6 +402,7 @@ class TransferQueue:
                 call_slice.submission.first_seen_ns,
                 call_slice.submission.caller.attempt,
                 call_slice.is_in_order,
+                call_slice.submission.caller.is_tentative,
             )
             for call_slice in parts
         ]
@@ -417,6 +421,8 @@ class TransferQueue:
         # A router of an earlier release would not resend the transfers that wait behind an underfunded bucket.
         if ordered_callers and all(caller.resends_waiting for caller in ordered_callers) and self._uses_bucket_rules():
             version = RULES_9
+        if any(caller.is_tentative for caller in ordered_callers):
+            version = RULES_11
         return encode_log_record(
             RecordKind.EVENTS,
             rows,

@@ -8,6 +8,7 @@ from engine.core.apply_batch import apply_events
 from engine.core.batch_io import build_empty_preload
 from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.ledger_state import LedgerState
+from engine.core.log_record import RULES_9, RULES_11
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind, as_words
@@ -212,6 +213,37 @@ def test_a_call_fares_as_if_all_of_it_had_waited(seed: int) -> None:
         return [outcomes[one.id] for one in events], [story.balances(one) for one in accounts]
 
     assert play(waits=False) == play(waits=True)
+
+
+@pytest.mark.parametrize(("rules", "outcome"), [(RULES_9, Outcome.INSUFFICIENT_FUNDS), (RULES_11, 0)])
+def test_only_a_tentative_range_stores_no_refusal(rules: int, outcome: int) -> None:
+    story = Doubts()
+    story.twins.rules = rules
+    events, ranges = [story.event(Kind.POST, ALICE, BOB, 11) for _ in range(3)], [range(1), range(1, 2)]
+    results = story.twins.apply_in_order(events, story.now, ranges, ranges[1:]).results
+    assert [result.outcome for result in results] == [Outcome.INSUFFICIENT_FUNDS, outcome, Outcome.INSUFFICIENT_FUNDS]
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_tentative_call_and_its_resent_transfers_have_the_outcomes_of_one_call(seed: int) -> None:
+    def play(*, is_tentative: bool) -> tuple[list[int], list[tuple[int, ...]]]:
+        story, random = Doubts(), Random(seed)
+        story.twins.rules = RULES_11
+        free, limited = ([story.new_account() for _ in range(2)] for _ in range(2))
+        story.create(*free)
+        story.create(*limited, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+        accounts = [ALICE, BOB, *free, *limited]
+        events, outcomes = random_call(story, random, accounts), dict[bytes, int]()
+        if is_tentative:
+            ranges = [range(len(events))]
+            results = story.twins.apply_in_order(events, story.now, ranges, ranges).results
+            outcomes = {event.id: result.outcome for event, result in zip(events, results, strict=True)}
+            assert set(outcomes.values()) <= {0, Outcome.POSTED}
+        if resent := [event for event in events if not outcomes.get(event.id)]:
+            outcomes.update(zip((event.id for event in resent), story.tell(*resent), strict=True))
+        return [outcomes[event.id] for event in events], [story.balances(account) for account in accounts]
+
+    assert play(is_tentative=True) == play(is_tentative=False)
 
 
 def test_an_update_waits_for_an_earlier_one_of_its_account_that_is_in_doubt() -> None:
