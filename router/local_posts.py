@@ -18,6 +18,7 @@ from engine.rpc.group_client import (
     RESENDS_WAITING,
     RETRY_ELSEWHERE_REASONS,
     SPLIT_EPOCH_KEY,
+    TENTATIVE_POST,
     GroupClient,
     epoch_metadata,
 )
@@ -68,6 +69,7 @@ async def post_local(
     caller: Metadata,
     *,
     is_shared: bool = False,
+    is_tentative: bool = False,
     texts: Texts = NO_TEXTS,
 ) -> LocalPostResponse:
     """Post transfers, shape (n, 16), to one group, with their descriptions and text references. Raises `CallFailed`.
@@ -79,7 +81,10 @@ async def post_local(
         other_fields += PostTransfersRequest(
             texts=packed_texts(select_referenced_texts(transfers, texts))
         ).SerializeToString()
-    request, metadata = prepend_field(_PACKED_FIELD, transfers, other_fields), _routing_metadata(caller, epochs)
+    request, metadata = (
+        prepend_field(_PACKED_FIELD, transfers, other_fields),
+        _routing_metadata(caller, epochs, is_tentative),
+    )
     if len(transfers) > 1 and not is_shared:
         metadata = (*metadata, RESENDS_WAITING)
     with client.expect_prompt_response() if is_shared else nullcontext():
@@ -88,20 +93,26 @@ async def post_local(
 
 
 async def post_merged_calls(
-    client: GroupClient, transfers: Words, epochs: RoutingEpochs, deadline_s: float, caller: Metadata
+    client: GroupClient,
+    transfers: Words,
+    epochs: RoutingEpochs,
+    deadline_s: float,
+    caller: Metadata,
+    *,
+    is_tentative: bool,
 ) -> LocalPostResponse:
     """Post the merged transfers of several calls, shape (n, 16), to one group. Raises `CallFailed`.
 
     Transfers that get no outcome are not retried, because each call retries its own (see `merged_posts`).
     """
     request = prepend_field(_PACKED_FIELD, transfers, _ATTEMPT_TAG + encode_varint(1))
-    metadata = (*_routing_metadata(caller, epochs), MERGED_CALLS)
+    metadata = (*_routing_metadata(caller, epochs, is_tentative), MERGED_CALLS)
     data, follows_lost_attempt = await client.request(POST_TRANSFERS, request, deadline_s, metadata)
     return _read_local_response(PostTransfersResponse.FromString(data), follows_lost_attempt)
 
 
-def _routing_metadata(caller: Metadata, epochs: RoutingEpochs) -> Metadata:
-    metadata: Metadata = (*caller, *epoch_metadata(epochs.placement))
+def _routing_metadata(caller: Metadata, epochs: RoutingEpochs, is_tentative: bool) -> Metadata:
+    metadata: Metadata = (*caller, *epoch_metadata(epochs.placement), *[TENTATIVE_POST] * is_tentative)
     return (*metadata, (SPLIT_EPOCH_KEY, str(epochs.splits))) if epochs.splits else metadata
 
 

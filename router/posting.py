@@ -216,7 +216,7 @@ class PostHandlers:
             )
         sides = dispatcher.sides.copy() if results.stale else dispatcher.sides
         while results.stale:
-            rows = np.array(results.stale)
+            rows = np.array(sorted(results.stale))
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(until_s):
                     await asyncio.gather(self._directory.refresh_shared(), self._buckets.refresh())
@@ -241,22 +241,40 @@ class PostHandlers:
         return self._directory.placement.epoch, self._buckets.map.epoch
 
     async def _send_merged(
-        self, group: int, transfers: Words, sent_as: StepRequestOptions, split_epoch: int, deadline_s: float
+        self,
+        group: int,
+        transfers: Words,
+        sent_as: StepRequestOptions,
+        split_epoch: int,
+        deadline_s: float,
+        is_tentative: bool,
     ) -> LocalPostResponse:
         epochs = RoutingEpochs(sent_as.placement_epoch, split_epoch)
-        return await post_merged_calls(self._directory.client(group), transfers, epochs, deadline_s, sent_as.caller)
+        return await post_merged_calls(
+            self._directory.client(group), transfers, epochs, deadline_s, sent_as.caller, is_tentative=is_tentative
+        )
 
     def _create_dispatcher(
         self, transfers: Words, batch: Batch, deadline_s: float, caller: Metadata
     ) -> BatchDispatcher:
         placement = self._directory.placement
 
-        async def post_to_group(group: int, rows: Words, until_s: float, split_epoch: int) -> LocalPostResponse:
+        async def post_to_group(
+            group: int, rows: Words, until_s: float, split_epoch: int, is_tentative: bool
+        ) -> LocalPostResponse:
             client = self._directory.client(group)
             epochs = RoutingEpochs(placement.epoch, split_epoch)
             is_shared, texts = batch.is_shared, batch.texts
             return await post_local(
-                client, rows, batch.attempt, epochs, until_s, caller, is_shared=is_shared, texts=texts
+                client,
+                rows,
+                batch.attempt,
+                epochs,
+                until_s,
+                caller,
+                is_shared=is_shared,
+                is_tentative=is_tentative,
+                texts=texts,
             )
 
         sender_of, splits = self._senders.sender, self._buckets.posting_services()

@@ -231,7 +231,8 @@ class AsyncClient(Posting):
         """Post up to 8190 transfers in one call, and return one `Result` or `Fault` per transfer, in order.
 
         `batch` holds `Transfer` objects or packed 128-byte records. Transfers succeed or fail independently, unless
-        they are linked with `Flag.LINKED`.
+        they are linked with `Flag.LINKED`. A transfer can spend money that an earlier one brings, and can commit,
+        release or reverse an earlier one.
 
         Raises `InvalidItem` before sending anything if a transfer cannot be encoded, such as a tenth of a cent. Raises
         another `Fault` if the batch as a whole got no response. Sending the same batch again is safe, because each id

@@ -35,7 +35,8 @@ retried.
 
 - A retry of the same transfer posts once. If one id is used for two different transfers with no group in common, both
   can post, unless one router recently sent both (see `claims`).
-- The unlinked cross-group transfers of one batch have no order, so none of them may rely on the money of another.
+- A transfer can overtake an earlier transfer of its batch, but a router does not let it be refused for lack of
+  something that the earlier transfer supplies (`router.cross_group.batch_order`).
 - A cross-group chain fails without being logged if it touches more than 16 groups, has a balancing leg, commits or
   reverses "the whole remaining amount", or has original transfers with different coordinators. If one of its original
   transfers is also unknown, the chain is logged as refused instead.

@@ -19,7 +19,7 @@ from router.cross_group.network import LocalPostResponse
 from router.cross_group.single_transfer import SingleTransferDriver
 from router.cross_group.vectorized_driver import VectorizedDriver
 
-_UNDECIDED_FLAGS: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SHORT)
+_UNDECIDED_FLAGS: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SHORT | ResultFlag.IN_DOUBT)
 _BEHIND_STALE_ROW: Final = stale_placement("an earlier transfer of the batch must be routed again; retry the same ids")
 _OPAQUE_RESULT: Final = np.dtype((np.void, RESULT_DTYPE.itemsize))
 """A result as plain bytes, which NumPy copies several times faster than a result with fields."""
@@ -38,9 +38,11 @@ class BatchResults:
         """The indexes of the transfers that were routed by an outdated placement and must be posted again under the new
         one.
         """
+        self.is_deferred = np.zeros(count, np.bool_)
+        """A mask of the transfers that must be sent after their suppliers (`batch_order`), shape (n,)."""
         self.newly_logged: set[int] = set()
-        """The indexes of the transfers that a group first logged for this request, before their routing proved
-        outdated.
+        """The indexes of the transfers that a group first logged for this request, before they were deferred or
+        their routing proved outdated.
 
         They must not be reported as replays after they are posted again.
         """
@@ -61,7 +63,7 @@ class BatchResults:
             list(self.stale),
         )
         results_copy.newly_logged, results_copy.recorded = set(self.newly_logged), set(self.recorded)
-        results_copy.log_indexes = dict(self.log_indexes)
+        results_copy.log_indexes, results_copy.is_deferred = dict(self.log_indexes), self.is_deferred.copy()
         return results_copy
 
     def partial_response(self, rows: RowIndexes) -> BatchResponse:
@@ -80,7 +82,16 @@ class BatchResults:
         if self.results["outcome"][row]:
             return False
         fault = self.faults.get(row)
-        return fault.logged is Logged.UNKNOWN if fault else row not in self.stale or row in self.recorded
+        if fault:
+            return fault.logged is Logged.UNKNOWN
+        return row in self.recorded or not (self.is_deferred[row] or row in self.stale)
+
+    def defer(self, rows: RowIndexes) -> None:
+        """Mark the transfers at the indexes `rows` as deferred, and discard their provisional results."""
+        self.store_outcomes(rows, empty_results(len(rows)))
+        self.is_deferred[rows] = True
+        for row in rows.tolist() if self.faults else ():
+            self.faults.pop(row, None)
 
     def is_held_back(self, rows: RowIndexes) -> npt.NDArray[np.bool_]:
         """Return a mask of the transfers in `rows` that their group last held back behind an earlier transfer."""
@@ -89,8 +100,13 @@ class BatchResults:
 
     def merge_retry(self, rows: RowIndexes, retry: "BatchResults") -> None:
         """Merge the results of transfers that were posted again under a newer placement, and reset the `stale` list."""
-        newly_logged_rows, self.stale = [row for row in rows.tolist() if row in self.newly_logged], []
-        self.merge_subset(rows, retry)
+        self.stale = []
+        self.merge_resent(rows, retry)
+
+    def merge_resent(self, rows: RowIndexes, resent: "BatchResults") -> None:
+        """Merge the results of a separate dispatcher that sent stale or deferred transfers again."""
+        newly_logged_rows = sorted(self.newly_logged.intersection(rows.tolist())) if self.newly_logged else []
+        self.merge_subset(rows, resent)
         self.results["flags"][newly_logged_rows] &= ~np.uint16(ResultFlag.REPLAYED)
 
     def merge_subset(self, rows: RowIndexes, other: "BatchResults") -> RowIndexes:
@@ -158,6 +174,11 @@ class BatchResults:
                     self.newly_logged.add(row)
             if driver.is_on_record(driver_row):
                 self.recorded.add(row)
+        if (is_deferred := driver.is_deferred[driver_rows]).any():
+            self.defer(rows[is_deferred])
+            prepared_rows = rows[is_deferred & driver.begun_mask(driver_rows)].tolist()
+            self.newly_logged.update(prepared_rows)
+            self.recorded.update(prepared_rows)
         self.note_log_indexes(driver.log_indexes)
 
     def store_single(self, row: int, driver: SingleTransferDriver, coordinator: int) -> None:
@@ -239,7 +260,7 @@ class BatchResults:
 
 def read_final_results(driver: VectorizedDriver, driver_rows: RowIndexes) -> Results | None:
     """Return a vectorized driver's results for these settled transfers, or None unless every one has its outcome."""
-    if driver.faults or (driver.is_stale | driver.is_general)[driver_rows].any():
+    if driver.faults or (driver.is_stale | driver.is_general | driver.is_deferred)[driver_rows].any():
         return None
     return _clear_conflict_details(driver.results(driver_rows))
 
@@ -270,4 +291,7 @@ class UndecidedRows(NamedTuple):
     They have the fault BUCKET_MISSING.
     """
     waiting: RowIndexes
-    """The indexes of the transfers that the group held back, because they may depend on an underfunded transfer."""
+    """The indexes of the transfers that the group held back, because they may depend on an underfunded transfer.
+
+    After a tentative post, they include the transfers that the group would have refused.
+    """

@@ -1,6 +1,7 @@
 """Sends each transfer of a batch along its posting path, and collects the results in the order of the batch.
 
 The paths (local, single transfer, vectorized and general) run concurrently. The package docstring describes them.
+`batch_order` decides which transfers must wait for earlier ones.
 """
 
 import asyncio
@@ -33,6 +34,7 @@ from router.cross_group.background_work import (
     run_past_deadline,
     start_parts,
 )
+from router.cross_group.batch_order import DeferredPoster, plan_tentative_pass
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.claims import IdClaim, IdClaimRegistry, Sides, find_id_conflicts
 from router.cross_group.classify import (
@@ -148,7 +150,13 @@ class BatchDispatcher:
             sides, by_map = network.splits.map.route_batch(transfers, homes)
             context = BatchContext(transfers, sides, by_map, network, sent_as, deadline_s, self._deadline_ns)
             self._balancing = self._full_reversals = _NO_ROWS
-        self._context, self._sides, self._results = context, context.sides, BatchResults(len(transfers))
+        self._sides, self._results = context.sides, BatchResults(len(transfers))
+        self._groups_to_check: GroupsToCheck = {}
+        """The id conflicts that were detected before the transfers were deferred."""
+        self._set_context(context)
+
+    def _set_context(self, context: BatchContext) -> None:
+        self._context = context
         self._local = LocalDriver(context, self._results, self._redirect, self._fund_local_rows, self._balance_at_homes)
 
     @property
@@ -170,16 +178,59 @@ class BatchDispatcher:
 
         Every transfer ends with an outcome or a fault, or is marked as routed by an outdated placement.
         """
+        unsent_rows = plan_tentative_pass(self._context, is_plain=self._is_plain)
+        if unsent_rows is None:
+            return await self._run_at_once()
+        await DeferredPoster(self._context, self._results, self._post_deferred).run(self._run_tentatively(unsent_rows))
+        return self._results
+
+    async def _run_tentatively(self, unsent_rows: RowIndexes) -> None:
+        """Post the transfers that their groups accept at once, and defer all others, including `unsent_rows`."""
+        if self._unfinished.find_running(self._transfers, self._sent_as.attempt):
+            self._results.defer(np.arange(len(self._transfers)))  # Their stages attach to the running work.
+            return
+        self._set_context(self._context._replace(is_tentative=True))
+        claim, self._groups_to_check, contested_rows = self._claim_ids(_NO_ROWS)
+        if len(contested_rows):
+            unsent_rows = np.union1d(unsent_rows, contested_rows)
+        if len(unsent_rows):
+            self._results.defer(unsent_rows)
+        await self._post_claimed(claim, unsent_rows)
+
+    async def _post_deferred(self, rows: RowIndexes) -> None:
+        """Post deferred transfers through a separate dispatcher, and merge its results."""
+        dispatcher = BatchDispatcher(
+            self._transfers.take(rows, axis=0),
+            self._network,
+            self._sent_as,
+            self._deadline_s,
+            self._recent,
+            self._claims,
+            self._unfinished,
+            self._runs,
+        )
+        if checks := self._groups_to_check:
+            dispatcher._groups_to_check = {
+                index: checks[row] for index, row in enumerate(rows.tolist()) if row in checks
+            }
+        self._results.merge_resent(rows, await dispatcher._run_at_once())
+
+    async def _post_claimed(self, claim: IdClaim, excluded_rows: RowIndexes) -> None:
+        """Post all transfers except `excluded_rows` concurrently, and then release the claim on their ids."""
+        try:
+            if self._is_plain and len(self._transfers) > FEW_ROWS_MAX and not len(excluded_rows):
+                await self._post_plain()
+            else:
+                await self._post(exclude_rows(classify_batch(self._transfers, self._sides), excluded_rows))
+        finally:
+            claim.release(None, self._rows_in_doubt())
+
+    async def _run_at_once(self) -> BatchResults:
+        """Post transfers of which none must wait for another, and let the groups refuse them."""
         if running_rows := self._unfinished.find_running(self._transfers, self._sent_as.attempt):
             return await self._run_parts(running_rows, None, self._deadline_s)
         claim, groups_to_check, contested_rows = self._claim_ids(_NO_ROWS)
-        try:
-            if self._is_plain and len(self._transfers) > FEW_ROWS_MAX and not len(contested_rows):
-                await self._post_plain()
-            else:
-                await self._post(exclude_rows(classify_batch(self._transfers, self._sides), contested_rows))
-        finally:
-            claim.release(None, self._rows_in_doubt())
+        await self._post_claimed(claim, contested_rows)
         if len(contested_rows):  # These rows go last, because the conflicting transfer may be in this same batch.
             await self._post_contested(classify_batch(self._transfers, self._sides), contested_rows, groups_to_check)
         return self._results
@@ -317,6 +368,8 @@ class BatchDispatcher:
         chains with such ids. The ids of those chains are left unclaimed.
         """
         earlier_groups = self._recent.check_and_record(self._transfers, self._sides) if self._recent else {}
+        for row, groups in self._groups_to_check.items():
+            earlier_groups[row] = groups.union(earlier_groups.get(row, ()))
         claim, conflicts = self._claims.claim(self._transfers, self._sides)
         if len(already_running):
             claim.release(already_running)
@@ -450,9 +503,12 @@ class BatchDispatcher:
                 postponed_rows := self._rows_to_postpone(rows, balancing_rows, not self._is_shared), error.fault
             )
             rows = _exclude_rows(rows, postponed_rows)
-        if len(rows := _exclude_rows(rows, np.concatenate([_NO_ROWS, *(unit.rows for unit in units)]))):
+        owing_rows = np.concatenate([_NO_ROWS, *(unit.rows for unit in units)])
+        if len(rows := _exclude_rows(rows, owing_rows)):
             await self._local.post(group, rows)
-        if units:
+        if self._context.is_tentative:
+            self._results.defer(owing_rows)
+        elif units:
             await self._fund_local_rows(group, units)
 
     async def _balance_at_homes(self, group: int, rows: RowIndexes) -> None:
@@ -532,7 +588,7 @@ class BatchDispatcher:
             touches_group = (self._sides[rows] == group).any(axis=1)
             self._results.fail(rows[touches_group], fault)
             rows = rows[~touches_group]
-        if len(rows) == 1:
+        if len(rows) == 1 and not self._context.is_tentative:
             await self._post_single(rows)
         elif len(rows):
             async with asyncio.TaskGroup() as handovers:

@@ -68,6 +68,11 @@ class LocalDriver:
         self._context, self.results, self._redirect, self._fund_buckets = context, answers, redirect, relieve
         self._post_at_homes = at_homes
 
+    @property
+    def is_tentative(self) -> bool:
+        """Whether the driver defers every transfer that its group does not accept at once."""
+        return self._context.is_tentative
+
     async def post(self, group: int, rows: RowIndexes) -> None:
         """Post transfers to `group`, and fund its split-account buckets where necessary, until each has a result."""
         underfunded_units, waiting_rows = await self._post(group, rows)
@@ -78,7 +83,7 @@ class LocalDriver:
         """Post one chain to its only group, and return whether that group reported a different coordinator."""
         group, context = own.coordinator, self._context
         response = await context.network.post_local(
-            group, context.transfers[rows], context.deadline_s, self.split_epoch(rows)
+            group, context.transfers[rows], context.deadline_s, self.split_epoch(rows), False
         )
         undecided_rows = self.results.store_local(group, rows, response)
         if undecided_rows.underfunded.any():
@@ -122,7 +127,11 @@ class LocalDriver:
         for _ in range(MISSING_BUCKET_ATTEMPTS_MAX):
             try:
                 response = await context.network.post_local(
-                    group, self.select_transfers(pending_rows), context.deadline_s, self.split_epoch(pending_rows)
+                    group,
+                    self.select_transfers(pending_rows),
+                    context.deadline_s,
+                    self.split_epoch(pending_rows),
+                    self.is_tentative,
                 )
             except CallFailed as error:
                 self.results.fail(pending_rows, error.fault)
@@ -130,6 +139,12 @@ class LocalDriver:
             if self.results.store_if_all_decided(group, pending_rows, response):
                 break
             undecided_rows = self.results.store_local(group, pending_rows, response)
+            if self.is_tentative:
+                is_undecided = undecided_rows.elsewhere | undecided_rows.underfunded
+                self.results.defer(
+                    np.concatenate([pending_rows[is_undecided], undecided_rows.waiting, undecided_rows.missing_bucket])
+                )
+                break
             await self._redirect(_select_chains(context.transfers, pending_rows, undecided_rows.elsewhere))
             underfunded_units = self._underfunded_units(pending_rows, undecided_rows.underfunded)
             waiting_rows, missing_rows = undecided_rows.waiting, undecided_rows.missing_bucket

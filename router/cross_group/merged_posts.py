@@ -30,11 +30,11 @@ from router.cross_group.classify import RowIndexes
 from router.cross_group.local_driver import LocalDriver
 from router.cross_group.network import LocalPostResponse
 
-SendMerged = Callable[[int, Words, StepRequestOptions, int, float], Awaitable[LocalPostResponse]]
+SendMerged = Callable[[int, Words, StepRequestOptions, int, float, bool], Awaitable[LocalPostResponse]]
 """A function that sends a merged request, without retrying the transfers that get no outcome.
 
 Its arguments are the group, the transfers of shape (n, 16), the caller and placement epoch, the epoch of the map of
-split accounts (or 0) and the deadline. It raises `CallFailed`.
+split accounts (or 0), the deadline, and whether the request is tentative. It raises `CallFailed`.
 """
 
 
@@ -70,7 +70,7 @@ async def post_merged(
     transfers = np.concatenate([driver.select_transfers(rows) for driver, rows in calls])
     split_epoch = max(driver.split_epoch(rows) for driver, rows in calls)
     try:
-        response = await parts[0].send(group, transfers, sent_as, split_epoch, deadline_s)
+        response = await parts[0].send(group, transfers, sent_as, split_epoch, deadline_s, parts[0].driver.is_tentative)
     except CallFailed as error:
         if error.fault.logged is Logged.NO:
             return [rows for _, rows in calls]

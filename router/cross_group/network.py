@@ -123,11 +123,11 @@ class LocalPostResponse(NamedTuple):
     """Whether an earlier attempt got no response and may still reach the group."""
 
 
-PostLocal = Callable[[int, Words, float, int], Awaitable[LocalPostResponse]]
+PostLocal = Callable[[int, Words, float, int, bool], Awaitable[LocalPostResponse]]
 """A function that posts transfers, shape (n, 16), to the one group in which they run.
 
-Its arguments are the group, the transfers, the deadline and the epoch of the map of split accounts. The epoch is 0 if
-the map routed none of the transfers. It raises `CallFailed`.
+Its arguments are the group, the transfers, the deadline, the epoch of the map of split accounts, and whether the post
+is tentative (`batch_order`). The epoch is 0 if the map routed none of the transfers. It raises `CallFailed`.
 """
 MakeBuckets = Callable[[int, Sequence[bytes], float], Awaitable[None]]
 """A function that creates a group's buckets of split accounts, called with (group, accounts, deadline).
@@ -149,6 +149,11 @@ class SplitAccountServices(NamedTuple):
     Its arguments are the accounts and the deadline. It raises `CallFailed`.
     """
     read_remaining: ReadRemainingAmounts
+    read_headroom: Callable[[Sequence[bytes], float], Awaitable[list[tuple[float, float]]]]
+    """Returns how much each of any accounts can be debited and credited, which is infinite if there is no limit.
+
+    Its arguments are the accounts and the deadline. It raises `CallFailed`.
+    """
 
 
 class GroupNetwork(NamedTuple):
@@ -191,6 +196,8 @@ class BatchContext(NamedTuple):
 
     It is stuck if one of several participants has not prepared, or if a bucket of a split account stays underfunded.
     """
+    is_tentative: bool = False
+    """Whether local transfers and plain posts are deferred instead of being refused (`batch_order`)."""
 
 
 def build_batch_context(

@@ -191,6 +191,7 @@ class _Run:
             max(run_part.context.deadline_ns for run_part in run_parts),
             run_parts[0].reroutes,
             [member.end_row for member in self.members],
+            is_tentative=context.is_tentative,
         )
         for member in self.members:
             if member.settled.cancelled():
@@ -325,4 +326,4 @@ def build_merge_key(context: BatchContext, groups: Set[int]) -> Hashable | None:
         or context.deadline_s - asyncio.get_running_loop().time() < MERGE_TIMEOUT_S_MIN
     ):
         return None
-    return context.sent_as, network.sender_of, network.splits.map.epoch, frozenset(groups)
+    return context.sent_as, network.sender_of, network.splits.map.epoch, frozenset(groups), context.is_tentative

@@ -6,7 +6,8 @@ The next step and the time to respond come from the table in `engine.core.cross_
 that meets another transaction with its id, or an underfunded bucket, is handed to `general_driver`.
 
 A plain post is first sent as part of a run, and is committed by a settlement (`engine.core.runs`). If a group skips it
-or does not accept runs, the transfer continues with ordinary steps from the state that it has reached.
+or does not accept runs, the transfer continues with ordinary steps from the state that it has reached. A
+tentative driver defers such a transfer instead (`batch_order`).
 
 A round waits only briefly for a slow group. The other transfers then continue, and the slow group's transfers follow
 after it responds. A transfer is in at most one request at a time, so it sees the same sequence of steps as it would
@@ -123,7 +124,7 @@ class VectorizedDriver:
     """Drives the two-phase commit of `n` unlinked transfers, each with its own participant and coordinator.
 
     All arrays have one row per transfer. A row is *settled* after it has an outcome or a fault, or is marked in
-    `is_general` or `is_stale`.
+    `is_general`, `is_stale` or `is_deferred`.
     """
 
     def __init__(
@@ -136,20 +137,23 @@ class VectorizedDriver:
         deadline_ns: int,
         reroutes: "RerouteCheck | None" = None,
         part_ends: Sequence[int] = (),
+        *,
+        is_tentative: bool = False,
     ) -> None:
         """Create a driver for transfers of shape (n, 16) without sending anything.
 
         `sides`, shape (n, 2), holds each transfer's participant and coordinator. `deadline_ns` is the abort deadline in
         UTC (see the package docstring). `reroutes` checks whether a missing original transfer is explained by a recent
         account split. If the transfers come from several calls, `part_ends` holds the index after each call's last
-        transfer.
+        transfer. With `is_tentative`, plain posts are sent only in runs, which never refuse them.
         """
         self._reroutes, self._part_ends = reroutes, part_ends
         count = len(transfers)
         self.transfers, self._sides, self._sender_of = transfers, sides, sender_of
         self._table, self._sent_as = table, sent_as
         self._plain_posts = PlainPosts(transfers, sides, deadline_ns)
-        if sent_as.attempt > 1:  # The groups probably know these ids, and would skip them.
+        self._may_defer = self._plain_posts.phases != Phase.ORDINARY.value if is_tentative else None
+        if sent_as.attempt > 1 and not is_tentative:  # The groups probably know these ids, and would skip them.
             self._plain_posts.phases[:] = Phase.ORDINARY
         self._digests, self._has_digest = np.empty((count, DIGEST_BYTES), np.uint8), np.zeros(count, np.bool_)
         self._deadline_ns = deadline_ns
@@ -182,6 +186,8 @@ class VectorizedDriver:
         """
         self.is_stale = np.zeros(count, np.bool_)
         """For each transfer, whether it was routed by an outdated placement or an outdated map of split accounts."""
+        self.is_deferred = np.zeros(count, np.bool_)
+        """For each transfer, whether a run did not accept it and the driver, being tentative, has stopped there."""
         self.faults: dict[int, Fault] = {}
         self.log_indexes: dict[int, int] = {}
 
@@ -277,6 +283,10 @@ class VectorizedDriver:
         """Return whether this driver was the first to have the transfer logged, so that its result is not a replay."""
         return bool(self._newly_logged[row])
 
+    def begun_mask(self, rows: RowIndexes) -> npt.NDArray[np.bool_]:
+        """Return `is_begun` for each transfer at the indexes `rows`."""
+        return self._newly_logged[rows]
+
     def is_on_record(self, row: int) -> bool:
         """Return whether the participant or the coordinator has reported a logged state for the transfer."""
         return bool(self._states[:, row].any())
@@ -331,6 +341,9 @@ class VectorizedDriver:
         is_settled = phases.take(rows) == Phase.SETTLE.value
         if requests[0].phase is Phase.ORDINARY:
             ordinary_rows = requests[0].rows
+            if self._may_defer is not None:
+                deferred_rows = ordinary_rows[self._may_defer[ordinary_rows] & self._is_active[ordinary_rows]]
+                self.is_deferred[deferred_rows], self._is_active[deferred_rows] = True, False
             is_waiting = self._waiting_mask(ordinary_rows) | self._misses_original[ordinary_rows]
             is_settled[rows.searchsorted(ordinary_rows[~is_waiting])] = True
             tasks += self._plan_ordinary_round(ordinary_rows[is_waiting], deadline_s)

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import logging
+import math
 import secrets
 import time
 from collections.abc import Sequence
@@ -113,7 +114,9 @@ class BucketManager:
 
     def posting_services(self) -> SplitAccountServices:
         """Return the current map of split accounts together with the operations that posting a batch needs."""
-        return SplitAccountServices(self.map, self.funds, self.ensure_buckets, self.fetch_map, self.read_remaining)
+        return SplitAccountServices(
+            self.map, self.funds, self.ensure_buckets, self.fetch_map, self.read_remaining, self.read_headroom
+        )
 
     # ---- The directory of split accounts ----
 
@@ -219,6 +222,21 @@ class BucketManager:
             for home_accounts, (reports, _) in accounts_and_responses
             for account, report in zip(home_accounts, reports, strict=True)
         }
+
+    async def read_headroom(self, accounts: Sequence[bytes], deadline_s: float) -> list[tuple[float, float]]:
+        """Read roughly how much each account can be debited and credited. Raises `CallFailed`.
+
+        The amount is infinite on a side without a balance limit, and for a missing account.
+        """
+        reports, headroom = await self.read_at_home(accounts, deadline_s), list[tuple[float, float]]()
+        for account in accounts:
+            buckets: Sequence[BucketBalances] = [reports[account].bucket]
+            side = limited_side(buckets[0].flags)
+            if side is not None and reports[account].presence is AccountPresence.BUCKET:
+                buckets = (await self.read_all_buckets(account, deadline_s, whole=())).buckets
+            amount = math.inf if side is None else float(total_spendable(buckets, side))
+            headroom.append((amount, math.inf) if side is AccountSide.DEBIT else (math.inf, amount))
+        return headroom
 
     async def read_all_buckets(
         self, account: bytes, deadline_s: float, *, whole: Whole = None, late: Late | None = None

@@ -7,13 +7,14 @@ the entry and the script are deleted.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from engine.core.records import AMOUNT_ALL
+from engine.core.records import AMOUNT_ALL, Kind
 from tests.equality.acts import Batch, Leg, Update
 from tests.interleavings.history import FAULT, History, Request, Step
 from tests.interleavings.model import ID_REUSED, POSTED
 from tests.interleavings.scenario import Action, legs_of
 
 ABORTED: Final = "CHAIN_ABORTED"
+UNDERFUNDED: Final = ("INSUFFICIENT_FUNDS", "CREDIT_LIMIT_EXCEEDED")
 STALL_S: Final = 30.0
 """The time after which a group aborts a stuck transaction, and a router gives up a round of funding."""
 
@@ -81,8 +82,21 @@ def _chain_needs_another_bucket(mismatch: Mismatch) -> bool:
 # ---- The order of a batch ----
 
 
-def _row_runs_early_across_groups(history: History, step: Step, _: Step) -> bool:
-    return _spans_homes(history, step.request) and not step.response.startswith(POSTED)
+def _supplies(earlier: Step, step: Step) -> bool:
+    """Return whether a posted step created a later step's original, or brought the money that it was missing."""
+    funded = {leg.credit for leg in earlier.chain if leg.kind in (Kind.POST, Kind.COMMIT)}
+    funded |= {leg.debit for leg in earlier.chain if leg.of}
+    debited = {leg.debit for leg in step.chain if not leg.of}
+    debited |= {leg.credit for leg in step.chain if leg.kind is Kind.REVERSE}
+    originals = {leg.id for leg in earlier.chain} & {leg.of for leg in step.chain}
+    return earlier.response.startswith(POSTED) and bool(
+        originals or (step.response in UNDERFUNDED and funded & debited)
+    )
+
+
+def _row_runs_early_across_groups(history: History, step: Step, earlier: Step) -> bool:
+    is_refused = not step.response.startswith(POSTED)
+    return _spans_homes(history, step.request) and is_refused and not _supplies(earlier, step)
 
 
 def _row_overtakes_across_groups(history: History, step: Step, _: Step) -> bool:

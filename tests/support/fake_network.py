@@ -1,6 +1,7 @@
 """An in-memory network between routers and groups that delays, drops and duplicates messages, driven by a seed."""
 
 import asyncio
+import math
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -105,8 +106,11 @@ class FakeNetwork:
         async def find(*_: object) -> SplitMap:
             return known if list(split) == self.split else _map(self.split)
 
+        async def read_headroom(accounts: Sequence[bytes], _: float) -> list[tuple[float, float]]:
+            return [(0.0, math.inf)] * len(accounts)
+
         known = _map(split)
-        return SplitAccountServices(known, Funds(never, never), there, find, never)
+        return SplitAccountServices(known, Funds(never, never), there, find, never, read_headroom)
 
     async def settle(self) -> None:
         """Wait until all delayed duplicate messages have been delivered."""
@@ -146,8 +150,8 @@ class FakeNetwork:
 
         return send
 
-    async def post_local(self, at: int, words: Words, deadline_s: float, _: int = 0) -> LocalPostResponse:
-        """Post rows whose accounts all belong to one group."""
+    async def post_local(self, at: int, words: Words, deadline_s: float, *_: object) -> LocalPostResponse:
+        """Post rows whose accounts all belong to one group. Like an earlier release, it is never tentative."""
         results = await self._deliver(at, lambda: self._posted(at, words), deadline_s)
         return LocalPostResponse(results, [], 1)
 

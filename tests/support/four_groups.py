@@ -75,5 +75,5 @@ def expected_balances(payments: list[tuple[int, int, int]], is_posted: list[bool
 def count_drivers(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Return a list that gains an entry for every vectorized driver that is created."""
     created, create = list[object](), VectorizedDriver.__init__
-    monkeypatch.setattr(VectorizedDriver, "__init__", lambda *arguments: created.append(create(*arguments)))
+    monkeypatch.setattr(VectorizedDriver, "__init__", lambda *args, **kwargs: created.append(create(*args, **kwargs)))
     return created

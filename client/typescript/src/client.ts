@@ -152,6 +152,8 @@ export class PostingClient {
   /**
    * Posts up to 8190 transfers in one call, and returns one `Result` or `Fault` per transfer, in order.
    *
+   * A transfer can spend money that an earlier one brings, and can commit, release or reverse an earlier one.
+   *
    * Throws a `Fault` if the call as a whole got no response. A retry is safe if every transfer has the same `id`.
    */
   async postAll(transfers: readonly Transfer[]): Promise<(Result | Fault)[]> {

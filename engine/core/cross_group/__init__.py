@@ -47,7 +47,8 @@ so any number of drivers can work on one transaction at once.
 
 - A retry of the same transfer posts once. However, a group knows only the ids of its own transfers. If one id is used
   for two different transfers with no group in common, both can post, unless one router recently sent both.
-- The unlinked cross-group transfers of one batch have no order, so none of them may rely on the money of another.
+- A transfer can overtake an earlier transfer of its batch, but a router does not let it be refused for lack of
+  something that the earlier transfer supplies (`router.cross_group.batch_order`).
 - A cross-group chain fails without being logged if it touches more than 16 groups, has a balancing leg, commits or
   reverses "the whole remaining amount", or has original transfers with different coordinators (`plan.PlanFault`). If
   one of its original transfers is also unknown, the chain is logged as refused instead.

@@ -74,7 +74,7 @@ class Router:
         return asyncio.create_task(dispatcher.run())
 
     async def _send_merged(
-        self, group: int, transfers: Words, _: StepRequestOptions, __: int, deadline_s: float
+        self, group: int, transfers: Words, _: StepRequestOptions, __: int, deadline_s: float, *___: object
     ) -> LocalPostResponse:
         self.merged.append((group, ids_of(transfers)))
         await asyncio.sleep(self.response_delay_s)
@@ -86,7 +86,7 @@ class Router:
         results[~is_in_doubt] = (await self.fake.post_local(group, transfers[~is_in_doubt], deadline_s)).results
         return self.edit_response(LocalPostResponse(results, [], 7))
 
-    async def _send_alone(self, group: int, transfers: Words, deadline_s: float, _: int) -> LocalPostResponse:
+    async def _send_alone(self, group: int, transfers: Words, deadline_s: float, *_: object) -> LocalPostResponse:
         self.alone.append(ids_of(transfers))
         if self.alone_fault is not None:
             raise CallFailed(self.alone_fault)

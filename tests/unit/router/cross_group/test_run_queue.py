@@ -58,7 +58,7 @@ def test_merged_calls_receive_their_own_outcomes(monkeypatch: pytest.MonkeyPatch
         cluster, drivers = FourGroups(), count_drivers(monkeypatch)
         too_large = transfer("large", 2, 0, amount=2 * FUNDS)
         first, second = await post_together(cluster, between_all_pairs("a"), [too_large, *between_all_pairs("b")])
-        assert len(drivers) == 1
+        assert len(drivers) == 2, "the calls share one run, and the refused transfer follows it alone"
         assert outcomes(first) == ALL_POSTED and outcomes(second) == [Outcome.INSUFFICIENT_FUNDS, *ALL_POSTED]
 
     run(work())

@@ -155,7 +155,7 @@ def test_a_decision_carries_the_time_of_its_own_participant() -> None:
 def test_balances_match_the_outcomes_on_an_unreliable_network(seed: int) -> None:
     async def work() -> None:
         cluster = FourGroups(STORM, seed, sends_runs=seed % 2 == 1)
-        payments = draw_payments(random.Random(seed), 60)
+        payments = [*draw_payments(random.Random(seed), 60), (0, 1, len(GROUPS) * FUNDS + 1)]  # The last must fail.
         rows = [transfer(f"t{index}", *payment) for index, payment in enumerate(payments)]
         posted = await cluster.dispatcher(rows).run()
         await cluster.router.background.drain()

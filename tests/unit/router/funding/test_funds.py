@@ -352,7 +352,7 @@ class Slowly(BucketManager):
         self.money[move.destination] += move.amount
         return True
 
-    async def post_local(self, group: int, words: Words, deadline_s: float, _: int) -> LocalPostResponse:
+    async def post_local(self, group: int, words: Words, deadline_s: float, *_: object) -> LocalPostResponse:
         await asyncio.sleep(self.answers_s[group])
         (word,), results = words, np.zeros(1, RESULT_DTYPE)
         id, amount = word[:2].tobytes(), int(word[6])

@@ -1,0 +1,266 @@
+"""Keeps a transfer from being refused for lack of something that an earlier transfer of its batch supplies.
+
+**The problem.** The posting paths of a batch run concurrently, so a payment can reach its group before the top-up that
+precedes it. A refusal is permanent. Waiting for every possible supplier would be slow, because the router knows no
+balances, and most accounts have enough money without the batch's credits.
+
+**The steps.**
+
+1. The router sends the batch *tentatively*, which means that a group may accept a transfer but must not refuse it. Runs
+   always work that way, and local transfers are marked as tentative (`engine.core.kernel.in_doubt`). A transfer that
+   is not accepted is *deferred*.
+2. Other cross-group transfers and chains cannot be tentative, because a recovery worker could have them refused as soon
+   as one group has prepared them. If they have a supplier in the batch, they are deferred without being sent, and so
+   are the later transfers that could take their money.
+3. The router divides the deferred transfers into stages (`engine.core.batch_dependencies`), and sends one stage after
+   another in the usual way.
+
+**The invariant.** The router lets a group refuse a transfer only after all of its suppliers have outcomes, or behind
+them in the same request. If a supplier has a retryable fault, the transfer gets that fault too.
+
+There is an exception, because thousands of transfers among a few accounts would otherwise run one by one. If more than
+`STRICT_STAGES_MAX` stages remain, the router relies on the balances that it reads. An account with enough for all
+remaining transfers then needs no supplier, and a transfer that must fail is no supplier. A transfer can be refused too
+early if another request changes those balances in the meantime.
+
+**After a crash.** Nothing is stored for a deferred transfer. A retry through any router takes the same steps, in which
+the finished transfers return their stored outcomes.
+
+**Example.** Alice has nothing. A batch pays her 100 from another group, and then pays 100 from her to a shop in her own
+group. Her group reports that it would refuse the payment. The router waits for the top-up, and sends the payment again.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Set
+from typing import Any, Final
+
+import numpy as np
+
+from engine.core.batch_dependencies import BLOCKED, BatchDependencies, Integers, Mask
+from engine.core.records import LINKED_BIT
+from engine.core.runs.routing import Phase, assign_first_phases
+from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Reason
+from router.cross_group.batch_results import BatchResults
+from router.cross_group.claims import find_id_conflicts
+from router.cross_group.classify import (
+    RowIndexes,
+    classify_batch,
+    expand_to_chains,
+    find_balancing_rows,
+    split_by_group_pair,
+    split_by_key,
+)
+from router.cross_group.network import BatchContext
+
+STRICT_ROWS_MAX: Final = 8
+"""In a batch of at most this many transfers, and in any retry, transfers with suppliers do not overtake each other.
+
+Otherwise a later transfer can be accepted tentatively, and take the money that a deferred transfer is waiting for.
+"""
+STRICT_STAGES_MAX: Final = 16
+"""Deferred transfers keep their exact order if that takes at most this many stages.
+
+Otherwise they wait only for their suppliers.
+"""
+UNCHECKED_STAGES_MAX: Final = 3
+"""Before it sends more stages than this, the router reads which accounts have limits, because only those matter."""
+LIMIT_READS_MAX: Final = 4096
+"""The maximum number of accounts whose limits are read at once. The other accounts are assumed to have limits."""
+READ_TIMEOUT_S: Final = 1.0
+"""The timeout for reads that only save time, so that an unresponsive group does not delay other transfers."""
+SLOW_STAGE_S: Final = 0.25
+"""How long deferred transfers wait for a stage or for the tentative pass, unless it contains one of their suppliers."""
+_NO_ROWS: Final = np.empty(0, np.int64)
+
+PostRows = Callable[[RowIndexes], Coroutine[Any, Any, None]]
+"""A function that posts the transfers at some batch indexes without deferring any, and stores their results."""
+
+
+def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes | None:
+    """Return the indexes of the transfers to defer without sending them, or None if the batch need not be tentative.
+
+    The first attempt of a large batch of plain posts is not analyzed, because being tentative costs it nothing.
+    """
+    transfers, sides = context.transfers, context.sides
+    if len(transfers) == 1:
+        return None
+    if is_plain and context.routed_by_map is None and sides[:, 0].tobytes() == sides[:, 1].tobytes():
+        return None  # Each account is used in one group only, and that group keeps the order.
+    is_strict = len(transfers) <= STRICT_ROWS_MAX or context.sent_as.attempt > 1
+    if is_plain and not is_strict:
+        return _NO_ROWS
+    dependencies = BatchDependencies(transfers, sides)
+    stages = dependencies.assign_stages()
+    if not stages.any():
+        return None
+    is_deferred = (stages > 0) & ~_can_be_tentative(context)
+    if is_strict:
+        first = _find_first_dependent(context)
+        is_deferred[first:] |= BatchDependencies(transfers[first:], sides[first:]).assign_stages(is_strict=True) > 0
+    return np.flatnonzero(dependencies.assign_stages(is_strict=True, is_blocked=is_deferred) >= BLOCKED)
+
+
+def _find_first_dependent(context: BatchContext) -> int:
+    """Return the index of the first transfer that has a supplier, even if the same group runs both."""
+    unordered_sides = np.tile(np.array([0, 1], np.uint16), (len(context.sides), 1))
+    return int(BatchDependencies(context.transfers, unordered_sides).assign_stages().nonzero()[0][0])
+
+
+def _can_be_tentative(context: BatchContext) -> Mask:
+    """Return a mask of the local transfers and chains, and of the cross-group transfers that runs can carry.
+
+    Balancing transfers are left out, because a group would accept them with too small an amount.
+    """
+    phases = np.empty(len(context.transfers), np.uint8)
+    assign_first_phases(np.ascontiguousarray(context.transfers), np.ascontiguousarray(context.sides), phases)
+    can_be_tentative: Mask = phases != Phase.ORDINARY.value
+    can_be_tentative[1:] &= context.transfers[:-1, 15] & LINKED_BIT == 0
+    for rows in classify_batch(context.transfers, context.sides).local.values():
+        can_be_tentative[rows] = True
+    if len(balancing_rows := find_balancing_rows(context.transfers)):
+        can_be_tentative[expand_to_chains(context.transfers, balancing_rows)] = False
+    return can_be_tentative
+
+
+class DeferredPoster:
+    """Posts the deferred transfers of one batch after their suppliers."""
+
+    def __init__(self, context: BatchContext, results: BatchResults, post: PostRows) -> None:
+        """Create the poster. `results` marks the deferred transfers, and `post` must update it."""
+        self._context, self._results, self._post = context, results, post
+        self._stages_per_plan = 1
+        """How many stages of a long sequence are sent before the remaining transfers are planned again."""
+        self._is_looked_up = np.zeros(len(context.transfers), np.bool_)
+        """For each transfer, whether its groups were queried for its id."""
+        self._tasks = set[asyncio.Task[None]]()
+        """The tentative pass and the stages that have not ended yet."""
+
+    async def run(self, tentative_pass: Coroutine[Any, Any, None]) -> None:
+        """Run the tentative pass, and then give each deferred transfer an outcome, a fault or a stale mark."""
+        self._tasks.add(asyncio.create_task(tentative_pass))
+        try:
+            while self._tasks:
+                ended_tasks, self._tasks = await asyncio.wait(
+                    self._tasks, timeout=SLOW_STAGE_S, return_when=asyncio.FIRST_COMPLETED
+                )
+                for task in ended_tasks:
+                    task.result()
+                await self._post_unblocked()
+        finally:
+            for task in self._tasks:
+                task.cancel()
+        if self._results.stale or self._results.is_deferred.any():
+            self._end_blocked()
+
+    def _analyze(self, rows: RowIndexes) -> BatchDependencies:
+        return BatchDependencies(self._context.transfers.take(rows, axis=0), self._context.sides.take(rows, axis=0))
+
+    def _find_blockers(self) -> Mask:
+        """Return a mask of the transfers that were sent, have no outcome, and may still get one."""
+        results = self._results
+        is_blocker: Mask = (results.results["outcome"] == 0) & ~results.is_deferred
+        for row, fault in results.faults.items():
+            is_rejected = (
+                fault.code in (INVALID_ARGUMENT, FAILED_PRECONDITION) and fault.reason != Reason.BUCKET_MISSING
+            )
+            is_blocker[row] &= not is_rejected
+        return is_blocker
+
+    def _find_blocked(self, is_waiting: Mask, is_blocker: Mask) -> Mask:
+        """Return a mask of the waiting transfers that depend on a blocker, directly or through other waiting ones."""
+        is_blocked = np.zeros(len(is_waiting), np.bool_)
+        if is_blocker.any():
+            rows = np.flatnonzero(is_waiting | is_blocker)
+            is_blocked[rows] = self._analyze(rows).assign_stages(is_blocked=is_blocker[rows]) >= BLOCKED
+        return is_blocked & is_waiting
+
+    async def _post_unblocked(self) -> None:
+        """Post deferred transfers until only those remain that depend on a transfer without an outcome."""
+        while (is_deferred := self._results.is_deferred).any():
+            rows = np.flatnonzero(is_deferred & ~self._find_blocked(is_deferred, self._find_blockers()))
+            if not len(rows):  # A blocked transfer still gets the outcome that an earlier attempt gave it.
+                if not len(rows := np.flatnonzero(is_deferred & ~self._is_looked_up)):
+                    return
+                await self._post_known(rows, self._read_deadline_s())
+                continue
+            stages = split_by_key(rows, await self._plan_stages(rows))
+            if len(stages) <= STRICT_STAGES_MAX:
+                await self._post_stages(stages)
+            elif not self._is_looked_up[rows].all():  # Otherwise each retry would repeat the finished stages.
+                await self._post_known(rows, self._context.deadline_s)
+            else:  # The first stages often fund all others, so plan again after them.
+                await self._post_stages(stages[: self._stages_per_plan])
+                self._stages_per_plan *= 2
+
+    async def _post_stages(self, stages: list[RowIndexes]) -> None:
+        """Post stages in order, until one is slow or leaves a transfer without an outcome."""
+        for rows in stages:
+            self._results.is_deferred[rows] = False
+            self._tasks.add(task := asyncio.create_task(self._post(rows)))
+            await asyncio.wait({task}, timeout=SLOW_STAGE_S)
+            if not self._results.results["outcome"][rows].all():
+                return
+
+    async def _post_known(self, rows: RowIndexes, deadline_s: float) -> None:
+        """Post at once those of the deferred `rows` whose ids a group has logged, because they need no supplier."""
+        context = self._context._replace(deadline_s=deadline_s)
+
+        async def look_up(pair_rows: RowIndexes) -> Set[int]:
+            groups_by_row = dict.fromkeys(pair_rows.tolist(), frozenset(context.sides[pair_rows[0]].tolist()))
+            try:
+                return (await find_id_conflicts(context, groups_by_row)).known_rows
+            except CallFailed:
+                return set()
+
+        self._is_looked_up[rows] = True
+        lookups = await asyncio.gather(*map(look_up, split_by_group_pair(rows, context.sides)))
+        if known_rows := set[int]().union(*lookups) - self._results.newly_logged:
+            await self._post_stages([expand_to_chains(context.transfers, np.array(sorted(known_rows)))])
+
+    def _read_deadline_s(self) -> float:
+        return min(self._context.deadline_s, asyncio.get_running_loop().time() + READ_TIMEOUT_S)
+
+    async def _plan_stages(self, rows: RowIndexes) -> Integers:
+        """Return the stage of each of these deferred transfers. If there are many, read the accounts to find fewer."""
+        dependencies, is_prepared = self._analyze(rows), np.isin(rows, list(self._results.newly_logged))
+        stages = _choose_stages(dependencies, is_prepared)
+        if stages.max() < UNCHECKED_STAGES_MAX:
+            return stages
+        accounts = dependencies.find_repeated_accounts(LIMIT_READS_MAX)
+        ids = [account.tobytes() for account in accounts.ids]
+        try:
+            amounts = await self._context.network.splits.read_headroom(ids, self._read_deadline_s())
+        except CallFailed:
+            return stages
+        headroom = np.array(amounts).reshape(-1, 2)
+        dependencies.set_limits(accounts.keys, np.isfinite(headroom))
+        stages = _choose_stages(dependencies, is_prepared)
+        if stages.max() < STRICT_STAGES_MAX:
+            return stages
+        dependencies.assume_headroom(accounts.keys, headroom)
+        return _choose_stages(dependencies, is_prepared)
+
+    def _end_blocked(self) -> None:
+        """Give a fault to the transfers that depend on a failed one, and mark the other deferred transfers as stale.
+
+        Those depend on stale transfers. A stale transfer can get a fault too, because it is sent again without its
+        failed supplier.
+        """
+        results = self._results
+        is_waiting = results.is_deferred.copy()
+        is_waiting[results.stale] = True
+        is_failed = self._find_blockers() & ~is_waiting
+        if len(blocked_rows := np.flatnonzero(self._find_blocked(is_waiting, is_failed))):
+            results.fail_stale_rows(blocked_rows, results.faults[int(is_failed.argmax())])
+            is_waiting[blocked_rows] = False
+        results.stale, results.is_deferred[:] = np.flatnonzero(is_waiting).tolist(), False
+
+
+def _choose_stages(dependencies: BatchDependencies, is_prepared: Mask) -> Integers:
+    """Return the strict stages if there are few enough, and otherwise those that follow only from suppliers.
+
+    A prepared transfer must not wait for others that need its funds, because those are in doubt until it is decided.
+    """
+    dependencies.ignore_funds(is_prepared)
+    stages = dependencies.assign_stages(is_strict=True)
+    return stages if stages.max() < STRICT_STAGES_MAX else dependencies.assign_stages()
