@@ -137,6 +137,13 @@ def _lost_message_stalls_funding(history: History, request: Request) -> bool:
     return has_loss and has_outcome and bool(_split_accounts(history, request))
 
 
+def _crash_aborts_full_reversal(history: History, request: Request) -> bool:
+    legs = legs_of(request.operation.command)
+    is_full_reversal = len(legs) == 1 and legs[0].kind is Kind.REVERSE and legs[0].amount == AMOUNT_ALL
+    is_aborted = request.action is Action.KILL and request.last_response == ABORTED
+    return is_full_reversal and is_aborted and len(_split_accounts(history, request)) == 2
+
+
 # ---- Updates of split accounts ----
 
 
@@ -168,6 +175,11 @@ KNOWN_DIFFERENCES: Final = (
     KnownDifference("deadlock-aborts-chain", response=_deadlock_aborts_chain),
     KnownDifference("abandoned-transaction-aborts", response=_abandoned_transaction_aborts),
     KnownDifference("lost-message-stalls-funding", delay=_lost_message_stalls_funding),
+    KnownDifference(
+        "crash-aborts-full-reversal",
+        response=lambda mismatch: _crash_aborts_full_reversal(mismatch.history, mismatch.step.request),
+        delay=_crash_aborts_full_reversal,
+    ),
     KnownDifference("closing-needs-freezing", response=_closing_needs_freezing),
     KnownDifference("update-reaches-buckets-one-by-one", response=_update_reaches_buckets_one_by_one),
 )
