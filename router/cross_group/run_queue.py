@@ -58,6 +58,17 @@ BUSY_MERGE_WAIT_S_MAX: Final = 0.25
 If the last `RECENT_RUNS` runs were all slow, a call may wait `WAIT_FACTOR` times as long as the fastest of them took.
 A fixed limit would start more and smaller runs as the cluster slows down, which would slow it down further.
 """
+SATURATED_DURATION_S_MIN: Final = 0.008
+SATURATED_ROWS_MIN: Final = 1000
+"""The cluster counts as saturated if all recent runs were at least this slow while this many transfers were active.
+
+A second run in flight then only competes for the processors. The scheduler therefore gathers all active calls into one
+run, which halves the number of log records. The threshold on transfers keeps single payments on slow disks from waiting.
+"""
+GATHERED_ROWS_MAX: Final = 4000
+"""A run of this size stops gathering calls, because its fixed costs no longer matter."""
+GATHER_FRACTION: Final = 0.5
+"""On a saturated cluster, how long a run waits for callers that have just got their results, in run durations."""
 MERGE_TIMEOUT_S_MIN: Final = 1.0
 """A call with less time than this until its deadline does not share requests with other calls."""
 DEADLINE_SPREAD_S_MAX: Final = 0.05
@@ -69,6 +80,11 @@ BUSY_DEADLINE_SPREAD_FRACTION: Final = 0.1
 """While calls wait longer than `DEADLINE_SPREAD_S_MAX`, their deadlines may differ by that wait.
 
 A call then gives up at most this fraction of its remaining time.
+"""
+STEP_SENDER_TURNS: Final = 2
+"""The number of event loop turns that steps spend in an idle `StepSender`.
+
+Local transfers wait as long, so that a group receives both requests together and syncs its log once for them.
 """
 IDLE_SCHEDULER_S: Final = 1.0
 """How long the recent durations and sizes of a merge key's runs are remembered after its last run has ended."""
@@ -116,7 +132,7 @@ class _Run:
 
     def __init__(self) -> None:
         self.members: list[_Member] = []
-        self._size = 0
+        self.size = 0
         self._earliest_deadline_s, self._latest_deadline_s = math.inf, -math.inf
         self._driver: VectorizedDriver | None = None
         self._task: asyncio.Task[None] | None = None
@@ -124,13 +140,13 @@ class _Run:
     def accepts(self, part: RunPart, spread_s_max: float) -> bool:
         deadline_s = part.context.deadline_s
         spread_s = max(self._latest_deadline_s, deadline_s) - min(self._earliest_deadline_s, deadline_s)
-        return self._size + part.size <= BATCHED_RUN_ROWS_MAX and spread_s <= spread_s_max
+        return self.size + part.size <= BATCHED_RUN_ROWS_MAX and spread_s <= spread_s_max
 
     def join(self, part: RunPart) -> Awaitable[None]:
         """Add a batch's transfers to this run, and return the awaitable for their results."""
         member = _Member(part, self.members[-1].end_row if self.members else 0)
         self.members.append(member)
-        self._size += member.unsettled_rows
+        self.size += member.unsettled_rows
         self._earliest_deadline_s = min(self._earliest_deadline_s, part.context.deadline_s)
         self._latest_deadline_s = max(self._latest_deadline_s, part.context.deadline_s)
         return self._wait_for(member)
@@ -167,6 +183,9 @@ class _Run:
                 await self._drive_cross_group()
 
     async def _post_local(self, group: int, calls: Sequence[tuple[_Member, LocalPart]]) -> None:
+        if self.members[-1].end_row:
+            for _ in range(STEP_SENDER_TURNS):
+                await asyncio.sleep(0)
         if not (calls := [(member, local) for member, local in calls if not member.settled.cancelled()]):
             return
         sent_as = self.members[0].part.context.sent_as
@@ -235,6 +254,9 @@ class _RunScheduler:
         to return would take the free place alone, and all others would wait for the next.
         """
         self._recent_call_counts = deque[int](maxlen=RECENT_RUNS)
+        self._recent_row_counts = deque[int](maxlen=RECENT_RUNS)
+        self._gather_until_s = 0.0
+        """Until this time, a run waits for more calls even if no run is in flight (see `GATHER_FRACTION`)."""
         self._recent_durations_s = deque([0.0], maxlen=RECENT_RUNS)
         self._wait_s_max = MERGE_WAIT_S_MAX
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -257,13 +279,15 @@ class _RunScheduler:
     def _schedule_start(self, run: _Run) -> None:
         if self._is_start_due:
             return
-        has_room = len(self._in_flight) < RUNS_IN_FLIGHT_MAX and len(run.members) >= self._calls_target
-        if has_room or not self._in_flight or not self._may_wait:
+        is_full = len(run.members) >= self._calls_target or run.size >= GATHERED_ROWS_MAX
+        is_idle = not self._in_flight and self._loop.time() >= self._gather_until_s
+        if (is_full and len(self._in_flight) < RUNS_IN_FLIGHT_MAX) or is_idle or not self._may_wait:
             if self._starter is not None:
                 self._starter.cancel()
             self._starter, self._is_start_due = self._loop.call_soon(self._start), True
         elif self._starter is None:
-            self._starter = self._loop.call_later(self._wait_s_max, self._start)
+            wait_s = self._wait_s_max if self._in_flight else self._gather_until_s - self._loop.time()
+            self._starter = self._loop.call_later(wait_s, self._start)
 
     def _start(self) -> None:
         run, starter = self._forming, self._starter
@@ -278,11 +302,18 @@ class _RunScheduler:
         other_runs = self._in_flight if self._forming is None else (*self._in_flight, self._forming)
         waiting_calls = sum(not member.settled.done() for other in other_runs for member in other.members)
         self._recent_call_counts.append(len(run.members) + waiting_calls)
-        self._calls_target = max(self._recent_call_counts) // RUNS_IN_FLIGHT_MAX
+        self._recent_row_counts.append(run.size + sum(other.size for other in other_runs))
         self._recent_durations_s.append(self._loop.time() - started_s)
-        busy_wait_s = min(WAIT_FACTOR * min(self._recent_durations_s), BUSY_MERGE_WAIT_S_MAX)
-        self._wait_s_max = max(busy_wait_s, MERGE_WAIT_S_MAX)
+        fastest_s = min(self._recent_durations_s)
+        self._wait_s_max = max(min(WAIT_FACTOR * fastest_s, BUSY_MERGE_WAIT_S_MAX), MERGE_WAIT_S_MAX)
+        is_saturated = fastest_s >= SATURATED_DURATION_S_MIN and max(self._recent_row_counts) >= SATURATED_ROWS_MIN
+        self._calls_target = max(self._recent_call_counts) // (1 if is_saturated else RUNS_IN_FLIGHT_MAX)
+        gather_s = min(GATHER_FRACTION * fastest_s, MERGE_WAIT_S_MAX) if is_saturated else 0.0
+        self._gather_until_s = self._loop.time() + gather_s
         if self._forming is not None:
+            if is_saturated and not self._in_flight and not self._is_start_due and self._starter is not None:
+                self._starter.cancel()
+                self._starter = None
             self._schedule_start(self._forming)
         elif not self._in_flight and self._may_wait:
             self._idle_timer = self._loop.call_later(IDLE_SCHEDULER_S, self._on_idle)
