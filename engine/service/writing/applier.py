@@ -33,10 +33,12 @@ DELAY_S_MAX: Final = 0.1
 """Longest time for which a follower delays applying a small record."""
 SUBSCRIBER_DELAY_S_MAX: Final = 0.005
 """Longest time for which a follower delays applying a record while a subscriber is waiting."""
-DELAYED_BYTES_MAX: Final = 64 << 10
-"""Total size of a follower's delayed log records above which they count as bulk.
+SUBSCRIBER_BYTES_MAX: Final = 64 << 10
+"""Total size of delayed log records above which a follower applies them immediately if a subscriber is waiting."""
+DELAYED_BYTES_MAX: Final = 512 << 10
+"""Total size of a follower's delayed log records above which they count as bulk, and wait only `BULK_DELAY_S_MAX`.
 
-Bulk records are applied after `BULK_DELAY_S_MAX`, or immediately if a subscriber is waiting.
+Records that are applied together cost less, because the code and its data stay in the processor's caches.
 """
 BULK_DELAY_S_MAX: Final = 0.012
 """How long a follower delays applying large log records.
@@ -75,7 +77,7 @@ class DelayedRecords(Generic[Record]):
         """
         self._records.append(record)
         previous_bytes, self._bytes = self._bytes, self._bytes + len(record.record)
-        if self._bytes > (DELAYED_BYTES_MAX if has_subscribers else BULK_BYTES_MAX):
+        if self._bytes > (SUBSCRIBER_BYTES_MAX if has_subscribers else BULK_BYTES_MAX):
             self.release()
         elif previous_bytes <= DELAYED_BYTES_MAX < self._bytes:
             if self._timer is not None:
