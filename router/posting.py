@@ -16,7 +16,7 @@ from engine.failpoints import Failpoint, is_armed, reach
 from engine.rpc.batch import SHARED_BATCH_GRACE_S, Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands
 from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
-from engine.rpc.group_client import GroupClient, epoch_metadata
+from engine.rpc.group_client import BULK_CALLS, GroupClient, epoch_metadata
 from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
 from engine.rpc.security.callers import apply_caller_limits, denied_transfers, may_post_anything
 from engine.rpc.steps import StepRequestOptions
@@ -61,7 +61,9 @@ class PostHandlers:
         """An optional wrapper around the function that posts each batch of a stream, used for tracing."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
         self._recent, self._claims, self._runs = RecentIds(), IdClaimRegistry(), RunQueue()
-        self._merged_sender = MergedPostSender(self._send_merged, limits.live_batch_transfers_max)
+        self._merged_sender = MergedPostSender(
+            self._send_merged, limits.live_batch_transfers_max, self._send_merged_bulk
+        )
         self._senders, self._background = buckets.senders, buckets.background
         self._background_work = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
 
@@ -253,6 +255,18 @@ class PostHandlers:
         return await post_merged_calls(
             self._directory.client(group), transfers, epochs, deadline_s, sent_as.caller, is_tentative=is_tentative
         )
+
+    async def _send_merged_bulk(
+        self,
+        group: int,
+        transfers: Words,
+        sent_as: StepRequestOptions,
+        split_epoch: int,
+        deadline_s: float,
+        is_tentative: bool,
+    ) -> LocalPostResponse:
+        sent_as = sent_as._replace(caller=(*sent_as.caller, BULK_CALLS))
+        return await self._send_merged(group, transfers, sent_as, split_epoch, deadline_s, is_tentative)
 
     def _create_dispatcher(
         self, transfers: Words, batch: Batch, deadline_s: float, caller: Metadata

@@ -678,6 +678,8 @@ MERGED_CALLS: Final = ("merged-calls", "yes")
 The group treats the post as live traffic, and does not wait for undecided cross-group transactions. A transfer that
 would have to wait is returned with the flag IN_DOUBT and no outcome. Earlier releases ignore the entry.
 """
+BULK_CALLS: Final = ("bulk-calls", "yes")
+"""The gRPC metadata entry that accompanies `MERGED_CALLS` if the merged calls are bulk traffic, not live traffic."""
 RESENDS_WAITING: Final = ("resends-waiting", "yes")
 """The gRPC metadata entry by which a router asks a group to keep a batch in order behind an underfunded bucket.
 

@@ -65,7 +65,7 @@ from router.cross_group.network import (
     GroupNetwork,
     build_batch_context,
 )
-from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX, RunPart, RunQueue, build_merge_key
+from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX, RunPart, RunQueue, build_merge_key, is_bulk_call
 from router.cross_group.shortfall_retry import (
     IN_ANOTHER_BUCKET,
     OUT_OF_REACH,
@@ -339,17 +339,18 @@ class BatchDispatcher:
         """Post a batch of plain posts. If the batch can be merged with other calls, all of it joins one run."""
         local_rows, cross_rows, groups = partition_unlinked(self._sides)
         sender, merge_key = self._merged_sender, build_merge_key(self._context, groups)
-        if (
-            sender is None
-            or merge_key is None
-            or max(map(len, local_rows.values()), default=0) > sender.call_rows_max
-            or self._find_unknown_groups(groups)
-        ):
+        if sender is None:
+            send = None
+        elif is_bulk_call(self._context):
+            send = sender.send_bulk if len(groups) > 1 and len(_divide_part(cross_rows, self._sides)) == 1 else None
+        else:
+            send = sender.send if max(map(len, local_rows.values()), default=0) <= sender.call_rows_max else None
+        if send is None or merge_key is None or self._find_unknown_groups(groups):
             await self._post(ClassifiedBatch(local_rows, cross_rows, []))
             return
         async with asyncio.TaskGroup() as handovers:
             local_part = LocalPart(
-                sender.send,
+                send,
                 self._local,
                 local_rows,
                 lambda group, rows: handovers.create_task(self._local.post(group, rows)),
@@ -592,7 +593,8 @@ class BatchDispatcher:
             await self._post_single(rows)
         elif len(rows):
             async with asyncio.TaskGroup() as handovers:
-                merge_key = build_merge_key(self._context, groups) if self._is_plain and not self._is_shared else None
+                may_merge = self._is_plain and not self._is_shared and not is_bulk_call(self._context)
+                merge_key = build_merge_key(self._context, groups) if may_merge else None
                 await self._runs.drive(self._build_run_part(rows, handovers), merge_key)
 
     def _find_unknown_groups(self, groups: Set[int]) -> dict[int, Fault]:

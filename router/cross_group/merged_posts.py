@@ -43,10 +43,12 @@ class MergedPostSender(NamedTuple):
 
     send: SendMerged
     call_rows_max: int
-    """The largest number of transfers that one call may contribute to a request.
+    """The largest number of transfers that a small call may contribute to a request of `send`.
 
-    A group treats a merged request as live traffic, so only transfers that would count as live on their own are merged.
+    A group treats that request as live traffic, so only transfers that would count as live on their own are merged.
     """
+    send_bulk: SendMerged | None = None
+    """Sends the transfers of merged bulk calls, which get no priority. If it is None, bulk calls are not merged."""
 
 
 class LocalPart(NamedTuple):

@@ -23,7 +23,7 @@ from router.split_map import SplitMap
 # COMMIT, HOLD and RELEASE steps that are sent after the caller's response. The queue is bounded, and recovery workers
 # finish the transactions that do not fit.
 
-BACKGROUND_COMMIT_ROWS_MAX: Final = 1 << 16
+BACKGROUND_COMMIT_ROWS_MAX: Final = 1 << 19
 """The maximum number of transfers whose final two-phase commit steps are being sent in the background."""
 BACKGROUND_S_MAX: Final = 5.0
 """How long the router tries to tell participants a decision in the background.

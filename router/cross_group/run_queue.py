@@ -15,7 +15,7 @@ call keeps its own id claims, results and faults.
 
 import asyncio
 import math
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Hashable, Sequence, Set
 from functools import partial
 from typing import Final, NamedTuple
@@ -38,8 +38,12 @@ BATCHED_RUN_ROWS_MAX: Final = 5000
 A larger set is divided equally, so that its first transfers are decided while the last are still being prepared. The
 limit exceeds half of a full batch, because every extra log record has a high fixed cost.
 """
-MERGED_CALL_ROWS_MAX: Final = 1000
-"""A call with more transfers than this is not merged with other calls, because it fills its own requests."""
+SMALL_CALL_ROWS_MAX: Final = 1000
+"""A call with more transfers than this is a bulk call. Bulk calls are never merged with small calls."""
+BULK_REQUEST_ROWS_MAX: Final = 8000
+"""The maximum number of transfers that merged bulk calls send to a group in one request (see `BATCH_TRANSFERS_MAX`)."""
+BULK_RUNS_IN_FLIGHT_MAX: Final = 3
+"""The counterpart of `RUNS_IN_FLIGHT_MAX` for bulk calls: one for the router and one for each phase to work on."""
 RUNS_IN_FLIGHT_MAX: Final = 2
 """The number of runs in flight per merge key at which further calls wait to be merged.
 
@@ -62,8 +66,9 @@ SATURATED_DURATION_S_MIN: Final = 0.008
 SATURATED_ROWS_MIN: Final = 1000
 """The cluster counts as saturated if all recent runs were at least this slow while this many transfers were active.
 
-A second run in flight then only competes for the processors. The scheduler therefore gathers all active calls into one
-run, which halves the number of log records. The threshold on transfers keeps single payments on slow disks from waiting.
+A second run in flight then only competes for the processors. The scheduler therefore gathers all active small calls
+into one run, which halves the number of log records. The threshold on transfers keeps single payments from waiting
+merely because disks are slow.
 """
 GATHERED_ROWS_MAX: Final = 4000
 """A run of this size stops gathering calls, because its fixed costs no longer matter."""
@@ -111,6 +116,14 @@ class RunPart(NamedTuple):
         """The number of cross-group and local transfers."""
         return len(self.transfers) + (0 if self.local is None else sum(map(len, self.local.rows_by_group.values())))
 
+    def count_rows_per_request(self) -> Counter[tuple[str, int]]:
+        """Return the number of transfers by kind of request and by group."""
+        local_rows = {} if self.local is None else self.local.rows_by_group
+        counts = Counter({("local", group): len(rows) for group, rows in local_rows.items()})
+        for kind, groups in zip(("reserve", "decide"), self.sides.T, strict=True):
+            counts.update({(kind, group): count for group, count in enumerate(np.bincount(groups).tolist()) if count})
+        return counts
+
 
 class _Member:
     """One batch's transfers within a run, with the future that the batch awaits."""
@@ -133,17 +146,25 @@ class _Run:
     def __init__(self) -> None:
         self.members: list[_Member] = []
         self.size = 0
+        self._rows_per_request = Counter[tuple[str, int]]()
         self._earliest_deadline_s, self._latest_deadline_s = math.inf, -math.inf
         self._driver: VectorizedDriver | None = None
         self._task: asyncio.Task[None] | None = None
 
-    def accepts(self, part: RunPart, spread_s_max: float) -> bool:
-        deadline_s = part.context.deadline_s
-        spread_s = max(self._latest_deadline_s, deadline_s) - min(self._earliest_deadline_s, deadline_s)
-        return self.size + part.size <= BATCHED_RUN_ROWS_MAX and spread_s <= spread_s_max
+    def accepts_deadline(self, deadline_s: float, spread_s_max: float) -> bool:
+        """Return whether a call with this deadline may join."""
+        return max(self._latest_deadline_s, deadline_s) - min(self._earliest_deadline_s, deadline_s) <= spread_s_max
 
-    def join(self, part: RunPart) -> Awaitable[None]:
+    def has_room(self, size: int, bulk_rows_per_request: Counter[tuple[str, int]] | None) -> bool:
+        """Return whether a part of `size` transfers fits. A bulk call is limited only by the size of each request."""
+        if bulk_rows_per_request is None:
+            return self.size + size <= BATCHED_RUN_ROWS_MAX
+        return max((self._rows_per_request + bulk_rows_per_request).values()) <= BULK_REQUEST_ROWS_MAX
+
+    def join(self, part: RunPart, bulk_rows_per_request: Counter[tuple[str, int]] | None) -> Awaitable[None]:
         """Add a batch's transfers to this run, and return the awaitable for their results."""
+        if bulk_rows_per_request is not None:
+            self._rows_per_request += bulk_rows_per_request
         member = _Member(part, self.members[-1].end_row if self.members else 0)
         self.members.append(member)
         self.size += member.unsettled_rows
@@ -240,7 +261,10 @@ class _Run:
 class _RunScheduler:
     """Decides when the runs of one merge key start. It calls `on_idle` after it is no longer needed."""
 
-    def __init__(self, on_idle: Callable[[], object], *, may_wait: bool) -> None:
+    def __init__(self, on_idle: Callable[[], object], *, may_wait: bool, is_bulk: bool) -> None:
+        self._is_bulk, self._in_flight_max = is_bulk, BULK_RUNS_IN_FLIGHT_MAX if is_bulk else RUNS_IN_FLIGHT_MAX
+        self._is_forming_full = False
+        """Whether the forming run is large enough to start, however few calls it has."""
         self._on_idle, self._may_wait, self._loop = on_idle, may_wait, asyncio.get_running_loop()
         self._forming: _Run | None = None
         self._starter: asyncio.Handle | None = None
@@ -268,20 +292,28 @@ class _RunScheduler:
             self._idle_timer = None
         spare_s = BUSY_DEADLINE_SPREAD_FRACTION * (part.context.deadline_s - self._loop.time())
         spread_s_max = max(DEADLINE_SPREAD_S_MAX, min(self._wait_s_max, spare_s))
-        if self._forming is not None and not self._forming.accepts(part, spread_s_max):
+        rows_per_request = part.count_rows_per_request() if self._is_bulk else None
+        if self._forming is not None and not (
+            self._forming.accepts_deadline(part.context.deadline_s, spread_s_max)
+            and self._forming.has_room(part.size, rows_per_request)
+        ):
             self._start()
         if self._forming is None:
             self._forming = _Run()
-        settled = self._forming.join(part)
+        settled = self._forming.join(part, rows_per_request)
+        if self._is_bulk:  # The next call probably resembles this one.
+            self._is_forming_full = not self._forming.has_room(part.size, rows_per_request)
+        else:
+            self._is_forming_full = self._forming.size >= GATHERED_ROWS_MAX
         self._schedule_start(self._forming)
         return settled
 
     def _schedule_start(self, run: _Run) -> None:
         if self._is_start_due:
             return
-        is_full = len(run.members) >= self._calls_target or run.size >= GATHERED_ROWS_MAX
+        is_full = len(run.members) >= self._calls_target or self._is_forming_full
         is_idle = not self._in_flight and self._loop.time() >= self._gather_until_s
-        if (is_full and len(self._in_flight) < RUNS_IN_FLIGHT_MAX) or is_idle or not self._may_wait:
+        if (is_full and len(self._in_flight) < self._in_flight_max) or is_idle or not self._may_wait:
             if self._starter is not None:
                 self._starter.cancel()
             self._starter, self._is_start_due = self._loop.call_soon(self._start), True
@@ -306,8 +338,13 @@ class _RunScheduler:
         self._recent_durations_s.append(self._loop.time() - started_s)
         fastest_s = min(self._recent_durations_s)
         self._wait_s_max = max(min(WAIT_FACTOR * fastest_s, BUSY_MERGE_WAIT_S_MAX), MERGE_WAIT_S_MAX)
-        is_saturated = fastest_s >= SATURATED_DURATION_S_MIN and max(self._recent_row_counts) >= SATURATED_ROWS_MIN
-        self._calls_target = max(self._recent_call_counts) // (1 if is_saturated else RUNS_IN_FLIGHT_MAX)
+        is_saturated = (
+            not self._is_bulk
+            and fastest_s >= SATURATED_DURATION_S_MIN
+            and max(self._recent_row_counts) >= SATURATED_ROWS_MIN
+        )
+        shares = 1 if is_saturated else self._in_flight_max
+        self._calls_target = (max(self._recent_call_counts) + shares // 3) // shares
         gather_s = min(GATHER_FRACTION * fastest_s, MERGE_WAIT_S_MAX) if is_saturated else 0.0
         self._gather_until_s = self._loop.time() + gather_s
         if self._forming is not None:
@@ -338,9 +375,17 @@ class RunQueue:
         """
         key = id(part.context) if merge_key is None else merge_key
         if (scheduler := self._schedulers.get(key)) is None:
-            scheduler = _RunScheduler(partial(self._schedulers.pop, key), may_wait=merge_key is not None)
+            is_bulk = merge_key is not None and is_bulk_call(part.context)
+            scheduler = _RunScheduler(
+                partial(self._schedulers.pop, key), may_wait=merge_key is not None, is_bulk=is_bulk
+            )
             self._schedulers[key] = scheduler
         await scheduler.add(part)
+
+
+def is_bulk_call(context: BatchContext) -> bool:
+    """Return whether a call is so large that it would delay small calls that shared its requests."""
+    return len(context.transfers) > SMALL_CALL_ROWS_MAX
 
 
 def build_merge_key(context: BatchContext, groups: Set[int]) -> Hashable | None:
@@ -350,11 +395,8 @@ def build_merge_key(context: BatchContext, groups: Set[int]) -> Hashable | None:
     are part of the key, so that a call never waits for a slow group that it does not touch. A call with descriptions or
     text references has its own `sender_of`, and therefore its own key.
     """
-    transfers, network = context.transfers, context.network
-    if (
-        len(transfers) > MERGED_CALL_ROWS_MAX
-        or context.sent_as.attempt > 1
-        or context.deadline_s - asyncio.get_running_loop().time() < MERGE_TIMEOUT_S_MIN
-    ):
+    network = context.network
+    if context.sent_as.attempt > 1 or context.deadline_s - asyncio.get_running_loop().time() < MERGE_TIMEOUT_S_MIN:
         return None
-    return context.sent_as, network.sender_of, network.splits.map.epoch, frozenset(groups), context.is_tentative
+    routing = network.sender_of, network.splits.map.epoch, frozenset(groups)
+    return context.sent_as, routing, context.is_tentative, is_bulk_call(context)

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
+from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord, join_steps
 from engine.core.cross_group.step_responses import split_step_responses
@@ -53,10 +54,7 @@ NEW_TRANSACTION_ROWS_MAX: Final = 10_000
 At this limit, further requests of that kind wait.
 """
 REQUEST_ROWS_TARGET: Final = 3072
-"""No more two-phase commit steps are added to a request after it carries this many transfers.
-
-The steps of one call are never divided, so the target leaves room below a group's limit (`STEPS_MAX`).
-"""
+"""No more two-phase commit steps are added to a request after it carries this many transfers."""
 WAITING_ROWS_MAX: Final = 1 << 17
 """The maximum number of transfers whose two-phase commit steps may be queued for one group.
 
@@ -346,7 +344,10 @@ class StepSender:
         rows = settled_count = 0
         while step_queue and rows < REQUEST_ROWS_TARGET and settled_count < REQUEST_SETTLED_ROWS_TARGET:
             pending_steps = step_queue[0]
-            if combined_steps and not pending_steps.can_join(combined_steps[0]):
+            if combined_steps and (
+                rows + len(pending_steps.record.rows) > BATCH_TRANSFERS_MAX
+                or not pending_steps.can_join(combined_steps[0])
+            ):
                 break
             step_queue.popleft()
             self._waiting_rows -= len(pending_steps.record.rows)

@@ -15,7 +15,7 @@ from engine.core.velocity_limits import find_exempt_rows, find_limit_commands, h
 from engine.rpc.batch import clamp_attempt, read_batch, require_count
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
 from engine.rpc.faults import NOT_FROZEN, CallFailed, Fault, Logged, outcome_unknown, time_to_answer_s, with_item_index
-from engine.rpc.group_client import MERGED_CALLS, TENTATIVE_POST
+from engine.rpc.group_client import BULK_CALLS, MERGED_CALLS, TENTATIVE_POST
 from engine.rpc.message_codec import accounts_to_rows, updates_to_rows
 from engine.rpc.near_ids import make_ids
 from engine.rpc.responses import (
@@ -442,7 +442,7 @@ class PostingServicer:
         caller = Caller(
             sender.identity or peer_address(context),
             batch.attempt,
-            Priority.LIVE if is_merged else priority,
+            Priority.LIVE if is_merged and BULK_CALLS not in router_metadata else priority,
             batch.is_shared,
             epoch,
             is_merged=is_merged,

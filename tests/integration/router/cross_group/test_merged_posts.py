@@ -2,7 +2,7 @@
 
 import asyncio
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -14,6 +14,7 @@ from engine.service.writing.submission import Caller, Priority, Submission
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer
+from router.cross_group import run_queue
 from router.cross_group.dispatch import FEW_ROWS_MAX
 from tests.support.peer_groups import NEVER_MS
 from tests.support.running_cluster import CALL_S, running, two_groups, until
@@ -78,3 +79,30 @@ async def test_a_payer_in_doubt_keeps_its_order_and_delays_no_other_call(
         assert await in_doubt == [Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS, *PADDING_POSTED]
         assert await unrelated == [Outcome.POSTED, *PADDING_POSTED]
         assert await cluster.balance(payer) == 2
+
+
+async def test_merged_bulk_calls_get_no_priority_over_live_payments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests, post = list[tuple[int, Caller]](), Batcher.post
+
+    async def record_post(batcher: Batcher, rows: Any, caller: Caller, *arguments: Any) -> Submission:
+        requests.append((len(rows), caller))
+        return await post(batcher, rows, caller, *arguments)
+
+    monkeypatch.setattr(run_queue, "SMALL_CALL_ROWS_MAX", FEW_ROWS_MAX)
+    async with running(two_groups(tmp_path)) as cluster:
+        (bank, shop), (abroad,) = cluster.accounts(0, 2), cluster.accounts(1)
+        await cluster.node.make_accounts(bank, shop, abroad)
+        monkeypatch.setattr(Batcher, "post", record_post)
+
+        async def call() -> list[int]:
+            transfers = [cluster.pay(bank, payee) for payee in (shop, abroad) for _ in PADDING_POSTED]
+            request, context = PostTransfersRequest(transfers=transfers), cast(Any, Waiting(CALL_S))
+            data = await cluster.router._posting.post_transfers(request.SerializeToString(), context)
+            return [result.outcome for result in PostTransfersResponse.FromString(data).results]
+
+        assert await asyncio.gather(call(), call()) == [2 * PADDING_POSTED] * 2
+        ((size, caller),) = requests
+        assert (size, caller.is_merged, caller.priority) == (2 * FEW_ROWS_MAX, True, None)
+        assert await cluster.balance(abroad) == await cluster.balance(shop) > 0

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from engine.core.records import Flag, Words, as_words
 from engine.rpc.faults import CallFailed, Fault, Logged, outcome_unknown, overloaded, stale_placement, with_item_index
 from engine.rpc.responses import empty_results
 from engine.rpc.steps import StepRequestOptions
+from router.cross_group import run_queue
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.claims import IdClaimRegistry
 from router.cross_group.dispatch import FEW_ROWS_MAX, BatchDispatcher
@@ -52,6 +54,8 @@ class Router:
         self.runs, self.claims = RunQueue(), IdClaimRegistry()
         self.merged: list[tuple[int, list[str]]] = []
         """The group and the transfer ids of each merged request."""
+        self.bulk: list[tuple[int, int]] = []
+        """The group and the size of each merged request that was marked as bulk."""
         self.alone: list[list[str]] = []
         """The transfer ids of each request that a call sent for itself."""
         self.in_doubt: set[str] = set()
@@ -69,7 +73,7 @@ class Router:
             asyncio.get_running_loop().time() + 30,
             claims=self.claims,
             runs=self.runs,
-            merged_sender=MergedPostSender(self._send_merged, CALL_ROWS_MAX),
+            merged_sender=MergedPostSender(self._send_merged, CALL_ROWS_MAX, self._send_bulk),
         )
         return asyncio.create_task(dispatcher.run())
 
@@ -85,6 +89,10 @@ class Router:
         results["flags"][is_in_doubt] = ResultFlag.IN_DOUBT
         results[~is_in_doubt] = (await self.fake.post_local(group, transfers[~is_in_doubt], deadline_s)).results
         return self.edit_response(LocalPostResponse(results, [], 7))
+
+    async def _send_bulk(self, group: int, transfers: Words, *arguments: Any) -> LocalPostResponse:
+        self.bulk.append((group, len(transfers)))
+        return await self._send_merged(group, transfers, *arguments)
 
     async def _send_alone(self, group: int, transfers: Words, deadline_s: float, *_: object) -> LocalPostResponse:
         self.alone.append(ids_of(transfers))
@@ -224,6 +232,48 @@ def test_busy_callers_divide_equally_among_the_runs_however_slow_the_group_is(re
         calls_per_request = [len(names) // SIZE for _, names in router.merged]
         assert np.median(calls_per_request[len(calls_per_request) // 3 :]) >= callers // RUNS_IN_FLIGHT_MAX - 1
 
+    run(work())
+
+
+@pytest.mark.parametrize(
+    ("response_delay_s", "rows_min", "is_saturated"),
+    [(0.03, 12 * SIZE, True), (0.03, 12 * SIZE + 1, False), (0.004, 12 * SIZE, False)],
+    ids=["slow and busy", "only slow", "only busy"],
+)
+def test_all_callers_share_one_request_only_on_a_saturated_cluster(
+    response_delay_s: float, rows_min: int, is_saturated: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work() -> None:
+        router, rng, callers = Router(), random.Random(1), 12
+        router.response_delay_s = response_delay_s
+
+        async def call_repeatedly(caller: int) -> None:
+            for _ in range(12):
+                await asyncio.sleep(rng.uniform(0, response_delay_s / 4))
+                assert outcomes(await router.post(within(0, f"{caller}-"))) == ALL_POSTED
+
+        await asyncio.gather(*map(call_repeatedly, range(callers)))
+        calls_per_request = [len(names) // SIZE for _, names in router.merged]
+        assert (np.median(calls_per_request[len(calls_per_request) // 3 :]) == callers) == is_saturated
+
+    monkeypatch.setattr(run_queue, "SATURATED_ROWS_MIN", rows_min)
+    run(work())
+
+
+def test_bulk_calls_share_requests_of_a_bounded_size_and_never_with_small_calls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def work() -> None:
+        router = Router()
+        bulk_calls = [[*within(0, f"{prefix}-", 30), *within(1, f"{prefix}+", 10)] for prefix in "abcde"]
+        calls = [*bulk_calls, [*within(0, "s-"), *within(1, "s+")]]
+        for rows, posted in zip(calls, await asyncio.gather(*map(router.post, calls)), strict=True):
+            assert outcomes(posted) == [Outcome.POSTED] * len(rows)
+        assert sorted(router.bulk) == [(0, 30), (0, 60), (0, 60), (1, 10), (1, 20), (1, 20)]
+        assert len(router.merged) == len(router.bulk) + 2 and not router.alone
+
+    monkeypatch.setattr(run_queue, "SMALL_CALL_ROWS_MAX", 2 * SIZE)
+    monkeypatch.setattr(run_queue, "BULK_REQUEST_ROWS_MAX", 89)
     run(work())
 
 

@@ -5,6 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 
+from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.plan import LegGroups, build_transaction
 from engine.core.cross_group.states import Step, StepCommand
 from engine.core.cross_group.step_record import StepRecord, build_steps
@@ -14,7 +15,7 @@ from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
 from engine.service.api.peers import STEPS_MAX
 from router.cross_group import step_sender as chains_sending
 from router.cross_group.network import IMMEDIATE_COMMIT_ROWS_MIN, BackgroundCommits
-from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX
+from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX, BULK_REQUEST_ROWS_MAX
 from router.cross_group.step_sender import NEW_TRANSACTION_REQUESTS_MAX, REQUEST_ROWS_TARGET, StepSender
 from tests.support.fake_time import let_pass
 from tests.support.protocol_rows import laid_out, row
@@ -184,6 +185,7 @@ def test_what_is_sent_is_small_enough_for_a_server() -> None:
 
 def test_no_request_of_runs_is_longer_than_a_group_takes() -> None:
     assert REQUEST_ROWS_TARGET + BATCHED_RUN_ROWS_MAX <= STEPS_MAX
+    assert BULK_REQUEST_ROWS_MAX <= BATCH_TRANSFERS_MAX <= STEPS_MAX
 
 
 async def test_who_waits_for_what_is_sent_behind_answers_does_not_wait_for_what_comes_then() -> None:

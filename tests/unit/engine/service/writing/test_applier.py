@@ -16,7 +16,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.writing import applier as applier_module
 from engine.service.writing import applier as delayed
 from engine.service.writing import applier as small_records
-from engine.service.writing.applier import BULK_BYTES_MAX, DELAYED_BYTES_MAX, Applier
+from engine.service.writing.applier import BULK_BYTES_MAX, DELAYED_BYTES_MAX, SUBSCRIBER_BYTES_MAX, Applier
 from engine.service.writing.submission import RecordResults
 from tests.support.scripted_log import ScriptedLog
 
@@ -433,7 +433,7 @@ async def test_a_follower_applies_at_once_what_a_read_or_leadership_waits_for_an
         bench.put(bytes(BULK_BYTES_MAX + 1))
         assert bench.applier._queued == 4
         bench.applier.has_subscribers = True
-        bench.put(bytes(DELAYED_BYTES_MAX + 1))
+        bench.put(bytes(SUBSCRIBER_BYTES_MAX + 1))
         assert bench.applier._queued == 5
         await bench.told_all(4)
 
