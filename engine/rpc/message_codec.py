@@ -14,10 +14,11 @@ from engine.core.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words, as
 from engine.core.velocity_limits import DIGITS_MAX, NO_LIMIT, is_encodable_limit, with_limits
 from engine.rpc.faults import Fault, Reason, invalid
 from engine.rpc.texts import TextRefused, Texts, register_item_texts
-from postingengine.amounts import unsigned
+from postingengine.amounts import int128, unsigned
 from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX, fault_in
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag
+from postingengine.v1.types_pb2 import Int128
 
 ID_BYTES: Final = 16
 CODE_MAX: Final = 0xFFFF
@@ -70,6 +71,11 @@ def updates_to_rows(updates: Sequence[AccountUpdate], zones: ZoneNumbers) -> tup
 def ids_to_words(ids: Sequence[bytes]) -> Words:
     """Convert 16-byte ids to pairs of 64-bit words, shape (n, 2)."""
     return np.frombuffer(b"".join(ids), "<u8").reshape(len(ids), 2).astype(np.uint64)
+
+
+def encode_available(amount: int) -> Int128:
+    """Encode an available amount, capped at 2^127 - 1 because a balance plus an overdraft limit can exceed that."""
+    return int128(min(amount, (1 << 127) - 1))
 
 
 def id_or_empty(identity: bytes) -> bytes:

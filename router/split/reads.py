@@ -25,6 +25,7 @@ from google.protobuf.message import Message
 from engine.core.split.buckets import BUCKET_COPIED_FLAGS
 from engine.core.split.pools import AccountCounters
 from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
+from engine.rpc.message_codec import encode_available
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size
 from postingengine.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, AccountState, Balances, BucketState
@@ -577,7 +578,7 @@ def _sum_balances(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> 
         debits_reserved=uint128(sums.debits_reserved),
         credits_reserved=uint128(sums.credits_reserved),
         balance=int128(sums.credits_posted - sums.debits_posted + moved_amount),
-        available=int128(sum(signed(balances.available) for balances in (*heads, *moves))),
+        available=encode_available(sum(signed(balances.available) for balances in (*heads, *moves))),
     )
 
 

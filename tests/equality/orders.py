@@ -165,7 +165,7 @@ def read_account(state: StepModel, identity: bytes) -> str:
     is_credit = account.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
     available = account.available_to_credit() if is_credit else account.available_to_debit()
     reserved = debits.reserved, credits_.reserved
-    return account_text((debits.posted, credits_.posted), reserved, available, account.flags)
+    return account_text((debits.posted, credits_.posted), reserved, min(available, 2**127 - 1), account.flags)
 
 
 def picture(state: StepModel) -> str:

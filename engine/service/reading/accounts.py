@@ -32,7 +32,7 @@ from engine.rpc.faults import (
     invalid,
     with_item_index,
 )
-from engine.rpc.message_codec import ID_BYTES, LIMIT_FIELDS, id_or_empty, ids_to_words
+from engine.rpc.message_codec import ID_BYTES, LIMIT_FIELDS, encode_available, id_or_empty, ids_to_words
 from engine.service.account_metadata import fill_account_metadata
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, read_atomically
 from engine.service.replica import Replica
@@ -164,7 +164,7 @@ def _build_balances(row: npt.NDArray[np.void], prepared_funds: Words | None) -> 
         debits_reserved=uint128(debits_reserved),
         credits_reserved=uint128(credits_reserved),
         balance=int128(credits - debits),
-        available=int128(available),
+        available=encode_available(available),
         debits_under_way=None if prepared_funds is None else uint128(debits_prepared),
         credits_under_way=None if prepared_funds is None else uint128(credits_prepared),
     )

@@ -264,6 +264,15 @@ async def test_right_after_its_deadline_no_read_shows_a_hold_though_nothing_else
         assert (joined(answer.stored.moved), joined(answer.stored.given_back)) == (5, 5)
 
 
+async def test_the_available_amount_is_capped_instead_of_wrapping(node: Node) -> None:
+    largest = Uint128(low=2**64 - 1, high=2**63 - 1)
+    update = AccountUpdate(id=identity(50), account=BOB, ledger=1, expected_version=1, overdraft_limit=largest)
+    await node.posting.UpdateAccounts(posting.UpdateAccountsRequest(updates=[update]), timeout=WAIT_S_MAX)
+    assert [result.outcome for result in await node.post(transfer(1, ALICE, BOB, 5))] == [Outcome.POSTED]
+    read = await node.posting.GetAccounts(posting.GetAccountsRequest(ids=[BOB]), timeout=WAIT_S_MAX)
+    assert signed(read.accounts[0].state.balances.available) == 2**127 - 1
+
+
 async def test_overdraft_and_closing_go_through_updates(node: Node) -> None:
     update = AccountUpdate(id=identity(50), account=BOB, ledger=1, expected_version=1, overdraft_limit=Uint128(low=100))
     await node.posting.UpdateAccounts(posting.UpdateAccountsRequest(updates=[update]), timeout=WAIT_S_MAX)
