@@ -28,9 +28,9 @@ from router.cross_group.batch_results import BatchResults
 from router.cross_group.claims import IdClaimRegistry
 from router.cross_group.classify import RowIndexes
 from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback
+from router.cross_group.merge_queue import MergeQueue
 from router.cross_group.merged_posts import MergedPostSender
 from router.cross_group.network import GroupNetwork, LocalPostResponse
-from router.cross_group.run_queue import RunQueue
 from router.directory import ClusterDirectory
 from router.local_posts import RoutingEpochs, post_local, post_merged_calls, post_with_retries
 from router.metrics import TransferCounters
@@ -60,7 +60,7 @@ class PostHandlers:
         self.wrap: Callable[[PostBatch], PostBatch] | None = None
         """An optional wrapper around the function that posts each batch of a stream, used for tracing."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
-        self._recent, self._claims, self._runs = RecentIds(), IdClaimRegistry(), RunQueue()
+        self._recent, self._claims, self._merge_queue = RecentIds(), IdClaimRegistry(), MergeQueue()
         self._merged_sender = MergedPostSender(
             self._send_merged, limits.live_batch_transfers_max, self._send_merged_bulk
         )
@@ -316,7 +316,7 @@ class PostHandlers:
             self._recent,
             self._claims,
             self._background_work,
-            self._runs,
+            self._merge_queue,
             merged_sender,
         )
 

@@ -66,10 +66,10 @@ runs the paths concurrently:
 - Single transfer (`single_transfer`): a small batch, or one that several callers share, has exactly one unlinked
   transfer from a given debit group to a given credit group. This path avoids array overhead. After a refusal, a retry,
   a changed amount or an error, it hands the transfer to the vectorized path.
-- Vectorized (`vectorized_driver`): all other unlinked transfers between two groups. They form a *run*, which sends each
-  group one request per step and creates no Python object per transfer. A run is divided if one group would receive more
-  than 5,000 transfers in a request. `run_queue` forms the runs, and under load merges the small calls of one caller
-  into one run. Such calls also share their requests for local transfers (`merged_posts`).
+- Vectorized (`vectorized_driver`): all other unlinked transfers between two groups. The driver sends each group one
+  request per step and creates no Python object per transfer. A call is divided if one group would receive more than
+  5,000 of its transfers in a request. Under load, `merge_queue` merges the calls of one caller (`merged_batch`). Such
+  calls also share their requests for local transfers (`merged_posts`).
 - General (`general_driver`): a chain of several legs spans groups. This path also takes over a transfer for which a
   group reports another plan, a reused id, an original transfer that runs elsewhere, or an underfunded bucket during a
   cross-group step.

@@ -57,6 +57,8 @@ from router.cross_group.general_driver import (
     plan_fault_to_error,
 )
 from router.cross_group.local_driver import ORIGINAL_CHANGING, LocalDriver
+from router.cross_group.merge_queue import MergeQueue, build_merge_key, is_bulk_call
+from router.cross_group.merged_batch import VECTORIZED_ROWS_MAX, BatchPart
 from router.cross_group.merged_posts import LocalPart, MergedPostSender
 from router.cross_group.network import (
     COMMIT_INTERVAL_S,
@@ -65,7 +67,6 @@ from router.cross_group.network import (
     GroupNetwork,
     build_batch_context,
 )
-from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX, RunPart, RunQueue, build_merge_key, is_bulk_call
 from router.cross_group.shortfall_retry import (
     IN_ANOTHER_BUCKET,
     OUT_OF_REACH,
@@ -125,14 +126,14 @@ class BatchDispatcher:
         recent: RecentIds | None = None,
         claims: IdClaimRegistry | None = None,
         unfinished: BackgroundWork | None = None,
-        runs: RunQueue | None = None,
+        merge_queue: MergeQueue | None = None,
         merged_sender: MergedPostSender | None = None,
     ) -> None:
         """Work out the groups of each transfer without sending anything.
 
         `deadline_s` is on the event loop's clock. All batches of the router share four objects: `recent` caches the
-        groups of recent ids, `claims` holds the ids in use, `unfinished` tracks background work, and `runs` merges the
-        transfers of different calls. Without `merged_sender`, the batch's local transfers are not merged.
+        groups of recent ids, `claims` holds the ids in use, `unfinished` tracks background work, and `merge_queue`
+        merges the transfers of different calls. Without `merged_sender`, the batch's local transfers are not merged.
         """
         remaining_s = deadline_s - asyncio.get_running_loop().time()
         self._deadline_s = deadline_s
@@ -140,7 +141,7 @@ class BatchDispatcher:
         self._transfers, self._network, self._sent_as = transfers, network, sent_as
         self._recent, self._claims = recent, claims or IdClaimRegistry()
         self._unfinished, self._is_detached = unfinished or BackgroundWork(lambda _: False), False
-        self._is_shared, self._runs, self._merged_sender = False, runs or RunQueue(), merged_sender
+        self._is_shared, self._merge_queue, self._merged_sender = False, merge_queue or MergeQueue(), merged_sender
         homes = locate_plain_posts(transfers, network.group_of_slot, network.hash_seed, network.placement_hash)
         self._is_plain = homes is not None
         if homes is None:
@@ -207,7 +208,7 @@ class BatchDispatcher:
             self._recent,
             self._claims,
             self._unfinished,
-            self._runs,
+            self._merge_queue,
         )
         if checks := self._groups_to_check:
             dispatcher._groups_to_check = {
@@ -336,7 +337,7 @@ class BatchDispatcher:
         await _run_concurrently([work.run for work in self._plan_work(classified_batch)])
 
     async def _post_plain(self) -> None:
-        """Post a batch of plain posts. If the batch can be merged with other calls, all of it joins one run."""
+        """Post a batch of plain posts. If the batch can be merged with other calls, all of it is merged."""
         local_rows, cross_rows, groups = partition_unlinked(self._sides)
         sender, merge_key = self._merged_sender, build_merge_key(self._context, groups)
         if sender is None:
@@ -355,7 +356,7 @@ class BatchDispatcher:
                 local_rows,
                 lambda group, rows: handovers.create_task(self._local.post(group, rows)),
             )
-            await self._runs.drive(self._build_run_part(cross_rows, handovers, local_part), merge_key)
+            await self._merge_queue.drive(self._build_batch_part(cross_rows, handovers, local_part), merge_key)
 
     def _restrict_to_rows(self, classified_batch: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
         return exclude_rows(classified_batch, np.setdiff1d(np.arange(len(self._transfers)), rows))
@@ -595,7 +596,7 @@ class BatchDispatcher:
             async with asyncio.TaskGroup() as handovers:
                 may_merge = self._is_plain and not self._is_shared and not is_bulk_call(self._context)
                 merge_key = build_merge_key(self._context, groups) if may_merge else None
-                await self._runs.drive(self._build_run_part(rows, handovers), merge_key)
+                await self._merge_queue.drive(self._build_batch_part(rows, handovers), merge_key)
 
     def _find_unknown_groups(self, groups: Set[int]) -> dict[int, Fault]:
         """Return a fault for each of `groups` that is missing from this router's cluster.yml."""
@@ -607,12 +608,12 @@ class BatchDispatcher:
                 faults[group] = error.fault
         return faults
 
-    def _build_run_part(
+    def _build_batch_part(
         self, rows: RowIndexes, handovers: asyncio.TaskGroup, local_part: LocalPart | None = None
-    ) -> RunPart:
+    ) -> BatchPart:
         transfers, sides = self._transfers.take(rows, axis=0), self._sides.take(rows, axis=0)
         store = partial(self._store_settled, rows, handovers)
-        return RunPart(self._context, transfers, sides, self._find_rerouted_rows, store, local_part)
+        return BatchPart(self._context, transfers, sides, self._find_rerouted_rows, store, local_part)
 
     async def _post_single(self, rows: RowIndexes) -> None:
         participant, coordinator = self._sides[rows[0]].tolist()
@@ -880,12 +881,12 @@ def _find_groups(sides: Sides) -> list[int]:
 
 
 def _divide_part(rows: RowIndexes, sides: Sides) -> list[RowIndexes]:
-    """Divide transfer indexes equally if one request to a group would otherwise exceed `BATCHED_RUN_ROWS_MAX`."""
-    if len(rows) <= BATCHED_RUN_ROWS_MAX or all(
-        np.bincount(groups).max() <= BATCHED_RUN_ROWS_MAX for groups in sides.take(rows, axis=0).T
+    """Divide transfer indexes equally if one request to a group would otherwise exceed `VECTORIZED_ROWS_MAX`."""
+    if len(rows) <= VECTORIZED_ROWS_MAX or all(
+        np.bincount(groups).max() <= VECTORIZED_ROWS_MAX for groups in sides.take(rows, axis=0).T
     ):
         return [rows]
-    return np.array_split(rows, -(-len(rows) // BATCHED_RUN_ROWS_MAX))
+    return np.array_split(rows, -(-len(rows) // VECTORIZED_ROWS_MAX))
 
 
 async def _run_concurrently(work: Sequence[Coroutine[Any, Any, None]]) -> None:

@@ -1,4 +1,4 @@
-"""Posts the local transfers of several small calls to one group in a single request.
+"""Posts the local transfers of several calls to one group in a single request.
 
 A request and its log record cost as much as a few hundred transfers, so small calls are far cheaper if they share them.
 But a group normally delays its response while a transfer is in doubt, and that would let one call delay the others.

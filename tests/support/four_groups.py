@@ -10,7 +10,7 @@ from engine.core.records import as_words
 from engine.rpc.steps import StepRequestOptions
 from router.cross_group.claims import IdClaimRegistry
 from router.cross_group.dispatch import BatchDispatcher
-from router.cross_group.run_queue import RunQueue
+from router.cross_group.merge_queue import MergeQueue
 from router.cross_group.vectorized_driver import VectorizedDriver
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.support.fake_groups import FakeGroups
@@ -32,7 +32,7 @@ class FourGroups:
     def __init__(self, weather: Weather = PROMPT, seed: int = 1, *, sends_runs: bool = True) -> None:
         accounts = {(group, ACCOUNTS[group]): Account(credits=FUNDS, flags=DEBITS_LIMITED) for group in GROUPS}
         self.network = FakeNetwork(FakeGroups(len(GROUPS), accounts), seed, weather, sends_runs=sends_runs)
-        self.router, self.runs, self._claims = self.network.router(), RunQueue(), IdClaimRegistry()
+        self.router, self.merge_queue, self._claims = self.network.router(), MergeQueue(), IdClaimRegistry()
 
     def dispatcher(
         self, rows: list[bytes], timeout_s: float = 30.0, sent_as: StepRequestOptions = FIRST_ATTEMPT
@@ -40,7 +40,9 @@ class FourGroups:
         """Return the dispatcher for one call."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         transfers = as_words(bytearray(b"".join(rows)))
-        return BatchDispatcher(transfers, self.router, sent_as, deadline_s, claims=self._claims, runs=self.runs)
+        return BatchDispatcher(
+            transfers, self.router, sent_as, deadline_s, claims=self._claims, merge_queue=self.merge_queue
+        )
 
     def balances(self) -> list[int]:
         """Return the posted balance of each group's account."""

@@ -14,7 +14,7 @@ from engine.service.writing.submission import Caller, Priority, Submission
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer
-from router.cross_group import run_queue
+from router.cross_group import merge_queue
 from router.cross_group.dispatch import FEW_ROWS_MAX
 from tests.support.peer_groups import NEVER_MS
 from tests.support.running_cluster import CALL_S, running, two_groups, until
@@ -90,7 +90,7 @@ async def test_merged_bulk_calls_get_no_priority_over_live_payments(
         requests.append((len(rows), caller))
         return await post(batcher, rows, caller, *arguments)
 
-    monkeypatch.setattr(run_queue, "SMALL_CALL_ROWS_MAX", FEW_ROWS_MAX)
+    monkeypatch.setattr(merge_queue, "SMALL_CALL_ROWS_MAX", FEW_ROWS_MAX)
     async with running(two_groups(tmp_path)) as cluster:
         (bank, shop), (abroad,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(bank, shop, abroad)

@@ -13,13 +13,13 @@ from engine.core.records import Flag, Words, as_words
 from engine.rpc.faults import CallFailed, Fault, Logged, outcome_unknown, overloaded, stale_placement, with_item_index
 from engine.rpc.responses import empty_results
 from engine.rpc.steps import StepRequestOptions
-from router.cross_group import run_queue
+from router.cross_group import merge_queue, merged_batch
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.claims import IdClaimRegistry
 from router.cross_group.dispatch import FEW_ROWS_MAX, BatchDispatcher
+from router.cross_group.merge_queue import BATCHES_IN_FLIGHT_MAX, BUSY_MERGE_WAIT_S_MAX, MERGE_WAIT_S_MAX, MergeQueue
 from router.cross_group.merged_posts import MergedPostSender
 from router.cross_group.network import LocalPostResponse
-from router.cross_group.run_queue import BUSY_MERGE_WAIT_S_MAX, MERGE_WAIT_S_MAX, RUNS_IN_FLIGHT_MAX, RunQueue
 from tests.support.fake_network import Weather
 from tests.support.fake_router import FUNDS, NAMES, STORM, run, world
 from tests.support.protocol_rows import row
@@ -51,7 +51,7 @@ class Router:
     def __init__(self, weather: Weather = INSTANT, seed: int = 1) -> None:
         self.fake = world(3, weather, seed)
         self.network = self.fake.router()._replace(post_local=self._send_alone)
-        self.runs, self.claims = RunQueue(), IdClaimRegistry()
+        self.merge_queue, self.claims = MergeQueue(), IdClaimRegistry()
         self.merged: list[tuple[int, list[str]]] = []
         """The group and the transfer ids of each merged request."""
         self.bulk: list[tuple[int, int]] = []
@@ -72,7 +72,7 @@ class Router:
             StepRequestOptions((), 1),
             asyncio.get_running_loop().time() + 30,
             claims=self.claims,
-            runs=self.runs,
+            merge_queue=self.merge_queue,
             merged_sender=MergedPostSender(self._send_merged, CALL_ROWS_MAX, self._send_bulk),
         )
         return asyncio.create_task(dispatcher.run())
@@ -160,7 +160,7 @@ def test_a_slow_group_delays_only_the_calls_that_touch_it() -> None:
         router, clock = Router(), asyncio.get_running_loop().time
         router.fake.down.add(2)
         slow_calls = []
-        for number in range(2 * RUNS_IN_FLIGHT_MAX):
+        for number in range(2 * BATCHES_IN_FLIGHT_MAX):
             slow_calls.append(router.post([*within(0, f"a{number}-"), *within(2, f"b{number}-")]))
             await asyncio.sleep(1)
         slow_calls.append(router.post([*within(0, "c"), *within(2, "d")]))
@@ -218,7 +218,7 @@ def test_a_cancelled_call_sends_nothing_further_and_leaves_the_others_alone(is_s
 
 
 @pytest.mark.parametrize("response_delay_s", [MERGE_WAIT_S_MAX / 4, BUSY_MERGE_WAIT_S_MAX / 2])
-def test_busy_callers_divide_equally_among_the_runs_however_slow_the_group_is(response_delay_s: float) -> None:
+def test_busy_callers_divide_equally_among_the_batches_however_slow_the_group_is(response_delay_s: float) -> None:
     async def work() -> None:
         router, rng, callers, rounds = Router(), random.Random(1), 12, 8
         router.response_delay_s = response_delay_s
@@ -230,7 +230,7 @@ def test_busy_callers_divide_equally_among_the_runs_however_slow_the_group_is(re
 
         await asyncio.gather(*map(call_repeatedly, range(callers)))
         calls_per_request = [len(names) // SIZE for _, names in router.merged]
-        assert np.median(calls_per_request[len(calls_per_request) // 3 :]) >= callers // RUNS_IN_FLIGHT_MAX - 1
+        assert np.median(calls_per_request[len(calls_per_request) // 3 :]) >= callers // BATCHES_IN_FLIGHT_MAX - 1
 
     run(work())
 
@@ -256,7 +256,7 @@ def test_all_callers_share_one_request_only_on_a_saturated_cluster(
         calls_per_request = [len(names) // SIZE for _, names in router.merged]
         assert (np.median(calls_per_request[len(calls_per_request) // 3 :]) == callers) == is_saturated
 
-    monkeypatch.setattr(run_queue, "SATURATED_ROWS_MIN", rows_min)
+    monkeypatch.setattr(merge_queue, "SATURATED_ROWS_MIN", rows_min)
     run(work())
 
 
@@ -272,8 +272,8 @@ def test_bulk_calls_share_requests_of_a_bounded_size_and_never_with_small_calls(
         assert sorted(router.bulk) == [(0, 30), (0, 60), (0, 60), (1, 10), (1, 20), (1, 20)]
         assert len(router.merged) == len(router.bulk) + 2 and not router.alone
 
-    monkeypatch.setattr(run_queue, "SMALL_CALL_ROWS_MAX", 2 * SIZE)
-    monkeypatch.setattr(run_queue, "BULK_REQUEST_ROWS_MAX", 89)
+    monkeypatch.setattr(merge_queue, "SMALL_CALL_ROWS_MAX", 2 * SIZE)
+    monkeypatch.setattr(merged_batch, "BULK_REQUEST_ROWS_MAX", 89)
     run(work())
 
 

@@ -14,8 +14,8 @@ from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overlo
 from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
 from engine.service.api.peers import STEPS_MAX
 from router.cross_group import step_sender as chains_sending
+from router.cross_group.merged_batch import BULK_REQUEST_ROWS_MAX, VECTORIZED_ROWS_MAX
 from router.cross_group.network import IMMEDIATE_COMMIT_ROWS_MIN, BackgroundCommits
-from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX, BULK_REQUEST_ROWS_MAX
 from router.cross_group.step_sender import NEW_TRANSACTION_REQUESTS_MAX, REQUEST_ROWS_TARGET, StepSender
 from tests.support.fake_time import let_pass
 from tests.support.protocol_rows import laid_out, row
@@ -184,7 +184,7 @@ def test_what_is_sent_is_small_enough_for_a_server() -> None:
 
 
 def test_no_request_of_runs_is_longer_than_a_group_takes() -> None:
-    assert REQUEST_ROWS_TARGET + BATCHED_RUN_ROWS_MAX <= STEPS_MAX
+    assert REQUEST_ROWS_TARGET + VECTORIZED_ROWS_MAX <= STEPS_MAX
     assert BULK_REQUEST_ROWS_MAX <= BATCH_TRANSFERS_MAX <= STEPS_MAX
 
 

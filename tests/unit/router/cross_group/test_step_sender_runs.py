@@ -4,6 +4,7 @@ import asyncio
 
 import numpy as np
 import pytest
+from engine.service.writing.run_queue import REQUEST_BYTES_MAX
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step, StepCommand
@@ -13,8 +14,7 @@ from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest
 from engine.core.runs.results import RunResults
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, refused
 from engine.rpc.steps import ANY_PLACEMENT, RunReplies, StepReplies, StepRequestOptions
-from engine.service.writing.run_queue import REQUEST_BYTES_MAX
-from router.cross_group.run_queue import BATCHED_RUN_ROWS_MAX, BULK_REQUEST_ROWS_MAX
+from router.cross_group.merged_batch import BULK_REQUEST_ROWS_MAX, VECTORIZED_ROWS_MAX
 from router.cross_group.step_sender import BULK_ROWS_MIN, IDLE_SETTLEMENT_WAIT_S, RUNS_RETRY_S, StepSender
 from tests.support.fake_router import run
 from tests.support.protocol_rows import laid_out, row
@@ -151,13 +151,13 @@ def test_a_settlement_travels_only_with_suitable_decide_runs(
 
 
 @pytest.mark.parametrize(
-    "decided_counts", [(), (BULK_ROWS_MIN,), (3071, BATCHED_RUN_ROWS_MAX), (3071, BULK_REQUEST_ROWS_MAX)]
+    "decided_counts", [(), (BULK_ROWS_MIN,), (3071, VECTORIZED_ROWS_MAX), (3071, BULK_REQUEST_ROWS_MAX)]
 )
 def test_combined_requests_stay_within_a_groups_limits(decided_counts: tuple[int, ...]) -> None:
     async def work() -> None:
         group, settled_counts = (
             Group(),
-            (BATCHED_RUN_ROWS_MAX, 6143 - BATCHED_RUN_ROWS_MAX, *[BULK_REQUEST_ROWS_MAX] * 4),
+            (VECTORIZED_ROWS_MAX, 6143 - VECTORIZED_ROWS_MAX, *[BULK_REQUEST_ROWS_MAX] * 4),
         )
         tasks = [group.send(settle(count)) for count in settled_counts]
         await asyncio.gather(*tasks, *(group.send(decide(count)) for count in decided_counts))

@@ -121,8 +121,8 @@ def test_rows_are_divided_if_one_coordinator_would_receive_too_many(monkeypatch:
         await cluster.dispatcher([transfer(f"t{number}", number % 3, 3) for number in range(12)]).run()
         assert len(drivers) == 3
 
-    monkeypatch.setattr(dispatch, "BATCHED_RUN_ROWS_MAX", 6)
-    monkeypatch.setattr("router.cross_group.run_queue.BATCHED_RUN_ROWS_MAX", 6)
+    monkeypatch.setattr(dispatch, "VECTORIZED_ROWS_MAX", 6)
+    monkeypatch.setattr("router.cross_group.merged_batch.VECTORIZED_ROWS_MAX", 6)
     run(work())
 
 

@@ -1,4 +1,4 @@
-"""Tests that small calls share vectorized runs under load, and that no call affects another."""
+"""Tests that small calls share merged batches under load, and that no call affects another."""
 
 import asyncio
 import random
@@ -10,10 +10,10 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Flag, Kind
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.steps import StepReplies, StepRequestOptions
-from router.cross_group import run_queue
+from router.cross_group import merge_queue, merged_batch
 from router.cross_group.batch_results import BatchResults
+from router.cross_group.merge_queue import BATCHES_IN_FLIGHT_MAX, MERGE_WAIT_S_MAX
 from router.cross_group.plain_posts import PlainPosts
-from router.cross_group.run_queue import MERGE_WAIT_S_MAX, RUNS_IN_FLIGHT_MAX
 from router.cross_group.step_sender import StepSender
 from tests.support.fake_network import Weather
 from tests.support.fake_router import STORM, run
@@ -46,9 +46,9 @@ async def post_together(cluster: FourGroups, *calls: list[bytes]) -> list[BatchR
 
 
 async def occupy_router(cluster: FourGroups) -> None:
-    """Start so many runs that further calls to all groups must wait. The runs last because group 3 is down."""
+    """Start so many batches that further calls to all groups must wait. They last because group 3 is down."""
     cluster.network.down.add(3)
-    for number in range(RUNS_IN_FLIGHT_MAX):
+    for number in range(BATCHES_IN_FLIGHT_MAX):
         asyncio.create_task(cluster.dispatcher(between_all_pairs(f"busy{number}")).run())  # noqa: RUF006
         await asyncio.sleep(1)
 
@@ -58,16 +58,16 @@ def test_merged_calls_receive_their_own_outcomes(monkeypatch: pytest.MonkeyPatch
         cluster, drivers = FourGroups(), count_drivers(monkeypatch)
         too_large = transfer("large", 2, 0, amount=2 * FUNDS)
         first, second = await post_together(cluster, between_all_pairs("a"), [too_large, *between_all_pairs("b")])
-        assert len(drivers) == 2, "the calls share one run, and the refused transfer follows it alone"
+        assert len(drivers) == 2, "the calls share one batch, and the refused transfer follows it alone"
         assert outcomes(first) == ALL_POSTED and outcomes(second) == [Outcome.INSUFFICIENT_FUNDS, *ALL_POSTED]
 
     run(work())
 
 
-def test_calls_wait_only_behind_runs_that_they_could_have_joined(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_wait_only_behind_batches_that_they_could_have_joined(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
         cluster, clock = FourGroups(INSTANT), asyncio.get_running_loop().time
-        for number in range(2 * RUNS_IN_FLIGHT_MAX):
+        for number in range(2 * BATCHES_IN_FLIGHT_MAX):
             await cluster.dispatcher(between_all_pairs(f"idle{number}")).run()
         assert clock() == 0, "an idle router waits for no timer"
         await occupy_router(cluster)
@@ -85,15 +85,15 @@ def test_calls_wait_only_behind_runs_that_they_could_have_joined(monkeypatch: py
     run(work())
 
 
-def test_waiting_calls_start_as_soon_as_a_run_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_calls_start_as_soon_as_a_batch_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
         cluster, calls = FourGroups(), []
-        for number in range(RUNS_IN_FLIGHT_MAX + 1):
+        for number in range(BATCHES_IN_FLIGHT_MAX + 1):
             calls.append(asyncio.create_task(cluster.dispatcher(between_all_pairs(f"t{number}")).run()))
             await asyncio.sleep(1e-6)
         assert not (await asyncio.wait(calls, timeout=1))[1]
 
-    monkeypatch.setattr(run_queue, "MERGE_WAIT_S_MAX", 10)
+    monkeypatch.setattr(merge_queue, "MERGE_WAIT_S_MAX", 10)
     run(work())
 
 
@@ -128,13 +128,13 @@ def test_calls_that_differ_are_not_merged(
     run(work())
 
 
-def test_a_merged_run_has_a_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_merged_batch_has_a_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
         cluster, drivers = FourGroups(), count_drivers(monkeypatch)
         calls = await post_together(cluster, *map(between_all_pairs, "abcde"))
         assert len(drivers) == 3 and [outcomes(posted) for posted in calls] == [ALL_POSTED] * 5
 
-    monkeypatch.setattr(run_queue, "BATCHED_RUN_ROWS_MAX", 2 * len(PAIRS))
+    monkeypatch.setattr(merged_batch, "VECTORIZED_ROWS_MAX", 2 * len(PAIRS))
     run(work())
 
 
@@ -199,7 +199,7 @@ def test_steps_that_a_group_rejects_fail_only_their_own_call() -> None:
     run(work())
 
 
-def test_an_unexpected_error_in_a_run_reaches_every_call(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unexpected_error_in_a_merged_batch_reaches_every_call(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
         cluster = FourGroups()
         calls = (cluster.dispatcher(between_all_pairs(prefix)).run() for prefix in "ab")
