@@ -4,7 +4,6 @@ import asyncio
 
 import numpy as np
 import pytest
-from engine.service.writing.run_queue import REQUEST_BYTES_MAX
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step, StepCommand
@@ -14,6 +13,7 @@ from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest
 from engine.core.runs.results import RunResults
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, refused
 from engine.rpc.steps import ANY_PLACEMENT, RunReplies, StepReplies, StepRequestOptions
+from engine.service.writing.run_queue import REQUEST_BYTES_MAX
 from router.cross_group.merged_batch import BULK_REQUEST_ROWS_MAX, VECTORIZED_ROWS_MAX
 from router.cross_group.step_sender import BULK_ROWS_MIN, IDLE_SETTLEMENT_WAIT_S, RUNS_RETRY_S, StepSender
 from tests.support.fake_router import run
