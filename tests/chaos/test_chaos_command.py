@@ -1,35 +1,18 @@
 """Tests that a `posting-engine chaos` run passes validation when the leader is killed under load."""
 
 import signal
-import time
 from pathlib import Path
 
 import pytest
 
-from chaos.history import POST, read_history
-from tests.support.processes.cluster import LOOK_S, START_S_MAX, STOP_S_MAX, Cluster, run, started
+from tests.chaos.waits import SETTLE_S, until_answered
+from tests.support.processes.cluster import STOP_S_MAX, Cluster, run, started
 
 pytestmark = pytest.mark.long
 
-SETTLE_S = 90
 POSTS = 50
 """Answered before the leader dies, and again after that."""
 CLUSTER = {"routers": 2}
-
-
-def until_answered(history: Path, posts: int) -> int:
-    """Wait for so many answered posts; return how many there are."""
-    deadline = time.monotonic() + START_S_MAX
-    while (found := answered(history)) < posts:
-        assert time.monotonic() < deadline, f"{found} posts were answered"
-        time.sleep(LOOK_S)
-    return found
-
-
-def answered(history: Path) -> int:
-    if not history.exists() or not history.read_bytes():
-        return 0
-    return sum(call.operation == POST and call.result is not None for call in read_history(history).calls)
 
 
 def test_a_run_in_which_the_leader_dies_is_judged_and_passes(cluster: Cluster, tmp_path: Path) -> None:

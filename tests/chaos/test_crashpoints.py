@@ -27,12 +27,8 @@ GROUPS: Final = 3
 REPLICAS: Final = int(os.environ.get("CRASHPOINTS_REPLICAS", "1"))
 CLUSTER: Final = {"groups": GROUPS, "replicas": REPLICAS, "routers": 2}
 SEED: Final = int(os.environ.get("SEED", "1"))
-ENDED_S_MAX: Final = float(os.environ.get("CRASHPOINTS_ENDED_S", "180"))
-"""Within this time after healing every chain must have ended; `make crashpoints` asks for 5."""
 SLOW_S: Final = 2.0
 """Whatever takes longer to end is listed in the report."""
-FALL_S_MAX: Final = 120.0
-"""Within this time the load brings an armed process to its failpoint."""
 FEW: Final = (
     "node-after-decide-logged",
     "node-before-commit-logged",
@@ -146,24 +142,6 @@ def armed_for(cluster: Cluster, point: str, number: int) -> list[str]:
     if point.startswith("router"):
         return [cluster.routers[number % 2]]
     return cluster.replicas_of(number % GROUPS)
-
-
-async def until_fallen(cluster: Cluster, caller: MixedCaller, load: "asyncio.Task[None]", point: str) -> list[str]:
-    """Wait until an armed process has died of its failpoint; for a recovery worker's, kill routers, so that it has to
-    act."""
-    until_s = time.monotonic() + FALL_S_MAX
-    while time.monotonic() < until_s:
-        fallen = cluster.fallen()
-        if fallen:
-            return fallen
-        if load.done():
-            load.result()
-        if point.startswith("courier"):
-            await asyncio.sleep(0.3)
-            cluster.kill("router")
-            cluster.start("router")
-        await asyncio.sleep(0.01)
-    raise AssertionError(f"the load never came to {point}\n{cluster.outputs()}")
 
 
 async def healed(cluster: Cluster, caller: MixedCaller, point: str) -> None:
