@@ -30,6 +30,9 @@ from engine.core.cross_group.step_record import (
     decode_steps,
     dense_amounts,
     encode_steps,
+    has_resolved_legs,
+    overlay_resolved_legs,
+    select_steps,
     sparse_amounts,
     step_words,
 )
@@ -51,6 +54,7 @@ from engine.core.log_record import FORMAT_VERSION
 from engine.core.records import AMOUNT, Kind, Words, copy_word_pairs, extract_kinds
 from engine.exit_codes import ExitCode, require
 
+_NO_RESOLVED_LEGS: Final = np.empty(0, np.uint64)
 _RESPONSE_WORDS: Final = STEP_RESPONSE.itemsize // 8
 _STEPS_WITHOUT_AMOUNTS: Final = (int(Step.EXPIRE), int(Step.RELEASE))
 _LEG_SHIFT: Final = np.uint64(48)
@@ -172,7 +176,8 @@ def replay_steps(
     work, arrays = _allocate_step_arrays(steps, build_empty_preload(len(steps.rows)))
     start_batch(ledger_state, work, timestamp_ns, expiry_count, rules)
     work.origins[origins[:, 0] - np.uint64(expiry_count)] = origins[:, 1]
-    reservation_count = int((kinds == Kind.RESERVE).sum())
+    # Unlocking a reservation adds an entry to the expiry heap, as opening one does.
+    reservation_count = int((kinds == Kind.RESERVE).sum()) + int(np.count_nonzero(arrays.original_coordinators))
     ledger_state.ensure_capacity(2 * len(steps.rows), reservation_count, len(steps.steps))
     position = ledger_state.next_position
     work.counts[FIRST_POSITION] = position  # The step rows come after the expiry rows, which were replayed above.
@@ -206,6 +211,10 @@ def _allocate_step_arrays(
         row_step=np.zeros(len(rows), np.int64),
         sides=np.array(record.sides, np.uint16, order="C"),
     )
+    original_coordinators = _NO_RESOLVED_LEGS
+    if has_resolved_legs(record.amounts):
+        original_coordinators = np.zeros(len(rows), np.uint64)
+        original_coordinators[record.amounts["row"]] = record.amounts["original_coordinator"]
     # `legs_max` cannot be used here, because this group may own just one leg of a long transaction.
     has_multi_leg_step = not are_batched and bool((record.steps["legs"] > 1).any())
     arrays = StepArrays(
@@ -215,6 +224,7 @@ def _allocate_step_arrays(
         np.zeros(step_count, np.bool_),
         np.empty((4 * legs_max if has_multi_leg_step else 0, NET_WORDS), np.uint64),
         np.zeros(1 << (4 * legs_max).bit_length() if has_multi_leg_step else 1, np.uint32),
+        original_coordinators,
     )
     return work, arrays
 
@@ -230,6 +240,8 @@ def _encode_journal_payload(
         steps["first_row"] = ends - steps["rows"]
     if not len(steps):
         return b""
+    if len(arrays.original_coordinators):
+        amounts = overlay_resolved_legs(amounts, select_steps(record, arrays.changed).amounts)
     return encode_steps(
         StepRecord(record.rows[:stored_count], steps, work.sides[:stored_count], amounts, record.compact)
     )

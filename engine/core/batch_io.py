@@ -111,6 +111,8 @@ class ReservationEnd:
     COMMITTED: Final = 1
     RELEASED: Final = 2
     EXPIRED: Final = 3
+    LOCKED: Final = 255
+    """Marks a POST or COMMIT that a prepared transaction has locked in order to reverse it. It is never stored."""
 
 
 RESULT_DTYPE: Final = np.dtype(

@@ -12,7 +12,7 @@ An open reservation is a row of sixteen words:
     4,5    credit account
     6,7    remaining amount
     8,9    amount originally reserved
-    10     deadline (ns; 0 means never)
+    10     deadline (ns; 0 means never); the top bit is set while a prepared transaction has locked the reservation
     11     timestamp of the RESERVE (ns)
     12     journal position of the RESERVE
     13     debit account row | credit account row << 32; all ones in a coordinator that owns neither account

@@ -44,6 +44,9 @@ The format version also selects the rules, so that a record has the same outcome
    caller also waits if that transfer found a bucket underfunded. A bucket that cannot cover a full reversal reports
    that, instead of preparing a part. A bucket stores no refusal for a step that was routed without knowledge of the
    split (`engine.core.kernel.steps`).
+10. Used only for STEPS records with a resolved leg, whose amounts and original's coordinator are part of the plan
+    (`engine.core.cross_group.resolved_plan`). The rules need not test the version, because earlier leaders reject the
+    digest of such a plan.
 11. Used only for records in which a caller's transfers are *tentative*. A tentative transfer that would be refused is
     reported as in doubt instead, and nothing is stored (`engine.core.kernel.in_doubt`).
 """
@@ -68,9 +71,10 @@ RULES_6: Final = 6
 RULES_7: Final = 7
 RULES_8: Final = 8
 RULES_9: Final = 9
+RULES_10: Final = 10
 RULES_11: Final = 11
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
-READABLE_VERSIONS: Final = (*range(1, RULES_9 + 1), RULES_11)
+READABLE_VERSIONS: Final = range(1, RULES_11 + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")

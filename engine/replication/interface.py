@@ -60,11 +60,13 @@ NEVER_HEARD_S: Final = 1e9
 LIMITS_FORMAT_LEVEL: Final = 1
 RUNS_FORMAT_LEVEL: Final = 2
 BUCKET_RULES_FORMAT_LEVEL: Final = 2
-FORMAT_LEVEL: Final = RUNS_FORMAT_LEVEL
+RESOLVED_PLANS_FORMAT_LEVEL: Final = 3
+FORMAT_LEVEL: Final = RESOLVED_PLANS_FORMAT_LEVEL
 """Version number that tells peer replicas which kinds of log records this release can apply.
 
 Raise it when a release logs records that would stop earlier releases. Level 1 added LIMIT_EXEMPT transfers and the time
-zones of velocity limits. Level 2 added runs and settlements (`engine.core.runs`).
+zones of velocity limits. Level 2 added runs and settlements (`engine.core.runs`). Level 3 added resolved plans
+(`engine.core.cross_group.resolved_plan`).
 """
 
 

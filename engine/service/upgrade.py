@@ -4,8 +4,8 @@ import asyncio
 import logging
 from typing import Final
 
-from engine.replication.interface import LIMITS_FORMAT_LEVEL, RUNS_FORMAT_LEVEL
-from engine.rpc.faults import Fault, Reason, refused
+from engine.replication.interface import LIMITS_FORMAT_LEVEL, RESOLVED_PLANS_FORMAT_LEVEL, RUNS_FORMAT_LEVEL
+from engine.rpc.faults import Fault, Reason, invalid, refused
 from engine.service.replica import Replica
 
 LOG: Final = logging.getLogger(__name__)
@@ -55,3 +55,14 @@ def runs_upgrade_fault(replica: Replica) -> Fault | None:
     if asyncio.get_running_loop().time() < replica.outdated_backup_until_s:
         return refused(Reason.CALL_UNKNOWN, OUTDATED_BACKUP_MESSAGE)
     return upgrade_fault(replica, "runs of plain posts", RUNS_FORMAT_LEVEL)
+
+
+def resolved_plans_upgrade_fault(replica: Replica) -> Fault | None:
+    """Return a fault that rejects resolved plans while a replica or a running backup could not read them, or else None.
+
+    The fault calls the request invalid, so that the router sends the other steps of a shared request again separately.
+    """
+    if asyncio.get_running_loop().time() < replica.outdated_backup_until_s:
+        return invalid(Reason.STEPS_UNREADABLE, OUTDATED_BACKUP_MESSAGE)
+    fault = upgrade_fault(replica, "resolved plans", RESOLVED_PLANS_FORMAT_LEVEL)
+    return None if fault is None else invalid(Reason.STEPS_UNREADABLE, fault.message)

@@ -10,7 +10,13 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply_batch import as_kernel_array
-from engine.core.batch_io import CrossGroupFields, PreloadedRows, build_empty_preload, build_local_fields
+from engine.core.batch_io import (
+    CrossGroupFields,
+    PreloadedRows,
+    ReservationEnd,
+    build_empty_preload,
+    build_local_fields,
+)
 from engine.core.cross_group.states import State
 from engine.core.cross_group.step_record import StepRecord, step_words
 from engine.core.kernel.open_transactions import mark_verifiable_rows
@@ -30,6 +36,7 @@ from engine.core.records import (
     extract_kinds,
     extract_outcomes,
 )
+from engine.storage.cross_group.locked_originals import LockedOriginals
 from engine.storage.cross_group.transaction_states import TransactionStateReader, match_rows_to_ids
 from engine.storage.ids.index import NO_MATCHES, BatchLookup, DependentTotals, IdempotencyIndex, IndexMatches
 from engine.storage.journal.journal import Journal
@@ -53,6 +60,7 @@ class BatchLoader:
         """Keep references to the ledger state, the id index and the journal, which change only between calls."""
         self._book, self.ids, self._journal = book, ids, journal
         self.transaction_states = TransactionStateReader(book, ids, journal)
+        self.locked_originals = LockedOriginals(book, self.transaction_states)
 
     def load(self, batch: Words, skipped_rows: npt.NDArray[np.bool_] | None = None) -> PreloadedRows:
         """Look up the ids in a batch of transfers, shape (n, 16), and return the journal rows already stored under
@@ -143,6 +151,8 @@ class BatchLoader:
         is_original = np.zeros(len(stored_rows.rows) + 1, np.bool_)
         is_original[original_row] = True
         totals = self._read_selected_totals(stored_rows.rows, np.flatnonzero(is_original[:-1]))
+        if len(original_matches.key_indexes):
+            self._mark_locked_originals(batch, original_row, stored_rows.rows, totals.ended)
         return PreloadedRows(
             id_row,
             original_row,
@@ -155,6 +165,19 @@ class BatchLoader:
             *self._read_cross_group_fields(stored_rows.rows, positions, id_row, original_row),
             self._read_reservation_times(stored_rows.rows, is_original[:-1]) if self._book.velocity_row_count else None,
         )
+
+    def _mark_locked_originals(
+        self, batch: Words, original_row: npt.NDArray[np.int64], rows: Words, end_codes: npt.NDArray[np.uint8]
+    ) -> None:
+        """Set `end_codes` to LOCKED for those stored `rows` that the batch reverses and a prepared transaction locks.
+
+        Reservations are left out, because the ledger state holds their locks.
+        """
+        indexes = original_row[(original_row >= 0) & (extract_kinds(batch[:, LAST_WORD]) == Kind.REVERSE)]
+        if len(indexes) and (holders := self.locked_originals.find_holders()):
+            is_locked = np.isin(np.ascontiguousarray(rows[indexes, 0:2]).view("V16")[:, 0], np.array([*holders], "V16"))
+            is_locked &= extract_kinds(rows[indexes, LAST_WORD]) != Kind.RESERVE
+            end_codes[indexes[is_locked]] = ReservationEnd.LOCKED
 
     def _read_reservation_times(self, rows: Words, is_original: npt.NDArray[np.bool_]) -> npt.NDArray[np.uint64]:
         """Return the time of the reservation behind each stored COMMIT that a transfer in the batch refers to.

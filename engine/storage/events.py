@@ -1,8 +1,9 @@
 """Reads the journal as events for subscribers: the requests that callers made and the reservations that expired.
 
 Every group that takes part in a cross-group transaction has rows for it, but only the coordinator publishes the event,
-from its DECIDE or its ABORT. A dependent transfer has the same coordinator as its original, so one journal reports the
-whole life of a reservation. Buckets of split accounts and moves between them are internal and produce no events.
+from its DECIDE or its ABORT. The exception is a posted leg whose original has another coordinator. That group publishes
+the leg when it applies the decision, so that one journal reports the whole life of a reservation. Buckets of split
+accounts and moves between them are internal and produce no events.
 
 An event is permanently identified by its group and position. Its contents depend only on its block, and for an EXPIRE
 on one earlier block, so every replica reports it identically every time.
@@ -17,8 +18,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
-from engine.core.log_record import HEADER, Caller, read_callers
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
+from engine.core.cross_group.step_record import has_resolved_legs
+from engine.core.log_record import HEADER, RULES_10, Caller, read_callers, read_format_version
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.record_objects import Event, unpack
 from engine.core.records import (
     LAST_WORD,
@@ -205,15 +207,21 @@ class EventReader:
     def _is_published_here(self, block: Block) -> npt.NDArray[np.bool_]:
         """Return which rows of a journal block this group publishes as events.
 
-        It publishes local rows, and the decisions of the cross-group transactions that it coordinates.
+        It publishes local rows, and the decisions of the cross-group transactions that it coordinates. A posted
+        resolved leg is published by the coordinator of its original instead.
         """
         steps = read_row_steps(block.rows)
         is_decision = _IS_DECISION_STEP[steps]
-        if is_decision.any():
+        if is_decision.any() or read_format_version(block.preamble) >= RULES_10:
             record = decode_block_steps(block)
             if record is not None:
                 coordinators = np.repeat(record.steps["decider"], record.steps["rows"])
-                is_decision[len(is_decision) - len(coordinators) :] &= coordinators == self._group
+                is_step_published = is_decision[len(is_decision) - len(coordinators) :]
+                is_step_published &= coordinators == self._group
+                if has_resolved_legs(record.amounts):
+                    is_posted = extract_outcomes(record.rows[record.amounts["row"], LAST_WORD]) == Outcome.POSTED
+                    posted = record.amounts[is_posted & (record.amounts["original_coordinator"] != 0)]
+                    is_step_published[posted["row"]] = posted["original_coordinator"] - 1 == self._group
         is_published: npt.NDArray[np.bool_] = is_decision | (steps == Step.NONE)
         return is_published
 

@@ -55,6 +55,7 @@ from router.cross_group.general_driver import (
     find_earlier_attempt,
     look_up_originals,
     plan_fault_to_error,
+    start_resolved_plan,
 )
 from router.cross_group.local_driver import ORIGINAL_CHANGING, LocalDriver
 from router.cross_group.merge_queue import MergeQueue, build_merge_key, is_bulk_call
@@ -857,6 +858,14 @@ class BatchDispatcher:
 
     async def _create_driver(self, planner: TransactionPlanner, redirected: bool) -> GeneralDriver:
         transaction, network = planner.build_plan(), self._network
+        if not isinstance(transaction, PlanFault) and transaction.plan.resolved:
+            create = partial(
+                GeneralDriver, sender_of=network.sender_of, sent_as=self._sent_as, deadline_ns=self._deadline_ns
+            )
+            resolved_driver = await start_resolved_plan(
+                planner, network.splits.read_remaining, create, self._deadline_s
+            )
+            return resolved_driver or await self._create_driver(planner, redirected)
         # An earlier attempt may have been planned when less was known, or before accounts moved.
         if isinstance(transaction, PlanFault):
             earlier_driver = await find_earlier_attempt(

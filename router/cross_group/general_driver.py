@@ -6,6 +6,7 @@ It handles cross-group chains of several legs, and any transfer that a faster pa
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
@@ -28,6 +29,7 @@ from engine.core.cross_group.plan import (
     plan_for_refusal,
     plan_transaction,
 )
+from engine.core.cross_group.resolved_plan import plan_resolved
 from engine.core.cross_group.states import REFUSED_STATES, VALIDATED_STEPS, State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import build_steps, step_time_ns
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, SHORT, read_state, requested_leg_amount
@@ -138,6 +140,30 @@ class GeneralDriver:
                 message = f"group {groups} gave this chain no outcome within the deadline; retry with the same ids"
                 raise CallFailed(outcome_unknown(message))
         return decision
+
+    async def query_groups(self, deadline_s: float) -> bool:
+        """Record each group's state for the transaction's id, and return False if a group rejects its resolved plan.
+
+        A group does so until all of its replicas are upgraded. No group may prepare the plan in that case, because the
+        transaction could then neither be decided nor be refused. Raises `CallFailed`.
+        """
+
+        async def query(group: int) -> StepReply | None:
+            record = build_steps([StepCommand(Step.ASK, group, self.own)])
+            try:
+                replies = await self._sender_of(group).send_with_retries(record, self._sent_as, deadline_s)
+            except CallFailed as error:
+                if error.fault.reason in (Reason.PLAN_DIFFERS, Reason.STEPS_UNREADABLE):
+                    return None
+                raise
+            logged_state = self._intern_transaction(read_state(replies.answers, 0, self.own, group))
+            return StepReply(logged_state, True, replies.log_index)
+
+        replies = await asyncio.gather(*map(query, self.own.groups))
+        for group, reply in zip(self.own.groups, replies, strict=True):
+            if reply is not None:
+                self._record_reply(group, reply)
+        return None not in replies
 
     async def refuse(self, transaction: PlannedTransaction, reason: Outcome, leg: int, deadline_s: float) -> None:
         """Have the coordinator of `transaction` log a refusal, unless it already has a state for the id.
@@ -357,6 +383,9 @@ def _ignore_group(_: int) -> None:
     """Do nothing. This is the default `on_logged` callback."""
 
 
+_RESOLVABLE_FAULTS: Final = (PlanFault.CHAIN_OF_SEVERAL_DECIDERS, PlanFault.BALANCING_IN_CHAIN)
+
+
 class TransactionPlanner:
     """Assigns a transaction's legs to groups, and revises that plan as groups reveal where its original
     transfers ran.
@@ -378,6 +407,10 @@ class TransactionPlanner:
         self._originals: dict[int, OriginalPlacement] = {}
         self._accounts = {leg: _leg_account_bytes(rows, original) for leg, original in originals_in_chain.items()}
         """For each leg that commits, releases or reverses a transfer, the two account ids of that original transfer."""
+        self._remaining_amounts: dict[bytes, int] = {}
+        """How much was left of each original transfer at the latest `read_remaining_amounts`, by id."""
+        self.may_resolve = True
+        """Whether the chain may get a resolved plan. It is cleared after a group has rejected one."""
 
     @property
     def leg_count(self) -> int:
@@ -395,15 +428,41 @@ class TransactionPlanner:
     def build_plan(self) -> PlannedTransaction | PlanFault:
         """Assign the legs to groups, using the original transfers found so far, or return why that is impossible.
 
-        An original transfer that was not found is assumed to be unlinked.
+        An original transfer that was not found is assumed to be unlinked. The amounts in a resolved plan are meaningful
+        only after `read_remaining_amounts`.
         """
         placed_sides = self.moved_legs | {leg: original.side for leg, original in self._originals.items()}
         sides = [placed_sides.get(leg, side) for leg, side in enumerate(self._sides)]
         self._place_inner_dependents(sides)
         transaction = plan_transaction(self.rows, sides, self._originals or NO_ORIGINALS)
-        if self.missing_leg is None or not isinstance(transaction, PlanFault):
+        if not isinstance(transaction, PlanFault):
             return transaction
-        return plan_for_refusal(self.rows, self._sides)
+        if self.missing_leg is not None:
+            return plan_for_refusal(self.rows, self._sides)
+        if self.may_resolve and transaction in _RESOLVABLE_FAULTS:
+            return plan_resolved(self.rows, sides, self._originals, self._remaining_amounts)
+        return transaction
+
+    async def read_remaining_amounts(self, read_remaining: ReadRemainingAmounts, deadline_s: float) -> None:
+        """Read how much is left of each original transfer from its coordinator. Raises `CallFailed`.
+
+        An original that its coordinator has not decided yet counts as missing from then on.
+        """
+        ids_by_group = defaultdict[int, set[bytes]](set)
+        for leg, original in self._originals.items():
+            ids_by_group[original.coordinator].add(self.original_ids[leg])
+        reads = (read_remaining(group, sorted(ids), deadline_s) for group, ids in ids_by_group.items())
+        self._remaining_amounts = {
+            original_id: amounts[original_id]
+            for ids, amounts in zip(ids_by_group.values(), await asyncio.gather(*reads), strict=True)
+            for original_id in ids
+            if original_id in amounts
+        }
+        self._originals = {
+            leg: original
+            for leg, original in self._originals.items()
+            if self.original_ids[leg] in self._remaining_amounts
+        }
 
     def accounts_off_home(self) -> list[bytes]:
         """Return the accounts that an original transfer used outside their home groups.
@@ -523,6 +582,27 @@ def plan_fault_to_error(fault: PlanFault) -> Fault:
     return invalid(fault, PLAN_FAULT_MESSAGES[fault])
 
 
+async def start_resolved_plan(
+    planner: TransactionPlanner,
+    read_remaining: ReadRemainingAmounts,
+    create_driver: Callable[[PlannedTransaction], GeneralDriver],
+    deadline_s: float,
+) -> GeneralDriver | None:
+    """Return a driver for a chain's resolved plan, with the states of any earlier attempt. Raises `CallFailed`.
+
+    The result is None if an original is missing after all, or if a group is not upgraded yet. The planner then no
+    longer builds a resolved plan.
+    """
+    await planner.read_remaining_amounts(read_remaining, deadline_s)
+    transaction = planner.build_plan()
+    if isinstance(transaction, PlanFault) or not transaction.plan.resolved:
+        return None
+    driver = create_driver(transaction)
+    driver.mismatched_leg = planner.mismatched_leg
+    planner.may_resolve = await driver.query_groups(deadline_s)
+    return driver if planner.may_resolve else None
+
+
 async def find_earlier_attempt(
     planner: TransactionPlanner,
     sender_of: SenderLookup,
@@ -551,11 +631,12 @@ PLAN_FAULT_MESSAGES: Final[Mapping[PlanFault, str]] = {
         "the chain's accounts are in more groups than one chain may touch; split it into shorter chains"
     ),
     PlanFault.CHAIN_OF_SEVERAL_DECIDERS: (
-        "the chain's original transfers were decided by different groups; commit, release or reverse them separately"
+        "the chain's original transfers were decided by different groups, which needs this release on every replica "
+        "and backup; finish the upgrade, or commit, release or reverse them separately"
     ),
     PlanFault.BALANCING_IN_CHAIN: (
-        "a chain between groups cannot contain a balancing leg or a leg for the whole remaining amount; give "
-        "an explicit amount"
+        "a chain between groups can contain a leg for the whole remaining amount only if every replica and backup "
+        "runs this release; finish the upgrade, or give an explicit amount"
     ),
     PlanFault.GROUP_UNKNOWN: "an account of the chain belongs to a group that is not part of this cluster",
 }

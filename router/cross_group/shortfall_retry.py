@@ -5,7 +5,7 @@ are funded together and then posted again in one request.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -14,6 +14,7 @@ import numpy.typing as npt
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.resolved_plan import sum_resolved_amounts
 from engine.core.cross_group.states import REFUSED_STATES, Step
 from engine.core.cross_group.step_record import build_batched_steps
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, SHORT
@@ -256,6 +257,7 @@ class ChainRelief:
     def __init__(self, driven: GeneralDriver, funds: Funds, read_rests: ReadRemainingAmounts) -> None:
         self._driven, self._funds, self._ticket = driven, funds, funds.ticket()
         self._rests = _Rests(driven.own.coordinator, read_rests)
+        self._rests.planned = sum_resolved_amounts(driven.own)
         self._pulled_to: dict[bytes, int] = {}
         """By account, the group that it needs money in."""
         driven.on_logged = self._spent
@@ -263,6 +265,7 @@ class ChainRelief:
     async def relieve(self, short: BucketUnderfunded, deadline_s: float) -> Ruling:
         """Return what becomes of it, never LATER; raises `CallFailed`."""
         chain = short.transaction
+        self._rests.planned = sum_resolved_amounts(chain)
         whole, legs = legs_of(chain.rows), legs_of(chain.rows, chain.plan.sides, short.group)
         draw = draw_of(legs[short.leg], short.reason)
         on_record = (logged for logged in self._driven.states.values() if logged.transaction.digest == chain.digest)
@@ -394,11 +397,15 @@ class _Rests:
 
     def __init__(self, group: int, read_rests: ReadRemainingAmounts) -> None:
         self._group, self._read_rests = group, read_rests
+        self.planned: Mapping[bytes, int] = {}
+        """The amounts that a resolved plan takes from its originals. They are not read, because groups use the plan."""
 
     async def read(self, sources: Iterable[Source], deadline_s: float) -> Rests:
         """Return what is left of each; raises `CallFailed`."""
-        asked = list(dict.fromkeys(sources))
-        return await self._read_rests(self._group, asked, deadline_s) if asked else NO_RESTS
+        asked = [source for source in dict.fromkeys(sources) if source not in self.planned]
+        amounts = dict(await self._read_rests(self._group, asked, deadline_s) if asked else NO_RESTS)
+        amounts.update(self.planned.items())
+        return amounts
 
     async def changed(self, sources: Iterable[Source], rests: Rests, deadline_s: float) -> set[Source]:
         """Return those that have changed; raises `CallFailed`.

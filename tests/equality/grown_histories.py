@@ -12,9 +12,6 @@ from tests.equality.comparing import WORDS, Difference, is_alike, linked_ids
 from tests.equality.histories import Writer
 from tests.equality.play import play
 
-APART = ("BALANCING_IN_CHAIN", "CHAIN_OF_SEVERAL_DECIDERS")
-"""The documented faults that occur only when accounts are in separate groups."""
-
 
 class GrownWriter(Writer):
     """Generates a random history that includes the addition of groups."""
@@ -54,9 +51,6 @@ def grown_difference(seed: int, acts: int, groups: int, sources: tuple[int, ...]
         if not is_alike(act, first, then, linked):
             return None  # other tests cover placement differences, and later differences may follow from this one
         if not is_alike(act, first, found, linked) and not is_alike(act, then, found, linked):
-            if any(reason in found for reason in APART):
-                # also a placement difference: the source group still coordinates its dependent transfers
-                return None
             return Difference(tuple(lines), at, first, found, grown)
     return None
 

@@ -28,8 +28,6 @@ class Open(NamedTuple):
 
 
 OPEN = (
-    Open("a-chain-follows-what-lives-elsewhere", (".*CHAIN_OF_SEVERAL_DECIDERS",)),
-    Open("a-chain-takes-what-is-left", (".*BALANCING_IN_CHAIN",)),
     Open("what-is-followed-is-far-away", (r"post: (FOLLOWED|CREDIT_ACCOUNT|DEBIT_ACCOUNT)_\w+ \| FOLLOWED_MISSING",)),
     Open(
         "an-account-is-unknown-where-it-follows",

@@ -7,7 +7,7 @@ the entry and the script are deleted.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from engine.core.records import AMOUNT_ALL, Kind
+from engine.core.records import AMOUNT_ALL, Flag, Kind
 from tests.equality.acts import Batch, Leg, Update
 from tests.interleavings.history import FAULT, History, Request, Step
 from tests.interleavings.model import ID_REUSED, POSTED
@@ -62,16 +62,6 @@ def _has_chain(request: Request) -> bool:
 # ---- Requests that several groups reject ----
 
 
-def _chain_follows_several_coordinators(mismatch: Mismatch) -> bool:
-    originals = {leg.of for leg in mismatch.step.chain if leg.of}
-    return mismatch.step.response == f"{FAULT}CHAIN_OF_SEVERAL_DECIDERS" and len(originals) > 1
-
-
-def _chain_takes_what_is_left(mismatch: Mismatch) -> bool:
-    takes_all = any(leg.amount == AMOUNT_ALL for leg in mismatch.step.chain)
-    return mismatch.step.response == f"{FAULT}BALANCING_IN_CHAIN" and takes_all
-
-
 def _chain_needs_another_bucket(mismatch: Mismatch) -> bool:
     history, step, _ = mismatch
     follows = len(step.chain) > 1 and any(leg.of for leg in step.chain)
@@ -122,6 +112,15 @@ def _deadlock_aborts_chain(mismatch: Mismatch) -> bool:
     return step.response == ABORTED and len(step.chain) > 1 and shares_account
 
 
+def _changed_remainder_aborts_chain(mismatch: Mismatch) -> bool:
+    history, step, _ = mismatch
+    originals = {leg.of for leg in step.chain if leg.of}
+    rival_legs = (leg for other in history.concurrent_with(step.request) for leg in legs_of(other.operation.command))
+    partial_legs = (leg for leg in rival_legs if leg.kind is Kind.REVERSE or leg.flags & Flag.KEEP_REST)
+    has_rival = any(leg.of in originals and leg.amount != AMOUNT_ALL for leg in partial_legs)
+    return step.response == ABORTED and len(step.chain) > 1 and has_rival
+
+
 def _abandoned_transaction_aborts(mismatch: Mismatch) -> bool:
     request = mismatch.step.request
     return mismatch.step.response == ABORTED and request.calm_s > request.start_s + STALL_S
@@ -166,13 +165,12 @@ def _update_reaches_buckets_one_by_one(mismatch: Mismatch) -> bool:
 
 
 KNOWN_DIFFERENCES: Final = (
-    KnownDifference("chain-follows-several-coordinators", response=_chain_follows_several_coordinators),
-    KnownDifference("chain-takes-what-is-left", response=_chain_takes_what_is_left),
     KnownDifference("chain-needs-another-bucket", response=_chain_needs_another_bucket),
     KnownDifference("row-runs-early-across-groups", order=_row_runs_early_across_groups),
     KnownDifference("row-overtakes-across-groups", order=_row_overtakes_across_groups),
     KnownDifference("id-posts-twice-on-split-account", response=_id_posts_twice_on_split_account),
     KnownDifference("deadlock-aborts-chain", response=_deadlock_aborts_chain),
+    KnownDifference("changed-remainder-aborts-chain", response=_changed_remainder_aborts_chain),
     KnownDifference("abandoned-transaction-aborts", response=_abandoned_transaction_aborts),
     KnownDifference("lost-message-stalls-funding", delay=_lost_message_stalls_funding),
     KnownDifference(

@@ -13,11 +13,9 @@ from engine.core.cross_group.states import (
     is_accepted,
     next_state,
 )
-from engine.core.records import AMOUNT_ALL
-from tests.model.chains import ALL
-from tests.model.judge import SHORT, Draft, judge, run_leg
+from tests.model.judge import LOCKED, SHORT, Draft, judge, run_leg
 from tests.model.ledger import FROZEN, hold, reserve
-from tests.model.setup import Group, Setup, transit
+from tests.model.setup import Group, Setup, find_resolved, original_coordinator, transit
 
 
 def apply(setup: Setup, at: int, group: Group, request: int, order: StepCommand) -> Group:
@@ -44,7 +42,7 @@ def _log(
     draft, judged = Draft(list(group.accounts), list(group.states), group.epoch), LegValidation()
     if order.step in VALIDATED_STEPS:
         judged = judge(setup, at, draft, request, order)
-        if judged.reason == SHORT:
+        if judged.reason in (SHORT, LOCKED):
             return group
         # Discard the trial effects, because they are not what gets logged.
         if judged.reason or order.step is Step.RESERVE:
@@ -95,7 +93,7 @@ def _knows_its_plan(setup: Setup, group: Group, chain: PlannedTransaction) -> bo
         logged = group.states[original.request] if original else None
         if original and logged and logged.state not in REFUSED_STATES and logged.state is not State.RELEASED:
             laid_out = (logged.transaction.plan.sides[original.leg], logged.transaction.coordinator)
-            if laid_out != (chain.plan.sides[leg], chain.coordinator):
+            if laid_out != (chain.plan.sides[leg], original_coordinator(chain, leg)):
                 return False
     return True
 
@@ -123,7 +121,7 @@ def _run_legs(
     amounts: tuple[int, ...],
     given_back: tuple[int, ...],
 ) -> None:
-    for leg in setup.own_legs(at, chain):
+    for leg in setup.applied_legs(at, chain):
         run_leg(setup, at, draft, chain, leg, amounts[leg], given_back[leg] if given_back else 0)
 
 
@@ -145,8 +143,11 @@ def secure(setup: Setup, at: int, draft: Draft, chain: PlannedTransaction, amoun
 def net(setup: Setup, at: int, chain: PlannedTransaction, amounts: tuple[int, ...]) -> dict[int, tuple[int, int]]:
     """Return the debits and credits to reserve for each account slot."""
     legs = [
-        (LegAmounts(setup.legs[chain][leg].kind, AMOUNT_ALL if amounts[leg] == ALL else amounts[leg], 0), *slots)
-        for leg, slots in ((leg, setup.slots_of(at, chain, leg)) for leg in setup.own_legs(at, chain))
+        (
+            LegAmounts(setup.legs[chain][leg].kind, amounts[leg], resolved.returned if resolved else 0),
+            *setup.slots_of(at, chain, leg),
+        )
+        for leg, resolved in ((leg, find_resolved(chain, leg)) for leg in setup.own_legs(at, chain))
     ]
     return required_reservations(legs, each=True)
 
@@ -170,4 +171,7 @@ def due(setup: Setup, at: int, group: Group) -> list[tuple[int, StepCommand]]:
         if logged and logged.state is State.HELD and logged.transaction.coordinator == at
         for leg, one in zip(logged.transaction.reservation_legs, logged.reservations, strict=True)
         if one.state is State.HELD and setup.legs[logged.transaction][leg].timeout_s
+        if not (
+            setup.rules.locks_delay_expiry and setup.is_locked(at, group.states, setup.ids[logged.transaction][leg])
+        )
     ]

@@ -201,7 +201,10 @@ def _check_reversals(setup: Setup, groups: Groups) -> None:
             continue
         for leg in range(chain.leg_count):
             parts = sum(
-                _reversed_by(setup, logged, chain, leg) for logged in groups[chain.coordinator].states if logged
+                _reversed_by(setup, logged, chain, leg)
+                for at, group in enumerate(groups)
+                for logged in group.states
+                if logged and logged.transaction.coordinator == at
             )
             require(parts <= decided.amounts[leg], f"I2 {setup.ids[chain][leg]} was reversed by more than it moved")
 

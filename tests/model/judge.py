@@ -20,11 +20,13 @@ from engine.core.outcomes import Outcome
 from engine.core.records import Flag, Kind
 from tests.model.chains import ALL, Following
 from tests.model.ledger import FROZEN, Account, hold, post, room_to_credit, room_to_debit
-from tests.model.setup import Setup
+from tests.model.setup import Setup, find_resolved, original_coordinator
 
 ACCEPTED = 0
 SHORT = -1
 """Marks an underfunded bucket. It is not an outcome and is not logged, because other buckets may have funds."""
+LOCKED = -2
+"""Marks a leg whose original is locked. It is not logged either, because the lock ends with its transaction."""
 STEPS = {Kind.COMMIT: Step.COMMIT, Kind.RELEASE: Step.RELEASE}
 NO_HOLD = ReservationState(State.NONE, 0)
 
@@ -52,7 +54,7 @@ def judge(setup: Setup, at: int, draft: Draft, request: int, order: StepCommand)
         if reason:
             return LegValidation(reason, leg)
         amounts[leg], given_back[leg] = amount, back
-        if decides:
+        if decides or find_resolved(chain, leg):
             run_leg(setup, at, draft, chain, leg, amount, back)
         elif at in chain.plan.sides[leg]:
             _try_leg(setup, at, draft, chain, leg, amount)
@@ -67,7 +69,13 @@ def _judge_leg(
     if leg and _taken(setup, draft, request, setup.ids[chain][leg]):
         return Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, 0, 0
     reason, back = ACCEPTED, 0
-    if one.follows:
+    if resolved := find_resolved(chain, leg):
+        reason, *found_amounts = _judge_follower(setup, at, draft, request, chain, leg, one.amount)
+        amount, back = resolved.amount, resolved.returned
+        is_checked = at == resolved.coordinator and setup.rules.resolved_amounts_checked
+        if not reason and is_checked and found_amounts != [amount, back]:
+            reason = Outcome.CHAIN_ABORTED
+    elif one.follows:
         reason, amount, back = _judge_follower(setup, at, draft, request, chain, leg, amount)
     if not reason and at in chain.plan.sides[leg] and one.kind is not Kind.RELEASE:
         reason, amount = _judge_accounts(setup, at, draft, chain, leg, amount)
@@ -116,14 +124,16 @@ def _judge_follower(
     """Validate a dependent transfer. The coordinator checks amounts; participants only check the original exists."""
     original = setup.original(chain, leg)
     logged = draft.states[original.request] if original else None
-    one, decides = setup.legs[chain][leg], at == chain.coordinator
+    one, decides = setup.legs[chain][leg], at == original_coordinator(chain, leg)
     if not decides and at not in chain.plan.sides[leg]:
         # This group may never have seen the original transfer, so other groups check it.
         return ACCEPTED, amount, 0
     if original is None or logged is None or logged.state in REFUSED_STATES or logged.state is State.RELEASED:
         return Outcome.FOLLOWED_MISSING, 0, 0
+    if setup.rules.originals_locked and setup.is_locked(at, draft.states, one.follows):
+        return LOCKED, 0, 0
     if one.kind is Kind.REVERSE:
-        return (_judge_reversal(setup, draft, request, original, logged, amount) if decides else ACCEPTED), amount, 0
+        return _judge_reversal(setup, draft, request, original, logged, amount) if decides else (ACCEPTED, amount, 0)
     followed = get_reservation(logged, original.leg)
     if followed.state is State.NONE:
         return Outcome.FOLLOWED_MISSING, 0, 0
@@ -144,11 +154,13 @@ def _judge_hold(followed: ReservationState, kind: Kind, flags: Flag, amount: int
 
 def _judge_reversal(
     setup: Setup, draft: Draft, request: int, original: Following, logged: TransactionState, amount: int
-) -> int:
+) -> tuple[int, int, int]:
     if not took_effect(logged):
-        return Outcome.FOLLOWED_MISSING
+        return Outcome.FOLLOWED_MISSING, 0, 0
     parts = _reversed(setup, draft, request, original) if setup.rules.reversals_summed else 0
-    return Outcome.AMOUNT_EXCEEDS_ORIGINAL if parts + amount > logged.amounts[original.leg] else ACCEPTED
+    left = logged.amounts[original.leg] - parts
+    amount = left if amount == ALL else amount
+    return (ACCEPTED if 0 < amount <= left else Outcome.AMOUNT_EXCEEDS_ORIGINAL), amount, 0
 
 
 def _reversed(setup: Setup, draft: Draft, request: int, original: Following) -> int:
@@ -156,7 +168,7 @@ def _reversed(setup: Setup, draft: Draft, request: int, original: Following) -> 
     return sum(
         logged.amounts[leg]
         for number, logged in enumerate(draft.states)
-        if logged and number != request and took_effect(logged)
+        if logged and number != request and (took_effect(logged) or logged.state is State.COMMITTED)
         for leg, one in enumerate(setup.legs[logged.transaction])
         if one.kind is Kind.REVERSE and setup.original(logged.transaction, leg) == original
     )
@@ -169,7 +181,7 @@ def run_leg(setup: Setup, at: int, draft: Draft, chain: PlannedTransaction, leg:
     """Apply a decided leg to this group's accounts and to the reservation that it commits or releases."""
     one, here = setup.legs[chain][leg], at in chain.plan.sides[leg]
     slots = setup.slots_of(at, chain, leg) if here else None
-    if one.kind in STEPS and (here or at == chain.coordinator):
+    if one.kind in STEPS and (here or at == original_coordinator(chain, leg)):
         back = _end_followed(setup, at, draft, chain, leg, amount, back)
         if slots:
             hold(draft.accounts, *slots, -(amount + back))
@@ -187,7 +199,7 @@ def _end_followed(
     if original is None or logged is None:
         return back
     keeps = bool(one.flags & Flag.KEEP_REST)
-    if not setup.rules.rest_by_decider and at != chain.coordinator and not keeps:
+    if not setup.rules.rest_by_decider and at != original_coordinator(chain, leg) and not keeps:
         back = max(get_reservation(logged, original.leg).remaining - amount, 0)
     draft.states[original.request] = reduce_reservation(
         logged, original.leg, STEPS[one.kind], moved=amount, given_back=back, keeps_rest=keeps

@@ -41,6 +41,9 @@ class Rules(NamedTuple):
     bucket_must_exist: bool = True  # off: a group runs legs on a bucket that it has not opened
     old_maps_finish: bool = True  # off: later steps of a logged transaction are refused for an outdated map
     short_bucket_waits: bool = True  # off: an underfunded bucket refuses on behalf of the whole account
+    originals_locked: bool = True  # off: a prepared resolved leg does not delay other transfers of its original
+    locks_delay_expiry: bool = True  # off: a locked reservation can expire
+    resolved_amounts_checked: bool = True  # off: an original's coordinator trusts the amounts in a resolved plan
     frozen_checked: bool = True  # off: a COMMIT ignores whether its accounts are frozen
 
     # Rules for a router that sends runs.

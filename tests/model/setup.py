@@ -1,9 +1,10 @@
 """The static tables of one scenario, which do not change during a search."""
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
-from engine.core.cross_group.plan import PlannedTransaction
-from engine.core.cross_group.states import TransactionState
+from engine.core.cross_group.plan import PlannedTransaction, ResolvedLeg
+from engine.core.cross_group.states import State, TransactionState
 from engine.core.records import Kind
 from tests.model.chains import Following, Leg, Request, chains_of, ids_of, index_of_ids
 from tests.model.ledger import Account, Accounts
@@ -95,6 +96,20 @@ class Setup:
     def own_legs(self, group: int, chain: PlannedTransaction) -> list[int]:
         return [leg for leg, side in enumerate(chain.plan.sides) if group in side]
 
+    def applied_legs(self, group: int, chain: PlannedTransaction) -> list[int]:
+        """Return the legs that a participant applies: its own, and those whose originals it coordinates."""
+        locking_legs = (resolved.leg for resolved in chain.plan.resolved if resolved.coordinator == group)
+        return sorted({*self.own_legs(group, chain), *locking_legs})
+
+    def is_locked(self, at: int, states: Iterable[TransactionState | None], original_id: str) -> bool:
+        """Return whether a transaction that group `at` has prepared locks the original transfer with this id."""
+        return any(
+            resolved.coordinator == at and self.legs[logged.transaction][resolved.leg].follows == original_id
+            for logged in states
+            if logged and logged.state is State.RESERVED
+            for resolved in logged.transaction.plan.resolved
+        )
+
     def original(self, chain: PlannedTransaction, leg: int) -> Following | None:
         """Return the location of a leg's original transfer, in the first request that has its id."""
         found = self.by_id.get(self.legs[chain][leg].follows)
@@ -107,6 +122,16 @@ class Setup:
         name = self.requests[request].name
         states = (group.states[other.request] for other in self.by_id[name] if other.request != request)
         return next((logged for logged in states if logged and name in self.ids[logged.transaction]), None)
+
+
+def find_resolved(chain: PlannedTransaction, leg: int) -> ResolvedLeg | None:
+    """Return a leg's entry in a resolved plan, or None if it has none."""
+    return next((resolved for resolved in chain.plan.resolved if resolved.leg == leg), None)
+
+
+def original_coordinator(chain: PlannedTransaction, leg: int) -> int:
+    """Return the group that the plan names as the coordinator of a leg's original transfer."""
+    return (find_resolved(chain, leg) or chain).coordinator
 
 
 def transit(other: int) -> str:

@@ -68,6 +68,8 @@ class KnownIds:
         self.creations: dict[tuple[int, int], int] = {}
         self.ended: dict[int, int] = {}
         self.reversed: dict[int, int] = {}
+        self.locks: dict[int, Chain] = {}
+        """The latest transaction that prepared a reversal of each transfer that this group coordinates."""
         self.left: dict[int, int] = {}
         self.by_digest: dict[bytes, Chain] = {}
 
@@ -119,6 +121,18 @@ class KnownIds:
             row.chain.transaction_state = State.HELD
         if took_effect(outcome) and step != Step.RESERVE:
             self._follow(kind, flags, step, row.words)
+        elif took_effect(outcome) and kind == Kind.REVERSE and row.chain is not None:
+            original = self.by_id.get(id_at(row.words, 8))
+            if original is not None and self._is_coordinated_here(original):
+                self.locks[original] = row.chain
+
+    def _is_coordinated_here(self, position: int) -> bool:
+        row = self.rows[position]
+        return took_effect(meta(row.words)[2]) and (row.chain is None or row.chain.coordinator == 0)
+
+    def _end_code(self, position: int) -> int:
+        is_locked = position in self.locks and self.locks[position].transaction_state == State.RESERVED
+        return ReservationEnd.LOCKED if is_locked else self.ended.get(position, 0)
 
     def _follow(self, kind: int, flags: int, step: int, words: Words) -> None:
         if kind == Kind.RESERVE:
@@ -127,8 +141,7 @@ class KnownIds:
         if original is None:
             return
         if kind == Kind.REVERSE:
-            if step not in LATER_WORDS:
-                self.reversed[original] = self.reversed.get(original, 0) + number(words[AMOUNT])
+            self.reversed[original] = self.reversed.get(original, 0) + number(words[AMOUNT])
         elif kind == Kind.COMMIT:
             self.left[original] -= number(words[AMOUNT])
             if not (flags & Flag.KEEP_REST and self.left[original]):
@@ -162,7 +175,7 @@ class KnownIds:
             np.array(positions, np.uint64),
             np.array([row.requested for row in rows], np.uint64).reshape(-1, 2),
             np.array([row.is_last_leg for row in rows], np.bool_),
-            np.array([self.ended.get(position, 0) for position in positions], np.uint8),
+            np.array([self._end_code(position) for position in positions], np.uint8),
             np.array([(part & (1 << 64) - 1, part >> 64) for part in sums], np.uint64).reshape(-1, 2),
             np.array([row.chain.transaction_state if row.chain else 0 for row in rows], np.uint8),
             np.array([np.frombuffer(row.chain.digest if row.chain else bytes(16), np.uint64) for row in rows])

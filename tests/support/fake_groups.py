@@ -8,12 +8,20 @@ import struct
 from collections.abc import Iterable
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
-from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState, is_open
+from engine.core.cross_group.states import (
+    REFUSED_STATES,
+    State,
+    Step,
+    StepCommand,
+    TransactionState,
+    get_reservation,
+    is_open,
+)
 from engine.core.records import RECORD_BYTES, Flag, Kind
 from tests.model.chains import Following, Layout, Leg, Request
 from tests.model.group import apply, due
 from tests.model.ledger import Account
-from tests.model.setup import Group, Scenario, Setup
+from tests.model.setup import Group, Scenario, Setup, original_coordinator
 
 
 def id_of(name: str) -> bytes:
@@ -77,6 +85,23 @@ class FakeGroups:
         """Return a transaction whose legs all lie in one group."""
         return self.chain(rows, TransactionPlan((LegGroups(at, at),) * (len(rows) // RECORD_BYTES), at))
 
+    def remaining(self, at: int, name: str) -> int | None:
+        """Return how much of a transfer is left to commit or reverse, or None if the group does not know it."""
+        states = [logged for logged in self.groups[at].states if logged]
+        original = next((logged for logged in states if name in self.setup.ids[logged.transaction]), None)
+        if original is None or not original.amounts:
+            return None if original is None else 0
+        leg = self.setup.ids[original.transaction].index(name)
+        if leg in original.transaction.reservation_legs:
+            return get_reservation(original, leg).remaining
+        return original.amounts[leg] - sum(
+            amount
+            for logged in states
+            if logged.state in (State.POSTED, State.COMMITTED, State.HELD)
+            for dependent, amount in zip(self.setup.legs[logged.transaction], logged.amounts, strict=True)
+            if dependent.kind is Kind.REVERSE and dependent.follows == name
+        )
+
     # ---- timers ----
 
     def expire(self) -> None:
@@ -138,7 +163,7 @@ class FakeGroups:
             logged = self.groups[at].states[original.request] if original else None
             if original and logged and logged.state not in REFUSED_STATES and logged.state is not State.RELEASED:
                 plan = logged.transaction.plan
-                if (plan.sides[original.leg], plan.coordinator) != (side, order.transaction.coordinator):
+                if (plan.sides[original.leg], plan.coordinator) != (side, original_coordinator(order.transaction, leg)):
                     return logged
         return None
 

@@ -14,7 +14,13 @@ from engine.core.bounds import SLOTS
 from engine.core.cross_group.driver import DriverContext, leg_outcomes, next_steps
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, contains_original
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
-from engine.core.cross_group.step_record import StepRecord, decode_steps, dense_amounts, encode_steps
+from engine.core.cross_group.step_record import (
+    StepRecord,
+    decode_steps,
+    dense_amounts,
+    encode_steps,
+    read_resolved_legs,
+)
 from engine.core.cross_group.step_responses import (
     ON_RECORD,
     ReportedState,
@@ -34,7 +40,7 @@ from router.cross_group.network import BackgroundCommits, GroupNetwork, LocalPos
 from router.cross_group.step_sender import SendRuns, StepSender
 from router.funding.funds import Funds
 from router.split_map import SplitEntry, SplitMap
-from tests.support.fake_groups import FakeGroups, id_of
+from tests.support.fake_groups import FakeGroups, id_of, name_of
 from tests.support.fake_runs import FakeRuns
 from tests.support.run_requests import encode_payload
 
@@ -106,11 +112,15 @@ class FakeNetwork:
         async def find(*_: object) -> SplitMap:
             return known if list(split) == self.split else _map(self.split)
 
+        async def read_remaining(group: int, sources: Sequence[Any], _: float) -> dict[Any, int]:
+            amounts = {source: self.groups.remaining(group, name_of(source)) for source in sources}
+            return {source: amount for source, amount in amounts.items() if amount is not None}
+
         async def read_headroom(accounts: Sequence[bytes], _: float) -> list[tuple[float, float]]:
             return [(0.0, math.inf)] * len(accounts)
 
         known = _map(split)
-        return SplitAccountServices(known, Funds(never, never), there, find, never, read_headroom)
+        return SplitAccountServices(known, Funds(never, never), there, find, read_remaining, read_headroom)
 
     async def settle(self) -> None:
         """Wait until all delayed duplicate messages have been delivered."""
@@ -197,7 +207,12 @@ class FakeNetwork:
             kind, data = Step(step["step"]), record.rows[rows].tobytes()
             if kind in STEPS_WITH_ALL_LEGS:
                 sides = tuple(LegGroups(*pair) for pair in record.sides[rows].tolist())
-                chain = self.groups.chain(data, TransactionPlan(sides, int(step["decider"])))
+                chain = self.groups.chain(
+                    data,
+                    TransactionPlan(
+                        sides, int(step["decider"]), read_resolved_legs(record.amounts, rows.start, rows.stop)
+                    ),
+                )
                 legs = list(range(chain.leg_count))
             else:
                 chain = self.groups.chains[bytes(step["digest"])]

@@ -302,10 +302,11 @@ def reservation_row(model: Model, old: StoredRecord) -> list[int]:
     words = [int(word) for word in np.frombuffer(event.id + event.debit + event.credit, "<u8")]
     amount = old.reservation_start.amount if old.reservation_start else event.amount
     words += [old.remaining & LOW, old.remaining >> 64, amount & LOW, amount >> 64]
+    deadline = (old.deadline or 0) | old.is_locked << 63
     if old.reservation_start is None or old.placement is None:
-        words += [old.deadline or 0, old.timestamp, old.position]
+        words += [deadline, old.timestamp, old.position]
         return [*words, numbers[event.debit] | numbers[event.credit] << 32, event.ledger, 1]
-    words += [old.reservation_start.deadline or 0, old.reservation_start.timestamp, old.reservation_start.position]
+    words += [deadline, old.reservation_start.timestamp, old.reservation_start.position]
     rows = LOW if old.accounts is None else numbers[old.accounts[0]] | numbers[old.accounts[1]] << 32
     other = old.placement.side.credit if old.placement.side.debit == model.group else old.placement.side.debit
     groups = old.placement.coordinator + 1 << 32 | other + 1 << 48

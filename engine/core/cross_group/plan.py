@@ -3,7 +3,8 @@
 A *plan* lists the debit group and the credit group of every leg, in the order of the row's accounts. The coordinator is
 the home group of the last leg's credit account. A dependent transfer (COMMIT, RELEASE or REVERSE) ignores the current
 placement and takes the groups and coordinator of its original transfer, so that one log orders the whole life of a
-reservation. A `PlannedTransaction` holds the rows, their plan and the digest by which groups identify both.
+reservation. If that is not enough, a chain gets a resolved plan (`engine.core.cross_group.resolved_plan`). A
+`PlannedTransaction` holds the rows, their plan and the digest by which groups identify both.
 
 The encoding is little-endian, format version 1::
 
@@ -11,6 +12,11 @@ The encoding is little-endian, format version 1::
     sides    4 bytes per leg: group of the debit account u16, group of the credit account u16
     padding  zeros up to a multiple of 8, so that the rows are aligned
     rows     128 bytes per leg, as the caller sent them (`engine.core.records`)
+
+Format version 2 is used only for resolved plans. The header's last field counts the resolved legs, which follow the
+rows::
+
+    resolved 36 bytes each: leg u16, coordinator of its original u16, amount u128, returned amount u128
 """
 
 import hashlib
@@ -31,6 +37,7 @@ from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind, Words, as_
 from engine.core.settings import LEGACY_HASH_VERSION
 
 PLAN_VERSION: Final = 1
+RESOLVED_PLAN_VERSION: Final = 2
 DIGEST_BYTES: Final = 16
 DIGEST_PERSON: Final = b"chain"
 """The BLAKE2b personalization string for the hash that identifies a transaction's transfers and their groups.
@@ -40,6 +47,7 @@ amounts that the coordinator did not decide.
 """
 
 _HEADER: Final = struct.Struct("<HHHH")
+_RESOLVED_LEG: Final = struct.Struct("<HH16s16s")
 _AMOUNT_OFFSET: Final = 48
 _ORIGINAL_ID_OFFSET: Final = 64
 _KIND_OFFSET: Final = 122
@@ -76,12 +84,9 @@ class PlanFault(StrEnum):
     CHAIN_OVER_TOO_MANY_GROUPS = "CHAIN_OVER_TOO_MANY_GROUPS"
     """The chain touches more than `TRANSACTION_GROUPS_MAX` groups, including the coordinator."""
     CHAIN_OF_SEVERAL_DECIDERS = "CHAIN_OF_SEVERAL_DECIDERS"
-    """The chain's original transfers have different coordinators, so no single log could order it with all of them."""
+    """The chain's original transfers have different coordinators, and one of its groups is still being upgraded."""
     BALANCING_IN_CHAIN = "BALANCING_IN_CHAIN"
-    """A cross-group chain has a balancing leg, or a COMMIT or REVERSE of the whole remaining amount.
-
-    This is not allowed because the amounts to prepare in the other groups would depend on that leg.
-    """
+    """A cross-group chain commits or reverses the whole remaining amount while one of its groups is being upgraded."""
     GROUP_UNKNOWN = "GROUP_UNKNOWN"
     """An account's slot maps to a group number of `GROUPS_MAX` or more."""
 
@@ -106,11 +111,25 @@ class OriginalPlacement(NamedTuple):
     coordinator: int
 
 
+class ResolvedLeg(NamedTuple):
+    """The part of a resolved plan that describes one commit, release or reversal."""
+
+    leg: int
+    coordinator: int
+    """The coordinator of the leg's original transfer, which need not coordinate the transaction."""
+    amount: int
+    """The amount that the leg moves."""
+    returned: int
+    """The unused amount that the leg frees from its reservation."""
+
+
 class TransactionPlan(NamedTuple):
     """The groups of each leg of a transaction, and its coordinator."""
 
     sides: tuple[LegGroups, ...]
     coordinator: int
+    resolved: tuple[ResolvedLeg, ...] = ()
+    """In a resolved plan, one entry for each commit, release and reversal, in the order of the legs."""
 
 
 NO_ORIGINALS: Final[Mapping[int, OriginalPlacement]] = MappingProxyType({})
@@ -141,7 +160,7 @@ class PlannedTransaction:
     (`plan_in_one_group`), so the two attempts exclude each other.
     """
     credited_groups: frozenset[int]
-    """The participants in which this transaction delivers money or ends a reservation.
+    """The participants in which this transaction delivers money, ends a reservation or locks an original transfer.
 
     The caller's response waits for these groups, because the caller may then spend the money.
     """
@@ -184,7 +203,7 @@ def plan_transaction(
         return coordinator
     placed_sides = tuple(originals[leg].side if leg in originals else side for leg, side in enumerate(sides))
     plan = TransactionPlan(placed_sides, coordinator)
-    return _check_plan(rows, plan) or build_transaction(rows, plan, sides[-1].credit if originals else None)
+    return check_plan(rows, plan) or build_transaction(rows, plan, sides[-1].credit if originals else None)
 
 
 def plan_in_one_group(rows: bytes, sides: Sequence[LegGroups]) -> PlannedTransaction | PlanFault:
@@ -195,7 +214,7 @@ def plan_in_one_group(rows: bytes, sides: Sequence[LegGroups]) -> PlannedTransac
     """
     group = sides[-1].credit
     plan = TransactionPlan((LegGroups(group, group),) * len(sides), group)
-    return _check_plan(rows, plan) or build_transaction(rows, plan)
+    return check_plan(rows, plan) or build_transaction(rows, plan)
 
 
 def plan_for_refusal(rows: bytes, sides: Sequence[LegGroups]) -> PlannedTransaction | PlanFault:
@@ -204,7 +223,7 @@ def plan_for_refusal(rows: bytes, sides: Sequence[LegGroups]) -> PlannedTransact
     The home group of its last credit account is the coordinator.
     """
     plan = TransactionPlan(tuple(sides), sides[-1].credit)
-    is_possible = _check_plan(rows, plan) in (None, PlanFault.BALANCING_IN_CHAIN)
+    is_possible = check_plan(rows, plan) in (None, PlanFault.BALANCING_IN_CHAIN)
     return build_transaction(rows, plan) if is_possible else plan_in_one_group(rows, sides)
 
 
@@ -215,7 +234,8 @@ def _choose_coordinator(sides: Sequence[LegGroups], originals: Mapping[int, Orig
     return coordinators.pop() if coordinators else sides[-1].credit
 
 
-def _check_plan(rows: bytes, plan: TransactionPlan) -> PlanFault | None:
+def check_plan(rows: bytes, plan: TransactionPlan) -> PlanFault | None:
+    """Return the reason why a plan for these 128-byte rows cannot be run, or None if it can."""
     if len(plan.sides) > CHAIN_LEGS_MAX:
         return PlanFault.CHAIN_TOO_LONG
     groups = _groups_in_plan(plan)
@@ -223,16 +243,21 @@ def _check_plan(rows: bytes, plan: TransactionPlan) -> PlanFault | None:
         return PlanFault.GROUP_UNKNOWN
     if len(groups) > TRANSACTION_GROUPS_MAX:
         return PlanFault.CHAIN_OVER_TOO_MANY_GROUPS
-    if len(groups) > 1 and len(plan.sides) > 1 and depends_on_balances(rows):
+    has_unknown_amount = _has_balancing_leg if plan.resolved else depends_on_balances
+    if len(groups) > 1 and len(plan.sides) > 1 and has_unknown_amount(rows):
         return PlanFault.BALANCING_IN_CHAIN
     return None
+
+
+def _has_balancing_leg(rows: bytes) -> bool:
+    return any(flags & _BALANCING_FLAGS for flags in rows[_FLAGS_OFFSET::RECORD_BYTES])
 
 
 def depends_on_balances(rows: bytes) -> bool:
     """Return whether any leg is a balancing transfer, or commits or reverses all that remains of its original
     transfer.
     """
-    if any(flags & _BALANCING_FLAGS for flags in rows[_FLAGS_OFFSET::RECORD_BYTES]):
+    if _has_balancing_leg(rows):
         return True
     amount_offsets = range(_AMOUNT_OFFSET, len(rows), RECORD_BYTES)
     kinds = zip(rows[_KIND_OFFSET::RECORD_BYTES], amount_offsets, strict=True)
@@ -243,7 +268,7 @@ def depends_on_balances(rows: bytes) -> bool:
 
 
 def _groups_in_plan(plan: TransactionPlan) -> tuple[int, ...]:
-    return tuple(sorted({plan.coordinator}.union(*plan.sides)))
+    return tuple(sorted({plan.coordinator, *(resolved.coordinator for resolved in plan.resolved)}.union(*plan.sides)))
 
 
 def build_transaction(rows: bytes, plan: TransactionPlan, first: int | None = None) -> PlannedTransaction:
@@ -257,6 +282,7 @@ def build_transaction(rows: bytes, plan: TransactionPlan, first: int | None = No
     credited_groups = {
         group for kind, side in zip(kinds, plan.sides, strict=True) for group in _credited_groups(kind, side)
     }
+    credited_groups.update(resolved.coordinator for resolved in plan.resolved)
     return PlannedTransaction(
         rows,
         plan,
@@ -287,27 +313,40 @@ def encode_transaction(transaction: PlannedTransaction) -> bytes:
 
 def _encode(rows: bytes, plan: TransactionPlan) -> bytes:
     sides = np.array(plan.sides, "<u2").tobytes() if len(plan.sides) > 1 else struct.pack("<HH", *plan.sides[0])
-    header = _HEADER.pack(PLAN_VERSION, plan.coordinator, len(plan.sides), 0)
-    return b"".join((header, sides, bytes(-len(sides) % 8), rows))
+    version = RESOLVED_PLAN_VERSION if plan.resolved else PLAN_VERSION
+    header = _HEADER.pack(version, plan.coordinator, len(plan.sides), len(plan.resolved))
+    return b"".join((header, sides, bytes(-len(sides) % 8), rows, *map(_encode_resolved_leg, plan.resolved)))
+
+
+def _encode_resolved_leg(resolved: ResolvedLeg) -> bytes:
+    leg, coordinator, amount, returned = resolved
+    return _RESOLVED_LEG.pack(leg, coordinator, amount.to_bytes(16, "little"), returned.to_bytes(16, "little"))
 
 
 def decode_transaction(data: bytes) -> PlannedTransaction:
     """Decode the result of `encode_transaction`. Raises `TransactionDecodeError` if the bytes are invalid."""
     if len(data) < _HEADER.size:
         raise TransactionDecodeError(f"a chain of {len(data)} bytes is shorter than its header of {_HEADER.size}")
-    version, coordinator, legs, _ = _HEADER.unpack_from(data)
-    if version != PLAN_VERSION:
-        raise TransactionDecodeError(f"chain format {version} is unknown to this engine, which reads {PLAN_VERSION}")
+    version, coordinator, legs, resolved_count = _HEADER.unpack_from(data)
+    if version not in (PLAN_VERSION, RESOLVED_PLAN_VERSION):
+        raise TransactionDecodeError(
+            f"chain format {version} is unknown to this engine, which reads up to {RESOLVED_PLAN_VERSION}"
+        )
     rows_offset = _HEADER.size + legs * 4 + (-legs * 4) % 8
-    if not 1 <= legs <= CHAIN_LEGS_MAX or len(data) != rows_offset + legs * RECORD_BYTES:
+    rows_end = rows_offset + legs * RECORD_BYTES
+    if not 1 <= legs <= CHAIN_LEGS_MAX or len(data) != rows_end + resolved_count * _RESOLVED_LEG.size:
         raise TransactionDecodeError(f"a chain of {legs} legs cannot have {len(data)} bytes")
     sides = np.frombuffer(data, "<u2", 2 * legs, _HEADER.size).reshape(legs, 2).tolist()
-    plan = TransactionPlan(tuple(LegGroups(debit, credit) for debit, credit in sides), coordinator)
+    resolved = tuple(
+        ResolvedLeg(leg, group, int.from_bytes(amount, "little"), int.from_bytes(returned, "little"))
+        for leg, group, amount, returned in _RESOLVED_LEG.iter_unpack(data[rows_end:])
+    )
+    plan = TransactionPlan(tuple(LegGroups(debit, credit) for debit, credit in sides), coordinator, resolved)
     if _groups_in_plan(plan)[-1] >= GROUPS_MAX:
         raise TransactionDecodeError(
             f"a chain names group {_groups_in_plan(plan)[-1]}, and groups are below {GROUPS_MAX}"
         )
-    return build_transaction(data[rows_offset:], plan)
+    return build_transaction(data[rows_offset:rows_end], plan)
 
 
 def locate_accounts(

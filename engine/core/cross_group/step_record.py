@@ -9,7 +9,7 @@ version 1::
     sides    4 bytes per row: group of the debit account u16, group of the credit account u16
     padding  zeros up to a multiple of 8
     amounts  40 bytes each, `STEP_AMOUNT`, in ascending row order. Present only for rows whose amount differs from
-             the request, or that return part of a reservation.
+             the request, that return part of a reservation, or that are resolved legs.
 
 Format version 2 holds only *batched* steps, each of which has the single row of a one-leg transaction. Consecutive
 steps with equal fields are stored once, as a *run*::
@@ -31,12 +31,13 @@ can be computed from their rows. In a request or a log record it may also hold s
 Leaders log ordinary steps in version 2 or 3 whenever they can. A journal block uses the version of its log record, so
 that all replicas write the same bytes. Ordinary steps travel between groups as version 1.
 
-RESERVE, DECIDE, ABORT and ASK carry all legs. COMMIT, HOLD and RELEASE carry only the receiving group's legs, and
-EXPIRE carries only the leg whose reservation expired. The rows of these four steps include the leg's index, because
-some legs may be absent.
+RESERVE, DECIDE, ABORT and ASK carry all legs. COMMIT, HOLD and RELEASE carry only the legs that the receiving group
+books or whose originals it has locked, and EXPIRE carries only the leg whose reservation expired. The rows of these
+four steps include the leg's index, because some legs may be absent.
 
 A journal block has the same payload format. It lists only the steps that changed something, with the amounts that the
-group prepared, decided or was sent.
+group prepared, decided or was sent. It keeps the entries of resolved legs even for a refusal, because they are part of
+the plan.
 """
 
 import struct
@@ -46,7 +47,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.plan import PlannedTransaction, ResolvedLeg
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
 from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT, decode_step_runs, encode_step_runs
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words, as_words
@@ -95,7 +96,7 @@ refuse to log measured steps.
 STEP_AMOUNT: Final = np.dtype(
     [
         ("row", "<u4"),
-        ("zero", "<u4"),
+        ("original_coordinator", "<u4"),
         ("amount_low", "<u8"),
         ("amount_high", "<u8"),
         ("given_back_low", "<u8"),
@@ -105,6 +106,7 @@ STEP_AMOUNT: Final = np.dtype(
 """The dtype of a 40-byte entry with the amount that a transfer moves and the amount that it returns from a reservation.
 
 `row` is the transfer's index in the log record. In responses, it is the index of the leg.
+`original_coordinator` is 1 plus `ResolvedLeg.coordinator` for a resolved leg. It is 0 otherwise, and in responses.
 """
 
 Sides = npt.NDArray[np.uint16]
@@ -363,6 +365,32 @@ def dense_amounts(requested: Words, amounts: npt.NDArray[np.void]) -> tuple[Word
     return moved_amounts, returned_amounts
 
 
+def has_resolved_legs(amounts: npt.NDArray[np.void]) -> bool:
+    """Return whether any of these `STEP_AMOUNT` entries describes a resolved leg."""
+    return len(amounts) > 0 and bool(amounts["original_coordinator"].any())
+
+
+def read_resolved_legs(amounts: npt.NDArray[np.void], first_row: int, end_row: int) -> tuple[ResolvedLeg, ...]:
+    """Return the resolved legs that the `STEP_AMOUNT` entries of a range of rows describe, counted from `first_row`."""
+    if not len(amounts):
+        return ()
+    start, end = np.searchsorted(amounts["row"], (first_row, end_row))
+    return tuple(
+        ResolvedLeg(row - first_row, coordinator - 1, low | high << 64, returned_low | returned_high << 64)
+        for row, coordinator, low, high, returned_low, returned_high in amounts[start:end].tolist()
+        if coordinator
+    )
+
+
+def overlay_resolved_legs(amounts: npt.NDArray[np.void], source: npt.NDArray[np.void]) -> npt.NDArray[np.void]:
+    """Return `amounts` with the resolved legs of `source` added, each replacing any entry for the same row.
+
+    All three arrays have dtype `STEP_AMOUNT` and are in ascending row order.
+    """
+    entries = join_tables((source[source["original_coordinator"] != 0], amounts))
+    return entries[np.unique(entries["row"], return_index=True)[1]]
+
+
 def build_steps(commands: Sequence[StepCommand], times_ns: Sequence[int] = ()) -> StepRecord:
     """Convert individual two-phase commit commands into the arrays of a `StepRecord`.
 
@@ -404,7 +432,21 @@ def _build_step(command: StepCommand, time_ns: int) -> StepRecord:
     step["reason"], step["leg"] = command.reason, command.leg
     sides = np.array([transaction.plan.sides[leg] for leg in legs], np.uint16)
     rows = as_words(b"".join(_leg_row(transaction, leg, command.step not in STEPS_WITH_ALL_LEGS) for leg in legs))
-    return StepRecord(rows, step, sides, _build_amount_entries(command, legs, rows))
+    amounts = _build_amount_entries(command, legs, rows)
+    if transaction.plan.resolved:
+        amounts = overlay_resolved_legs(amounts, _build_resolved_entries(transaction.plan.resolved, legs))
+    return StepRecord(rows, step, sides, amounts)
+
+
+def _build_resolved_entries(resolved_legs: Sequence[ResolvedLeg], legs: list[int]) -> npt.NDArray[np.void]:
+    """Return the `STEP_AMOUNT` entries of those resolved legs that are among the `legs` that a step carries."""
+    row_by_leg = {leg: row for row, leg in enumerate(legs)}
+    entries = [
+        (row_by_leg[leg], group + 1, amount & _LOW_64_BITS, amount >> 64, returned & _LOW_64_BITS, returned >> 64)
+        for leg, group, amount, returned in resolved_legs
+        if leg in row_by_leg
+    ]
+    return np.array(entries, STEP_AMOUNT)
 
 
 def legs_carried(command: StepCommand) -> list[int]:
@@ -413,7 +455,9 @@ def legs_carried(command: StepCommand) -> list[int]:
         return list(range(command.transaction.leg_count))
     if command.step is Step.EXPIRE:
         return [command.leg]
-    return [leg for leg, side in enumerate(command.transaction.plan.sides) if command.group in side]
+    plan = command.transaction.plan
+    locking_legs = {resolved.leg for resolved in plan.resolved if resolved.coordinator == command.group}
+    return [leg for leg, side in enumerate(plan.sides) if command.group in side or leg in locking_legs]
 
 
 def _leg_row(transaction: PlannedTransaction, leg: int, is_numbered: bool) -> bytes:

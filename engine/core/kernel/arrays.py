@@ -256,6 +256,11 @@ class StepArrays(NamedTuple):
 
     It is all zeros between transactions.
     """
+    original_coordinators: U64Array
+    """For each of the `n` transfers, 1 plus the coordinator of its original if it is a resolved leg, and otherwise 0.
+
+    Shape (n,), or empty if the log record has no resolved leg. It keeps the order of the log record's transfers.
+    """
 
 
 ACCOUNT_NOT_FOUND: Final = np.int64(-1)
@@ -294,4 +299,4 @@ WORK_TYPE: Final = TupleByAddress(
     ],
     WorkArrays,
 )
-STEPS_TYPE: Final = TupleByAddress([_U64_2, _U64_2, _U64_2, _BOOL_1, _U64_2, _U32_1], StepArrays)
+STEPS_TYPE: Final = TupleByAddress([_U64_2, _U64_2, _U64_2, _BOOL_1, _U64_2, _U32_1, _U64_1], StepArrays)

@@ -8,6 +8,7 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.batch_io import ReservationEnd
 from engine.core.jit import helper, outlined
 from engine.core.kernel.accounts import (
     ACCEPTED,
@@ -68,7 +69,7 @@ from engine.core.kernel.constants import (
     STATE_RELEASED,
     STATE_RESERVED,
 )
-from engine.core.kernel.in_doubt import mark_update_in_doubt
+from engine.core.kernel.in_doubt import IN_DOUBT_BIT, mark_update_in_doubt
 from engine.core.kernel.reservations import (
     COMMITTED,
     DEADLINE,
@@ -76,6 +77,8 @@ from engine.core.kernel.reservations import (
     RELEASED,
     REMAINING,
     is_coordinated_here,
+    is_reservation_locked,
+    read_ended,
 )
 from engine.core.kernel.stored_records import (
     COMMIT,
@@ -98,6 +101,9 @@ from engine.core.placement import hash_id
 from engine.core.records import AMOUNT, CREDIT, DEBIT, EFFECTIVE_AT, FOLLOWED, LAST_WORD, LEDGER
 
 _EFFECTIVE_OUTCOME_MAX: Final = np.uint64(9)
+LOCKED: Final = np.uint8(ReservationEnd.LOCKED)
+_ORIGINAL_LOCKED: Final = OUTCOME_AMOUNT_EXCEEDS_RESERVATION | IN_DOUBT_BIT
+"""The provisional refusal of a transfer whose original is locked (`engine.core.kernel.resolved_legs`)."""
 
 _DAY_NS: Final = np.uint64(86_400 * 10**9)
 """The nanoseconds in a day. An effective time that is a multiple of this is a date (`engine.core.business_days`)."""
@@ -360,6 +366,8 @@ def _check_open_reservation(
         refusal = OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS
     elif reservation[OPEN] != ONE:
         refusal = _to_ended_outcome(np.uint8(reservation[OPEN] - ONE))
+    elif is_reservation_locked(tables, reservation_row):
+        refusal = _ORIGINAL_LOCKED
     elif is_coordinated_locally and reservation[DEADLINE] != ZERO and reservation[DEADLINE] <= work.counts[RECORD_TIME]:
         # It is due, but the log record reached its maximum number of expiries.
         refusal = OUTCOME_RESERVATION_EXPIRED
@@ -437,12 +445,7 @@ def _explain_missing_reservation(tables: LedgerTables, work: WorkArrays, record_
     )
     if refusal != ACCEPTED:
         return refusal
-    preloaded_count = len(work.preloaded_rows)
-    return _to_ended_outcome(
-        work.preloaded_ended[stored_index]
-        if stored_index < preloaded_count
-        else work.ended[stored_index - preloaded_count]
-    )
+    return _to_ended_outcome(read_ended(work, stored_index))
 
 
 @outlined
@@ -462,6 +465,8 @@ def _check_reversal(
     refusal = _check_matches_original(work, record_index, stored_index, kind == POST or kind == COMMIT)
     if refusal != ACCEPTED:
         return refusal, low, high, stored_index
+    if read_ended(work, stored_index) == LOCKED:
+        return _ORIGINAL_LOCKED, low, high, stored_index
     remaining_low, remaining_high = _compute_reversible_amount(work, stored_index, is_coordinator)
     if is_full_reversal(work, record_index):
         return (

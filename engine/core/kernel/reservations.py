@@ -38,7 +38,7 @@ from engine.core.kernel.arrays import (
     WorkArrays,
 )
 from engine.core.kernel.tables import delete_entry, insert_entry, prefetch_row
-from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO, add, subtract
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, subtract
 from engine.core.outcomes import Outcome
 from engine.core.placement import hash_id
 from engine.core.records import AMOUNT, EFFECTIVE_AT, FOLLOWED, LAST_WORD, LEDGER, REFERENCE, TIMESTAMP, Kind, Words
@@ -148,7 +148,7 @@ def rebuild_deadline_heaps(tables: LedgerTables, row_count: I64) -> None:
     for reservation_row in range(row_count):
         if (
             tables.reservations[reservation_row, _OPEN_WORD] != ZERO
-            and tables.reservations[reservation_row, _DEADLINE_WORD] != ZERO
+            and ZERO < tables.reservations[reservation_row, _DEADLINE_WORD] < TOP_BIT
         ):
             coordinator_plus_one = (tables.reservations[reservation_row, _GROUPS_WORD] >> _SHIFT_32) & _MASK_16
             schedule_expiry(
@@ -197,6 +197,27 @@ def is_coordinated_here(tables: LedgerTables, reservation_row: I64) -> bool:
     """Return whether this group decides a reservation's outcome, because it is local or this group coordinates it."""
     coordinator_plus_one = (tables.reservations[reservation_row, LEDGER] >> SHIFT_32) & MASK_16
     return bool(coordinator_plus_one == ZERO or coordinator_plus_one == tables.counters[GROUP] + ONE)
+
+
+@helper
+def is_reservation_locked(tables: LedgerTables, reservation_row: I64) -> bool:
+    """Return whether a prepared transaction has locked a reservation that this group coordinates."""
+    return bool(tables.reservations[reservation_row, DEADLINE] >= TOP_BIT)
+
+
+@outlined
+def set_reservation_lock(tables: LedgerTables, reservation_row: I64, is_locked: bool) -> None:
+    """Lock or unlock a reservation that this group coordinates. The caller has ensured the expiry heap's capacity.
+
+    The lock is the top bit of the deadline. It makes the reservation's heap entry stale, so that the reservation cannot
+    expire. Unlocking adds a new entry, because the stale one may have been dropped. A duplicate entry is harmless.
+    """
+    if is_reservation_locked(tables, reservation_row) == is_locked:
+        return
+    tables.reservations[reservation_row, DEADLINE] ^= TOP_BIT
+    mark_reservation_dirty(tables, reservation_row)
+    if not is_locked and tables.reservations[reservation_row, DEADLINE] != ZERO:
+        schedule_expiry(tables, reservation_row, True)
 
 
 @outlined
@@ -436,6 +457,15 @@ def expire_due(tables: LedgerTables, rows: Words, record_time_ns: U64, first_tim
             written_count += 1
         pop_deadline(tables, tables.deadlines, np.int64(DEADLINE_COUNT))
     return written_count
+
+
+@helper
+def read_ended(work: WorkArrays, stored_index: I64) -> np.uint8:
+    """Return the `ReservationEnd` code of a preloaded or newly written journal row."""
+    preloaded_count = len(work.preloaded_rows)
+    if stored_index < preloaded_count:
+        return np.uint8(work.preloaded_ended[stored_index])
+    return np.uint8(work.ended[stored_index - preloaded_count])
 
 
 @helper

@@ -45,6 +45,7 @@ from engine.core.kernel.reservations import (
     release_reservation,
     reserve,
 )
+from engine.core.kernel.resolved_legs import read_original_coordinator
 from engine.core.kernel.stored_records import (
     COMMIT,
     POST,
@@ -300,7 +301,7 @@ def execute_leg(
     """Apply one transfer of a decided cross-group transaction to this group's accounts.
 
     Returns whether the transfer ended the reservation that it commits or releases, and the `ReservationEnd` code. In
-    the coordinator, this also writes the amount returned from that reservation to `steps.returned`.
+    that reservation's coordinator, this also writes the amount returned from it to `steps.returned`.
     """
     kind, debit, credit = (
         extract_kind(work.batch[row_index, LAST_WORD]),
@@ -330,14 +331,16 @@ def execute_leg(
                 # It was counted on an earlier day, so any refund belongs to that day.
                 if has_day_ended(tables, debit, credit, prepared_ns):
                     tables.reservations[reservation_row, RESERVED_AT] = prepared_ns
-    elif debit >= 0 or is_coordinator:
-        return _settle_original(tables, work, steps, row_index, is_coordinator)
+    else:
+        coordinates_original = read_original_coordinator(steps, record_index, coordinator) == tables.counters[GROUP]
+        if debit >= 0 or coordinates_original:
+            return _settle_original(tables, work, steps, row_index, coordinates_original)
     return False, COMMITTED
 
 
 @outlined
 def _settle_original(
-    tables: LedgerTables, work: WorkArrays, steps: StepArrays, row_index: I64, is_coordinator: bool
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, row_index: I64, coordinates_original: bool
 ) -> tuple[bool, np.uint8]:
     """Commit or release the reservation that a cross-group transfer refers to, and return whether it ended and how."""
     reservation_row = find_reservation(tables, work.batch[row_index, FOLLOWED], work.batch[row_index, FOLLOWED + 1])
@@ -353,7 +356,7 @@ def _settle_original(
         extract_flag_bits(last_word) & FLAG_KEEP_REST != ZERO,
     )
     end_code = COMMITTED if is_commit else RELEASED
-    if not is_coordinator:
+    if not coordinates_original:
         returned_low, returned_high = steps.returned[row_index, 0], steps.returned[row_index, 1]
         return apply_remote_settlement(
             tables,

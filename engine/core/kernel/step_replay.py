@@ -52,6 +52,7 @@ from engine.core.kernel.open_transactions import (
 )
 from engine.core.kernel.prepare import adjust_prepared_leg, adjust_prepared_needs, refund_unused_amount
 from engine.core.kernel.reservations import OPEN, apply_remote_settlement
+from engine.core.kernel.resolved_legs import set_original_locks
 from engine.core.kernel.step_effects import (
     add_prepared_usage,
     create_leg_transit,
@@ -127,6 +128,7 @@ def _replay_prepare(
             True,
             uses_peak_need,
         )
+        set_original_locks(tables, work, steps, first_record, first_record, leg_count, True)
     add_prepared_usage(tables, work, first_record, first_record, leg_count)
     position, rules = work.counts[FIRST_POSITION] + np.uint64(first_record), work.counts[RULES_VERSION]
     transaction_row = open_transaction(
@@ -201,6 +203,7 @@ def _replay_decision(
             False,
             uses_peak_need,
         )
+        set_original_locks(tables, work, steps, first_record, first_record, leg_count, False)
     settle_prepared_usage(
         tables,
         work,

@@ -9,7 +9,15 @@ import numpy as np
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, SHORT
 from engine.core.jit import helper, outlined
 from engine.core.kernel.accounts import MASK_32, SHIFT_32
-from engine.core.kernel.arrays import FIRST_POSITION, FIRST_TIMESTAMP, HAS_AMOUNT_DIFFERENCES, StepArrays, WorkArrays
+from engine.core.kernel.arrays import (
+    FIRST_POSITION,
+    FIRST_TIMESTAMP,
+    HAS_AMOUNT_DIFFERENCES,
+    HASH_SEED,
+    LedgerTables,
+    StepArrays,
+    WorkArrays,
+)
 from engine.core.kernel.constants import STATE_NONE, STEP_ABORT, STEP_DECIDE, STEP_RESERVE
 from engine.core.kernel.open_transactions import STEP_DIGEST, read_step_kind
 from engine.core.kernel.stored_records import (
@@ -19,7 +27,8 @@ from engine.core.kernel.stored_records import (
     read_stored_requested,
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO
-from engine.core.records import AMOUNT, ID, LAST_WORD, LEG_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP
+from engine.core.placement import hash_id
+from engine.core.records import AMOUNT, FOLLOWED, ID, LAST_WORD, LEG_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP
 
 _SHIFT_8: Final = np.uint64(8)
 _SHIFT_16: Final = np.uint64(16)
@@ -40,6 +49,24 @@ def find_stored_by_id(work: WorkArrays, record_index: I64) -> I64:
         return work.id_row[record_index]
     return find_in_batch(
         work, work.hashes[record_index], work.batch[record_index, ID], work.batch[record_index, ID + 1]
+    )
+
+
+@outlined
+def find_row_original(tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64) -> I64:
+    """Find the transfer that a new journal row commits, releases or reverses, or return -1 if it is not stored.
+
+    The returned index counts the preloaded journal rows first, and then the rows that this batch has written.
+    """
+    stored_index, low, high = (
+        work.original_row[record_index],
+        work.batch[row_index, FOLLOWED],
+        work.batch[row_index, FOLLOWED + 1],
+    )
+    return (
+        stored_index
+        if stored_index >= 0
+        else find_in_batch(work, hash_id(low, high, tables.counters[HASH_SEED]), low, high)
     )
 
 

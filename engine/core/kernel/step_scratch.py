@@ -27,7 +27,6 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.chain import add_reversed, save_commit_origin, save_reversal_origin
 from engine.core.kernel.check_transfer import check_transfer, find_original
 from engine.core.kernel.constants import (
-    FLAG_KEEP_REST,
     OUTCOME_AMOUNT_EXCEEDS_RESERVATION,
     OUTCOME_CHAIN_ABORTED,
     OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN,
@@ -45,10 +44,14 @@ from engine.core.kernel.reservations import (
     RESERVED_AT,
     commit_reservation,
     compute_returned_amount,
+    is_reservation_empty,
     mark_ended,
     open_reservation,
     release_reservation,
+    settle_reservation,
+    unlist_reservation,
 )
+from engine.core.kernel.resolved_legs import check_resolved_leg, is_resolved, keeps_rest
 from engine.core.kernel.step_effects import pack_reservation_groups
 from engine.core.kernel.step_rows import find_stored_by_id
 from engine.core.kernel.stored_records import (
@@ -58,7 +61,6 @@ from engine.core.kernel.stored_records import (
     RESERVE,
     REVERSE,
     add_to_id_table,
-    extract_flag_bits,
     extract_kind,
     is_payment,
     remove_from_id_table,
@@ -95,14 +97,17 @@ def check_legs(
         if leg > 0 and find_stored_by_id(work, record_index) >= 0:
             refusal = OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN
             break
-        refusal, low, high, target = check_transfer(tables, work, record_index, is_coordinator)
-        if refusal == ACCEPTED and uses_peak_need:
-            refusal = _check_expected_return(tables, work, steps, record_index, target, low, high, is_coordinator)
+        if is_resolved(steps, record_index):
+            refusal, target = check_resolved_leg(tables, work, steps, record_index)
+        else:
+            refusal, low, high, target = check_transfer(tables, work, record_index, is_coordinator)
+            if refusal == ACCEPTED and uses_peak_need:
+                refusal = _check_expected_return(tables, work, steps, record_index, target, low, high, is_coordinator)
+            if refusal == ACCEPTED and extract_kind(work.batch[record_index, LAST_WORD]) != RELEASE:
+                work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = low, high
         if refusal != ACCEPTED:
             break
-        if extract_kind(work.batch[record_index, LAST_WORD]) != RELEASE:
-            work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = low, high
-        _execute_tentatively(tables, work, record_index, target, coordinator, can_be_original)
+        _execute_tentatively(tables, work, steps, record_index, target, coordinator, can_be_original)
         if can_be_original:
             add_to_id_table(work, work.hashes[record_index], record_index)
             listed_end = record_index + 1
@@ -137,9 +142,7 @@ def _check_expected_return(
     if (kind == COMMIT or kind == RELEASE) and target >= 0:
         if kind == RELEASE:
             low = high = ZERO
-        keeps_remaining = (
-            kind == COMMIT and extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_KEEP_REST != ZERO
-        )
+        keeps_remaining = keeps_rest(work.batch[record_index, LAST_WORD])
         returned_low, returned_high = compute_returned_amount(tables, target, low, high, keeps_remaining)
     if is_coordinator:
         return OUTCOME_CHAIN_ABORTED if is_less(returned_low, returned_high, expected_low, expected_high) else ACCEPTED
@@ -153,7 +156,13 @@ def _check_expected_return(
 
 @helper
 def _execute_tentatively(
-    tables: LedgerTables, work: WorkArrays, record_index: I64, target: I64, coordinator: U64, can_be_original: bool
+    tables: LedgerTables,
+    work: WorkArrays,
+    steps: StepArrays,
+    record_index: I64,
+    target: I64,
+    coordinator: U64,
+    can_be_original: bool,
 ) -> None:
     """Execute one transfer of a transaction with undo logging, so that later transfers are validated against its
     effects.
@@ -199,11 +208,13 @@ def _execute_tentatively(
         if stored_index >= 0:
             add_reversed(work, stored_index, low, high, True)
     elif target >= 0:
-        _settle_tentatively(tables, work, record_index, target)
+        _settle_tentatively(tables, work, steps, record_index, target)
 
 
 @outlined
-def _settle_tentatively(tables: LedgerTables, work: WorkArrays, record_index: I64, target: I64) -> None:
+def _settle_tentatively(
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, record_index: I64, target: I64
+) -> None:
     """Commit or release the reservation at table index `target` as its coordinator would, with undo logging for
     rollback.
     """
@@ -217,9 +228,16 @@ def _settle_tentatively(tables: LedgerTables, work: WorkArrays, record_index: I6
         return
     low, high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
     save_remaining_amount(tables, work, target)
-    if extract_kind(last_word) == COMMIT and low & high != ALL_ONES:
+    if is_resolved(steps, record_index):
+        # Only the planned amounts are certain to be freed, although this group may have more left.
+        settle_reservation(tables, target, low, high, steps.returned[record_index, 0], steps.returned[record_index, 1])
+        if keeps_rest(last_word) and not is_reservation_empty(tables, target):
+            return
+        unlist_reservation(tables, target)
+        end_code = COMMITTED if extract_kind(last_word) == COMMIT else RELEASED
+    elif extract_kind(last_word) == COMMIT and low & high != ALL_ONES:
         end_code = COMMITTED
-        if not commit_reservation(tables, target, low, high, extract_flag_bits(last_word) & FLAG_KEEP_REST != ZERO):
+        if not commit_reservation(tables, target, low, high, keeps_rest(last_word)):
             return
     else:
         release_reservation(tables, target)

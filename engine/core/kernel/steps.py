@@ -20,7 +20,6 @@ from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     FIRST_POSITION,
     GROUP,
-    HASH_SEED,
     RULES_2,
     RULES_3,
     RULES_5,
@@ -84,6 +83,7 @@ from engine.core.kernel.open_transactions import (
 )
 from engine.core.kernel.prepare import adjust_prepared_leg, adjust_prepared_needs, refund_unused_amount
 from engine.core.kernel.reservations import OPEN, REMAINING, apply_remote_settlement, is_coordinated_here, mark_ended
+from engine.core.kernel.resolved_legs import is_resolved, read_original_coordinator, set_original_locks
 from engine.core.kernel.step_effects import (
     add_prepared_usage,
     create_leg_transit,
@@ -97,6 +97,7 @@ from engine.core.kernel.step_effects import (
 )
 from engine.core.kernel.step_rows import (
     belongs_to_transaction,
+    find_row_original,
     find_stored_by_id,
     flag_amount_difference,
     matches_stored_leg,
@@ -117,7 +118,6 @@ from engine.core.kernel.stored_records import (
     extract_kind,
     extract_leg,
     extract_outcome,
-    find_in_batch,
     read_stored_last_word,
     read_stored_requested,
     read_stored_state,
@@ -133,7 +133,6 @@ from engine.core.kernel.tables import (
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO, add, is_less
 from engine.core.outcomes import build_precedence_ranks
-from engine.core.placement import hash_id
 from engine.core.records import AMOUNT, DEBIT, EFFECTIVE_AT, FOLLOWED, ID, LAST_WORD, LEDGER, REFERENCE, TIMESTAMP, Kind
 
 # ---- Checking a coordinator's decision ----
@@ -155,6 +154,10 @@ def is_valid_decision(
         if not _is_prepared_leg(tables, work, steps, step_index, record_index, transaction_row):
             return False
         kind = extract_kind(work.batch[record_index, LAST_WORD])
+        if is_resolved(steps, record_index):
+            if not _is_valid_resolved_decision(tables, work, steps, step_index, step, record_index):
+                return False
+            continue
         if step == STEP_RELEASE:
             continue
         if kind == COMMIT or kind == RELEASE:
@@ -191,6 +194,30 @@ def is_valid_decision(
         ):
             return False
     return True
+
+
+@outlined
+def _is_valid_resolved_decision(
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, step: U64, record_index: I64
+) -> bool:
+    """Return whether a decision carries exactly the prepared amounts of a resolved leg, and can still move them."""
+    stored_index, preloaded_count = find_stored_by_id(work, record_index), len(work.preloaded_rows)
+    stored_row = (
+        work.preloaded_rows[stored_index]
+        if stored_index < preloaded_count
+        else work.batch[stored_index - preloaded_count]
+    )
+    returned_low, returned_high = read_expected_return(work, steps, record_index)
+    if (
+        stored_row[AMOUNT] != work.batch[record_index, AMOUNT]
+        or stored_row[AMOUNT + 1] != work.batch[record_index, AMOUNT + 1]
+        or steps.returned[record_index, 0] != returned_low
+        or steps.returned[record_index, 1] != returned_high
+    ):
+        return False
+    if step == STEP_RELEASE or extract_kind(stored_row[LAST_WORD]) == REVERSE:
+        return True
+    return _is_covered_by_reservation(tables, work, steps, step_index, record_index)
 
 
 @helper
@@ -523,7 +550,8 @@ def _has_same_plan(
         sides = work.sides[stored_index - preloaded_count]
         coordinator = read_coordinator(steps.steps, work.row_step[stored_index - preloaded_count])
     has_same_sides = sides[0] == work.sides[record_index, 0] and sides[1] == work.sides[record_index, 1]
-    return bool(has_same_sides and coordinator == read_coordinator(steps.steps, step_index))
+    planned_coordinator = read_original_coordinator(steps, record_index, read_coordinator(steps.steps, step_index))
+    return bool(has_same_sides and coordinator == planned_coordinator)
 
 
 @helper
@@ -552,7 +580,7 @@ def _accept_transaction(
             outcome,
             leg,
             state,
-            not is_coordinator and leg_count > 1,
+            (not is_coordinator and leg_count > 1) or is_resolved(steps, first_record + leg),
         )
         save_commit_origin(tables, work, row_index + leg)
     write_changed_response(work, steps, step_index, row_index, state, ZERO, np.int64(0))
@@ -601,6 +629,7 @@ def _prepare_transaction(
             True,
             uses_peak_need,
         )
+        set_original_locks(tables, work, steps, first_record, row_index, leg_count, True)
     add_prepared_usage(tables, work, first_record, row_index, leg_count)
     position, rules = work.counts[FIRST_POSITION] + np.uint64(row_index), work.counts[RULES_VERSION]
     transaction_row = open_transaction(
@@ -637,32 +666,13 @@ def _execute_decided_leg(
     kind = extract_kind(work.batch[row_index, LAST_WORD])
     if kind == REVERSE:
         save_reversal_origin(
-            tables, work, record_index, row_index, _find_row_original(tables, work, record_index, row_index)
+            tables, work, record_index, row_index, find_row_original(tables, work, record_index, row_index)
         )
     has_ended, end_code = execute_leg(tables, work, steps, record_index, row_index, coordinator, since_ns)
     flag_amount_difference(work, steps, row_index)
     if kind > RESERVE:
-        _update_original(
-            tables, work, record_index, row_index, has_ended, end_code, coordinator == tables.counters[GROUP]
-        )
-
-
-@outlined
-def _find_row_original(tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64) -> I64:
-    """Find the transfer that a new journal row commits, releases or reverses, or return -1 if it is not stored.
-
-    The returned index counts the preloaded journal rows first, and then the rows that this batch has written.
-    """
-    stored_index, low, high = (
-        work.original_row[record_index],
-        work.batch[row_index, FOLLOWED],
-        work.batch[row_index, FOLLOWED + 1],
-    )
-    return (
-        stored_index
-        if stored_index >= 0
-        else find_in_batch(work, hash_id(low, high, tables.counters[HASH_SEED]), low, high)
-    )
+        coordinates_original = read_original_coordinator(steps, record_index, coordinator) == tables.counters[GROUP]
+        _update_original(tables, work, record_index, row_index, has_ended, end_code, coordinates_original)
 
 
 @outlined
@@ -673,14 +683,14 @@ def _update_original(
     row_index: I64,
     has_ended: bool,
     end_code: U8,
-    is_coordinator: bool,
+    coordinates_original: bool,
 ) -> None:
-    stored_index = _find_row_original(tables, work, record_index, row_index)
+    stored_index = find_row_original(tables, work, record_index, row_index)
     if stored_index < 0:
         return
     if has_ended:
         mark_ended(work, stored_index, end_code)
-    if is_coordinator and extract_kind(work.batch[row_index, LAST_WORD]) == REVERSE:
+    if coordinates_original and extract_kind(work.batch[row_index, LAST_WORD]) == REVERSE:
         add_reversed(work, stored_index, work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1], False)
 
 
@@ -816,6 +826,7 @@ def _apply_decision(
             False,
             uses_peak_need,
         )
+        set_original_locks(tables, work, steps, first_record, row_index, leg_count, False)
     settle_prepared_usage(tables, work, first_record, row_index, leg_count, transaction_row, is_single_leg)
     if step != STEP_RELEASE:
         since_ns = steps.steps[step_index, 4]
@@ -896,7 +907,9 @@ def scan_steps(tables: LedgerTables, work: WorkArrays, steps: StepArrays) -> tup
             and work.counts[RULES_VERSION] >= RULES_5
         )
         for record_index in range(first_record, first_record + leg_count):
-            if step != STEP_DECIDE and step != STEP_COMMIT and step != STEP_HOLD and not is_measured:
+            if is_resolved(steps, record_index):
+                reservations_max += 1  # Unlocking a reservation adds an entry to the expiry heap.
+            elif step != STEP_DECIDE and step != STEP_COMMIT and step != STEP_HOLD and not is_measured:
                 work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = (
                     work.requested[record_index, 0],
                     work.requested[record_index, 1],

@@ -213,7 +213,7 @@ class CutoverModel(RunModel):
         """
         if old_state is not None:
             chain = build_transaction(
-                old_state.transaction.rows, TransactionPlan(tuple(sides), old_state.transaction.coordinator)
+                old_state.transaction.rows, old_state.transaction.plan._replace(sides=tuple(sides))
             )
             state = (
                 State.COMMITTED if old_state.state is State.POSTED and coordinator != self.group else old_state.state

@@ -59,6 +59,13 @@ class StepLeg(NamedTuple):
     amount: int
     returned: int = 0
     """The unused amount that this transfer frees from the reservation that it commits or releases."""
+    original_coordinator: int | None = None
+    """The coordinator of the original transfer if this is a resolved leg, whose amounts are part of the plan."""
+
+    @property
+    def is_resolved(self) -> bool:
+        """Whether this is a resolved leg (`engine.core.cross_group.resolved_plan`)."""
+        return self.original_coordinator is not None
 
 
 def build_transit_id(other_group: int, ledger: int) -> bytes:
@@ -158,6 +165,41 @@ class LegRules(LedgerRules):
         if may_exceed_prepared and self.amount_to_move(local_event) > leg.amount:
             return self._choose_remote_refusal(leg), leg.amount
         return refusal, amount
+
+    def check_resolved_leg(self, leg: StepLeg) -> Refusal | None:
+        """Validate a resolved leg, and return its first refusal or None.
+
+        The original's coordinator validates the transfer as the caller sent it, and then compares the result with the
+        plan. Every other group validates a transfer of the planned amount.
+        """
+        event, coordinates_original = leg.event, leg.original_coordinator == self.group
+        takes_all = event.amount == AMOUNT_ALL
+        if not coordinates_original and takes_all and event.kind == Kind.REVERSE and not leg.amount:
+            return Outcome.AMOUNT_EXCEEDS_ORIGINAL
+        amount = event.amount if coordinates_original else leg.amount
+        refusal, actual_amount = self.check_leg(
+            leg._replace(event=event._replace(amount=amount), amount=amount), coordinates_original
+        )
+        if refusal is not None:
+            return Outcome.CHAIN_ABORTED if takes_all and refusal is Outcome.AMOUNT_EXCEEDS_RESERVATION else refusal
+        is_current = actual_amount == leg.amount
+        if event.kind != Kind.REVERSE and (coordinates_original or self.group in leg.side):
+            keeps_remaining = event.kind == Kind.COMMIT and event.flags & Flag.KEEP_REST
+            left = 0 if keeps_remaining else self.history[event.followed].remaining - leg.amount
+            is_current &= left == leg.returned if coordinates_original else left >= leg.returned
+        return None if is_current else Outcome.CHAIN_ABORTED
+
+    def set_original_locks(self, legs: Iterable[StepLeg], *, is_locked: bool) -> None:
+        """Lock or unlock the originals that this participant coordinates, for a transaction's resolved legs."""
+        for original in (self.history[leg.event.followed] for leg in legs if leg.original_coordinator == self.group):
+            original.is_locked = is_locked
+            if not is_locked and original.is_open and original.deadline is not None:
+                position = (original.reservation_start or original).position
+                heapq.heappush(self.deadlines, (original.deadline, position, original))
+
+    def _coordinates_original(self, leg: StepLeg, coordinator: int) -> bool:
+        """Return whether this group coordinates the original of a leg, given the coordinator of its transaction."""
+        return (leg.original_coordinator if leg.is_resolved else coordinator) == self.group
 
     def check_bucket_covers(self, leg: StepLeg, reason: Outcome) -> Underfunded | None:
         """Check that this group's bucket of a split account covers a transfer plus any deficits of the other buckets.
@@ -310,7 +352,7 @@ class LegRules(LedgerRules):
         )
         return refusal or (Outcome.FOLLOWED_MISSING if is_original_missing else None)
 
-    def _check_leg_original(self, event: Event, is_coordinator: bool) -> Outcome | None:
+    def _check_leg_original(self, event: Event, is_coordinator: bool) -> Outcome | InDoubt | None:
         """Check a cross-group commit, release or reversal against its original transfer.
 
         A participant can refuse safely, because the original's remaining amount is never larger in the coordinator than
@@ -351,7 +393,7 @@ class LegRules(LedgerRules):
         accounts, kind, is_coordinator = (
             self.find_leg_accounts(leg.event, leg.side),
             leg.event.kind,
-            coordinator == self.group,
+            self._coordinates_original(leg, coordinator),
         )
         if is_payment(leg.event):
             self.add_velocity_usage(accounts, leg.amount)
@@ -372,7 +414,7 @@ class LegRules(LedgerRules):
         elif kind == Kind.COMMIT and leg.amount == AMOUNT_ALL:
             self._settle_original(leg._replace(amount=0), accounts, True)
         elif kind != Kind.RESERVE:
-            self._execute_non_reserve(leg, accounts, True)
+            self._execute_non_reserve(leg, accounts, is_coordinator or not leg.is_resolved)
 
     # ---- Execution ----
 
@@ -384,9 +426,9 @@ class LegRules(LedgerRules):
 
         If the transfer is a RESERVE, `record` is its first stored record.
         """
-        is_coordinator = placement.coordinator == self.group
+        is_coordinator = self._coordinates_original(leg, placement.coordinator)
         if placement.accounts is None and not is_coordinator:
-            return 0
+            return leg.returned
         if is_coordinator and is_payment(leg.event):  # Participants counted the payment when they prepared it.
             self.add_velocity_usage(placement.accounts, leg.amount)
         if record is None or leg.event.kind != Kind.RESERVE:

@@ -204,7 +204,7 @@ class Model(LedgerRules):
             if record.is_open and deadline > self.time:
                 return
             heapq.heappop(self.deadlines)
-            if record.is_open:
+            if record.is_open and not record.is_locked:
                 self._expire(record)
 
     def _expire(self, record: StoredRecord) -> None:

@@ -220,12 +220,14 @@ class LedgerRules:
         """Return whether an original transfer took effect, so that it can be committed, released or reversed."""
         return took_effect(original.outcome)
 
-    def _check_original(self, event: Event) -> Outcome | None:
+    def _check_original(self, event: Event) -> Outcome | InDoubt | None:
         """Check that a commit, release or reversal matches its original transfer, and that enough of the original's
         amount remains.
         """
         original = self.history[event.followed]
         refusal = self._explain_mismatch(event, original)
+        if refusal is None and original.is_locked:
+            return InDoubt(Outcome.AMOUNT_EXCEEDS_RESERVATION)
         if refusal is not None or event.kind != Kind.REVERSE:
             return refusal or self._check_open_reservation(event, original)
         remaining_amount = original.moved - original.reversed

@@ -81,6 +81,8 @@ class StoredRecord:
     A cross-group reservation can have ended and still have a remaining amount.
     """
     reservation_start: ReservationStart | None = None
+    is_locked: bool = False
+    """Whether a prepared transaction will commit, release or reverse this transfer, which this group coordinates."""
 
     @property
     def accounts(self) -> tuple[bytes, bytes] | None:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine.core.batch_io import NO_POSITION
-from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, ResolvedLeg, TransactionPlan, build_transaction
 from engine.core.cross_group.states import (
     STEPS_WITH_ALL_LEGS,
     VALIDATED_STEPS,
@@ -26,6 +26,8 @@ from engine.core.cross_group.step_record import (
     StepRecord,
     dense_amounts,
     encode_steps,
+    overlay_resolved_legs,
+    read_resolved_legs,
     select_steps,
     sparse_amounts,
     split_into_words,
@@ -62,6 +64,9 @@ def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
     """Decode the two-phase commit steps of a log record into Python values. `rules` is the record's format version."""
     amounts, returned_amounts = dense_amounts(record.rows[:, 6:8], record.amounts)
     steps = []
+    coordinator_by_row = {
+        resolved.leg: resolved.coordinator for resolved in read_resolved_legs(record.amounts, 0, len(record.rows))
+    }
     for entry in record.steps:
         step, first_row = Step(int(entry["step"])), int(entry["first_row"])
         is_measured = step is Step.RESERVE and entry["reason"] != 0 and rules >= RULES_5
@@ -69,12 +74,16 @@ def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
         for row_index in range(first_row, first_row + int(entry["rows"])):
             event = next(unpack(record.rows[row_index].tobytes()))
             leg_number = row_index - first_row if step in STEPS_WITH_ALL_LEGS else event.leg
-            has_own_amount = step in (Step.DECIDE, Step.COMMIT, Step.HOLD) or is_measured
+            has_own_amount = (
+                step in (Step.DECIDE, Step.COMMIT, Step.HOLD) or is_measured or row_index in coordinator_by_row
+            )
             amount = _words_to_int(amounts[row_index]) if has_own_amount else event.amount
             side = LegGroups(int(record.sides[row_index, 0]), int(record.sides[row_index, 1]))
-            legs.append(
-                StepLeg(event._replace(leg=0), side, leg_number, amount, _words_to_int(returned_amounts[row_index]))
+            returned, original_coordinator = (
+                _words_to_int(returned_amounts[row_index]),
+                coordinator_by_row.get(row_index),
             )
+            legs.append(StepLeg(event._replace(leg=0), side, leg_number, amount, returned, original_coordinator))
         steps.append(
             DecodedStep(
                 step,
@@ -178,7 +187,8 @@ class StepModel(LegRules, Model):
             split_into_words(moved_amounts),
             split_into_words([returned_amount for _, returned_amount in self._row_amounts]),
         )
-        return encode_steps(select_steps(record, changed)._replace(amounts=amounts))
+        changed_record = select_steps(record, changed)
+        return encode_steps(changed_record._replace(amounts=overlay_resolved_legs(amounts, changed_record.amounts)))
 
     def _apply_step(self, decoded_step: DecodedStep) -> TransactionState | int | ReportedState:
         """Apply one two-phase commit step, and return its transaction's new state.
@@ -280,6 +290,7 @@ class StepModel(LegRules, Model):
             self.adjust_prepared_needs(
                 prepared_legs, decoded_step.coordinator, +1, position, uses_peak_need=self.rules >= RULES_3
             )
+            self.set_original_locks(legs, is_locked=True)
             for leg in legs:
                 if is_payment(leg.event):
                     self.add_velocity_usage(
@@ -320,7 +331,8 @@ class StepModel(LegRules, Model):
         for leg in decoded_step.legs:
             original = self.history.get(leg.event.followed)
             is_usable = leg.event.kind in DEPENDENT_KINDS and original is not None and self._took_effect(original)
-            if original and is_usable and self._find_original_plan(original) != (leg.side, decoded_step.coordinator):
+            coordinator = leg.original_coordinator if leg.is_resolved else decoded_step.coordinator
+            if original and is_usable and self._find_original_plan(original) != (leg.side, coordinator):
                 return original.position
         return NO_POSITION
 
@@ -351,7 +363,11 @@ class StepModel(LegRules, Model):
             for leg in decoded_step.legs:
                 if leg.number and leg.event.id in self.history:
                     return LegValidation(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, leg.number)
-                refusal, amount = self.check_leg(leg, is_coordinator)
+                refusal, amount = (
+                    (self.check_resolved_leg(leg), leg.amount)
+                    if leg.is_resolved
+                    else self.check_leg(leg, is_coordinator)
+                )
                 if (
                     refusal is None
                     and decoded_step.reason
@@ -390,6 +406,8 @@ class StepModel(LegRules, Model):
         Returns None if the amount is uncertain. In a participant, that happens if another open transaction may use the
         same reservation. In the coordinator, it happens if the transfer would free less than the participant expected.
         """
+        if leg.is_resolved:
+            return leg.returned
         event, accounts = leg.event, self.find_leg_accounts(leg.event, leg.side)
         if self.rules < RULES_3 or event.kind not in _ENDING_KINDS or (accounts is None and not is_coordinator):
             return 0
@@ -476,7 +494,12 @@ class StepModel(LegRules, Model):
         legs, step_returns = decoded_step.legs, tuple(leg.returned for leg in decoded_step.legs)
         transaction = stored_transaction
         if transaction is None:
-            plan = TransactionPlan(tuple(leg.side for leg in legs), decoded_step.coordinator)
+            resolved = tuple(
+                ResolvedLeg(leg.number, leg.original_coordinator, leg.amount, leg.returned)
+                for leg in legs
+                if leg.original_coordinator is not None
+            )
+            plan = TransactionPlan(tuple(leg.side for leg in legs), decoded_step.coordinator, resolved)
             transaction = build_transaction(b"".join(pack(leg.event) for leg in legs), plan)
         amounts = [requested_leg_amount(transaction, leg) for leg in range(transaction.leg_count)]
         returned_amounts = [0] * transaction.leg_count
@@ -519,6 +542,7 @@ class StepModel(LegRules, Model):
             self.prepare_versions[decoded_step.transaction_id] >= RULES_3,
         )
         self.adjust_prepared_needs(prepared_legs, decoded_step.coordinator, -1, position, uses_peak_need=uses_peak_need)
+        self.set_original_locks(legs, is_locked=False)
         new_state = next_state(transaction_state, command, LegValidation())._replace(
             position=position, timestamp_ns=timestamp_ns, reservations=()
         )
@@ -526,7 +550,7 @@ class StepModel(LegRules, Model):
         for leg in legs:
             if new_state.state is State.RELEASED:
                 returned_amount = self._with_prepared_amounts([leg], transaction_state)[0].returned
-                self._write_row(decoded_step.step, leg, Outcome.CHAIN_FAILED, leg.event.amount, returned_amount)
+                self._write_row(decoded_step.step, leg, Outcome.CHAIN_FAILED, leg.amount, returned_amount)
             else:
                 self._execute_committed_leg(leg, decoded_step.time_ns)
                 self._write_row(decoded_step.step, leg, Outcome.POSTED, leg.amount, leg.returned)
@@ -583,14 +607,19 @@ class StepModel(LegRules, Model):
             or (stored_record.event, stored_record.placement.side) != (leg.event, leg.side)
         ):
             return False
-        if transaction_state.transaction.rows[leg.number * 128 :][:16] != leg.event.id:
+        if transaction_state.transaction.rows[leg.number * 128 :][:16] != leg.event.id or (
+            leg.is_resolved and [leg] != self._with_prepared_amounts([leg], transaction_state)
+        ):
             return False
-        if decoded_step.step is Step.RELEASE:
+        if decoded_step.step is Step.RELEASE or (leg.is_resolved and kind == Kind.REVERSE):
             return True
         if kind in (Kind.COMMIT, Kind.RELEASE):
             is_covered = leg.amount + leg.returned <= self._find_remaining_amount(leg.event.followed, transaction_state)
             is_requested_amount = (
-                leg.amount == leg.event.amount or transaction_state.transaction.leg_count == 1 or self.rules < RULES_2
+                leg.amount == leg.event.amount
+                or leg.is_resolved
+                or transaction_state.transaction.leg_count == 1
+                or self.rules < RULES_2
             )
             uses_peak_need = (
                 transaction_state.transaction.leg_count > 1

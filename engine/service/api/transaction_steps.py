@@ -25,10 +25,19 @@ from engine.core.cross_group.plan import (
     PlanFault,
     TransactionPlan,
     build_transaction,
+    original_ids,
     originals_within_chain,
 )
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, VALIDATED_STEPS, Step, build_transition_table
-from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, measured_step_mask, select_steps, step_words
+from engine.core.cross_group.step_record import (
+    STEP_AMOUNT,
+    StepRecord,
+    has_resolved_legs,
+    measured_step_mask,
+    read_resolved_legs,
+    select_steps,
+    step_words,
+)
 from engine.core.cross_group.step_responses import (
     IN_DOUBT,
     OTHER_TRANSACTION,
@@ -39,13 +48,13 @@ from engine.core.cross_group.step_responses import (
 )
 from engine.core.kernel.open_transactions import DIGEST, POSITION
 from engine.core.kernel.step_payload import are_single_transfer_steps
-from engine.core.records import LINKED_BIT, RECORD_BYTES, Flag, Kind, Words, extract_flags, extract_kinds
+from engine.core.records import FOLLOWED, LINKED_BIT, RECORD_BYTES, Flag, Kind, Words, extract_flags, extract_kinds
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.service.account_metadata import outdated_replicas
 from engine.service.recovery.outbox import BlockingTransaction
 from engine.service.replica import Replica
-from engine.service.upgrade import upgrade_fault
+from engine.service.upgrade import resolved_plans_upgrade_fault, upgrade_fault
 from engine.service.writing.in_doubt import accounts_in_doubt
 from engine.service.writing.step_queue import SingleStep, slice_steps, validates_exempt_transfer
 from engine.service.writing.submission import Caller, count_duplicate_prepares
@@ -97,6 +106,8 @@ async def handle_steps(
             f"replica {outdated_ids[0]} of group {replica.identity.group} would stop at these steps: finish the upgrade"
         )
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, message))
+    if _starts_resolved_plan(record, caller) and (version_fault := resolved_plans_upgrade_fault(replica)):
+        raise CallFailed(version_fault)
     needs_lookup = np.full(len(record.steps), check_stored_first) | (record.steps["step"] == Step.ASK)
     if not needs_lookup.any():
         return await _log_unless_in_doubt(replica, record, caller, deadline_s)
@@ -114,6 +125,17 @@ async def handle_steps(
         _interleave_responses(is_answered, _select_responses(stored_responses, is_on_record), logged_result.answers),
         max(stored_index, logged_result.log_index),
     )
+
+
+def _starts_resolved_plan(record: StepRecord, caller: Caller) -> bool:
+    """Return whether a router may be starting a transaction with a resolved plan, or asking whether it can.
+
+    Decisions and recovery workers are exempt, because every group had accepted the plan before any group prepared it.
+    """
+    if not has_resolved_legs(record.amounts) or _is_recovery_worker(caller):
+        return False
+    rows = record.amounts["row"][record.amounts["original_coordinator"] != 0]
+    return bool(np.repeat(_CARRIES_ALL_LEGS[record.steps["step"]], record.steps["rows"])[rows].any())
 
 
 async def _read_stored_states(replica: Replica, queried_steps: StepRecord, deadline_s: float) -> StepResponses:
@@ -220,8 +242,12 @@ async def _report_blockers(
     """Write the blocking transaction into the responses to the steps at `indexes`, for deadlock detection."""
     if not len(indexes):
         return
-    accounts, pair_indexes = np.unique(accounts_in_doubt(record, answers.entries, indexes), axis=0, return_inverse=True)
-    blockers = await _find_greatest_blockers(replica, accounts)
+    blocked_rows = record.steps["first_row"][indexes] + answers.entries["leg"][indexes]
+    ids = np.hstack(
+        (accounts_in_doubt(record, answers.entries, indexes), record.rows[blocked_rows, FOLLOWED : FOLLOWED + 2])
+    )
+    distinct_ids, pair_indexes = np.unique(ids, axis=0, return_inverse=True)
+    blockers = await _find_greatest_blockers(replica, distinct_ids)
     for step_index, pair_index in zip(indexes.tolist(), pair_indexes.reshape(-1).tolist(), strict=True):
         if (blocker := blockers[pair_index]) is not None:
             answers.entries["digest"][step_index] = np.void(blocker.digest)
@@ -239,22 +265,31 @@ async def _end_overdue(replica: Replica, accounts: Words) -> None:
     replica.transaction_waiter.drive(await replica.applier.run(overdue))
 
 
-async def _find_greatest_blockers(replica: Replica, accounts: Words) -> list[BlockingTransaction | None]:
-    """Return one blocking transaction per pair of debit and credit accounts, for deadlock detection.
+async def _find_greatest_blockers(replica: Replica, ids: Words) -> list[BlockingTransaction | None]:
+    """Return one blocking transaction per blocked leg, for deadlock detection.
 
-    Of several blocking transactions, the one with the greatest digest (hash) is chosen. `accounts` has shape (n, 4).
-    Every pair is examined, because a deadlock could otherwise stay hidden behind other waiters. See
-    `engine.service.recovery.outbox`.
+    `ids` has shape (n, 6), and holds the ids of two accounts and of the leg's original transfer. The original matters
+    because its coordinator can have locked it without owning either account.
+
+    Of several blocking transactions, the one with the greatest digest (hash) is chosen. Every leg is examined, because
+    a deadlock could otherwise stay hidden behind other waiters. See `engine.service.recovery.outbox`.
     """
     machine, deadlocks, blockers = replica.machine, replica.deadlock_detector, list[BlockingTransaction | None]()
 
-    def blocking(pairs: Words) -> list[dict[bytes, bytes]]:
-        open_by_pair = (machine.find_transactions_on(machine.book.find_accounts(pair.reshape(2, 2))) for pair in pairs)
-        return [_oldest_ids_by_digest(machine, transactions) for transactions in open_by_pair]
+    def blocking(legs: Words) -> list[dict[bytes, bytes]]:
+        holders = machine.loader.locked_originals.find_holders()
+        return [
+            _oldest_ids_by_digest(
+                machine,
+                machine.find_transactions_on(machine.book.find_accounts(leg[:4].reshape(2, 2))),
+                holders.get(leg[4:].tobytes()),
+            )
+            for leg in legs
+        ]
 
-    for start_index in range(0, len(accounts), ACCOUNT_PAIRS_PER_JOB_MAX):
+    for start_index in range(0, len(ids), ACCOUNT_PAIRS_PER_JOB_MAX):
         for ids_by_digest in await replica.applier.run(
-            partial(blocking, accounts[start_index : start_index + ACCOUNT_PAIRS_PER_JOB_MAX])
+            partial(blocking, ids[start_index : start_index + ACCOUNT_PAIRS_PER_JOB_MAX])
         ):
             blockers.append(
                 None
@@ -264,15 +299,20 @@ async def _find_greatest_blockers(replica: Replica, accounts: Words) -> list[Blo
     return blockers
 
 
-def _oldest_ids_by_digest(machine: StateMachine, open_transactions: OpenReferences) -> dict[bytes, bytes]:
+def _oldest_ids_by_digest(
+    machine: StateMachine, open_transactions: OpenReferences, lock_holder: int | None
+) -> dict[bytes, bytes]:
     """Return the ids of the `BLOCKERS_MAX` oldest transactions in `open_transactions`, keyed by digest.
 
     A digest is the hash of a cross-group transaction's transfers and of the groups that take part in it.
+    `lock_holder` is the table row of one more transaction to include.
     """
     oldest_indexes = open_transactions[
         np.argsort(open_transactions[:, RESERVED_NS_COLUMN], kind="stable")[:BLOCKERS_MAX], 0
     ]
-    transactions = machine.book.tables.transactions[oldest_indexes]
+    transactions = machine.book.tables.transactions[
+        oldest_indexes if lock_holder is None else np.append(oldest_indexes, lock_holder)
+    ]
     digests = transactions[:, DIGEST : DIGEST + 2]
     for index in np.flatnonzero(~digests.any(axis=1)).tolist():  # A run prepared it, so the table has no digest.
         state = machine.loader.transaction_states.prepared_state_at(int(transactions[index, POSITION]))
@@ -357,6 +397,8 @@ def validate_steps(record: StepRecord, group: int) -> bool:
     Raises `CallFailed` (INVALID_ARGUMENT) unless `group` may log every step.
     """
     is_complete, is_batched = _CARRIES_ALL_LEGS[record.steps["step"]], _are_batched(record, group)
+    if has_resolved_legs(record.amounts):
+        _require_resolvable(record)
     if is_batched and is_complete.all() and _has_valid_rows_and_digests(record):
         return True
     if not is_batched:
@@ -372,6 +414,20 @@ def validate_steps(record: StepRecord, group: int) -> bool:
         _require_valid(record, is_complete)
         _require_digests(record, is_complete)
     return is_batched
+
+
+def _require_resolvable(record: StepRecord) -> None:
+    """Raise `CallFailed` unless every resolved leg is a commit, release or reversal in a chain, with a valid group."""
+    resolved = record.amounts[record.amounts["original_coordinator"] != 0]
+    step_indexes = np.searchsorted(record.steps["first_row"], resolved["row"], "right") - 1
+    is_resolvable = (
+        np.isin(extract_kinds(record.rows[resolved["row"], 15]), (Kind.COMMIT, Kind.RELEASE, Kind.REVERSE))
+        & (record.steps["legs"][step_indexes] > 1)
+        & (resolved["original_coordinator"] <= GROUPS_MAX)
+    )
+    is_valid = np.ones(len(record.steps), np.bool_)
+    is_valid[step_indexes[~is_resolvable]] = False
+    _require(is_valid, Reason.PLAN_DIFFERS, "step {} has an invalid resolved leg")
 
 
 def _are_batched(record: StepRecord, group: int) -> bool:
@@ -409,6 +465,7 @@ def _require_plans(record: StepRecord, is_complete: Flags, group: int) -> None:
         has_valid_groups & (steps["decider"] < GROUPS_MAX), Reason.PLAN_DIFFERS, "step {} names an invalid group number"
     )
     is_local_leg = (debit == group) | (credit == group)
+    is_local_leg[record.amounts["row"][record.amounts["original_coordinator"] == group + 1]] = True
     has_local_leg, has_only_local_legs = (
         np.logical_or.reduceat(is_local_leg, first_rows),
         np.logical_and.reduceat(is_local_leg, first_rows),
@@ -511,7 +568,7 @@ def _compute_digest(record: StepRecord, step: int) -> bytes:
     sides = tuple(LegGroups(debit, credit) for debit, credit in record.sides[first_row:end_row].tolist())
     chain = build_transaction(
         np.ascontiguousarray(record.rows[first_row:end_row]).tobytes(),
-        TransactionPlan(sides, int(step_entry["decider"])),
+        TransactionPlan(sides, int(step_entry["decider"]), read_resolved_legs(record.amounts, first_row, end_row)),
     )
     if len(chain.groups) > TRANSACTION_GROUPS_MAX and Step(step_entry["step"]) in VALIDATED_STEPS:
         message = f"the chain of step {step} takes {len(chain.groups)} groups, more than {TRANSACTION_GROUPS_MAX}"
@@ -522,6 +579,13 @@ def _compute_digest(record: StepRecord, step: int) -> bytes:
         for leg, original in dependent_legs
     ):
         message = f"the chain of step {step} has a leg that is placed in different groups than its original transfer"
+        raise CallFailed(invalid(Reason.PLAN_DIFFERS, message, item=step))
+    coordinators = {resolved.leg: resolved.coordinator for resolved in chain.plan.resolved}
+    if coordinators and (
+        coordinators.keys() != original_ids(chain.rows).keys()
+        or any(coordinators[leg] != chain.coordinator for leg, _ in dependent_legs)
+    ):
+        message = f"the plan of step {step} leaves a leg unresolved, or names the wrong coordinator for its original"
         raise CallFailed(invalid(Reason.PLAN_DIFFERS, message, item=step))
     return chain.digest
 

@@ -6,7 +6,7 @@ their two-phase commit steps.
 
 import asyncio
 import heapq
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from functools import partial
 from typing import Final, NamedTuple, cast
 
@@ -22,7 +22,7 @@ from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.search import still_indexing_error
 from engine.service.reading.statements import StatementReader
-from engine.service.reading.transfers import get_transfers, read_returned_amounts
+from engine.service.reading.transfers import get_transfers, read_transfers
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences
 from engine.storage.events import read_row_caller
@@ -84,8 +84,6 @@ class _StepPositions(NamedTuple):
     """The (transfer id, journal position of the first row) of each event in the transfer's history."""
     waits_for: set[int]
     """The coordinator groups whose decision is outstanding for a transfer that this group has prepared."""
-    released: dict[bytes, bytes]
-    """Maps the id of each RELEASE transfer to the id of the reservation that it ended."""
     undecided: OpenReferences
     """Other open cross-group transactions on the same accounts, which may have been decided before the history's last
     event.
@@ -126,7 +124,7 @@ async def get_history(
     )
     if request.with_repeats:
         events += await read_views(partial(_read_retries, replica=replica, events=events))
-    await _fill_in_released_amounts(replica, events, step_positions.released, deadline_s)
+    await _fill_in_released_amounts(replica, events, deadline_s)
     events.sort(key=lambda event: event.position)
     return GetTransferHistoryResponse(
         transfer=lookup_response.transfers[0].stored,
@@ -173,9 +171,6 @@ def _locate_steps(machine: StateMachine, family: _TransferFamily, as_of_ns: int)
     ]
     positions = np.unique(first_positions[stored_indexes].astype(np.uint64))
     rows = loader.stored_rows_at(positions).rows
-    reservation_by_release = {
-        event.id: event.followed for event in unpack(rows.tobytes()) if event.kind == Kind.RELEASE
-    }
     step_rows = loader.transaction_states.read_step_details(rows, positions)
     outcomes = extract_outcomes(rows[:, LAST_WORD])
     prepared_indexes = np.flatnonzero((step_rows.step == Step.RESERVE) & (outcomes == Outcome.SECURED))
@@ -186,7 +181,7 @@ def _locate_steps(machine: StateMachine, family: _TransferFamily, as_of_ns: int)
     is_own = np.isin(open_transactions[:, 1], positions.astype(np.int64))
     open_transactions = open_transactions[~is_own & (open_transactions[:, RESERVED_NS_COLUMN] < last_ns)]
     if not len(prepared_indexes):
-        return _StepPositions(steps, set(), reservation_by_release, open_transactions)
+        return _StepPositions(steps, set(), open_transactions)
     later_positions = loader.transaction_states.find_later_step_positions(step_rows.transaction_id[prepared_indexes])
     later_positions = np.where(later_positions < end, later_positions, -1)
     prepared_ids = np.ascontiguousarray(rows[prepared_indexes, ID : ID + 2]).tobytes()
@@ -198,25 +193,20 @@ def _locate_steps(machine: StateMachine, family: _TransferFamily, as_of_ns: int)
     return _StepPositions(
         steps,
         set(step_rows.coordinator[prepared_indexes[later_positions < 0]].tolist()),
-        reservation_by_release,
         open_transactions,
     )
 
 
-async def _fill_in_released_amounts(
-    replica: Replica, events: Iterable[TransferEvent], reservation_by_release: Mapping[bytes, bytes], deadline_s: float
-) -> None:
-    """Set the amount of each RELEASE event. A RELEASE row stores no amount, so it is read from the reservation."""
-    release_events = [
-        event for event in events if event.transfer_id in reservation_by_release and took_effect(event.outcome)
-    ]
+async def _fill_in_released_amounts(replica: Replica, events: Iterable[TransferEvent], deadline_s: float) -> None:
+    """Set the amount of each RELEASE event. A RELEASE row stores no amount, so it is read from the transfer."""
+    release_events = [event for event in events if int(event.kind) == Kind.RELEASE and took_effect(event.outcome)]
     if not release_events:
         return
-    returned_amounts = await read_returned_amounts(
-        replica, (reservation_by_release[event.transfer_id] for event in release_events), deadline_s
-    )
-    for event in release_events:
-        event.amount.CopyFrom(returned_amounts[reservation_by_release[event.transfer_id]])
+    ids = ids_to_words([event.transfer_id for event in release_events])
+    releases, _ = await read_transfers(replica, ids, CURRENT_STATE, deadline_s)
+    for event, release in zip(release_events, releases, strict=True):
+        if release is not None:
+            event.amount.CopyFrom(release.moved)
 
 
 def _read_events(

@@ -10,6 +10,7 @@ import numpy.typing as npt
 
 from engine.core.cross_group.plan import LegGroups
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
+from engine.core.kernel.u128 import TOP_BIT
 from engine.core.ledger_state import LedgerState
 from engine.core.record_objects import Event, unpack
 from engine.core.records import RECORD_WORDS, Words
@@ -253,7 +254,7 @@ def _build_reservation_message(row: Words, reserve_event: Event, group: int, now
         amount=uint128(int(row[8]) | int(row[9]) << 64),
         remaining=uint128(int(row[6]) | int(row[7]) << 64),
         timestamp=int(row[_TIMESTAMP]),
-        deadline=int(row[10]),
+        deadline=int(row[10] & ~TOP_BIT),  # The top bit is the reservation's lock.
         age_ns=max(0, now_ns - int(row[_TIMESTAMP])),
         group=group,
         position=int(row[_POSITION]),

@@ -121,6 +121,11 @@ class _TransferSnapshot(NamedTuple):
     Their coordinator has expired them or is about to.
     """
     read_at: ReadPoint
+    decided_releases: dict[bytes, int]
+    """The amount that each cross-group RELEASE returned, by id, if this group decided it.
+
+    The reservation cannot supply this amount, because this group may not store it.
+    """
 
 
 class PreloadedTransfers(NamedTuple):
@@ -234,14 +239,14 @@ async def _build_transfers(
     """
     transfers = _encode_snapshot(snapshot, replica.identity.group)
     if (extract_kinds(snapshot.columns.rows[:, LAST_WORD]) == Kind.RELEASE).any():
-        await _fill_in_released_amounts(replica, transfers, deadline_s)
+        await _fill_in_released_amounts(replica, transfers, snapshot.decided_releases, deadline_s)
     await fill_in_texts(
         replica, (stored_transfer.transfer for stored_transfer in transfers if stored_transfer is not None), deadline_s
     )
     return transfers
 
 
-async def read_returned_amounts(
+async def _read_returned_amounts(
     replica: Replica, reservations: Iterable[bytes], deadline_s: float
 ) -> dict[bytes, Uint128]:
     """Return the amount that each ended reservation returned, by id.
@@ -257,7 +262,7 @@ async def read_returned_amounts(
 
 
 async def _fill_in_released_amounts(
-    replica: Replica, transfers: Iterable[StoredTransfer | None], deadline_s: float
+    replica: Replica, transfers: Iterable[StoredTransfer | None], decided_releases: dict[bytes, int], deadline_s: float
 ) -> None:
     """Set the moved amount of each RELEASE. A RELEASE row stores no amount, so it is read from the reservation."""
     releases = [
@@ -268,11 +273,14 @@ async def _fill_in_released_amounts(
         and took_effect(stored_transfer.outcome)
     ]
     if releases:
-        returned_amounts = await read_returned_amounts(
+        returned_amounts = await _read_returned_amounts(
             replica, (stored_transfer.transfer.followed for stored_transfer in releases), deadline_s
         )
         for stored_transfer in releases:
-            stored_transfer.moved.CopyFrom(returned_amounts[stored_transfer.transfer.followed])
+            decided_amount = decided_releases.get(stored_transfer.transfer.id)
+            stored_transfer.moved.CopyFrom(
+                uint128(decided_amount) if decided_amount else returned_amounts[stored_transfer.transfer.followed]
+            )
 
 
 def _copy_transfers(replica: Replica, ids: Words, preloaded_transfers: PreloadedTransfers | None) -> _TransferSnapshot:
@@ -310,6 +318,7 @@ def _copy_transfers(replica: Replica, ids: Words, preloaded_transfers: Preloaded
         if later_state.ended[row] == ReservationEnd.OPEN and steps.coordinator[row] != replica.identity.group
     ]
     accounts = machine.book.find_accounts(np.ascontiguousarray(rows[remote_open_rows, 2:6]).reshape(-1, 2))
+    decided_releases = np.flatnonzero((steps.step == Step.DECIDE) & (extract_kinds(rows[:, LAST_WORD]) == Kind.RELEASE))
     return _TransferSnapshot(
         row_indexes,
         TransferColumns(
@@ -325,6 +334,7 @@ def _copy_transfers(replica: Replica, ids: Words, preloaded_transfers: Preloaded
         reservations,
         machine.find_overdue_on(accounts[accounts >= 0], replica.now_ns()),
         replica.read_point(),
+        {rows[row, ID : ID + 2].tobytes(): join_words(steps.released_amount[row]) for row in decided_releases.tolist()},
     )
 
 

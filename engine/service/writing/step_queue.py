@@ -31,13 +31,23 @@ from engine.core.cross_group.step_record import (
     StepRecord,
     decode_steps,
     encode_steps,
+    has_resolved_legs,
     join_steps,
     measured_step_mask,
     step_words,
 )
 from engine.core.cross_group.step_responses import StepResponses, join_step_responses, split_step_responses
 from engine.core.kernel.step_payload import RUN_WORDS
-from engine.core.log_record import CALLER, FORMAT_VERSION, RULES_5, RULES_7, RULES_9, RecordKind, encode_log_record
+from engine.core.log_record import (
+    CALLER,
+    FORMAT_VERSION,
+    RULES_5,
+    RULES_7,
+    RULES_9,
+    RULES_10,
+    RecordKind,
+    encode_log_record,
+)
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import RECORD_BYTES, Flag, as_words
 from engine.core.validation import faults_of
@@ -494,6 +504,8 @@ class StepQueue:
             version = RULES_7
         if self._uses_bucket_rules() and (joined_record.steps["step"] == Step.RESERVE).any():
             version = RULES_9
+        if has_resolved_legs(joined_record.amounts):
+            version = RULES_10
         return encode_log_record(
             RecordKind.STEPS,
             rows,

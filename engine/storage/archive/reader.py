@@ -335,6 +335,8 @@ def _step_dependencies(record: StepRecord, group: int) -> I64Array:
     decision_times = np.repeat(np.where(is_participant_step, 0, times), steps["rows"])
     for side in record.sides.T:
         np.maximum.at(needed_times, side, decision_times)
+    resolved = record.amounts[record.amounts["original_coordinator"] != 0]
+    np.maximum.at(needed_times, resolved["original_coordinator"] - 1, decision_times[resolved["row"]])
     needed_times[group] = 0
     sources = np.flatnonzero(needed_times)
     return np.column_stack((sources, needed_times[sources].astype(np.int64)))

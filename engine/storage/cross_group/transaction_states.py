@@ -14,12 +14,13 @@ from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.plan import (
     LegGroups,
     PlannedTransaction,
+    ResolvedLeg,
     TransactionPlan,
     build_transaction,
     rows_as_requested,
 )
 from engine.core.cross_group.states import ReservationState, State, Step, TransactionState
-from engine.core.cross_group.step_record import StepRecord
+from engine.core.cross_group.step_record import StepRecord, read_resolved_legs
 from engine.core.cross_group.step_responses import STEP_RESERVATION
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
@@ -76,6 +77,8 @@ class _StoredStep(NamedTuple):
     """The id of the cross-group transaction, as two 64-bit words. Shape (1, 2)."""
     digest: bytes | None
     """The digest that the block stores for the step, or None if the step was part of a run."""
+    resolved: tuple[ResolvedLeg, ...]
+    """The step's resolved legs, numbered by their index in `rows`."""
 
 
 class TransactionStateReader:
@@ -310,7 +313,7 @@ class TransactionStateReader:
             return transaction
         return build_transaction(
             transaction.rows,
-            TransactionPlan(tuple(LegGroups(*side) for side in sides.tolist()), transaction.coordinator),
+            transaction.plan._replace(sides=tuple(LegGroups(*side) for side in sides.tolist())),
         )
 
     def _read_state_value(self, step: _StoredStep) -> int:
@@ -461,6 +464,7 @@ def _extract_step(block: Block, record: StepRecord, row_index: int) -> _StoredSt
         int(steps[step_index]["decider"]),
         ids_to_words(steps["chain_id"][step_index : step_index + 1]),
         steps[step_index]["digest"].tobytes() if record.stores_digests else None,
+        read_resolved_legs(record.amounts, first_row, end),
     )
 
 
@@ -489,7 +493,7 @@ def _read_requested_amounts(block: Block, first: int, end: int) -> Words:
 def _build_transaction(step: _StoredStep) -> PlannedTransaction:
     sides = tuple(LegGroups(debit, credit) for debit, credit in step.sides.tolist())
     return build_transaction(
-        _encode_transfer_fields(step.rows, step.requested), TransactionPlan(sides, step.coordinator)
+        _encode_transfer_fields(step.rows, step.requested), TransactionPlan(sides, step.coordinator, step.resolved)
     )
 
 

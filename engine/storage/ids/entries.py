@@ -27,7 +27,8 @@ entry, and that entry overrides its COMMITs. Committed amounts have separate ent
 write.
 
 A `FOLLOWED` entry is written for each EXPIRE row, and for each dependent transfer that took effect in a group that runs
-or decides it. A cross-group REVERSE gets an entry only in its coordinator.
+or decides it. The reversed total is complete only in the original's coordinator, because earlier releases wrote no
+entry for a REVERSE in a participant.
 """
 
 from enum import IntEnum
@@ -175,7 +176,7 @@ def build_dependent_entries(rows: Words, first_position: np.uint64, seed: np.uin
             and outcome >= ONE
             and outcome <= LAST_EFFECTIVE_OUTCOME
         )
-        if step == STEP_RESERVE or (kind == KIND_REVERSE and step not in (_STEP_NONE, STEP_DECIDE)):
+        if step == STEP_RESERVE:
             is_dependent = False
         if not is_expiry and not is_dependent:
             continue

@@ -13,6 +13,7 @@ from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import Step
 from engine.core.kernel.open_transactions import FIELD_HASH
 from engine.core.ledger_state import LedgerState
+from engine.core.log_record import RULES_10, read_format_version
 from engine.core.outcomes import took_effect
 from engine.core.records import DEPENDENT_KINDS, Kind, Words, as_records
 from engine.storage.checkpoint import Checkpoints
@@ -60,6 +61,8 @@ class IdIndexChecker:
         self._dependent_totals: dict[bytes, tuple[int, int]] = {}
         self._committed: dict[bytes, list[int]] = {}
         """The amounts of each reservation's COMMITs in journal order, keyed by the reservation's id."""
+        self._optional_reversals: dict[bytes, list[int]] = {}
+        """The amounts of the reversals that earlier releases did not index, in journal order, by the original's id."""
 
     @property
     def covered_position(self) -> int:
@@ -86,15 +89,13 @@ class IdIndexChecker:
             )
         if block.header.end_position <= self._covered:
             self._expected_run_entries += entry_count
-        is_participant_reversal = (records["kind"] == Kind.REVERSE) & np.isin(steps, _NON_FIRST_STEPS)
-        is_dependent = (
-            np.isin(records["kind"], [*DEPENDENT_KINDS, Kind.EXPIRE])
-            & (steps != Step.RESERVE)
-            & ~is_participant_reversal
-        )
-        for row in records[is_dependent]:
+        is_optional = (records["kind"] == Kind.REVERSE) & np.isin(steps, _NON_FIRST_STEPS)
+        if is_optional.any() and read_format_version(block.preamble) >= RULES_10:
+            is_optional[:] = False  # This participant may coordinate the originals.
+        is_dependent = np.isin(records["kind"], [*DEPENDENT_KINDS, Kind.EXPIRE]) & (steps != Step.RESERVE)
+        for row, is_row_optional in zip(records[is_dependent], is_optional[is_dependent].tolist(), strict=True):
             if took_effect(int(row["outcome"])):
-                self._add_dependent(row)
+                self._add_dependent(row, is_optional=is_row_optional)
 
     def finish(self) -> None:
         """Check the id index's committed, reversed and expired amounts per transfer against the journal.
@@ -123,9 +124,13 @@ class IdIndexChecker:
             )
             for index, (transfer_id, (reversed_sum, end_state)) in enumerate(batch):
                 low, high = (totals.reversed[index] | totals.expired[index]).tolist()
-                is_same = (low | high << 64, int(totals.ended[index])) == (reversed_sum, end_state)
-                is_same &= self._is_valid_committed_total(
-                    transfer_id, committed_amounts[index][0] | committed_amounts[index][1] << 64
+                is_same = int(totals.ended[index]) == end_state
+                is_same &= _is_sum_of_latest(
+                    (low | high << 64) - reversed_sum, self._optional_reversals.get(transfer_id, [])
+                )
+                is_same &= _is_sum_of_latest(
+                    committed_amounts[index][0] | committed_amounts[index][1] << 64,
+                    self._committed.get(transfer_id, []),
                 )
                 expect(
                     is_same,
@@ -154,23 +159,26 @@ class IdIndexChecker:
             raise build_mismatch_error(f"the id index does not lead to the journal row at position {position}")
         return len(hits)
 
-    def _is_valid_committed_total(self, reservation_id: bytes, indexed_total: int) -> bool:
-        """Return whether the id index's committed total for a reservation equals the sum of its last few COMMITs.
-
-        Early releases did not index committed amounts, so the first COMMITs may be missing.
-        """
-        amounts = self._committed.get(reservation_id, [])
-        return indexed_total in (sum(amounts[start_index:]) for start_index in range(len(amounts) + 1))
-
-    def _add_dependent(self, row: np.void) -> None:
+    def _add_dependent(self, row: np.void, *, is_optional: bool) -> None:
         original_id = row["id" if row["kind"] == Kind.EXPIRE else "followed"].tobytes()
         amount, end_state = self._dependent_totals.get(original_id, (0, 0))
         moved_amount = int(row["amount_low"]) | int(row["amount_high"]) << 64
-        if row["kind"] in (Kind.REVERSE, Kind.EXPIRE):
+        if is_optional:
+            self._optional_reversals.setdefault(original_id, []).append(moved_amount)
+        elif row["kind"] in (Kind.REVERSE, Kind.EXPIRE):
             amount += moved_amount
         elif row["kind"] == Kind.COMMIT:
             self._committed.setdefault(original_id, []).append(moved_amount)
         self._dependent_totals[original_id] = (amount, max(end_state, _ENDED_BY_KIND[Kind(row["kind"])]))
+
+
+def _is_sum_of_latest(indexed_total: int, amounts: list[int]) -> bool:
+    """Return whether a total in the id index equals the sum of the last few of `amounts`.
+
+    The first amounts may be missing, because earlier releases indexed neither committed amounts nor the reversals that
+    a participant applied.
+    """
+    return indexed_total in (sum(amounts[start_index:]) for start_index in range(len(amounts) + 1))
 
 
 def _read_original_ids(part: MappedWords) -> list[bytes]:

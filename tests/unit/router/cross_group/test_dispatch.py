@@ -250,7 +250,7 @@ async def history(groups: int, seed: int) -> None:
 
 def check_same(first: BatchResults, last: BatchResults) -> None:
     """I3: whatever was told at any time, by any router, is told again."""
-    assert not last.stale and {fault.reason for fault in last.faults.values()} <= {"CHAIN_OF_SEVERAL_DECIDERS"}
+    assert not last.stale and not last.faults
     for at, outcome in enumerate(first.results["outcome"].tolist()):
         if at not in first.faults:
             assert (at, outcome) == (at, int(last.results["outcome"][at]))

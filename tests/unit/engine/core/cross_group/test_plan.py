@@ -154,7 +154,7 @@ def test_damaged_bytes_are_not_a_chain() -> None:
     group = (good[:8] + b"\xff\xff" + good[10:], "group 65535")
     for data, why in (
         (b"", "shorter"),
-        (b"\x02" + good[1:], "format 2"),
+        (b"\x03" + good[1:], "format 3"),
         (good[:-1], "2 legs"),
         (good + b"\0", "2 legs"),
         header,

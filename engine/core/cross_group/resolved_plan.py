@@ -1,0 +1,95 @@
+"""Plans a chain whose originals have different coordinators, or that commits or reverses all that is left of one.
+
+An ordinary plan runs under the coordinator of its original transfers, which alone knows how much is left of them. That
+fails if there are several such groups, or if the participants need the remaining amount in order to prepare. A
+*resolved* plan therefore states, for each commit, release and reversal, the coordinator of its original, the amount
+that it moves and the amount that it returns from its reservation. These values are part of the digest.
+
+1. The router reads the remaining amounts from the originals' coordinators, and computes the plan. It then sends the
+   plan to every group as a query, which finds an earlier attempt and any group that is not upgraded yet.
+2. Each original's coordinator takes part in the transaction, even if it books no leg. It validates the leg as a single
+   group would, and refuses with CHAIN_ABORTED if the planned amounts are out of date.
+3. If that group is a participant, it also *locks* the original while it is prepared. A locked reservation does not
+   expire, and other commits, releases and reversals of a locked original are in doubt.
+4. Every other group treats the leg as a transfer of the planned amounts.
+5. The decision unlocks the original. If the transaction is posted, the same log record applies the leg to the original.
+
+The invariant is that the log of an original's coordinator still orders everything that happens to the original. A lock
+belongs to a prepared transaction, so the recovery worker ends it after a router crashes.
+
+For example, Alice in group 0 has reserved 100 for Bob in group 0, and 50 for Carol in group 1. A chain commits 80 to
+Bob and all that is left to Carol. The plan moves 80 and returns 20 under group 0, and moves 50 under group 1. Group 0
+prepares and locks Bob's reservation, group 1 posts 50 to Carol as the coordinator, and group 0 then commits both legs.
+
+`tests/model` checks these rules with the switches `originals_locked`, `locks_delay_expiry` and
+`resolved_amounts_checked`.
+"""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from engine.core.cross_group.plan import (
+    LegGroups,
+    OriginalPlacement,
+    PlanFault,
+    PlannedTransaction,
+    ResolvedLeg,
+    TransactionPlan,
+    build_transaction,
+    check_plan,
+    original_ids,
+)
+from engine.core.record_objects import unpack
+from engine.core.records import AMOUNT_ALL, DEPENDENT_KINDS, Flag, Kind
+
+
+def plan_resolved(
+    rows: bytes,
+    sides: Sequence[LegGroups],
+    originals: Mapping[int, OriginalPlacement],
+    remaining_amounts: Mapping[bytes, int],
+) -> PlannedTransaction | PlanFault:
+    """Build the resolved plan of a chain, or return the reason why that is impossible.
+
+    `rows` holds 128 bytes per leg, and `sides` holds the groups that run each leg. `originals` has the placement of
+    every original outside the chain, by the index of the dependent leg. `remaining_amounts` is keyed by their ids.
+
+    The coordinator is the highest of the originals' coordinators, so that two chains lock the same originals in the
+    same order. However, if a leg is certain to be refused, its original's coordinator is chosen. The other groups may
+    otherwise report only a consequence of that refusal, such as a later leg without funds.
+    """
+    left, amounts_by_leg, refusing_groups = dict(remaining_amounts), dict[int, tuple[int, int]](), list[int]()
+    for leg, event in enumerate(unpack(rows)):
+        amount = event.amount
+        if event.kind in DEPENDENT_KINDS:
+            remaining = left.get(event.followed, 0)
+            amount = remaining if amount == AMOUNT_ALL else amount
+            unused = max(remaining - amount, 0)
+            ends_reservation = event.kind != Kind.REVERSE and not event.flags & Flag.KEEP_REST
+            amounts_by_leg[leg] = amount, unused if ends_reservation else 0
+            left[event.followed] = 0 if ends_reservation else unused
+            if leg in originals and (not remaining or amount > remaining):
+                refusing_groups.append(originals[leg].coordinator)
+        left[event.id] = amount
+    highest_group = max((original.coordinator for original in originals.values()), default=sides[-1].credit)
+    coordinator = refusing_groups[0] if refusing_groups else highest_group
+    resolved = tuple(
+        ResolvedLeg(leg, originals[leg].coordinator if leg in originals else coordinator, *amounts)
+        for leg, amounts in amounts_by_leg.items()
+    )
+    plan = TransactionPlan(tuple(sides), coordinator, resolved)
+    return check_plan(rows, plan) or build_transaction(rows, plan, sides[-1].credit if originals else None)
+
+
+def sum_resolved_amounts(transaction: PlannedTransaction) -> dict[bytes, int]:
+    """Return how much a resolved plan takes from each original, by id. The result is empty for an ordinary plan."""
+    totals, id_by_leg = defaultdict[bytes, int](int), original_ids(transaction.rows)
+    for resolved in transaction.plan.resolved:
+        totals[id_by_leg[resolved.leg]] += resolved.amount + resolved.returned
+    return dict(totals)
+
+
+def list_locked_originals(transaction: PlannedTransaction, group: int) -> list[bytes]:
+    """Return the ids of the originals that a participant locks while it has prepared this transaction."""
+    id_by_leg = original_ids(transaction.rows)
+    return [id_by_leg[resolved.leg] for resolved in transaction.plan.resolved if resolved.coordinator == group]

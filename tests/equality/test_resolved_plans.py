@@ -1,0 +1,163 @@
+"""Tests chains with resolved plans during crashes, races and upgrades (`engine.core.cross_group.resolved_plan`)."""
+
+import asyncio
+
+import pytest
+
+from engine.core.cross_group.states import Step
+from engine.core.record_objects import unpack
+from engine.core.records import Kind
+from engine.rpc.faults import Reason, invalid
+from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
+from router.cross_group.dispatch import ABORT_DELAY_S_MIN
+from tests.equality.cluster import OTHER_ROUTER
+from tests.equality.play import id_of
+from tests.support.split_cluster import SplitCluster, run_scenario
+
+HOMES = {"bank": 0, "buyer": 0, "near": 0, "far": 1, "third": 2}
+HISTORY = """
+account bank
+account buyer limit=debits
+account near limit=debits
+account far limit=debits
+account third
+post bank buyer 20 id=in
+reserve buyer near 9 id=h1 timeout=5
+reserve buyer far 11 id=h2
+"""
+CAPTURE = "commit buyer near all id=c1 of=h1 + commit buyer far 6 id=c2 of=h2"
+
+
+@pytest.mark.parametrize("split", ["", "split buyer\nsplit far"])
+@pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE, Step.COMMIT])
+def test_a_retry_through_another_router_finishes_the_chain_of_a_killed_router(step: Step, split: str) -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        cluster.crash_router_before(lambda call: call.has_step(step, "c1"))
+        first_attempt = asyncio.create_task(cluster.send(CAPTURE))
+        await asyncio.sleep(0.5)
+        response = await cluster.send_with_retries(CAPTURE, OTHER_ROUTER)
+        await first_attempt
+        return [response, await cluster.send("read buyer", OTHER_ROUTER)]
+
+    assert run_scenario(HOMES, HISTORY + split, scenario) == ["POSTED, POSTED", "posted 15/20, available 5"]
+
+
+def test_a_release_waits_for_the_chain_that_has_locked_its_reservation() -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        releases = []
+
+        async def release() -> None:
+            releases.append(asyncio.create_task(cluster.send("release buyer near 0 id=r of=h1", OTHER_ROUTER)))
+            await asyncio.sleep(0.5)
+
+        cluster.before(lambda call: call.has_step(Step.DECIDE, "c1"), release)
+        return [await cluster.send(CAPTURE), await releases[0]]
+
+    assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED", "RESERVATION_ALREADY_COMMITTED"]
+
+
+def test_a_partial_commit_that_overtakes_the_chain_aborts_it() -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        cluster.before(
+            lambda call: call.has_step(Step.RESERVE, "c1"),
+            lambda: cluster.send("commit buyer near 2 id=part of=h1 flags=KEEP_REST", OTHER_ROUTER),
+        )
+        return [await cluster.send(CAPTURE), await cluster.send("read near")]
+
+    responses = run_scenario(HOMES, HISTORY, scenario)
+    assert responses == ["CHAIN_ABORTED, CHAIN_FAILED", "posted 0/2, reserved 0/7, available 2"]
+
+
+def test_the_coordinators_of_the_originals_need_not_own_any_account_of_the_chain() -> None:
+    history = f"""{HISTORY}
+    post bank near 4 id=fee1 + post bank far 1 id=pay1
+    reserve bank near 3 id=fee2 + post bank far 1 id=pay2
+    post bank near 5 id=fee3 + post bank third 1 id=pay3
+    """
+    chain = "reverse bank near all id=r1 of=fee1 + commit bank near 2 id=r2 of=fee2 + reverse bank near 5 id=r3 of=fee3"
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        lines = (chain, "reverse bank near 1 id=x1 of=fee1", "release bank near 0 id=x2 of=fee2", "wait 6", "read near")
+        return [await cluster.send(line) for line in lines]
+
+    assert run_scenario(HOMES, history, scenario) == [
+        "POSTED, POSTED, POSTED",
+        "AMOUNT_EXCEEDS_ORIGINAL",
+        "RESERVATION_ALREADY_COMMITTED",
+        "",
+        "posted 9/11, available 2",
+    ]
+
+
+@pytest.mark.parametrize("old_group", [0, 1])
+@pytest.mark.parametrize(
+    ("chain", "reason"),
+    [
+        (CAPTURE, "CHAIN_OF_SEVERAL_DECIDERS"),
+        ("commit buyer far all id=c1 of=h2 + post far near 3 id=c2", "BALANCING_IN_CHAIN"),
+    ],
+)
+def test_nothing_is_logged_until_every_group_is_upgraded(
+    chain: str, reason: str, old_group: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fault = invalid(Reason.STEPS_UNREADABLE, "a replica runs an earlier release")
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                "engine.service.upgrade.upgrade_fault",
+                lambda replica, *_: fault if replica.identity.group == old_group else None,
+            )
+            during_upgrade = await cluster.send(chain)
+        return [during_upgrade, await cluster.send(chain)]
+
+    during_upgrade, afterwards = run_scenario(HOMES, HISTORY, scenario)
+    assert reason in during_upgrade
+    assert afterwards == "POSTED, POSTED"
+
+
+def test_each_leg_is_published_once_in_the_journal_of_its_original() -> None:
+    chain = "release buyer near 0 id=c1 of=h1 + commit buyer far 6 id=c2 of=h2 + post buyer third 1 id=c3"
+
+    async def scenario(cluster: SplitCluster) -> list[list[bytes]]:
+        assert await cluster.send(chain) == "POSTED, POSTED, POSTED"
+        ids_by_group = []
+        for node in cluster.simulated.nodes:
+            assert node.replica is not None
+            reader = EventReader(
+                node.group, JournalEventFilter(kinds=frozenset(Kind) - {Kind.CREATE_ACCOUNT, Kind.SETTINGS})
+            )
+            events = reader.read(node.replica.machine.store.journal, JournalEventCursor(0))
+            ids_by_group.append([event.id for event in unpack(events.packed)])
+        return ids_by_group
+
+    names_by_group = [["in", "h1", "c1"], ["h2", "c2", "c3"], []]
+    assert run_scenario(HOMES, HISTORY, scenario) == [list(map(id_of, names)) for names in names_by_group]
+
+
+def test_a_deadlock_on_locks_is_broken_although_their_groups_own_none_of_the_accounts() -> None:
+    history = f"""{HISTORY}
+    post bank near 4 id=p1 + post bank far 1 id=x1
+    post bank near 4 id=p2 + post bank third 1 id=x2
+    post bank near 4 id=p3 + post bank fourth 1 id=x3
+    """.replace("account third", "account third\naccount fourth")
+    first, second = (
+        " + ".join(f"reverse bank near 1 id={name}{number} of=p{number}" for number in (1, 2, 3)) for name in "ab"
+    )
+
+    async def scenario(cluster: SplitCluster) -> tuple[list[str], float]:
+        for name, group in (("a1", 1), ("b1", 2)):  # Each chain gets one of the two locks.
+            address = cluster.simulated.nodes[group].address
+            cluster.before(
+                lambda call, name=name, address=address: call.address == address and call.has_step(Step.RESERVE, name),
+                lambda: asyncio.sleep(0.5),
+            )
+        start_s = cluster.simulated.loop.time()
+        responses = await asyncio.gather(
+            cluster.send_with_retries(first), cluster.send_with_retries(second, OTHER_ROUTER)
+        )
+        return sorted(responses), cluster.simulated.loop.time() - start_s
+
+    responses, virtual_duration_s = run_scenario(HOMES | {"fourth": 3}, history, scenario)
+    assert responses == ["CHAIN_ABORTED, CHAIN_FAILED, CHAIN_FAILED", "POSTED, POSTED, POSTED"]
+    assert virtual_duration_s < ABORT_DELAY_S_MIN

@@ -1,0 +1,79 @@
+"""Tests how a chain's resolved plan is computed, encoded and validated."""
+
+import pytest
+
+from engine.core.cross_group.plan import (
+    LegGroups,
+    OriginalPlacement,
+    PlannedTransaction,
+    ResolvedLeg,
+    build_transaction,
+    decode_transaction,
+    encode_transaction,
+)
+from engine.core.cross_group.resolved_plan import plan_resolved
+from engine.core.cross_group.states import Step, StepCommand
+from engine.core.cross_group.step_record import build_steps, legs_carried
+from engine.core.record_objects import Event, pack
+from engine.core.records import AMOUNT_ALL, Flag, Kind
+from engine.rpc.faults import CallFailed, Reason
+from engine.service.api.transaction_steps import validate_steps
+from tests.support.core_scenario import ALICE, BOB, chain
+
+RESERVATION, PAYMENT = b"r" * 16, b"p" * 16
+SIDE = LegGroups(0, 0)
+
+
+def plan_chain(reserved: int = 10) -> PlannedTransaction:
+    """Plan two commits of a reservation that group 1 coordinates, and a full reversal that group 2 coordinates."""
+    leg = Event(kind=Kind.COMMIT, debit=ALICE, credit=BOB, ledger=1, followed=RESERVATION)
+    events = chain(
+        leg._replace(id=b"1" * 16, amount=3, flags=Flag.KEEP_REST),
+        leg._replace(id=b"2" * 16, amount=5),
+        leg._replace(id=b"3" * 16, kind=Kind.REVERSE, amount=AMOUNT_ALL, followed=PAYMENT),
+    )
+    originals = {leg: OriginalPlacement(SIDE, group) for leg, group in enumerate((1, 1, 2))}
+    planned = plan_resolved(
+        b"".join(map(pack, events)), [SIDE] * 3, originals, {RESERVATION: reserved, PAYMENT: 1 << 70}
+    )
+    assert isinstance(planned, PlannedTransaction)
+    return planned
+
+
+def test_each_leg_gets_what_the_earlier_legs_leave() -> None:
+    assert plan_chain().plan.resolved == ((0, 1, 3, 0), (1, 1, 5, 2), (2, 2, 1 << 70, 0))
+
+
+def test_the_group_that_will_refuse_a_leg_coordinates_the_chain() -> None:
+    assert (plan_chain(reserved=8).coordinator, plan_chain(reserved=7).coordinator) == (2, 1)
+
+
+def test_the_coordinator_of_an_original_takes_part_without_owning_an_account() -> None:
+    transaction = plan_chain()
+    assert (transaction.participants, transaction.credited_groups) == ((0, 1), {0, 1})
+    assert legs_carried(StepCommand(Step.COMMIT, 1, transaction)) == [0, 1]
+    for step in (Step.RESERVE, Step.COMMIT):
+        validate_steps(build_steps([StepCommand(step, 1, transaction)]), 1)
+
+
+def test_the_encoding_and_the_digest_cover_the_amounts() -> None:
+    transaction = plan_chain()
+    decoded = decode_transaction(encode_transaction(transaction))
+    assert (decoded.rows, decoded.plan) == (transaction.rows, transaction.plan)
+    assert transaction.digest != plan_chain(reserved=11).digest
+
+
+def test_a_group_that_ignores_the_resolved_legs_rejects_the_query() -> None:
+    """Earlier releases do not read `original_coordinator`, and routers rely on their rejection."""
+    record = build_steps([StepCommand(Step.ASK, 0, plan_chain())])
+    record.amounts["original_coordinator"] = 0
+    with pytest.raises(CallFailed) as raised:
+        validate_steps(record, 0)
+    assert raised.value.fault.reason == Reason.PLAN_DIFFERS
+
+
+def test_a_plan_that_resolves_only_some_legs_is_rejected() -> None:
+    complete = plan_chain()
+    partial = build_transaction(complete.rows, complete.plan._replace(resolved=(ResolvedLeg(0, 1, 3, 0),)))
+    with pytest.raises(CallFailed, match="unresolved"):
+        validate_steps(build_steps([StepCommand(Step.RESERVE, 0, partial)]), 0)

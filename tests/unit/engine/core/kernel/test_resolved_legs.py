@@ -1,0 +1,115 @@
+"""Tests resolved legs and the locks on their originals, in the model and the kernel of one group."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from engine.core.cross_group.plan import (
+    OriginalPlacement,
+    PlanFault,
+    PlannedTransaction,
+    ResolvedLeg,
+    build_transaction,
+    original_ids,
+)
+from engine.core.cross_group.resolved_plan import plan_resolved
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.log_record import RULES_10
+from engine.core.outcomes import Outcome, ResultFlag, took_effect
+from engine.core.record_objects import Event, pack, unpack
+from engine.core.records import AMOUNT_ALL, Flag, Kind
+from tests.support.core_scenario import ALICE, BOB
+from tests.support.core_step_histories import HistoryOfLives, run_step_history
+from tests.support.core_steps import FAR, OURS, STRANGER, FarStory
+
+
+def build_chain(story: FarStory, dependent: Event, amount: int, returned: int = 0) -> PlannedTransaction:
+    """Build a chain of a local dependent transfer and a payment to Bob, which the other group coordinates."""
+    payment = story.event(Kind.POST, STRANGER, BOB, 1)
+    chain = story.chain(dependent, payment, sides=((OURS, OURS), (FAR, OURS)), decider=FAR)
+    return build_transaction(chain.rows, chain.plan._replace(resolved=(ResolvedLeg(0, OURS, amount, returned),)))
+
+
+def is_in_doubt(story: FarStory, event: Event) -> bool:
+    return bool(story.twins.apply([event], story.now).results[0].flags & ResultFlag.IN_DOUBT)
+
+
+@pytest.mark.parametrize(("decision", "balances"), [(Step.COMMIT, (4, 10, 0, 0)), (Step.RELEASE, (0, 10, 0, 0))])
+def test_a_locked_reservation_outlasts_its_deadline_and_a_restart(decision: Step, balances: tuple[int, ...]) -> None:
+    story = FarStory()
+    reservation = story.event(Kind.RESERVE, ALICE, BOB, 7, timeout_or_version=5)
+    story.tell(reservation)
+    chain = build_chain(story, story.event(Kind.COMMIT, ALICE, BOB, 4, followed=reservation.id), 4, 3)
+    assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
+    story.wait(10)
+    story.twins.restore()
+    assert is_in_doubt(story, story.event(Kind.RELEASE, ALICE, BOB, followed=reservation.id))
+    assert story.balances(ALICE) == (0, 10, 7, 0)
+    story.run(StepCommand(decision, OURS, chain))
+    story.tell()
+    assert story.balances(ALICE) == balances
+
+
+@pytest.mark.parametrize(
+    ("decision", "outcome"), [(Step.COMMIT, Outcome.AMOUNT_EXCEEDS_ORIGINAL), (Step.RELEASE, Outcome.POSTED)]
+)
+def test_another_reversal_waits_for_the_decision(decision: Step, outcome: Outcome) -> None:
+    story = FarStory()
+    payment = story.event(Kind.POST, ALICE, BOB, 7)
+    story.tell(payment)
+    story.give(BOB, 5)
+    chain = build_chain(story, story.event(Kind.REVERSE, ALICE, BOB, AMOUNT_ALL, followed=payment.id), 7)
+    story.run(StepCommand(Step.RESERVE, OURS, chain))
+    other_reversal = story.event(Kind.REVERSE, ALICE, BOB, 1, followed=payment.id)
+    assert is_in_doubt(story, other_reversal)
+    story.run(StepCommand(decision, OURS, chain))
+    assert story.tell(other_reversal) == [outcome]
+
+
+@pytest.mark.parametrize(("requested", "amount", "returned"), [(AMOUNT_ALL, 7, 0), (AMOUNT_ALL, 4, 0), (4, 4, 3)])
+def test_a_plan_with_outdated_amounts_is_refused(requested: int, amount: int, returned: int) -> None:
+    story = FarStory()
+    reservation = story.event(Kind.RESERVE, ALICE, BOB, 7)
+    story.tell(reservation, story.event(Kind.COMMIT, ALICE, BOB, 2, followed=reservation.id, flags=Flag.KEEP_REST))
+    commit = story.event(Kind.COMMIT, ALICE, BOB, requested, followed=reservation.id)
+    (response,) = story.run(StepCommand(Step.RESERVE, OURS, build_chain(story, commit, amount, returned))).responses
+    assert response.logged is not None
+    assert (response.logged.state, response.logged.reason) == (State.REFUSED, Outcome.CHAIN_ABORTED)
+
+
+class ResolvedHistory(HistoryOfLives):
+    """Gives most chains with dependent legs a resolved plan, whose amounts are sometimes outdated."""
+
+    def chain(self) -> PlannedTransaction:
+        chain = super().chain()
+        if chain.leg_count == 1 or chain.plan.resolved or not original_ids(chain.rows) or self.chance(6):
+            return chain
+        events, sides, originals, remaining_amounts = list(unpack(chain.rows)), list(chain.plan.sides), {}, {}
+        for leg, original_id in original_ids(chain.rows).items():
+            if events[leg].kind != Kind.RELEASE and self.chance(2):
+                events[leg] = events[leg]._replace(amount=AMOUNT_ALL)
+            if original := self.steps_model.history.get(original_id):
+                originals[leg] = OriginalPlacement(*self.steps_model._find_original_plan(original))
+                sides[leg], is_reservation = originals[leg].side, original.event.kind == Kind.RESERVE
+                left = original.remaining if is_reservation else original.moved - original.reversed
+                remaining_amounts[original_id] = (left + self.chance(10)) % (1 << 127) * took_effect(original.outcome)
+        planned = plan_resolved(b"".join(map(pack, events)), sides, originals, remaining_amounts)
+        if isinstance(planned, PlanFault):
+            return chain
+        coordinator = self.random.choice((OURS, planned.coordinator, self.far[0]))
+        resolved = tuple(
+            entry if entry.leg in originals else entry._replace(coordinator=coordinator)
+            for entry in planned.plan.resolved
+        )
+        planned = build_transaction(planned.rows, planned.plan._replace(coordinator=coordinator, resolved=resolved))
+        return planned if OURS in planned.groups else chain
+
+
+@pytest.mark.parametrize("first_seed", [0, 20])
+def test_random_histories_are_the_same_in_model_and_kernel(first_seed: int) -> None:
+    states = Counter[State]()
+    for seed in range(first_seed, first_seed + 20):
+        model = run_step_history(Random(seed), 16, ResolvedHistory, RULES_10).model
+        states.update(logged.state for logged in model.states.values() if logged.transaction.plan.resolved)
+    assert states[State.REFUSED] and states[State.COMMITTED] + states[State.HELD]
