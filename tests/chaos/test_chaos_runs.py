@@ -9,7 +9,7 @@ import pytest
 from engine.exit_codes import ExitCode
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.runs import count_run_transfers
-from tests.chaos.test_chaos_command import SETTLE_S, until_answered
+from tests.chaos.waits import SETTLE_S, until_answered
 from tests.support.processes.cluster import STOP_S_MAX, run, started
 
 pytestmark = pytest.mark.long

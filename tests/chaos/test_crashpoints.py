@@ -18,8 +18,9 @@ import pytest
 
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_transfers
+from tests.chaos.waits import ENDED_S_MAX, at_rest, until_fallen
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.mixed_caller import HOLD_S_MAX, MixedCaller
+from tests.support.processes.mixed_caller import MixedCaller
 
 pytestmark = pytest.mark.long
 
@@ -161,10 +162,3 @@ async def healed(cluster: Cluster, caller: MixedCaller, point: str) -> None:
         listed = "\n  ".join(still)
         assert late_s < ENDED_S_MAX, f"{point}: open after {late_s:.1f} s:\n  {listed}\n{cluster.outputs()}"
         await asyncio.sleep(0.05)
-
-
-async def at_rest(caller: MixedCaller) -> None:
-    """Wait until every hold has ended, by its caller or its deadline, in all groups."""
-    async with asyncio.timeout(HOLD_S_MAX + ENDED_S_MAX):
-        while any(await caller.open_now()):
-            await asyncio.sleep(0.1)

@@ -21,7 +21,7 @@ from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_records, count_run_transfers, read_run_records
-from tests.chaos.test_crashpoints import at_rest, until_fallen
+from tests.chaos.waits import at_rest, until_fallen
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.calls import HEAL_S_MAX, PATIENT_CALL_S, open_channel, until_answered

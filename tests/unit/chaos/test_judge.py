@@ -1,7 +1,5 @@
 """Tests that the history validator accepts short histories that are ambiguous and rejects those that are impossible."""
 
-from collections.abc import Sequence
-
 import pytest
 
 from chaos.history import (
@@ -16,28 +14,13 @@ from chaos.history import (
     LegResult,
     ObservedBalance,
     ObservedReservation,
-    RecordedCall,
     RecordedEvent,
     RecordedLeg,
     RecordedStatementLine,
     RunAccount,
 )
-from chaos.judge import CheckResult, Promise, Verdict, judge
-
-ACCOUNTS = {"a": RunAccount("0a" * 16, is_limited=True), "b": RunAccount("0b" * 16)}
-PAYMENT = RecordedLeg("01" * 16, "POST", "b", "a", 100)
-
-
-def call(
-    number: int, do: str, told: Sequence[object], *, legs: tuple[RecordedLeg, ...] = (), names: tuple[str, ...] = ()
-) -> RecordedCall:
-    """Return a call that was answered before the next one was sent."""
-    at_ns = number * 10
-    return RecordedCall(number, do, "test", at_ns, legs=legs, names=names, responded_ns=at_ns + 5, result=list(told))
-
-
-def judged(*calls: RecordedCall) -> CheckResult:
-    return judge(History("r", ACCOUNTS, list(calls)))
+from chaos.judge import Promise, Verdict, judge
+from tests.support.chaos_histories import ACCOUNTS, PAYMENT, call, judged
 
 
 @pytest.mark.parametrize("outcome", ["DEBIT_ACCOUNT_FROZEN", "CREDIT_ACCOUNT_CLOSED", "DEBIT_DAY_MAX_EXCEEDED"])
