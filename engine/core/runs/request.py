@@ -102,7 +102,8 @@ class RunRequest(NamedTuple):
 
     def read_remote_times(self) -> npt.NDArray[np.uint64]:
         """Return the other groups' timestamps in this request, which the time of its log record must not precede."""
-        prepared_ns = self.runs[(self.runs[:, 0] >> _SHIFT_32) & _MASK_8 == STEP_DECIDE, RUN_TIME]
+        is_decide = (self.runs[:, 0] >> _SHIFT_32) & _MASK_8 == STEP_DECIDE
+        prepared_ns: npt.NDArray[np.uint64] = self.runs[is_decide, RUN_TIME]
         if not len(self.settlements):
             return prepared_ns
         counts = self.settlements[:, SETTLEMENT_COUNT] & _MASK_32
