@@ -44,6 +44,7 @@ class Record:
         self.applier = self
         self.machine = self
         self.identity = SimpleNamespace(group=0)
+        self.deadlock_detector = SimpleNamespace(awaiting_proof={})
         self.duplicates, self.applied_index = 0, 7
         self.unapplied: list[TransactionState] = []
         """Committed by an earlier leader."""
