@@ -16,7 +16,7 @@ OUTDATED_BACKUP_S: Final = 300.0
 """
 OUTDATED_BACKUP_MESSAGE: Final = (
     "a backup of an earlier release is running, so transfers between groups keep their older and slower format: "
-    "upgrade the standbys, then restart `posting-engine backup` with this release"
+    "upgrade the standbys, then restart every backup process with this release"
 )
 
 
