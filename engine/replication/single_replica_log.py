@@ -208,8 +208,8 @@ class SingleReplicaLog:
         """Ignore the health problem, because no other replica could take over."""
 
     def staleness_s(self) -> float | None:
-        """Return 0, because the only replica always has the newest state."""
-        return 0.0
+        """Return 0, because the only replica has the newest state, or None until the log has been replayed."""
+        return 0.0 if self._running else None
 
     # Starting and stopping.
 

@@ -130,6 +130,18 @@ async def test_a_disk_that_fails_while_records_are_handed_over_ends_the_start(tm
         await replica.start()
 
 
+async def test_the_age_of_the_state_is_unknown_until_the_log_is_replayed(tmp_path: Path) -> None:
+    replica, ages_s = Replica(tmp_path / "log"), []
+
+    async def replay(*_: object) -> None:
+        ages_s.append(replica.log.staleness_s())
+
+    replica.log._replay = replay  # type: ignore[method-assign]
+    await replica.start()
+    assert [*ages_s, replica.log.staleness_s()] == [None, 0.0]
+    await replica.log.stop()
+
+
 async def test_nothing_is_applied_before_it_is_on_the_disk(replica: Replica) -> None:
     answer = replica.propose(b"one")
     assert replica.applied == []
