@@ -41,7 +41,7 @@ from engine.core.records import LINKED_BIT
 from engine.core.runs.routing import Phase, assign_first_phases
 from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Reason
 from router.cross_group.batch_results import BatchResults
-from router.cross_group.claims import find_id_conflicts
+from router.cross_group.claims import find_known_rows
 from router.cross_group.classify import (
     RowIndexes,
     classify_batch,
@@ -70,6 +70,8 @@ READ_TIMEOUT_S: Final = 1.0
 """The timeout for reads that only save time, so that an unresponsive group does not delay other transfers."""
 SLOW_STAGE_S: Final = 0.25
 """How long deferred transfers wait for a stage or for the tentative pass, unless it contains one of their suppliers."""
+SLOW_STAGE_S_PER_ROW: Final = 0.0001
+"""The additional wait per transfer of the batch, because a large batch is slow even if every group responds."""
 _NO_ROWS: Final = np.empty(0, np.int64)
 
 PostRows = Callable[[RowIndexes], Coroutine[Any, Any, None]]
@@ -134,6 +136,8 @@ class DeferredPoster:
         """For each transfer, whether its groups were queried for its id."""
         self._tasks = set[asyncio.Task[None]]()
         """The tentative pass and the stages that have not ended yet."""
+        self._slow_stage_s = SLOW_STAGE_S + SLOW_STAGE_S_PER_ROW * len(context.transfers)
+        self._half_time_s = (asyncio.get_running_loop().time() + context.deadline_s) / 2
 
     async def run(self, tentative_pass: Coroutine[Any, Any, None]) -> None:
         """Run the tentative pass, and then give each deferred transfer an outcome, a fault or a stale mark."""
@@ -141,7 +145,7 @@ class DeferredPoster:
         try:
             while self._tasks:
                 ended_tasks, self._tasks = await asyncio.wait(
-                    self._tasks, timeout=SLOW_STAGE_S, return_when=asyncio.FIRST_COMPLETED
+                    self._tasks, timeout=self._slow_stage_s, return_when=asyncio.FIRST_COMPLETED
                 )
                 for task in ended_tasks:
                     task.result()
@@ -179,7 +183,7 @@ class DeferredPoster:
         while (is_deferred := self._results.is_deferred).any():
             rows = np.flatnonzero(is_deferred & ~self._find_blocked(is_deferred, self._find_blockers()))
             if not len(rows):  # A blocked transfer still gets the outcome that an earlier attempt gave it.
-                if not len(rows := np.flatnonzero(is_deferred & ~self._is_looked_up)):
+                if self._may_be_unblocked() or not len(rows := np.flatnonzero(is_deferred & ~self._is_looked_up)):
                     return
                 await self._post_known(rows, self._read_deadline_s())
                 continue
@@ -192,12 +196,19 @@ class DeferredPoster:
                 await self._post_stages(stages[: self._stages_per_plan])
                 self._stages_per_plan *= 2
 
+    def _may_be_unblocked(self) -> bool:
+        """Return whether blocked transfers should keep waiting for a running stage before their ids are looked up.
+
+        The lookup helps only if that stage fails, and it would further slow down a cluster that is merely busy.
+        """
+        return asyncio.get_running_loop().time() < self._half_time_s and not all(task.done() for task in self._tasks)
+
     async def _post_stages(self, stages: list[RowIndexes]) -> None:
         """Post stages in order, until one is slow or leaves a transfer without an outcome."""
         for rows in stages:
             self._results.is_deferred[rows] = False
             self._tasks.add(task := asyncio.create_task(self._post(rows)))
-            await asyncio.wait({task}, timeout=SLOW_STAGE_S)
+            await asyncio.wait({task}, timeout=self._slow_stage_s)
             if not self._results.results["outcome"][rows].all():
                 return
 
@@ -206,9 +217,8 @@ class DeferredPoster:
         context = self._context._replace(deadline_s=deadline_s)
 
         async def look_up(pair_rows: RowIndexes) -> Set[int]:
-            groups_by_row = dict.fromkeys(pair_rows.tolist(), frozenset(context.sides[pair_rows[0]].tolist()))
             try:
-                return (await find_id_conflicts(context, groups_by_row)).known_rows
+                return set((await find_known_rows(context, pair_rows)).tolist())
             except CallFailed:
                 return set()
 

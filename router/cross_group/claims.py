@@ -161,6 +161,8 @@ class IdClaim:
 
 LOOKUP_IDS_MAX: Final = 256
 """The maximum number of transfer ids in one lookup request, because the group reads each id's record separately."""
+KNOWN_LOOKUP_IDS_MAX: Final = 1024
+"""The same limit for `find_known_rows`. It is higher, because the group reads most of those records together."""
 
 
 class IdConflict(NamedTuple):
@@ -198,6 +200,27 @@ async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, I
         index = int(np.searchsorted(ends, row, side="right")) - 1
         conflicts.setdefault(index, IdConflict(np.arange(ends[index], ends[index + 1]), owner_state))
     return IdLookupResult(list(conflicts.values()), in_other_groups.keys())
+
+
+async def find_known_rows(context: BatchContext, rows: RowIndexes) -> RowIndexes:
+    """Return those of `rows` whose ids one of their own groups has logged. Raises `CallFailed`.
+
+    All `rows` must have the same pair of groups. The query names that pair, because a group responds with arrays if it
+    has logged the same transfer and plan, and otherwise one transfer at a time.
+    """
+    if len(rows) > KNOWN_LOOKUP_IDS_MAX:
+        halves = await asyncio.gather(*(find_known_rows(context, half) for half in np.array_split(rows, 2)))
+        return np.concatenate(halves)
+    transfers, sides = context.transfers.take(rows, axis=0), context.sides.take(rows, axis=0)
+    transfers[:, 15] &= ~LINKED_BIT
+    record = build_batched_steps(transfers, sides, batched_digests(transfers, sides), Step.ASK)
+    sent_as = context.sent_as._replace(placement_epoch=ANY_PLACEMENT)
+    senders = [context.network.sender_of(group) for group in sorted(set(sides[0].tolist()))]
+    replies = await asyncio.gather(
+        *(sender.send_with_retries(record, sent_as, context.deadline_s) for sender in senders)
+    )
+    is_known: npt.NDArray[np.bool_] = np.logical_or.reduce([reply.answers.entries["state"] != 0 for reply in replies])
+    return rows[is_known]
 
 
 def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:

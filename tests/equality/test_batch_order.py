@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 from functools import partial
 from random import Random
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -12,6 +13,7 @@ from engine.rpc.faults import Reason, refused
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1 import posting_service_pb2
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+from router.cross_group import batch_order
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.support.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
 
@@ -188,6 +190,25 @@ def test_a_group_with_an_earlier_release_logs_no_tentative_record(monkeypatch: p
     monkeypatch.setattr("engine.service.upgrade.upgrade_fault", lambda *_: fault)
     assert post_batch(BATCHES["local payment"], HOMES) == "POSTED, INSUFFICIENT_FUNDS"
     assert post_batch(BATCHES["cross-group payment"], HOMES) == "POSTED, POSTED"
+
+
+def test_a_slow_supplier_causes_no_lookup_of_the_waiting_transfers(monkeypatch: pytest.MonkeyPatch) -> None:
+    lookups, find_known_rows = [], batch_order.find_known_rows
+    monkeypatch.setattr(batch_order, "find_known_rows", lambda *args: lookups.append(args) or find_known_rows(*args))
+
+    async def scenario(cluster: SplitCluster) -> str:
+        deliver = cluster.simulated.wire.call
+
+        async def delay_steps(caller: str, address: str, method: str, request: bytes, *rest: Any) -> bytes:
+            if Call(caller, address, method, request).is_method("Step"):
+                await asyncio.sleep(batch_order.SLOW_STAGE_S)
+            return await deliver(caller, address, method, request, *rest)
+
+        cluster.simulated.wire.call = delay_steps  # type: ignore[method-assign]
+        return await cluster.send(f"{TOP_UP} ; post ann shop 100 id=b")
+
+    assert run_scenario(HOMES, build_history(), scenario) == "POSTED, POSTED"
+    assert not lookups
 
 
 @pytest.mark.parametrize("padding", [0, 10])
