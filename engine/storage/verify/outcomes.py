@@ -245,9 +245,10 @@ def _restore_logged_amounts(steps: StepRecord, rows: Words, outcomes: npt.NDArra
     """Reconstruct the amounts that other groups sent along with the transfers in a block's two-phase commit steps.
 
     If a transfer was refused because another group had prepared too little, the journal does not keep that amount. Zero
-    is substituted, because it produces the same refusal.
+    is substituted, because it produces the same refusal. A resolved leg keeps its amount, which is part of its plan.
     """
     is_decide_row = np.repeat(steps.steps["step"] == Step.DECIDE, steps.steps["rows"])
+    is_decide_row[steps.amounts["row"][steps.amounts["original_coordinator"] != 0]] = False
     underfunded_rows = np.flatnonzero(is_decide_row & np.isin(outcomes, _UNDERFUNDED_OUTCOMES))
     coordinators = np.repeat(steps.steps["decider"], steps.steps["rows"])
     zeroed_rows = [
