@@ -127,9 +127,9 @@ def _require_all_rows(has_all_rows: bool, rows: Words) -> None:
 @cached_jit(types.boolean(_READ_ONLY_WORDS, types.uint32[::1]), nogil=True)
 def _expand_sides(runs: Words, sides: npt.NDArray[np.uint32]) -> bool:
     """Write both groups of each step as one number, and return whether the runs have exactly `len(sides)` steps."""
-    end = np.int64(0)
+    end = 0
     for run_index in range(len(runs)):
-        start, end = end, end + np.int64(runs[run_index, 0] & _STEPS_MASK)
+        start, end = end, end + np.int64(runs[run_index, 0] & _STEPS_MASK)  # type: ignore[assignment]
         sides[start:end] = np.uint32(runs[run_index, 1] & _STEPS_MASK)
     return end == len(sides)
 
@@ -137,9 +137,9 @@ def _expand_sides(runs: Words, sides: npt.NDArray[np.uint32]) -> bool:
 @cached_jit(types.boolean(_READ_ONLY_WORDS, types.uint64[::1]), nogil=True)
 def _expand_decision_times(runs: Words, times: npt.NDArray[np.uint64]) -> bool:
     """Write each step's decision time or 0, and return whether the runs have exactly `len(times)` steps."""
-    end = np.int64(0)
+    end = 0
     for run_index in range(len(runs)):
-        start, end = end, end + np.int64(runs[run_index, 0] & _STEPS_MASK)
+        start, end = end, end + np.int64(runs[run_index, 0] & _STEPS_MASK)  # type: ignore[assignment]
         time_ns, increment_ns = runs[run_index, 2], runs[run_index, 1] >> _INCREMENT_SHIFT
         if not _CARRIES_DECISION_TIME[(runs[run_index, 0] >> _SHIFT_32) & _BYTE]:
             time_ns = increment_ns = np.uint64(0)
