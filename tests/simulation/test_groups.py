@@ -14,7 +14,7 @@ SEEDS_OF_FAULTS = ((109, 1), (143, 1), (197, 1), (1, 2), (3, 2), (11, 2))
 """Regression (seed, groups added) pairs in which a group's outdated placement permanently refused payments."""
 SEEDS_MAX = 20
 """The number of seeds within which each injected bug must be found. Most are found by the first seed."""
-RUNS_SEED = 1
+RUNS_SEED = 7
 """A seed in which every event in `RUN_EVENTS` occurs."""
 FOCUS = {
     "plan-not-checked": "bodies",
