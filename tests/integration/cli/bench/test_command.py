@@ -27,7 +27,8 @@ SHORT = ("--rate", "100", "--duration", "1", "--warm-up", "0.5", "--accounts", "
 
 @contextlib.contextmanager
 def start_bench(*arguments: object, stdin: int = subprocess.DEVNULL) -> Iterator["subprocess.Popen[str]"]:
-    command = [executable(), "bench", *map(str, arguments)]
+    # A test run that was started in the background ignores these signals, and the command would inherit that.
+    command = ["env", "--default-signal=INT,HUP", executable(), "bench", *map(str, arguments)]
     pipes = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(command, **pipes, text=True, process_group=0) as process:
         try:
