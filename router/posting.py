@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final
 
 import numpy as np
@@ -62,7 +62,7 @@ class PostHandlers:
         self._directory, self._limits, self._buckets = directory, limits, buckets
         self._recent, self._claims, self._merge_queue = RecentIds(), IdClaimRegistry(), MergeQueue()
         self._merged_sender = MergedPostSender(
-            self._send_merged, limits.live_batch_transfers_max, self._send_merged_bulk
+            self._send_merged, limits.live_batch_transfers_max, partial(self._send_merged, is_bulk=True)
         )
         self._senders, self._background = buckets.senders, buckets.background
         self._background_work = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
@@ -250,23 +250,14 @@ class PostHandlers:
         split_epoch: int,
         deadline_s: float,
         is_tentative: bool,
+        *,
+        is_bulk: bool = False,
     ) -> LocalPostResponse:
         epochs = RoutingEpochs(sent_as.placement_epoch, split_epoch)
+        metadata = (*sent_as.caller, BULK_CALLS) if is_bulk else sent_as.caller
         return await post_merged_calls(
-            self._directory.client(group), transfers, epochs, deadline_s, sent_as.caller, is_tentative=is_tentative
+            self._directory.client(group), transfers, epochs, deadline_s, metadata, is_tentative=is_tentative
         )
-
-    async def _send_merged_bulk(
-        self,
-        group: int,
-        transfers: Words,
-        sent_as: StepRequestOptions,
-        split_epoch: int,
-        deadline_s: float,
-        is_tentative: bool,
-    ) -> LocalPostResponse:
-        sent_as = sent_as._replace(caller=(*sent_as.caller, BULK_CALLS))
-        return await self._send_merged(group, transfers, sent_as, split_epoch, deadline_s, is_tentative)
 
     def _create_dispatcher(
         self, transfers: Words, batch: Batch, deadline_s: float, caller: Metadata
