@@ -1,4 +1,4 @@
-"""Tells a client which router process a connection has reached, so that it can open one connection to each process.
+"""Reports which router process a connection has reached, so that a client can open one connection to each process.
 
 The kernel assigns connections to workers at random, so a client would otherwise miss about a third of the workers.
 """

@@ -39,7 +39,7 @@ Command: TypeAlias = Act | Merge | Until
 
 
 class Action(StrEnum):
-    """What an interruption does to a call between two servers. The rivals run while the action lasts."""
+    """The effect of an interruption on a call between two servers. Conflicting operations run while it lasts."""
 
     STOP = "stop"
     """Holds this call and every later call of the sender."""

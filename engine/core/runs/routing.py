@@ -33,7 +33,7 @@ Numbers = npt.NDArray[np.uint64]
 
 
 class Phase(IntEnum):
-    """What a router sends next for a transfer."""
+    """The kind of request that a router sends next for a transfer."""
 
     ORDINARY = 0
     """Ordinary steps, because the transfer is not a plain post or a group skipped it."""
