@@ -25,13 +25,14 @@ _sym_db = _symbol_database.Default()
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!postingengine/v1/entry_sums.proto\x12\x10postingengine.v1\x1a\x1cpostingengine/v1/types.proto\"\xc0\x01\n\x11SumEntriesRequest\x12\x0c\n\x04\x64\x61te\x18\x01 \x01(\t\x12\x0e\n\x06ledger\x18\x02 \x01(\r\x12\x0c\n\x04\x63ode\x18\x03 \x01(\r\x12\x12\n\nfirst_date\x18\x04 \x01(\t\x12\x0f\n\x07weights\x18\x05 \x03(\x04\x12\x0f\n\x07paid_by\x18\x06 \x01(\x0c\x12\x12\n\napart_from\x18\x07 \x01(\t\x12\x0e\n\x06groups\x18\x08 \x03(\r\x12\x11\n\tpage_size\x18\t \x01(\x05\x12\x12\n\npage_token\x18\n \x01(\t\"O\n\x08\x44\x61tedSum\x12\x0e\n\x06\x62ooked\x18\x01 \x01(\t\x12\x0c\n\x04\x64\x61te\x18\x02 \x01(\t\x12%\n\x03sum\x18\x03 \x01(\x0b\x32\x18.postingengine.v1.Int128\"j\n\x12SumEntriesResponse\x12)\n\x05\x64\x61ted\x18\x01 \x03(\x0b\x32\x1a.postingengine.v1.DatedSum\x12\x10\n\x08\x61\x63\x63ounts\x18\x02 \x01(\x0c\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!postingengine/v1/entry_sums.proto\x12\x10postingengine.v1\x1a\x1cpostingengine/v1/types.proto\"\xc0\x01\n\x11SumEntriesRequest\x12\x0c\n\x04\x64\x61te\x18\x01 \x01(\t\x12\x0e\n\x06ledger\x18\x02 \x01(\r\x12\x0c\n\x04\x63ode\x18\x03 \x01(\r\x12\x12\n\nfirst_date\x18\x04 \x01(\t\x12\x0f\n\x07weights\x18\x05 \x03(\x04\x12\x0f\n\x07paid_by\x18\x06 \x01(\x0c\x12\x12\n\napart_from\x18\x07 \x01(\t\x12\x0e\n\x06groups\x18\x08 \x03(\r\x12\x11\n\tpage_size\x18\t \x01(\x05\x12\x12\n\npage_token\x18\n \x01(\t\"O\n\x08\x44\x61tedSum\x12\x0e\n\x06\x62ooked\x18\x01 \x01(\t\x12\x0c\n\x04\x64\x61te\x18\x02 \x01(\t\x12%\n\x03sum\x18\x03 \x01(\x0b\x32\x18.postingengine.v1.Int128\"j\n\x12SumEntriesResponse\x12)\n\x05\x64\x61ted\x18\x01 \x03(\x0b\x32\x1a.postingengine.v1.DatedSum\x12\x10\n\x08\x61\x63\x63ounts\x18\x02 \x01(\x0c\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\tBF\n\x10postingengine.v1B\x0e\x45ntrySumsProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'postingengine.v1.entry_sums_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\020postingengine.v1B\016EntrySumsProtoP\001Z postingengine/v1;postingenginev1'
   _globals['_SUMENTRIESREQUEST']._serialized_start=86
   _globals['_SUMENTRIESREQUEST']._serialized_end=278
   _globals['_DATEDSUM']._serialized_start=280

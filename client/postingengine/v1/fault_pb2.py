@@ -25,13 +25,14 @@ _sym_db = _symbol_database.Default()
 from google.rpc import status_pb2 as google_dot_rpc_dot_status__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cpostingengine/v1/fault.proto\x12\x10postingengine.v1\x1a\x17google/rpc/status.proto\">\n\tItemFault\x12\r\n\x05index\x18\x01 \x01(\r\x12\"\n\x06status\x18\x02 \x01(\x0b\x32\x12.google.rpc.Statusb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cpostingengine/v1/fault.proto\x12\x10postingengine.v1\x1a\x17google/rpc/status.proto\">\n\tItemFault\x12\r\n\x05index\x18\x01 \x01(\r\x12\"\n\x06status\x18\x02 \x01(\x0b\x32\x12.google.rpc.StatusBB\n\x10postingengine.v1B\nFaultProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'postingengine.v1.fault_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\020postingengine.v1B\nFaultProtoP\001Z postingengine/v1;postingenginev1'
   _globals['_ITEMFAULT']._serialized_start=75
   _globals['_ITEMFAULT']._serialized_end=137
 # @@protoc_insertion_point(module_scope)
