@@ -155,11 +155,12 @@ class BatchDispatcher:
         self._sides, self._results = context.sides, BatchResults(len(transfers))
         self._groups_to_check: GroupsToCheck = {}
         """The id conflicts that were detected before the transfers were deferred."""
-        self._set_context(context)
-
-    def _set_context(self, context: BatchContext) -> None:
         self._context = context
-        self._local = LocalDriver(context, self._results, self._redirect, self._fund_local_rows, self._balance_at_homes)
+
+    @property
+    def _local(self) -> LocalDriver:
+        """A driver for the local transfers. It is not stored, because a reference cycle would keep the batch alive."""
+        return LocalDriver(self._context, self._results, self._redirect, self._fund_local_rows, self._balance_at_homes)
 
     @property
     def sides(self) -> Sides:
@@ -191,7 +192,7 @@ class BatchDispatcher:
         if self._unfinished.find_running(self._transfers, self._sent_as.attempt):
             self._results.defer(np.arange(len(self._transfers)))  # Their stages attach to the running work.
             return
-        self._set_context(self._context._replace(is_tentative=True))
+        self._context = self._context._replace(is_tentative=True)
         claim, self._groups_to_check, contested_rows = self._claim_ids(_NO_ROWS)
         if len(contested_rows):
             unsent_rows = np.union1d(unsent_rows, contested_rows)

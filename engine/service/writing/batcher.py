@@ -153,7 +153,8 @@ class Batcher:
         expiry = self._loop.call_at(deadline_s, self._transfers.expire, submission)
         self.map_budget.begin(size_bytes)
         try:
-            return await submission.done
+            await submission.done
+            return submission
         finally:
             expiry.cancel()
             self.map_budget.finish(size_bytes)
@@ -181,7 +182,8 @@ class Batcher:
         self._pump_soon()
         self.map_budget.begin(size_bytes)
         try:
-            return await submission.done
+            await submission.done
+            return submission
         finally:
             self.map_budget.finish(size_bytes)
 

@@ -56,7 +56,7 @@ class RunSubmission:
     ) -> None:
         """Wrap a request that settles `settled_count` transfers. `deadline_s` is in event loop time."""
         self.record, self.settled_count, self.caller, self.deadline_s = request, settled_count, caller, deadline_s
-        self.done: asyncio.Future[RunSubmission] = loop.create_future()
+        self.done: asyncio.Future[None] = loop.create_future()
         self.step_kinds = request.step_kinds
         self.starts_transaction = Step.RESERVE in self.step_kinds
         self.only_starts_transfers = self.step_kinds == {Step.RESERVE}
@@ -184,7 +184,7 @@ class RunQueue:
             for submission, own_results in zip(submissions, split_results(results, row_counts), strict=True):
                 submission.results, submission.log_index = own_results, log_index
                 if not submission.done.done():
-                    submission.done.set_result(submission)
+                    submission.done.set_result(None)
 
     def _on_lost(self, submissions: list[RunSubmission], fault: Fault) -> None:
         self._in_flight -= 1

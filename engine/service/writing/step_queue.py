@@ -220,7 +220,7 @@ class StepSubmission:
     ) -> None:
         """Wrap the two-phase commit steps of one call for queuing. `deadline_s` is in event loop time."""
         self.caller, self.deadline_s = caller, deadline_s
-        self.done: asyncio.Future[StepSubmission] = loop.create_future()
+        self.done: asyncio.Future[None] = loop.create_future()
         self.arrived_s = 0.0
         self.first_seen_ns = 0
         self.next_step = 0
@@ -321,7 +321,7 @@ class StepSubmission:
         self.log_index = max(self.log_index, log_index)
         response_count = sum(len(responses.entries) for responses in self.answers.values())
         if response_count == self.count and not self.done.done():
-            self.done.set_result(self)
+            self.done.set_result(None)
 
     def fail(self, fault: Fault) -> None:
         """Fail this call, and log no more of its two-phase commit steps.

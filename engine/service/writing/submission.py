@@ -84,7 +84,8 @@ class Submission:
     """One call's validated transfers or account commands on their way through the log, and their results.
 
     The rows have shape (n, 16) with n > 0, and are C-contiguous. `done` resolves after each row has an outcome in
-    `packed_results` or is covered by `missing`. Use it only on the event loop.
+    `packed_results` or is covered by `missing`. The future's result is not the submission itself, because that
+    reference cycle would keep the rows in memory until the next garbage collection. Use it only on the event loop.
     """
 
     __slots__ = (
@@ -107,7 +108,7 @@ class Submission:
         self,
         rows: Words,
         caller: Caller,
-        result_future: "asyncio.Future[Submission]",
+        result_future: "asyncio.Future[None]",
         *,
         first_seen_ns: int,
         arrived_s: float,
@@ -193,7 +194,7 @@ class Submission:
     def complete_if_done(self) -> None:
         """Resolve the `done` future if none of this call's transfers is queued or in flight."""
         if not self.in_flight and self.next_row == self.count and not self.done.done():
-            self.done.set_result(self)
+            self.done.set_result(None)
 
     def store_results(self, first: int, packed: bytes, log_index: int) -> None:
         """Store the packed results of consecutive rows that were applied at `log_index`."""

@@ -292,7 +292,7 @@ class TransferQueue:
 
         Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full or its oldest call has waited too long.
         """
-        result_future: asyncio.Future[Submission] = self._loop.create_future()
+        result_future: asyncio.Future[None] = self._loop.create_future()
         now_s = self._loop.time()
         submission = Submission(
             rows, caller, result_future, first_seen_ns=self._clock_ns(), arrived_s=now_s, deadline_s=deadline_s

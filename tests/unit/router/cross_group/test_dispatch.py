@@ -16,6 +16,7 @@ from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.support.fake_network import FakeNetwork
 from tests.support.fake_router import FINE, FUNDS, NAMES, STORM, post, run, world
 from tests.support.protocol_rows import linked, row
+from tests.support.reference_cycles import record_cyclic_garbage
 from tests.support.seeds import seeds
 
 
@@ -66,6 +67,14 @@ def test_a_batch_costs_each_group_a_handful_of_requests() -> None:
     assert set(run(post_and_settle(net, net.router(), *rows))) == {Outcome.POSTED}
     assert len(net.requests) <= 6
     assert net.groups.account(0, A3).debits == 500
+
+
+def test_a_posted_batch_is_freed_without_the_garbage_collector() -> None:
+    net = world()
+    rows = [row(f"t{number}", debit=A3, credit=B3 if number % 2 else A4, amount=1) for number in range(100)]
+    with record_cyclic_garbage() as garbage_types:
+        assert set(run(post_and_settle(net, net.router(), *rows))) == {Outcome.POSTED}
+    assert garbage_types.isdisjoint({"BatchDispatcher", "BatchResults", "VectorizedDriver"})
 
 
 def test_a_refusal_is_told_by_the_decider_and_the_money_is_given_back() -> None:

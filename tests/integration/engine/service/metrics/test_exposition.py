@@ -186,7 +186,7 @@ def _version(told: Figures) -> tuple[str, ...]:
 
 async def test_what_is_refused_by_admission_is_counted() -> None:
     queue = AdmissionQueue(bytes_max=10 * 128, age_s_max=1.0, live_rows_max=4)
-    done: asyncio.Future[Submission] = asyncio.get_running_loop().create_future()
+    done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def rows(count: int, arrived_s: float) -> Submission:
         words = np.zeros((count, 16), np.uint64)

@@ -24,6 +24,7 @@ from engine.service.writing.submission import (
 from engine.service.writing.transfer_queue import TransferQueue
 from tests.support.batcher_harness import NOW_NS, BatcherBench, expected_failures
 from tests.support.fake_time import let_pass
+from tests.support.reference_cycles import record_cyclic_garbage
 from tests.support.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
@@ -73,6 +74,14 @@ async def test_at_rest_a_record_goes_at_once() -> None:
     bench.post(rows(1))
     await bench.settle()
     assert [len(record.rows) for record in bench.log.records()] == [1]
+
+
+async def test_an_answered_submission_is_freed_without_the_garbage_collector() -> None:
+    bench = Bench()
+    with record_cyclic_garbage() as garbage_types:
+        for _ in range(3):  # The batcher keeps the last record's submissions until it proposes the next record.
+            await answered(bench, bench.post(rows(2)))
+    assert "Submission" not in garbage_types
 
 
 async def test_callers_of_one_turn_share_a_record_and_get_their_own_answers() -> None:
@@ -310,7 +319,8 @@ async def test_what_a_timer_ended_before_the_clock_has_its_deadline_is_not_taken
     queue.expire(early)
     assert queue.next_record() is None
     assert (queue.has_pending, queue.waiting_rows) == (False, 0)
-    assert [part.fault.reason for part in early.done.result().missing] == ["DEADLINE_PASSED"]
+    assert [part.fault.reason for part in early.missing] == ["DEADLINE_PASSED"]
+    assert early.done.done()
 
 
 async def test_at_its_deadline_nobody_knows_what_becomes_of_a_submission_that_is_partly_logged() -> None:

@@ -18,6 +18,7 @@ from engine.service.writing.submission import Caller, RecordResults
 from tests.support.batcher_harness import NOW_NS, BatcherBench
 from tests.support.fake_time import let_pass
 from tests.support.protocol_rows import row
+from tests.support.reference_cycles import record_cyclic_garbage
 from tests.support.run_requests import Run, Settlement, build_request, list_runs, list_settlements
 from tests.support.scripted_log import TERM
 
@@ -76,6 +77,15 @@ async def test_requests_share_a_record_and_each_gets_its_own_positions_and_skips
     assert (first[:2], first.skipped.tolist(), last[:2], last.skipped.tolist()) == ((100, 900), [1], (102, 902), [0])
     assert [task.result().log_index for task in tasks] == [1, 1, 1]
     assert not bench.batcher.runs.are_in_flight and bench.batcher.runs.waiting_bytes == 0
+
+
+async def test_an_applied_request_is_freed_without_the_garbage_collector() -> None:
+    bench = Bench()
+    with record_cyclic_garbage() as garbage_types:
+        for name in "abc":  # The batcher keeps the last record's requests until it proposes the next record.
+            bench.submit(reserve(name))
+            await bench.apply_next()
+    assert "RunSubmission" not in garbage_types
 
 
 async def test_the_caller_table_lists_settled_transfers_after_all_rows() -> None:
