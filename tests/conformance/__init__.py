@@ -1,0 +1,1 @@
+"""Scenarios that every client must pass. See docs/internals/conformance.md."""

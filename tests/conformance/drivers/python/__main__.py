@@ -1,0 +1,162 @@
+"""Runs conformance commands with the blocking Python client."""
+
+import json
+import sys
+import uuid
+from contextlib import closing
+from datetime import UTC, datetime
+from decimal import Decimal
+from itertools import islice
+from typing import Any
+
+from postingengine import (
+    AMOUNT_ALL,
+    Account,
+    AccountFlag,
+    Client,
+    EventKind,
+    Fault,
+    InvalidRequest,
+    Kind,
+    Result,
+    StoredTransfer,
+    Transfer,
+    id_of_name,
+    whole_units,
+)
+
+Json = dict[str, Any]
+SCALE = 2
+
+
+def parse_id(text: str) -> uuid.UUID:
+    return id_of_name(text.removeprefix("name:")) if text.startswith("name:") else uuid.UUID(text)
+
+
+def parse_transfer(fields: Json) -> Json:
+    """Return the arguments that `post`, `reserve` and `Transfer` share."""
+    parsers = {"id": parse_id, "debit": parse_id, "credit": parse_id, "amount": Decimal}
+    parsers["effective_at"] = datetime.fromisoformat
+    return {name: parsers.get(name, str)(value) for name, value in fields.items()}
+
+
+def format_amount(minor: int) -> str:
+    return str(whole_units(minor, SCALE))
+
+
+def format_result(result: Result) -> Json:
+    return {"id": str(result.uuid), "outcome": result.outcome.name, "replayed": result.replayed}
+
+
+def format_stored(stored: StoredTransfer) -> Json:
+    transfer = stored.transfer
+    fields = {name: str(getattr(transfer, name)) for name in ("id", "debit", "credit")}
+    fields |= {"kind": transfer.kind.name, "moved": format_amount(stored.moved), "outcome": stored.outcome.name}
+    if transfer.kind == Kind.RESERVE:
+        fields["state"] = stored.reservation_state.name
+        fields |= {"committed": format_amount(stored.committed), "remaining": format_amount(stored.remaining)}
+    return fields
+
+
+class Commands:
+    """One method per command, which takes the command's fields as arguments."""
+
+    client: Client | None = None
+
+    def close(self) -> None:
+        if self.client is not None:
+            self.client.close()
+
+    def connect(self, servers: list[str], timeout_ms: int) -> Json:
+        self.close()
+        self.client = Client(servers, timeout_s=timeout_ms / 1000)
+        return {}
+
+    def create_account(self, id: str, ledger: str, *, no_overdraft: bool) -> Json:
+        flags = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS if no_overdraft else AccountFlag.NONE
+        return format_result(self.client.create_account(Account(parse_id(id), ledger, flags=flags)))
+
+    def post(self, transfer: Json) -> Json:
+        return format_result(self.client.post(**parse_transfer(transfer)))
+
+    def reserve(self, transfer: Json) -> Json:
+        return format_result(self.client.reserve(**parse_transfer(transfer)))
+
+    def batch(self, transfers: list[Json]) -> Json:
+        results = self.client.post_batch([Transfer(**parse_transfer(fields)) for fields in transfers]).results()
+        return {"results": [format_result(result) for result in results]}
+
+    def chain(self, transfers: list[Json]) -> Json:
+        results = self.client.post_chain([Transfer(**parse_transfer(fields)) for fields in transfers])
+        return {"results": [format_result(result) for result in results]}
+
+    def commit(self, id: str, original: Json, amount: str | None = None) -> Json:
+        return self._post_dependent(self.client.commit, id, original, Decimal(amount) if amount else AMOUNT_ALL)
+
+    def reverse(self, id: str, original: Json, amount: str | None = None) -> Json:
+        return self._post_dependent(self.client.reverse, id, original, Decimal(amount) if amount else AMOUNT_ALL)
+
+    def release(self, id: str, original: Json) -> Json:
+        return self._post_dependent(self.client.release, id, original)
+
+    def _post_dependent(self, method: Any, id: str, original: Json, *amount: Decimal | int) -> Json:
+        ids = [parse_id(original[name]) for name in ("id", "debit", "credit")]
+        return format_result(method(*ids, *amount, ledger=original["ledger"], id=parse_id(id)))
+
+    def balance(self, account: str) -> Json:
+        (balance,) = self.client.balances([parse_id(account)])
+        if balance is None:
+            return {"balance": None}
+        return {"balance": {"posted": format_amount(balance.posted), "available": format_amount(balance.available)}}
+
+    def lookup(self, id: str) -> Json:
+        (stored,) = self.client.transfers([parse_id(id)])
+        return {"transfer": stored and format_stored(stored)}
+
+    def search(self, account: str | None = None, reference: str | None = None) -> Json:
+        criteria = {"account": parse_id(account)} if account else {"reference": reference}
+        return {"transfers": [format_stored(stored) for stored in self.client.find_transfers(**criteria)]}
+
+    def statement(self, account: str) -> Json:
+        entries = [
+            {
+                "id": str(entry.transfer_id),
+                "side": entry.side.name,
+                "amount": format_amount(entry.amount),
+                "balance": format_amount(entry.running_balance),
+                "effective_at": f"{datetime.fromtimestamp(entry.effective_at // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}",
+            }
+            for entry in self.client.statement(parse_id(account))
+        ]
+        return {"entries": entries}
+
+    def events(self, account: str, count: int, cursor: str | None = None) -> Json:
+        with closing(self.client.events(cursor or 0, accounts=[parse_id(account)], kinds=[EventKind.POST])) as stream:
+            events = [
+                {
+                    "id": str(event.id),
+                    "kind": event.kind.name,
+                    "amount": format_amount(event.amount),
+                    "cursor": event.cursor,
+                }
+                for event in islice(stream, count)
+            ]
+        return {"events": events}
+
+
+def main() -> None:
+    with closing(Commands()) as commands:
+        for line in sys.stdin:
+            fields = json.loads(line)
+            try:
+                response = getattr(commands, fields.pop("op"))(**fields)
+            except InvalidRequest as fault:
+                response = {"error": "invalid", "message": str(fault)}
+            except Fault as fault:
+                error = "unknown_outcome" if fault.outcome_unknown else "failed"
+                response = {"error": error, "message": str(fault), "ids": [str(id) for id in fault.ids]}
+            print(json.dumps(response), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,294 @@
+"""Scenarios that every client must pass. docs/internals/conformance.md describes the commands."""
+
+import math
+import uuid
+from typing import Any, Final
+
+import pytest
+
+from postingengine import Account, Client, id_of_name, new_id
+from tests.conformance.conftest import Accounts
+from tests.conformance.driver import Driver, Json
+from tests.conformance.proxy import LossyProxy
+from tests.support.ports import free_address
+from tests.support.processes.cluster import Cluster
+
+pytestmark = pytest.mark.long
+
+ID_OF_ALICE: Final = "a6d7c987-4b9c-8022-8912-50fd349ace59"
+MORE_THAN_A_PAGE: Final = 1001
+SHORT_TIMEOUT_MS: Final = 3000
+
+
+def transfer(debit: str, credit: str, amount: str, **fields: str) -> Json:
+    return {"id": str(new_id()), "debit": debit, "credit": credit, "amount": amount, "ledger": "EUR", **fields}
+
+
+def dependent(original: Json, **fields: str) -> Json:
+    """Return the fields of a commit, release or reversal."""
+    return {"id": str(new_id()), "original": original, **fields}
+
+
+def result(request: Json, outcome: str = "POSTED", *, replayed: bool = False) -> Json:
+    return {"id": request["id"], "outcome": outcome, "replayed": replayed}
+
+
+def without_extra_fields(actual: Any, expected: Any) -> Any:
+    if isinstance(actual, dict) and isinstance(expected, dict) and expected.keys() <= actual.keys():
+        return {name: without_extra_fields(actual[name], value) for name, value in expected.items()}
+    if isinstance(actual, list) and isinstance(expected, list) and len(actual) == len(expected):
+        return [without_extra_fields(*pair) for pair in zip(actual, expected, strict=True)]
+    return actual
+
+
+def check(response: Json, expected: Json) -> None:
+    """Assert that a response has the expected fields. It may have others too."""
+    assert without_extra_fields(response, expected) == expected, response.get("message", "")
+
+
+def post(driver: Driver, debit: str, credit: str, amount: str, **fields: str) -> Json:
+    """Post a new transfer that must succeed, and return it."""
+    payment = transfer(debit, credit, amount, **fields)
+    check(driver.call("post", transfer=payment), result(payment))
+    return payment
+
+
+def check_balance(driver: Driver, account: str, posted: str, **fields: str) -> None:
+    check(driver.call("balance", account=account), {"balance": {"posted": posted, **fields}})
+
+
+def test_a_name_has_the_same_id_in_every_client(driver: Driver, accounts: Accounts, observer: Client) -> None:
+    observer.create_account(Account(uuid.UUID(ID_OF_ALICE), "EUR"))
+    payment = post(driver, accounts.bank, "name:alice", "1.00")
+    check(driver.call("lookup", id=payment["id"]), {"transfer": {"credit": ID_OF_ALICE}})
+
+    # The two spellings differ in Unicode normalization. The name is longer than one block of the hash function.
+    composed, decomposed = (f"{name} 注文 🧾/{accounts.bank * 4}" for name in ("Zo\u00eb", "Zoe\u0308"))
+    expected = {"id": str(id_of_name(composed))}
+    for name, replayed in ((composed, False), (decomposed, True)):
+        response = driver.call("post", transfer=transfer(accounts.bank, accounts.shop, "1.00", id=f"name:{name}"))
+        check(response, result(expected, replayed=replayed))
+
+
+@pytest.mark.parametrize(
+    ("amount", "minor", "shown"),
+    [
+        ("0.07", 7, "0.07"),
+        ("5000", 500_000, "5000.00"),
+        ("184467440737095516.16", 2**64, "184467440737095516.16"),
+        ("850705917302346158658436518579420528.7", 2**126 + 6, "850705917302346158658436518579420528.70"),
+    ],
+    ids=["cents", "no-decimals", "65-bits", "127-bits"],
+)
+def test_amounts_and_negative_balances_are_exact(
+    driver: Driver, accounts: Accounts, observer: Client, amount: str, minor: int, shown: str
+) -> None:
+    payment = post(driver, accounts.bank, accounts.alice, amount)
+    assert observer.balance(uuid.UUID(accounts.alice)).posted == minor
+    check_balance(driver, accounts.alice, shown, available=shown)
+    check_balance(driver, accounts.bank, f"-{shown}")
+    check(driver.call("lookup", id=payment["id"]), {"transfer": {"moved": shown}})
+    check(driver.call("statement", account=accounts.bank), {"entries": [{"amount": shown, "balance": f"-{shown}"}]})
+    check(driver.call("events", account=accounts.bank, count=1), {"events": [{"amount": shown}]})
+
+
+def test_an_invalid_transfer_is_rejected_and_leaves_its_id_unused(driver: Driver, accounts: Accounts) -> None:
+    payment = transfer(accounts.bank, accounts.shop, "1.00")
+    mistakes = [{"amount": amount} for amount in ("0.001", "-1.00", "0", str(2**128))] + [{"credit": accounts.bank}]
+    for mistake in mistakes:
+        check(driver.call("post", transfer=payment | mistake), {"error": "invalid"})
+    check(driver.call("post", transfer=payment), result(payment))
+
+
+def test_a_retry_returns_the_stored_outcome(driver: Driver, accounts: Accounts) -> None:
+    payment = post(driver, accounts.bank, accounts.shop, "12.50")
+    check(driver.call("post", transfer=payment), result(payment, replayed=True))
+    check_balance(driver, accounts.shop, "12.50")
+    account = {"id": accounts.shop, "ledger": "EUR", "no_overdraft": False}
+    check(driver.call("create_account", **account), result(account, "ACCOUNT_CREATED", replayed=True))
+
+
+def test_an_id_with_other_fields_is_a_conflict(driver: Driver, accounts: Accounts) -> None:
+    payment = post(driver, accounts.bank, accounts.shop, "12.50")
+    response = driver.call("post", transfer=payment | {"amount": "12.51"})
+    check(response, {"id": payment["id"], "outcome": "ID_REUSED_WITH_DIFFERENT_AMOUNT"})
+    check_balance(driver, accounts.shop, "12.50")
+
+
+def test_a_refusal_stays_refused_after_the_money_arrives(driver: Driver, accounts: Accounts) -> None:
+    payment = transfer(accounts.alice, accounts.shop, "5.00")
+    check(driver.call("post", transfer=payment), result(payment, "INSUFFICIENT_FUNDS"))
+    post(driver, accounts.bank, accounts.alice, "5.00")
+    check(driver.call("post", transfer=payment), result(payment, "INSUFFICIENT_FUNDS", replayed=True))
+    check(driver.call("lookup", id=payment["id"]), {"transfer": {"outcome": "INSUFFICIENT_FUNDS", "moved": "0.00"}})
+    check_balance(driver, accounts.alice, "5.00")
+
+
+def test_the_transfers_of_a_batch_have_independent_outcomes(driver: Driver, accounts: Accounts) -> None:
+    earlier = post(driver, accounts.bank, accounts.alice, "10.00")
+    too_large, payment = (transfer(accounts.alice, accounts.shop, amount) for amount in ("99.00", "4.00"))
+    expected = [result(too_large, "INSUFFICIENT_FUNDS"), result(earlier, replayed=True), result(payment)]
+    check(driver.call("batch", transfers=[too_large, earlier, payment]), {"results": expected})
+    check_balance(driver, accounts.alice, "6.00")
+
+
+def test_a_chain_posts_all_of_its_legs_or_none(driver: Driver, accounts: Accounts) -> None:
+    legs = [transfer(accounts.bank, accounts.alice, "10.00"), transfer(accounts.alice, accounts.shop, "10.01")]
+    expected = [result(legs[0], "CHAIN_FAILED"), result(legs[1], "INSUFFICIENT_FUNDS")]
+    check(driver.call("chain", transfers=legs), {"results": expected})
+    check_balance(driver, accounts.alice, "0.00")
+
+    legs = [transfer(accounts.bank, accounts.alice, "10.00"), transfer(accounts.alice, accounts.shop, "9.00")]
+    for replayed in (False, True):
+        check(driver.call("chain", transfers=legs), {"results": [result(leg, replayed=replayed) for leg in legs]})
+    check_balance(driver, accounts.alice, "1.00")
+
+
+@pytest.mark.parametrize(
+    ("op", "fields", "state", "committed", "left"),
+    [
+        ("commit", {}, "COMMITTED", "40.00", "60.00"),
+        ("commit", {"amount": "4.00"}, "COMMITTED", "4.00", "96.00"),
+        ("release", {}, "RELEASED", "0.00", "100.00"),
+    ],
+    ids=["commit-all", "commit-part", "release"],
+)
+def test_a_reservation_ends_once_and_shows_how(
+    driver: Driver, accounts: Accounts, op: str, fields: Json, state: str, committed: str, left: str
+) -> None:
+    post(driver, accounts.bank, accounts.alice, "100.00")
+    reservation = transfer(accounts.alice, accounts.shop, "40.00")
+    check(driver.call("reserve", transfer=reservation), result(reservation))
+    check_balance(driver, accounts.alice, "100.00", available="60.00")
+    expected = {"kind": "RESERVE", "state": "OPEN", "committed": "0.00", "remaining": "40.00"}
+    check(driver.call("lookup", id=reservation["id"]), {"transfer": expected})
+
+    ending, late_commit = dependent(reservation, **fields), dependent(reservation)
+    for replayed in (False, True):
+        check(driver.call(op, **ending), result(ending, replayed=replayed))
+    check(driver.call("commit", **late_commit), result(late_commit, f"RESERVATION_ALREADY_{state}"))
+    check_balance(driver, accounts.alice, left, available=left)
+    check_balance(driver, accounts.shop, committed)
+    expected = {"state": state, "committed": committed, "remaining": "0.00"}
+    check(driver.call("lookup", id=reservation["id"]), {"transfer": expected})
+
+
+def test_a_retried_reversal_refunds_once(driver: Driver, accounts: Accounts) -> None:
+    payment = post(driver, accounts.bank, accounts.shop, "10.00")
+    refund, too_large, rest = dependent(payment, amount="4.00"), dependent(payment, amount="6.01"), dependent(payment)
+    for replayed in (False, True):
+        check(driver.call("reverse", **refund), result(refund, replayed=replayed))
+    check_balance(driver, accounts.shop, "6.00")
+    check(driver.call("reverse", **too_large), result(too_large, "AMOUNT_EXCEEDS_ORIGINAL"))
+    for replayed in (False, True):
+        check(driver.call("reverse", **rest), result(rest, replayed=replayed))
+    check_balance(driver, accounts.shop, "0.00")
+
+
+def test_a_lookup_finds_a_transfer_and_reports_unknown_ids(driver: Driver, accounts: Accounts) -> None:
+    payment = post(driver, accounts.bank, accounts.shop, "2.50")
+    expected = {"id": payment["id"], "debit": accounts.bank, "credit": accounts.shop, "moved": "2.50"}
+    check(driver.call("lookup", id=payment["id"]), {"transfer": expected | {"kind": "POST", "outcome": "POSTED"}})
+    check(driver.call("lookup", id=str(new_id())), {"transfer": None})
+    check(driver.call("balance", account=str(new_id())), {"balance": None})
+
+
+def test_a_statement_has_running_balances_and_value_dates(driver: Driver, accounts: Accounts) -> None:
+    value_date = "2031-03-01T12:30:00Z"
+    sale = post(driver, accounts.bank, accounts.shop, "3.00", effective_at=value_date)
+    payout = post(driver, accounts.shop, accounts.alice, "4.25")
+    expected = [
+        {"id": sale["id"], "side": "CREDIT", "amount": "3.00", "balance": "3.00", "effective_at": value_date},
+        {"id": payout["id"], "side": "DEBIT", "amount": "4.25", "balance": "-1.25"},
+    ]
+    check(driver.call("statement", account=accounts.shop), {"entries": expected})
+
+
+def test_a_search_finds_transfers_by_reference_or_account(driver: Driver, accounts: Accounts) -> None:
+    reference = f"Lohn März & Co {accounts.bank}"
+    first = post(driver, accounts.bank, accounts.shop, "1.00", reference=reference)
+    other = post(driver, accounts.bank, accounts.alice, "2.00")
+    last = post(driver, accounts.bank, accounts.alice, "3.00", reference=reference)
+    check(driver.call("search", reference=reference), {"transfers": [{"id": first["id"]}, {"id": last["id"]}]})
+    check(driver.call("search", account=accounts.alice), {"transfers": [{"id": other["id"]}, {"id": last["id"]}]})
+
+
+def test_searches_and_statements_continue_on_the_next_page(driver: Driver, accounts: Accounts) -> None:
+    payments = [transfer(accounts.bank, accounts.alice, "0.01") for _ in range(MORE_THAN_A_PAGE)]
+    for batch in (payments[:500], payments[500:]):
+        check(driver.call("batch", transfers=batch), {"results": [result(payment) for payment in batch]})
+    expected = [{"id": payment["id"]} for payment in payments]
+    check(driver.call("search", account=accounts.alice), {"transfers": expected})
+    check(driver.call("statement", account=accounts.alice), {"entries": expected})
+
+
+def test_events_resume_after_a_cursor_without_gaps_or_repeats(driver: Driver, accounts: Accounts) -> None:
+    # One batch puts the cursor in the middle of a response.
+    payments = [transfer(accounts.bank, accounts.alice, f"{number}.00") for number in (1, 2, 3)]
+    check(driver.call("batch", transfers=payments), {"results": [result(payment) for payment in payments]})
+    response = driver.call("events", account=accounts.alice, count=2)
+    payments.append(post(driver, accounts.bank, accounts.alice, "4.00"))
+    expected = [{"id": payment["id"], "kind": "POST", "amount": payment["amount"]} for payment in payments]
+    check(response, {"events": expected[:2]})
+    cursor = response["events"][-1]["cursor"]
+    check(driver.call("events", account=accounts.alice, count=2, cursor=cursor), {"events": expected[2:]})
+
+
+def test_a_client_uses_the_next_router_if_the_first_is_down(
+    driver: Driver, accounts: Accounts, cluster: Cluster
+) -> None:
+    driver.connect(free_address(), cluster.router)
+    post(driver, accounts.bank, accounts.shop, "1.00")
+    check_balance(driver, accounts.shop, "1.00")
+
+
+def test_a_lost_response_is_retried_with_the_same_id(driver: Driver, accounts: Accounts, proxy: LossyProxy) -> None:
+    driver.connect(proxy.address)
+    payment = transfer(accounts.bank, accounts.shop, "10.00")
+    refund = dependent(payment, amount="4.00")
+    legs = [transfer(accounts.bank, accounts.alice, "1.00"), transfer(accounts.alice, accounts.shop, "1.00")]
+    for op, fields, expected in (
+        ("post", {"transfer": payment}, result(payment, replayed=True)),
+        ("reverse", refund, result(refund, replayed=True)),
+        ("chain", {"transfers": legs}, {"results": [result(leg, replayed=True) for leg in legs]}),
+    ):
+        proxy.losses_left = 1
+        check(driver.call(op, **fields), expected)
+    check_balance(driver, accounts.shop, "7.00")
+
+
+def test_an_unknown_outcome_names_the_id_to_retry_with(
+    driver: Driver, accounts: Accounts, cluster: Cluster, proxy: LossyProxy
+) -> None:
+    driver.connect(proxy.address, timeout_ms=SHORT_TIMEOUT_MS)
+    proxy.losses_left = math.inf
+    payment = transfer(accounts.bank, accounts.shop, "10.00")
+    check(driver.call("post", transfer=payment), {"error": "unknown_outcome", "ids": [payment["id"]]})
+    driver.connect(cluster.router)
+    check(driver.call("post", transfer=payment), result(payment, replayed=True))
+    check_balance(driver, accounts.shop, "10.00")
+
+
+def test_posts_take_effect_once_while_a_leader_is_killed(driver: Driver, accounts: Accounts, cluster: Cluster) -> None:
+    cluster.until_level()
+    replicas = cluster.described()
+    leader = next(name for name in cluster.replicas_of(0) if replicas[name]["role"] == "leader")
+    payments = [transfer(accounts.bank, credit, "1.00") for credit in (accounts.alice, accounts.shop) * 30]
+    before, during, after = payments[:20], payments[20:50], payments[50:]
+    for payment in before:
+        check(driver.call("post", transfer=payment), result(payment))
+    for payment in during:
+        driver.send("post", transfer=payment)
+    cluster.kill(leader)
+    try:
+        for payment in after:
+            driver.send("post", transfer=payment)
+        for payment in during + after:
+            check(driver.receive(), {"id": payment["id"], "outcome": "POSTED"})
+        expected = [result(payment, replayed=True) for payment in payments]
+        check(driver.call("batch", transfers=payments), {"results": expected})
+        check_balance(driver, accounts.bank, "-60.00")
+        check_balance(driver, accounts.shop, "30.00")
+    finally:
+        cluster.start(leader)
+        cluster.until_level()
