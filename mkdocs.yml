@@ -88,4 +88,5 @@ nav:
       - internals/resharding.md
       - internals/matching.md
       - internals/testing.md
+      - internals/conformance.md
       - internals/interleavings.md
