@@ -163,8 +163,7 @@ class ReplicaConfig(_Section, frozen=True):
     Set it to save CPU time per request. Without it they use the `grpc` address.
     """
     callers: str | None = None
-    """Optional host:port on which Python clients send small posts directly to this replica while it leads the cluster's
-    only group.
+    """Optional host:port on which Python clients send small posts directly to this replica while it leads its group.
 
     Set it to save the hop through a router.
     """

@@ -17,9 +17,11 @@ from engine.core.roles import Roles
 from engine.core.settings import LEGACY_HASH_VERSION, Ledger, Settings, SlotRange, list_slot_owners
 from engine.rpc import faults
 from engine.rpc.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX
+from engine.rpc.direct_routes import build_routes_metadata
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.group_client import GroupClient, create_group_client
 from engine.rpc.security.certificates import Security
+from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse as Description
 from router.fan_out import retry_on_placement_change
 from router.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, now_s, read_roles
@@ -32,6 +34,7 @@ class Placement:
 
     def __init__(self, settings: Settings) -> None:
         """Build the table of each hash slot's group. Raises ValueError unless every slot has exactly one group."""
+        self.settings = settings
         self.epoch = settings.placement_epoch
         self.hash_seed = settings.hash_seed
         self.placement_hash = settings.placement_hash
@@ -146,6 +149,14 @@ class ClusterDirectory:
         """
         clients = list(self.clients.values())
         return clients[0].direct_post_addresses if len(clients) == 1 else []
+
+    @property
+    def direct_routes_metadata(self) -> Metadata:
+        """The stream header that lets clients post a transfer within one of several groups to that group's leader."""
+        if not self.loaded.is_set():
+            return ()
+        addresses = {group: client.direct_post_addresses for group, client in self.clients.items()}
+        return build_routes_metadata(self.placement.settings, addresses)
 
     async def close(self) -> None:
         """Cancel pending status requests and close all group clients."""

@@ -39,10 +39,10 @@ from router.cross_group.step_sender import StepSenders
 from router.directory import ClusterDirectory
 from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_sockets, share_ports
 from router.metrics import CallerMetrics, RouterMetrics
-from router.posting import PostHandlers
 from router.reads import ReadHandlers
 from router.request_context import FailureLog, Handler, RequestMetrics
 from router.search import SearchHandlers
+from router.single_posts import SinglePostHandlers
 from router.split.buckets import BucketManager
 from router.split.rebalancing import Rebalancer
 from router.split.splitting import AccountSplitter
@@ -94,7 +94,7 @@ class Router:
         self._rebalancing = Rebalancer(self._directory, self._buckets, self._splitting)
         failures = FailureLog()
         self._requests = RequestMetrics(failures)
-        self._posting = PostHandlers(self._directory, config.limits, self._buckets, failures)
+        self._posting = SinglePostHandlers(self._directory, config.limits, self._buckets, failures)
         if tracing is not None:
             self._posting.wrap = partial(tracing.wrap_batches, f"/{POSTING_SERVICE}/StreamTransfers")
             tracing.on_end.append(self._requests.note_trace)
@@ -175,7 +175,7 @@ class Router:
         transports = build_transport_metadata(
             self._link, self._config.cluster_id, self._directory.direct_post_addresses
         )
-        return (*transports, *self._identity.metadata)
+        return (*transports, *self._directory.direct_routes_metadata, *self._identity.metadata)
 
     async def _wait_for_roles(self) -> None:
         """Wait until a node has reported the access-control roles, for at most `ROLES_WAIT_S_MAX`."""

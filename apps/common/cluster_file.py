@@ -20,11 +20,8 @@ PORT_LAST: Final = 30_000
 """Upper bound for chosen ports. It is below the ephemeral range, so that a restarted process finds its port free."""
 PORT_TRIES_MAX: Final = 1000
 REPLICA_NAMES: Final = "abcdefghi"
-REPLICA_PORT_KEYS: Final = ("peer", "grpc", "link", "metrics")
-"""The cluster.yml keys that hold a replica's network addresses.
-
-Replicas of a single-group cluster also get a `callers` address.
-"""
+REPLICA_PORT_KEYS: Final = ("peer", "grpc", "link", "metrics", "callers")
+"""The cluster.yml keys that hold a replica's network addresses."""
 DEFAULT_LEDGERS: Final = (Ledger(1, "EUR", 2), Ledger(2, "USD", 2))
 LEDGER_PATTERN: Final = re.compile(r"([^:]{1,32}):([0-9]{1,2})")
 
@@ -46,7 +43,7 @@ ledgers:
 #   grpc      the address of its API
 #   link      the address on which routers reach it over the binary transport
 #   metrics   the address of its Prometheus metrics
-#   callers   optional: the address on which Python clients post directly while it leads the only group
+#   callers   optional: the address on which Python clients post directly while it leads its group
 #   folder    its data folder, relative to this file
 groups:
 {groups}
@@ -99,8 +96,7 @@ def new_cluster_text(
     existing_cluster = existing_cluster or ExistingCluster(
         secrets.token_hex(16), secrets.randbits(64), tuple(range(shape.groups))
     )
-    keys = REPLICA_PORT_KEYS if shape.groups > 1 else (*REPLICA_PORT_KEYS, "callers")
-    count = len(keys) * shape.groups * shape.replicas + 3 * shape.routers
+    count = len(REPLICA_PORT_KEYS) * shape.groups * shape.replicas + 3 * shape.routers
     addresses = map(
         loopback_address, find_free_ports(count, () if shape.port is None else (shape.port,), after=shape.port)
     )
@@ -109,9 +105,7 @@ def new_cluster_text(
         cluster_id=existing_cluster.cluster_id,
         hash_seed=existing_cluster.hash_seed,
         ledgers="\n".join(f"  - {format_ledger_entry(ledger)}" for ledger in ledgers),
-        groups="\n".join(
-            format_group_section(group, shape.replicas, addresses, keys=keys) for group in existing_cluster.groups
-        ),
+        groups="\n".join(format_group_section(group, shape.replicas, addresses) for group in existing_cluster.groups),
         routers="\n".join(
             _router_line(next(requested_addresses, None), addresses, shape.router_processes)
             for _ in range(shape.routers)
@@ -203,17 +197,13 @@ def format_group_section(
     replicas: int,
     addresses: Iterator[str],
     splits: int | None = None,
-    keys: Sequence[str] = REPLICA_PORT_KEYS,
 ) -> str:
     """Return a group's section of cluster.yml.
 
-    `splits` is the group from which this group takes over accounts during resharding (see `GroupConfig`). `keys` lists
-    the cluster.yml keys under which each replica gets an address.
+    `splits` is the group from which this group takes over accounts during resharding (see `GroupConfig`).
     """
     header_lines = [f"  - group: {group}", *([] if splits is None else [f"    splits: {splits}"]), "    replicas:"]
-    return "\n".join(
-        [*header_lines, *(_replica_line(group, name, keys, addresses) for name in REPLICA_NAMES[:replicas])]
-    )
+    return "\n".join([*header_lines, *(_replica_line(group, name, addresses) for name in REPLICA_NAMES[:replicas])])
 
 
 def loopback_address(port: int) -> str:
@@ -221,8 +211,8 @@ def loopback_address(port: int) -> str:
     return f"{LOOPBACK}:{port}"
 
 
-def _replica_line(group: int, name: str, keys: Sequence[str], addresses: Iterator[str]) -> str:
-    ports = ", ".join(f'{key}: "{next(addresses)}"' for key in keys)
+def _replica_line(group: int, name: str, addresses: Iterator[str]) -> str:
+    ports = ", ".join(f'{key}: "{next(addresses)}"' for key in REPLICA_PORT_KEYS)
     return f"      - {{id: {name}, {ports}, folder: {replica_folder(group, name)}}}"
 
 

@@ -16,6 +16,7 @@ import msgspec
 from apps.common.cluster_file import (
     FILE_NAME,
     REPLICA_NAMES,
+    REPLICA_PORT_KEYS,
     find_free_ports,
     format_group_section,
     load_folder_config,
@@ -119,7 +120,7 @@ def _sum_by_account(pairs: Mapping[tuple[bytes, bytes], int]) -> Counter[bytes]:
 
 # Adding a group to cluster.yml. The new section follows the last group, and the rest of the file is unchanged.
 
-PORTS_PER_REPLICA: Final = 4
+PORTS_PER_REPLICA: Final = len(REPLICA_PORT_KEYS)
 _PORT_PATTERN: Final = re.compile(r":[ \t]*(\d+)")
 _GROUPS_KEY: Final = re.compile(r"^groups:[ \t]*(#.*)?$", re.MULTILINE)
 _NEXT_KEY: Final = re.compile(r"^[^\s#-]", re.MULTILINE)

@@ -45,6 +45,7 @@ from postingengine.sending.bulk import BatchCall, BatchItems
 from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, QUEUE_TRANSFERS_MAX, Coalescer
 from postingengine.sending.endpoints import parse_addresses
 from postingengine.sending.items import CREATE_ACCOUNTS_RPC, UPDATE_ACCOUNTS_RPC, AccountItems, PackedTransfers
+from postingengine.sending.routes import RecentPosts
 from postingengine.shared import flatten_pages
 from postingengine.statements import Basis, Entry, Listed, PostedBalance, StoredTransfer
 from postingengine.texts import Reference, texts_of
@@ -144,7 +145,8 @@ class AsyncClient(Posting):
         - `queue_transfers_max`: the most unfinished posts. Further posts wait for room.
         - `tracer`: an OpenTelemetry tracer. Calls made within a sampled span join its trace.
         - `spread_load`: spread calls over all routers, and over the processes of each router. If False, the client uses
-          one connection to the first address until that server fails.
+          one connection to the first address until that server fails, and never bypasses the routers of a cluster of
+          several groups.
 
         Raises ValueError for a malformed address or unusable certificates.
         """
@@ -153,6 +155,8 @@ class AsyncClient(Posting):
         self._credentials = chosen(credentials, ca, cert, key)
         self._calls_max, self._queue_max = calls_in_flight_max, queue_transfers_max
         self._spread_load = spread_load
+        self._recent_posts = RecentPosts() if spread_load and tracer is None else None
+        """None if the posts to a cluster of several groups must always go through a router."""
         self._loop_state: _LoopState | None = None
 
     async def __aenter__(self) -> "AsyncClient":
@@ -220,6 +224,8 @@ class AsyncClient(Posting):
 
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
         loop_state = self._get_loop_state()
+        if len(records) == 1:
+            return [await self._post_single(records[0], deadline_s)]
         await loop_state.coalescer.wait_for_room(deadline_s)
         futures: list[asyncio.Future[Result]] = [loop_state.loop.create_future() for _ in records]
         loop_state.coalescer.submit_chain(records, futures, deadline_s)
@@ -241,8 +247,10 @@ class AsyncClient(Posting):
         deadline_s = self._deadline_s(timeout_s)
         if not isinstance(batch, bytes | bytearray):
             records = each(pack_transfer, *await self._resolve_items(batch, deadline_s))
-            return await self._send_batch(PackedTransfers(b"".join(records), texts_of(records)), deadline_s)
-        return await self._send_batch(PackedTransfers(batch, texts_of([batch])), deadline_s)
+            return await self._send_batch(
+                PackedTransfers(b"".join(records), texts_of(records), self._recent_posts), deadline_s
+            )
+        return await self._send_batch(PackedTransfers(batch, texts_of([batch]), self._recent_posts), deadline_s)
 
     async def create_accounts(self, accounts: Iterable[Account], *, timeout_s: float | None = None) -> BatchResults:
         """Create up to 8190 accounts, and return one `Result` or `Fault` per account, in order.
@@ -660,6 +668,7 @@ class AsyncClient(Posting):
                 calls_in_flight_max=self._calls_max,
                 queue_transfers_max=self._queue_max,
                 traces=self._traces,
+                recent_posts=self._recent_posts,
             )
             self._loop_state = loop_state = _LoopState(endpoints, coalescer, self._timeout_s)
         elif loop_state.loop is not asyncio.get_running_loop():

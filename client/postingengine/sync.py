@@ -185,7 +185,9 @@ class Client:
 
     def _reset_state(self) -> None:
         self._client: AsyncClient = self._make_client()
-        self._direct = DirectSender(self._direct_targets, self._traces, spread_load=self._spread_load)
+        self._direct = DirectSender(
+            self._direct_targets, self._traces, spread_load=self._spread_load, recent_posts=self._client._recent_posts
+        )
         self._inbox: deque[Submission] = deque()
         self._is_woken = False
         self._waiting_for_room: set[asyncio.Task[None]] = set()

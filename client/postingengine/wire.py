@@ -32,6 +32,12 @@ PROCESS_QUERY: Final = b"\x00"
 
 It is not valid protobuf, so it cannot be mistaken for a batch.
 """
+ROUTES_KEY: Final = "postingengine-routes"
+"""Key of the response header with which a router of several groups says where each group's leader accepts posts.
+
+The value holds the cluster id, the placement epoch, the hash seed, the hash version and one entry per group, separated
+by spaces. An entry such as `1/2048-3071,4000-4095/a:7301,b:7301` holds the group, its slots and its replicas.
+"""
 ACCEPTS_KEY: Final = "postingengine-stream"
 ACCEPTS: Final = "timeout_ms"
 """Initial metadata with which a server announces per-batch timeouts on its streams (see posting_service.proto)."""
@@ -53,6 +59,9 @@ _TRACEPARENT_TAG: Final = b"\x22"
 """StreamTransfersRequest.traceparent: field 4, length-delimited."""
 _IN_PARTS: Final = b"\x28\x01"
 """StreamTransfersRequest.in_parts: field 5, true."""
+_SINGLE_HEAD: Final = _BATCH_TAG + b"\x85\x01" + _PACKED_TAG + b"\x80\x01"
+"""The start of a batch of 133 bytes, whose packed field has 128 bytes."""
+_SINGLE_TAIL: Final = _ATTEMPT_TAG + b"\x01" + _TIMEOUT_MS_TAG
 _RESULTS_TAG: Final = b"\x12"
 """StreamTransfersResponse.results: field 2, length-delimited."""
 _SINGLE_RESULT: Final = struct.Struct("<B2sQQHHI5B")
@@ -65,8 +74,21 @@ _GROUP_TAG: Final = 0x08
 _INDEX_TAG: Final = 0x10
 _BYTE_VARINT_MAX: Final = 0x7F
 
+DIRECT_POST: Final = struct.Struct("<16sH")
+"""The id of a transfer that a client sent directly to a leader, and that leader's group."""
+DIRECT_POSTS_TAG: Final = b"\xc2\x3e"
+"""The tag of an optional first field of a `PostTransfersRequest` (number 1000), which holds `DIRECT_POST` entries.
+
+It lets a router detect that one of those ids is reused. It is not part of the public API, and other servers ignore it.
+"""
+
 SingleResult: TypeAlias = tuple[tuple[int, int, int, int, int], int, int]
 """The fields of one transfer's packed result, with the group and log index at which the transfer was applied."""
+
+
+def leader_greeting_number(group: int, placement_epoch: int) -> int:
+    """Return the number that binds a connection's greeting to one of several groups and to a placement epoch."""
+    return 1 << 31 | placement_epoch << 10 | group
 
 
 def packed_request(
@@ -78,6 +100,16 @@ def packed_request(
     """
     shared_field = _SHARED if is_shared else b""
     return b"".join((_PACKED_TAG, varint(len(packed)), packed, _ATTEMPT_TAG, varint(attempt), shared_field, *texts))
+
+
+def direct_posts_field(entries: bytes) -> bytes:
+    """Serialize the field that announces direct posts to a router (see `DIRECT_POSTS_TAG`)."""
+    return DIRECT_POSTS_TAG + varint(len(entries)) + entries
+
+
+def single_request(number: int, record: bytes | bytearray, timeout_ms: int) -> bytes:
+    """Serialize the `StreamTransfersRequest` for the first attempt of one transfer without texts."""
+    return b"".join((_BATCH_NUMBER_TAG, varint(number), _SINGLE_HEAD, record, _SINGLE_TAIL, varint(timeout_ms)))
 
 
 def numbered_request(
@@ -117,6 +149,10 @@ def decode_single_result(message: bytes, number: int) -> SingleResult | None:
 
 def varint(number: int) -> bytes:
     """Encode a non-negative integer as a protobuf varint."""
+    if number <= 0x7F:
+        return _BYTES[number]
+    if number <= 0x3FFF:
+        return _BYTES[number & 0x7F | 0x80] + _BYTES[number >> 7]
     encoded_bytes = b""
     while number > 0x7F:
         encoded_bytes += _BYTES[number & 0x7F | 0x80]

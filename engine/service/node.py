@@ -36,11 +36,11 @@ from engine.rpc.server import (
 )
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
-from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, Handler
+from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, ConnectionTerms, Handler
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, READ_METHODS, STEP, encode_greeting
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from engine.service.api.admin import AdminServicer
-from engine.service.api.callers import AT_LEADER, owns_all_slots, with_placement_check
+from engine.service.api.callers import AT_LEADER, AT_LEADER_KEY, owns_all_slots, with_placement_check
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
@@ -76,12 +76,14 @@ from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.threads import deprioritize_process
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
+from postingengine.wire import leader_greeting_number
 
 # Direct posting: clients post to the leader over the binary transport, which saves the hop through a router.
 #
-# This works only while the replica leads and its group owns every account, because a node does not route. Otherwise new
-# connections are rejected. If leadership ends, connected clients receive their outstanding responses and continue
-# through a router. The same happens after a cutover, because each post is checked against the placement.
+# New connections are rejected unless the replica leads. A node does not route, so with several groups the client must
+# know the placement (see `engine.rpc.direct_routes`). If leadership ends, connected clients receive their outstanding
+# responses and continue through a router. The same happens after a cutover, because each post is checked against the
+# placement.
 
 
 class DirectPostListener:
@@ -96,7 +98,7 @@ class DirectPostListener:
             handler,
             replica_identity.security,
             self._may_serve,
-            AT_LEADER,
+            self._connection_terms,
         )
         replica.log.on_role_change(self._role_changed)
 
@@ -109,10 +111,15 @@ class DirectPostListener:
         await self._connections.stop(grace_s)
 
     def _may_serve(self) -> bool:
-        settings = self._replica.machine.book.settings
-        return (
-            self._replica.is_leader and settings is not None and owns_all_slots(settings, self._replica.identity.group)
-        )
+        return self._replica.is_leader and self._replica.machine.book.settings is not None
+
+    def _connection_terms(self) -> ConnectionTerms:
+        """Bind a new connection to the current placement, unless this group owns every account."""
+        settings, group = self._replica.machine.book.settings, self._replica.identity.group
+        if settings is None or owns_all_slots(settings, group):
+            return ConnectionTerms(metadata=AT_LEADER)
+        epoch = settings.placement_epoch
+        return ConnectionTerms(leader_greeting_number(group, epoch), ((AT_LEADER_KEY, str(epoch)),))
 
     def _role_changed(self, role: Role, _: int) -> None:
         if role is not Role.LEADER:

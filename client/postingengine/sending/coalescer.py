@@ -4,10 +4,14 @@ A unary gRPC call costs a few hundred microseconds on each side, and an extra re
 transfers into a call raises the rate almost k times. All waiting records go in one call. Spreading 256 posts over
 several concurrent calls cost up to twice the CPU time on both sides and gained nothing on two cores.
 
+A post without concurrent traffic takes a shorter path, on which callbacks replace the task. In a cluster of several
+groups, only such a post can go directly to a leader.
+
 Everything in this module runs on one event loop.
 """
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
@@ -16,12 +20,14 @@ from typing import Final
 import grpc
 
 from postingengine.faults import NotAdmitted, Told, Unavailable, told_by
+from postingengine.ids import ID_BYTES
 from postingengine.results import PACKED_RESULT, require_answers, result_of
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.batch import Batch, Waiter
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import ATTEMPT_MAX, ATTEMPT_S_MAX, ATTEMPT_S_MIN, pause_s
-from postingengine.sending.stream import REQUEST_BYTES_MAX, AttemptFailed
+from postingengine.sending.routes import LeaderLinks, RecentPosts, needs_router
+from postingengine.sending.stream import IDLE_S_MAX, REQUEST_BYTES_MAX, AttemptFailed, PostingStream, SingleResponse
 from postingengine.tracing import ClientTracing
 from postingengine.transfers import BATCH_TRANSFERS_MAX, RECORD_BYTES
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
@@ -53,15 +59,17 @@ class Coalescer:
         calls_in_flight_max: int = CALLS_IN_FLIGHT_MAX,
         queue_transfers_max: int = QUEUE_TRANSFERS_MAX,
         traces: ClientTracing | None = None,
+        recent_posts: RecentPosts | None = None,
     ) -> None:
-        self._endpoints, self._traces = endpoints, traces
+        self._endpoints, self._traces, self._recent_posts = endpoints, traces, recent_posts
         self._loop = asyncio.get_running_loop()
         self._calls_max, self._queue_max = calls_in_flight_max, queue_transfers_max
         self._filling = Batch()
         self._ready: deque[Batch] = deque()
         self._retry_batch = Batch()
         """Transfers that got a transient error and are waiting together for their next attempt."""
-        self._sending: dict[Batch, asyncio.Task[None]] = {}
+        self._sending: dict[Batch, asyncio.Task[None] | None] = {}
+        """The batches in flight, each with its task. A single post on the short path has no task."""
         self._sender: asyncio.Task[None]
         """The most recently created task for sending a batch.
 
@@ -167,10 +175,10 @@ class Coalescer:
             not waiter.done() for batch in (*self._waiting_batches(), *self._sending) for waiter in batch.waiters
         ):
             await asyncio.sleep(SWEEP_INTERVAL_S / 2)
-        for send_task in self._sending.values():
+        for send_task in filter(None, self._sending.values()):
             send_task.cancel()  # No caller is waiting for this call any more.
-        while self._sending or self._send_is_due:
-            await asyncio.wait({self._sender, *self._sending.values()})
+        while (send_tasks := set(filter(None, self._sending.values()))) or self._send_is_due:
+            await (asyncio.wait(send_tasks) if send_tasks else asyncio.sleep(0))
 
     def _seal(self) -> Batch:
         """Move the batch being filled to the send queue, and return a new empty batch."""
@@ -184,7 +192,10 @@ class Coalescer:
         """
         if not self._send_is_due and len(self._sending) < self._calls_max:
             self._send_is_due = True
-            self._sender = self._loop.create_task(self._send())
+            if self._rows == 1:
+                self._loop.call_soon(self._send_single)
+            else:
+                self._sender = self._loop.create_task(self._send())
         if not self._sweep_is_due:
             self._sweep_is_due = True
             self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
@@ -225,6 +236,87 @@ class Coalescer:
                 return remaining_batch
         return None
 
+    def _send_single(self) -> None:
+        """Send the only pending transfer on the short path, or start the general path if anything is unusual."""
+        batch = self._filling
+        is_single = self._rows == len(batch.waiters) == 1 and not batch.waiters[0].done()
+        is_usual = is_single and not (batch.above or self._resume_s) and self._endpoints.current.stream is not None
+        endpoint = self._endpoints.choose(is_small_post=True) if is_usual else None
+        stream = None if endpoint is None else endpoint.stream
+        if endpoint is None or stream is None:
+            self._sender = self._loop.create_task(self._send())
+            return
+        self._send_is_due, self._filling, self._sending[batch], batch.attempts = False, Batch(), None, 1
+        timeout_s = max(min(batch.first_deadline_s - self._loop.time(), ATTEMPT_S_MAX), 0.0)
+        request = packed_request(batch.packed, 1, texts=batch.texts.values())
+        if stream.leaders is not None and (route := self._find_leader(stream.leaders, batch.packed)) is not None:
+            group, leader_stream = route
+            leader_stream.post_single(
+                request, timeout_s, partial(self._end_direct, batch, endpoint, stream.leaders, group)
+            )
+            return
+        if self._recent_posts is not None and not stream.offers_leaders:
+            request = self._recent_posts.announce(batch.packed) + request
+        endpoint.post_single(stream, request, timeout_s, partial(self._end_single, batch, endpoint))
+
+    def _find_leader(self, leaders: LeaderLinks[PostingStream], record: bytearray) -> tuple[int, PostingStream] | None:
+        """Return the group and the leader's stream for a packed transfer, or None if it must go through a router."""
+        if self._recent_posts is None or leaders.routes is None or (group := leaders.routes.group_of(record)) is None:
+            return None
+        now_s = time.monotonic()
+        if (stream := leaders.link_to(group, now_s)) is None:
+            return None
+        if not stream.is_ready or self._loop.time() - stream.last_used_s > IDLE_S_MAX:
+            leaders.drop(group, now_s, has_failed=not stream.is_ready)
+            return None
+        return (group, stream) if self._recent_posts.try_direct(bytes(record[:ID_BYTES]), group, now_s) else None
+
+    def _end_direct(
+        self,
+        batch: Batch,
+        endpoint: Endpoint,
+        leaders: LeaderLinks[PostingStream],
+        group: int,
+        response: SingleResponse,
+    ) -> None:
+        """Handle the end of a post to a group's leader. A retry goes through a router at once."""
+        if isinstance(response, Told) and response.is_transient:
+            leaders.drop(group, time.monotonic(), has_failed=True)
+            if response.code is grpc.StatusCode.RESOURCE_EXHAUSTED:  # The client must slow down.
+                return self._end_single(batch, endpoint, response)
+            batch.told, batch.may_be_logged = response, response.may_be_logged
+            batch.expire(self._loop.time() + ATTEMPT_S_MIN, response, outcome_unknown=batch.may_be_logged)
+        elif not isinstance(response, PostTransfersResponse) or not needs_router(response):
+            return self._end_single(batch, endpoint, response)
+        del self._sending[batch]
+        self._ready.appendleft(batch)
+        return self._send_soon()
+
+    def _end_single(self, batch: Batch, endpoint: Endpoint, response: SingleResponse) -> None:
+        """Handle the end of a post on the short path."""
+        del self._sending[batch]
+        if isinstance(response, Told):
+            self._handle_call_failure(batch, endpoint, response)
+        elif isinstance(response, tuple):
+            fields, group, log_index = response
+            if log_index > self.log_indexes.get(group, 0):
+                self.log_indexes[group] = log_index
+            self._failures, waiter = 0, batch.waiters[0]
+            self._release_rows(1)
+            if not waiter.done():
+                waiter.set_result(result_of(bytes(batch.packed[:ID_BYTES]), *fields))
+        else:
+            try:
+                self._handle_final_response(batch, endpoint, response)
+            except ValueError as error:
+                self._handle_call_failure(batch, endpoint, _unusable_response(error))
+        self._send_if_queued()
+
+    def _handle_final_response(self, batch: Batch, endpoint: Endpoint, response: PostTransfersResponse) -> None:
+        self._handle_response(batch, response)
+        if response.faults and batch.told is not None and batch.told.is_transient:
+            self._endpoints.avoid(endpoint)
+
     async def _send(self) -> None:
         """Send the next batch, and schedule another task for any batches that remain."""
         self._send_is_due = False
@@ -239,17 +331,15 @@ class Coalescer:
         try:
             attempt = min(batch.attempts, ATTEMPT_MAX)
             request = packed_request(batch.packed, attempt, is_shared=self._rows > 1, texts=batch.texts.values())
+            if self._recent_posts is not None and not endpoint.reaches_leader:
+                request = self._recent_posts.announce(batch.packed) + request
             on_partial_results = partial(self._take_results, batch) if len(batch) > 1 else None
             response = await endpoint.post(request, timeout_s, batch.above, on_partial_results)
-            self._handle_response(batch, response)
-            if response.faults and batch.told is not None and batch.told.is_transient:
-                self._endpoints.avoid(endpoint)
+            self._handle_final_response(batch, endpoint, response)
         except AttemptFailed as failure:
             self._handle_call_failure(batch, endpoint, failure.status)
         except Exception as error:
-            self._handle_call_failure(
-                batch, endpoint, Told(grpc.StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")
-            )
+            self._handle_call_failure(batch, endpoint, _unusable_response(error))
         finally:
             del self._sending[batch]
             self._send_if_queued()
@@ -383,3 +473,7 @@ class Coalescer:
         yield from self._ready
         yield self._filling
         yield self._retry_batch
+
+
+def _unusable_response(error: Exception) -> Told:
+    return Told(grpc.StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")

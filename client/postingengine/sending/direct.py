@@ -8,7 +8,8 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+import weakref
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
@@ -25,6 +26,7 @@ from postingengine.results import PACKED_RESULT, Result, result_of
 from postingengine.sending import forking
 from postingengine.sending.balancer import MoveSchedule, pick_index
 from postingengine.sending.batch import Waiter
+from postingengine.sending.blocking_leaders import create_leader_links, parse_routes_headers
 from postingengine.sending.endpoints import (
     CONNECT_MS_MAX,
     GRPC_PROXY,
@@ -36,6 +38,7 @@ from postingengine.sending.http2 import MESSAGE_BYTES_MAX, CallEnded, StreamCall
 from postingengine.sending.link import (
     LEADER_RESPONSE_S_MAX,
     BinaryConnection,
+    Dial,
     RouterProcess,
     TransportUpgrader,
     close_abandoned,
@@ -43,6 +46,7 @@ from postingengine.sending.link import (
     parse_process_headers,
 )
 from postingengine.sending.retry import ATTEMPT_S_MAX, pause_s
+from postingengine.sending.routes import REMEMBERED_BATCH_ROWS_MAX, RecentPosts, Routes, needs_router
 from postingengine.sending.stream import BATCH_TIMED_OUT
 from postingengine.texts import texts_of
 from postingengine.tracing import ClientTracing
@@ -57,6 +61,7 @@ from postingengine.wire import (
     decode_single_result,
     numbered_request,
     packed_request,
+    single_request,
 )
 
 RECORDS_MAX: Final = MESSAGE_BYTES_MAX // RECORD_BYTES - 1
@@ -101,9 +106,21 @@ class DirectSender:
     """Sends posts from the calling thread. One thread at a time may post, between `try_acquire` and `release`."""
 
     def __init__(
-        self, places: Sequence[DirectTarget], traces: ClientTracing | None = None, *, spread_load: bool = True
+        self,
+        places: Sequence[DirectTarget],
+        traces: ClientTracing | None = None,
+        *,
+        spread_load: bool = True,
+        recent_posts: RecentPosts | None = None,
     ) -> None:
-        """Create the sender without connecting. If there are no servers, `try_acquire` always fails."""
+        """Create the sender without connecting. If there are no servers, `try_acquire` always fails.
+
+        Without `recent_posts`, the posts to a cluster of several groups always go through a router.
+        """
+        self._recent_posts = recent_posts
+        # A strong reference would form a cycle, and delay `__del__` of a client that was never closed.
+        this = weakref.proxy(self)
+        self._leaders = create_leader_links(lambda: this._router_access())  # noqa: PLW0108
         self._targets, self._target_index, self._traces = places, 0, traces
         self._lock, self._thread = threading.Lock(), 0
         """The lock that lets one thread post at a time, and the id of the thread that holds it, or 0."""
@@ -164,6 +181,10 @@ class DirectSender:
 
     def disconnect(self) -> None:
         """Close this process's connections. In a forked child, the parent's copies stay open."""
+        self._leaders.close()
+        self._disconnect_router()
+
+    def _disconnect_router(self) -> None:
         calls, self._call, self._pending = (self._call, self._pending), None, None
         self._upgrader.end()
         next_stream, self._next_stream = self._next_stream, None
@@ -180,6 +201,12 @@ class DirectSender:
         Returns the results, an `IncompleteAttempt` that the background batcher (`Coalescer`) must finish, or None if
         nothing could be sent.
         """
+        if self._leaders.routes is not None and len(records) == 1:
+            attempt = self._post_to_leader(self._leaders.routes, records[0], timeout_s)
+            if isinstance(attempt, float):
+                timeout_s -= attempt
+            else:
+                return attempt
         if self._traces is None or (parent_span := self._traces.current()) is None:
             return self._post(records, timeout_s)
         span = self._traces.begin(POST_TRANSFERS, [parent_span])
@@ -191,11 +218,74 @@ class DirectSender:
         finally:
             span.end()
 
+    def _post_to_leader(
+        self, routes: Routes, record: bytes, timeout_s: float
+    ) -> list[Result] | IncompleteAttempt | float:
+        """Post a transfer within one group to that group's leader.
+
+        If the transfer needs a router and nothing was logged, return the seconds that were spent.
+        """
+        group, started_s = routes.group_of(record), time.monotonic()
+        link = None if group is None else self._ready_leader_link(group, started_s)
+        transfer_id, recent_posts = record[:ID_BYTES], self._recent_posts
+        if (
+            group is None
+            or link is None
+            or not (recent_posts and recent_posts.try_direct(transfer_id, group, started_s))
+        ):
+            return 0.0
+        address, until_s = self._targets[self._target_index].address, started_s + min(timeout_s, LEADER_RESPONSE_S_MAX)
+        try:
+            response = self._send_and_receive(link, (record,), until_s)
+        except (OSError, CallEnded, DecodeError) as error:
+            self._leaders.drop(group, time.monotonic(), has_failed=True)
+            return IncompleteAttempt(address, _no_response_from_leader(error))
+        except BaseException:  # For example KeyboardInterrupt, possibly in the middle of a message.
+            self.disconnect()
+            raise
+        if isinstance(response, tuple):
+            return self._single_result(transfer_id, response)
+        return self._read_leader_response(record, group, response) or time.monotonic() - started_s
+
+    def _read_leader_response(
+        self, record: bytes, group: int, response: StreamTransfersResponse
+    ) -> list[Result] | IncompleteAttempt | None:
+        """Handle a leader's response that is not a plain result. Return None if the transfer needs a router."""
+        address = self._targets[self._target_index].address
+        if response.WhichOneof("answer") != "results":
+            status = told_by(response.fault)
+            if status.is_transient:
+                self._leaders.drop(group, time.monotonic(), has_failed=True)
+            return IncompleteAttempt(address, status)
+        if needs_router(response.results):
+            return None
+        return self._results((record,), response.results) or IncompleteAttempt(address, response.results)
+
+    def _ready_leader_link(self, group: int, now_s: float) -> BinaryConnection | None:
+        link = self._leaders.link_to(group, now_s)
+        if link is None:
+            return None
+        idle_s, link.last_used_s = now_s - link.last_used_s, now_s
+        if idle_s > IDLE_S_MAX:
+            self._leaders.drop(group, now_s, has_failed=False)
+            return None
+        if idle_s > POLL_AFTER_IDLE_S:
+            try:
+                link.look()
+            except (OSError, CallEnded):
+                self._leaders.drop(group, now_s, has_failed=True)
+                return None
+        return link
+
+    def _single_result(self, transfer_id: bytes, response: SingleResult) -> list[Result]:
+        fields, group, log_index = response
+        self._record_log_index(group, log_index)
+        return [result_of(transfer_id, *fields)]
+
     def _post(
         self, records: Sequence[bytes], timeout_s: float, traceparent: str = ""
     ) -> list[Result] | IncompleteAttempt | None:
-        texts = texts_of(records)
-        if texts and len(records) * RECORD_BYTES + sum(map(len, texts)) > RECORDS_MAX * RECORD_BYTES:
+        if len(records) > 1 and not self._fits_one_message(records):
             return None
         address, started_s = self._targets[self._target_index].address, time.monotonic()
         until_s = started_s + min(timeout_s, ATTEMPT_S_MAX if len(self._targets) == 1 else UNRESPONSIVE_S_MAX)
@@ -204,7 +294,10 @@ class DirectSender:
             call = self._get_connection(started_s, until_s)
             if call.is_leaders:
                 until_s = min(until_s, started_s + LEADER_RESPONSE_S_MAX)
-            response = self._send_and_receive(call, b"".join(records), texts, until_s, traceparent)
+            announcement = b""
+            if self._recent_posts is not None and not call.is_leaders:
+                announcement = self._recent_posts.announce(b"".join(records))
+            response = self._send_and_receive(call, records, until_s, traceparent, announcement)
         except _NoStream:
             return None
         except (OSError, CallEnded, DecodeError) as error:
@@ -214,13 +307,11 @@ class DirectSender:
             raise
         self._last_response_s, self._failures = time.monotonic(), 0
         if call.is_leaving:
-            self.disconnect()
+            self._disconnect_router()
         elif not call.is_leaders and not self._move_if_due():
             self._upgrade_transport(call)
         if isinstance(response, tuple):
-            fields, group, log_index = response
-            self._record_log_index(group, log_index)
-            return [result_of(records[0][:ID_BYTES], *fields)]
+            return self._single_result(records[0][:ID_BYTES], response)
         if response.WhichOneof("answer") != "results":
             status = told_by(response.fault)
             self._resume_s = self._last_response_s + pause_s(status, 1, 1) if status.is_transient else 0.0
@@ -229,6 +320,12 @@ class DirectSender:
                 self.disconnect()
             return self._hand_over(address, status)
         return self._results(records, response.results) or self._hand_over(address, response.results)
+
+    def _fits_one_message(self, records: Sequence[bytes]) -> bool:
+        """Return whether a chain fits into one message, with its texts and any announcement of direct posts."""
+        if len(records) > REMEMBERED_BATCH_ROWS_MAX and self._recent_posts and self._recent_posts.has_unannounced:
+            return False
+        return len(records) * RECORD_BYTES + sum(map(len, texts_of(records))) <= RECORDS_MAX * RECORD_BYTES
 
     def _hand_over(self, address: str, response: PostTransfersResponse | Told) -> IncompleteAttempt:
         """Return an attempt for the coalescer to finish. After a transient error, try another router soon."""
@@ -272,20 +369,26 @@ class DirectSender:
         if process is None or process.cluster_id != self._process.cluster_id:
             call.close()
             return False
-        self.disconnect()
+        self._disconnect_router()
         self._target_index, self._call = index, call
-        self._upgrader.begin(bytes(call.headers))
+        self._read_offers(bytes(call.headers))
         return True
+
+    def _read_offers(self, headers: bytes) -> None:
+        """Read the faster connections that a new stream's router offers."""
+        self._upgrader.begin(headers)
+        if self._recent_posts is not None:
+            self._leaders.adopt(parse_routes_headers(headers))
+
+    def _router_access(self) -> tuple[Dial, Callable[[], StreamCall]]:
+        target = self._targets[self._target_index]
+        return partial(_dial, target), partial(_open_stream, target)
 
     def _upgrade_transport(self, call: StreamCall | BinaryConnection) -> None:
         """Switch to a faster connection, which uses the binary TCP transport to a router or leader, as soon as one is
         ready.
         """
-        target = self._targets[self._target_index]
-
-        def dial(host: str, port: int, timeout_s: float) -> socket.socket:
-            return _open_socket(target._replace(host=host or target.host, port=port), timeout_s)
-
+        dial = partial(_dial, self._targets[self._target_index])
         faster_connection = self._upgrader.record_post(dial, is_linked=isinstance(call, BinaryConnection))
         if faster_connection is not None:
             self._call = faster_connection
@@ -302,7 +405,7 @@ class DirectSender:
             except (OSError, CallEnded):
                 call = None
         if call is None or pause_s > IDLE_S_MAX:
-            self.disconnect()
+            self._disconnect_router()
             call = self._open(min(until_s, now_s + CONNECT_MS_MAX / 1000))
         return call
 
@@ -347,7 +450,7 @@ class DirectSender:
         if ACCEPTS_KEY.encode() not in call.headers or ACCEPTS.encode() not in call.headers:
             self._abandon_stream()
         self._call, self._pending, self._process = call, None, parse_process_headers(bytes(call.headers))
-        self._upgrader.begin(bytes(call.headers))
+        self._read_offers(bytes(call.headers))
 
     def _abandon_stream(self) -> NoReturn:
         """Disconnect, leave posts to the background batcher (`Coalescer`) for a while, and raise `_NoStream`."""
@@ -362,18 +465,23 @@ class DirectSender:
     def _send_and_receive(
         self,
         call: StreamCall | BinaryConnection,
-        packed: bytes,
-        texts: Iterable[bytes],
+        records: Sequence[bytes],
         until_s: float,
-        traceparent: str,
+        traceparent: str = "",
+        announcement: bytes = b"",
     ) -> StreamTransfersResponse | SingleResult:
         self._batch_number = batch_number = self._batch_number + 1
         timeout_ms = max(int((until_s - time.monotonic()) * 1000), 1)
-        request = numbered_request(batch_number, packed_request(packed, 1, texts=texts), timeout_ms, traceparent)
+        is_single = len(records) == 1
+        if is_single and type(records[0]) is bytes and not (traceparent or announcement):
+            request = single_request(batch_number, records[0], timeout_ms)
+        else:
+            batch = announcement + packed_request(b"".join(records), 1, texts=texts_of(records))
+            request = numbered_request(batch_number, batch, timeout_ms, traceparent)
         call.send(request, until_s)
         while True:
             message = call.receive(until_s)
-            single_result = decode_single_result(message, batch_number) if len(packed) == RECORD_BYTES else None
+            single_result = decode_single_result(message, batch_number) if is_single else None
             if single_result is not None:
                 return single_result
             response = StreamTransfersResponse.FromString(message)
@@ -387,7 +495,7 @@ class DirectSender:
         if isinstance(call, BinaryConnection) and call.is_leaders:
             self._upgrader.record_loss(call)
             self.disconnect()
-            return Told(grpc.StatusCode.UNAVAILABLE, f"the leader did not answer: {error or 'timed out'}")
+            return _no_response_from_leader(error)
         if (
             is_sent
             and isinstance(error, TimeoutError)
@@ -406,6 +514,10 @@ class DirectSender:
         self._failures += 1
         self._resume_s = now_s + pause_s(status, self._failures, len(self._targets))
         return status
+
+
+def _no_response_from_leader(error: Exception) -> Told:
+    return Told(grpc.StatusCode.UNAVAILABLE, f"the leader did not answer: {str(error) or 'timed out'}")
 
 
 def parse_direct_targets(addresses: Sequence[str], shown: Shown | None = None) -> tuple[DirectTarget, ...]:
@@ -443,6 +555,10 @@ def _open_stream(target: DirectTarget) -> StreamCall:
         connection.close()
         raise
     return call
+
+
+def _dial(target: DirectTarget, host: str, port: int, timeout_s: float) -> socket.socket:
+    return _open_socket(target._replace(host=host or target.host, port=port), timeout_s)
 
 
 def _open_socket(target: DirectTarget, timeout_s: float) -> socket.socket:

@@ -17,10 +17,17 @@ from postingengine.faults import Told, told_by_error
 from postingengine.sending.greenlets import dispatch_tokens_to_greenlets, native_threads
 from postingengine.sending.link import RouterProcess, parse_router_process
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
-from postingengine.sending.stream import REQUEST_BYTES_MAX, AttemptFailed, PartialResultsCallback, PostingStream
+from postingengine.sending.routes import Routes
+from postingengine.sending.stream import (
+    REQUEST_BYTES_MAX,
+    AttemptFailed,
+    PartialResultsCallback,
+    PostingStream,
+    SingleResponse,
+)
 from postingengine.tracing import TRACEPARENT, ClientTracing, RequestSpan
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from postingengine.wire import HEALTH_CHECK, POST_TRANSFERS, PROCESS_KEY, STREAM_TRANSFERS, SUBSCRIBE
+from postingengine.wire import HEALTH_CHECK, POST_TRANSFERS, PROCESS_KEY, ROUTES_KEY, STREAM_TRANSFERS, SUBSCRIBE
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
@@ -49,16 +56,27 @@ class LivenessMonitor:
     @contextmanager
     def call(self) -> Iterator[None]:
         """Monitor the server during one call. A call that ends without an error counts as a response."""
+        self.begin_call()
+        has_response = False
+        try:
+            yield
+            has_response = True
+        finally:
+            self.end_call(has_response=has_response)
+
+    def begin_call(self) -> None:
+        """Monitor the server until the matching `end_call`."""
         if not self._calls:
             self._last_response_s = self._loop.time()
         self._calls += 1
         if self._timer is None and self._probe_task is None:
             self._schedule_check(QUIET_S_MAX)
-        try:
-            yield
+
+    def end_call(self, *, has_response: bool) -> None:
+        """Record the end of a call."""
+        self._calls -= 1
+        if has_response:
             self._last_response_s = self._loop.time()
-        finally:
-            self._calls -= 1
 
     def stop(self) -> None:
         """Stop monitoring until the next call."""
@@ -271,6 +289,27 @@ class Endpoint:
         self._last_response_s = self._loop.time()
         return response
 
+    def post_single(
+        self, stream: PostingStream, request: bytes, timeout_s: float, on_end: Callable[[SingleResponse], None]
+    ) -> None:
+        """Send one transfer on this endpoint's `stream`, as `PostingStream.post_single` does."""
+        started_s, monitor = self._loop.time(), self._monitor
+
+        def finish(response: SingleResponse) -> None:
+            self.calls -= 1
+            if monitor is not None:
+                monitor.end_call(has_response=not isinstance(response, Told))
+            if isinstance(response, Told):
+                response = self._handle_failure(response, started_s).status
+            else:
+                self._last_response_s = self._loop.time()
+            on_end(response)
+
+        self.calls += 1
+        if monitor is not None:
+            monitor.begin_call()
+        stream.post_single(request, timeout_s, finish)
+
     @property
     def stream(self) -> PostingStream | None:
         """The long-lived stream on which transfers are posted to this server, or None if none is ready."""
@@ -331,7 +370,22 @@ class Endpoint:
             None if self._credentials is None else self._credentials.tls,
             allows_leaders=self._traces is None,
             links_by_process=self.links_by_process,
+            fetch_routes=self._fetch_routes,
         )
+
+    async def _fetch_routes(self) -> Routes | None:
+        """Open a second posting stream just to read the router's current routes from its headers."""
+        if self._channel is None:
+            return None
+        call: grpc.aio.StreamStreamCall[bytes, bytes] = self._channel.stream_stream(STREAM_TRANSFERS)(
+            timeout=CONNECT_MS_MAX / 1000
+        )
+        try:
+            return Routes.parse(str(dict(await call.initial_metadata() or ()).get(ROUTES_KEY, "")))
+        except grpc.aio.AioRpcError:
+            return None
+        finally:
+            call.cancel()
 
     def _method(self, path: str) -> "grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]":
         method = self._methods.get(path)

@@ -11,6 +11,7 @@ from postingengine.messages import account_answers, post_answers
 from postingengine.results import PackedIds
 from postingengine.sending.bulk import AttemptResults
 from postingengine.sending.endpoints import Endpoint
+from postingengine.sending.routes import RecentPosts
 from postingengine.sending.stream import REQUEST_BYTES_MAX
 from postingengine.transfers import BATCH_TRANSFERS_MAX, RECORD_BYTES, chain_of
 from postingengine.v1 import account_pb2
@@ -39,7 +40,9 @@ UPDATE_ACCOUNTS_RPC: Final = AccountRpc(
 class PackedTransfers:
     """A batch of 128-byte records. Raises `InvalidItem` if it is empty, too long or ends in a partial record."""
 
-    def __init__(self, packed: bytes | bytearray, texts: Collection[bytes] = ()) -> None:
+    def __init__(
+        self, packed: bytes | bytearray, texts: Collection[bytes] = (), recent_posts: RecentPosts | None = None
+    ) -> None:
         count, remainder = divmod(len(packed), RECORD_BYTES)
         if remainder:
             raise invalid(
@@ -47,7 +50,7 @@ class PackedTransfers:
                 reason=PARTIAL_RECORD_REASON,
             )
         _require_count(count, "transfers")
-        self._packed, self._texts = packed, texts
+        self._packed, self._texts, self._recent_posts = packed, texts, recent_posts
         self.ids: Sequence[bytes] = PackedIds(packed, RECORD_BYTES)
         self.is_small_post = len(packed) < REQUEST_BYTES_MAX
 
@@ -61,6 +64,8 @@ class PackedTransfers:
                 packed_transfers[item * RECORD_BYTES : (item + 1) * RECORD_BYTES] for item in items
             )
         request = wire.packed_request(packed_transfers, attempt, texts=self._texts)
+        if self._recent_posts is not None:
+            request = self._recent_posts.announce(packed_transfers) + request
         return post_answers(await endpoint.post(request, timeout_s))
 
     def chain_of(self, item: int) -> range:

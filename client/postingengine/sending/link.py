@@ -47,7 +47,9 @@ _GREETING: Final = struct.Struct("<8sI32s")
 _MAGIC: Final = b"PE-LINK1"
 _ROUTER: Final = (1 << 32) - 1
 _LENGTH: Final = struct.Struct("<I")
-_RECEIVE_BYTES: Final = 1 << 16
+_RECEIVE_BYTES: Final = 1 << 14
+_TIMEOUT_SHARE: Final = 0.9
+_TIMEOUT_SHARE_MIN: Final = 0.8
 _LENGTH_IN_BYTE_MAX: Final = 126
 """Largest HPACK string length that fits in one byte. The top bit of that byte marks Huffman coding."""
 
@@ -121,6 +123,10 @@ class BinaryConnection:
         self._socket, self.is_leaders = connection, is_leaders
         self._data = bytearray()
         """Received bytes that do not form a complete message yet."""
+        self._timeout_s = 0.0
+        """The socket's timeout as last set by this class."""
+        self.last_used_s = time.monotonic()
+        """The monotonic time of the last post. Only connections to the leader of one of several groups update it."""
         connection.sendall(greeting)  # Send first, because a port that also accepts TLS waits for the first byte.
         while len(self._data) < len(greeting):
             self._receive(until_s)
@@ -130,7 +136,7 @@ class BinaryConnection:
 
     def send(self, message: bytes, until_s: float) -> None:
         """Send a message; raises `CallEnded` or OSError."""
-        self._socket.settimeout(left_s(until_s))
+        self._limit_wait(until_s)
         try:
             self._socket.sendall(_LENGTH.pack(len(message)) + message)
         except TimeoutError:
@@ -139,6 +145,11 @@ class BinaryConnection:
     def receive(self, until_s: float) -> bytes:
         """Wait for the next message and return it. Raises as the constructor does."""
         data = self._data
+        if not data:
+            received = self._read(until_s)
+            if len(received) > _LENGTH.size and _LENGTH.unpack_from(received)[0] == len(received) - _LENGTH.size:
+                return received[_LENGTH.size :]  # The usual case: exactly one complete message.
+            self._take(received)
         while len(data) < _LENGTH.size or len(data) < (end := _LENGTH.size + _LENGTH.unpack_from(data)[0]):
             if len(data) > RESPONSE_BYTES_MAX:
                 raise CallEnded("the server sent an oversized message")
@@ -149,6 +160,7 @@ class BinaryConnection:
 
     def look(self) -> None:
         """Read pending input without blocking. Raise `CallEnded` or OSError if the connection is lost."""
+        self._timeout_s = 0.0
         self._socket.settimeout(0)
         try:
             self._take(self._socket.recv(_RECEIVE_BYTES))
@@ -160,8 +172,26 @@ class BinaryConnection:
         self._socket.close()
 
     def _receive(self, until_s: float) -> None:
-        self._socket.settimeout(left_s(until_s))
-        self._take(self._socket.recv(_RECEIVE_BYTES))
+        self._take(self._read(until_s))
+
+    def _read(self, until_s: float) -> bytes:
+        while True:
+            self._limit_wait(until_s)
+            try:
+                return self._socket.recv(_RECEIVE_BYTES)
+            except TimeoutError as error:
+                if error.errno is not None:  # The connection timed out, and not this wait.
+                    raise
+
+    def _limit_wait(self, until_s: float) -> None:
+        """Make the socket's next wait end at `until_s` or shortly before. Raise TimeoutError if that time has passed.
+
+        A timeout that is close enough is kept, because setting one costs a system call.
+        """
+        seconds = left_s(until_s)
+        if not _TIMEOUT_SHARE_MIN * seconds <= self._timeout_s <= seconds:
+            self._timeout_s = _TIMEOUT_SHARE * seconds
+            self._socket.settimeout(self._timeout_s)
 
     def _take(self, received: bytes) -> None:
         if not received:
@@ -170,6 +200,7 @@ class BinaryConnection:
 
 
 ConnectionType = TypeVar("ConnectionType", socket.socket, BinaryConnection, StreamCall)
+Value = TypeVar("Value")
 Dial = Callable[[str, int, float], socket.socket]
 """A function that connects to (host, port, timeout in seconds). An empty host means the gRPC stream's host."""
 
@@ -259,12 +290,12 @@ def parse_offer_headers(headers: bytes) -> TransportOffer | None:
 
     Return None if it is absent or a proxy compressed it.
     """
-    return parse_offer(_find_header(headers, PORT_KEY), _find_header(headers, LEADERS_KEY))
+    return parse_offer(find_header(headers, PORT_KEY), find_header(headers, LEADERS_KEY))
 
 
 def parse_process_headers(headers: bytes) -> RouterProcess | None:
     """Parse a router's process identity from HPACK-encoded initial metadata, or return None if it has none."""
-    return parse_router_process(_find_header(headers, PROCESS_KEY).decode("ascii", "replace"))
+    return parse_router_process(find_header(headers, PROCESS_KEY).decode("ascii", "replace"))
 
 
 def parse_offer(announcement: bytes, leaders: bytes = b"") -> TransportOffer | None:
@@ -276,10 +307,15 @@ def parse_offer(announcement: bytes, leaders: bytes = b"") -> TransportOffer | N
     if not port.isdigit():
         return None
     leader_addresses = tuple(filter(None, leaders.decode("ascii", "replace").split(",")))
-    return TransportOffer(int(port), _GREETING.pack(_MAGIC, _ROUTER, cluster), leader_addresses)
+    return TransportOffer(int(port), encode_greeting(cluster), leader_addresses)
 
 
-def _find_header(headers: bytes, key: str) -> bytes:
+def encode_greeting(cluster_id: bytes, number: int = _ROUTER) -> bytes:
+    """Return the message with which both ends open a connection."""
+    return _GREETING.pack(_MAGIC, number, cluster_id)
+
+
+def find_header(headers: bytes, key: str) -> bytes:
     """Return the value of an uncompressed header, or empty bytes if there is none."""
     _, _, after_key_bytes = headers.partition(key.encode())
     if not after_key_bytes or after_key_bytes[0] > _LENGTH_IN_BYTE_MAX + 1:
@@ -294,9 +330,9 @@ def _find_header(headers: bytes, key: str) -> bytes:
     return after_key_bytes[offset : offset + length]
 
 
-def connect_in_thread(connect: Callable[[], ConnectionType]) -> "Future[ConnectionType]":
+def connect_in_thread(connect: Callable[[], Value]) -> "Future[Value]":
     """Run `connect` in a new thread and return its future, because name resolution has no timeout."""
-    future: Future[ConnectionType] = Future()
+    future: Future[Value] = Future()
 
     def run() -> None:
         try:
@@ -323,17 +359,17 @@ def _connect_fastest(offer: TransportOffer, dial: Dial) -> BinaryConnection:
     for address in offer.leaders:
         host, _, port = address.rpartition(":")
         with suppress(OSError, CallEnded, ValueError):
-            return _connect_and_greet(offer, dial, host.strip("[]"), int(port), left_s(until_s))
-    return _connect_and_greet(offer, dial, "", offer.port, CONNECT_S_MAX)
+            return connect_and_greet(offer.greeting, dial, host.strip("[]"), int(port), left_s(until_s))
+    return connect_and_greet(offer.greeting, dial, "", offer.port, CONNECT_S_MAX)
 
 
-def _connect_and_greet(offer: TransportOffer, dial: Dial, host: str, port: int, timeout_s: float) -> BinaryConnection:
+def connect_and_greet(greeting: bytes, dial: Dial, host: str, port: int, timeout_s: float) -> BinaryConnection:
     """Connect and exchange greetings. Raise `CallEnded` or OSError on failure."""
     if not port:
         raise CallEnded("nothing else is offered")
     connection = dial(host, port, timeout_s)
     try:
-        return BinaryConnection(connection, offer.greeting, time.monotonic() + timeout_s, is_leaders=bool(host))
+        return BinaryConnection(connection, greeting, time.monotonic() + timeout_s, is_leaders=bool(host))
     except BaseException:
         connection.close()
         raise

@@ -7,10 +7,12 @@ import asyncio
 import ssl
 import struct
 from collections import deque
+from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, cast
 
 from postingengine.sending.http2 import RESPONSE_BYTES_MAX
 from postingengine.sending.link import TransportOffer
+from postingengine.sending.routes import Routes
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, PROCESS_QUERY
 
 RECEIVE_BUFFER_BYTES: Final = 64 << 10
@@ -31,6 +33,8 @@ class TransportHost(NamedTuple):
     """Whether posts may bypass the router and go directly to a leader."""
     links_by_process: "dict[bytes, AsyncBinaryConnection] | None" = None
     """The client's connections to the processes behind the router's port, by process id."""
+    fetch_routes: Callable[[], Awaitable[Routes | None]] | None = None
+    """Gets the router's current routes to the groups' leaders, or None if it offers none or does not respond."""
 
 
 class AsyncBinaryConnection(asyncio.BufferedProtocol):
@@ -60,6 +64,8 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
         self._has_room.set()
         self._pending_requests = 0
         self._unsent: list[bytes] = []
+        self.on_message: Callable[[bytes], None] | None = None
+        """If set, it receives each message at once, and `read` returns only after the connection has ended."""
 
     @property
     def has_room(self) -> bool:
@@ -95,13 +101,17 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
             raise ConnectionError("the client already has a connection to this router process")
 
     async def write(self, message: bytes) -> None:
+        """Wait for room in the send buffer, and then send a message as `write_now` does."""
+        if not self._has_room.is_set():
+            await self._has_room.wait()
+        self.write_now(message)
+
+    def write_now(self, message: bytes) -> None:
         """Send a message. Raise InvalidStateError if the connection is lost.
 
         A small message is written at once if no other is pending. Other messages are written together at the end of the
         loop iteration, so that the server logs them together.
         """
-        if not self._has_room.is_set():
-            await self._has_room.wait()
         if self._is_lost or self._transport is None:
             raise asyncio.InvalidStateError("the connection is lost")
         is_alone, self._pending_requests = not self._pending_requests, self._pending_requests + 1
@@ -166,7 +176,10 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
         self._data += self._received[:nbytes]
         if self._greeted.done() or self._consume_greeting():
             self._split_messages()
-            self._wake()
+            if self.on_message is None:
+                self._wake()
+            while self.on_message is not None and self._messages:
+                self.on_message(self._messages.popleft())
 
     def _flush(self) -> None:
         """Write the messages that were queued in this loop iteration."""

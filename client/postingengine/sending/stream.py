@@ -9,7 +9,7 @@ same ids.
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, cast
 
 import grpc
 import grpc.aio
@@ -17,6 +17,7 @@ import grpc.aio
 from postingengine.faults import Told, told_by
 from postingengine.sending.link import (
     LEADER_RESPONSE_S_MAX,
+    LEADERS_CONNECT_S_MAX,
     LEADERS_KEY,
     PORT_KEY,
     POSTS_BEFORE_UPGRADE,
@@ -27,8 +28,17 @@ from postingengine.sending.link import (
     parse_router_process,
 )
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
+from postingengine.sending.routes import LeaderLinks, Routes, Search
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
-from postingengine.wire import ACCEPTS, ACCEPTS_KEY, PROCESS_KEY, numbered_request
+from postingengine.wire import (
+    ACCEPTS,
+    ACCEPTS_KEY,
+    PROCESS_KEY,
+    ROUTES_KEY,
+    SingleResult,
+    decode_single_result,
+    numbered_request,
+)
 
 REQUEST_BYTES_MAX: Final = 128 << 10
 """Larger requests use a unary call, because they would delay the messages after them on the stream."""
@@ -42,6 +52,8 @@ BATCH_TIMED_OUT: Final = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came
 
 PartialResultsCallback: TypeAlias = Callable[[PostTransfersResponse], None]
 """A callback for partial results of a batch. Transfers that are still pending have outcome 0."""
+SingleResponse: TypeAlias = SingleResult | PostTransfersResponse | Told
+"""The end of an attempt to post one transfer: its result, a response of another shape, or the status of a failure."""
 StreamCall: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes] | AsyncBinaryConnection"
 
 
@@ -90,8 +102,15 @@ class PostingStream:
         self._writer: asyncio.Task[None] | None = None
         """The task that writes the messages. Callers do not write, because cancelling a write would end the call."""
         self._batch_number = 0
+        self._single: tuple[int, Callable[[SingleResponse], None]] | None = None
+        """The batch number and the callback of the pending `post_single`."""
+        self.leaders: LeaderLinks[PostingStream] | None = None
+        """The streams to the groups' leaders, if this stream's router offers routes to them."""
         self._waiting_since_s: float | None = None
         """Event loop time of the first post since the server's last response, or None if nothing was posted since."""
+        self.last_used_s = self._loop.time()
+        self.opened = asyncio.Event()
+        """Set after the stream has become ready or has ended."""
         self._running = self._loop.create_task(self._run())
 
     async def post(
@@ -106,26 +125,16 @@ class PostingStream:
         )
         if faster_stream is not None:
             return await faster_stream.post(request, timeout_s, traceparent, take_part)
-        self._batch_number = batch_number = self._batch_number + 1
+        batch_number = self._begin_batch(timeout_s)
         future = self._waiting[batch_number] = self._loop.create_future()
         if take_part is not None:
             self._partial_callbacks[batch_number] = take_part
-        now_s = self._loop.time()
-        if self._waiting_since_s is None:
-            self._waiting_since_s = now_s
-        self._deadlines_s[batch_number] = until_s = now_s + timeout_s
-        check_s = until_s if self._stall_timeout_s is None else min(until_s, now_s + self._stall_timeout_s)
-        if self._timer is None or check_s < self._timer.when():
-            self._schedule_deadline_check(check_s)
         try:
             timeout_ms = max(int(timeout_s * 1000), 1)
             in_parts = take_part is not None
-            message = numbered_request(batch_number, request, timeout_ms, traceparent, in_parts=in_parts)
-            if self._writer is None and isinstance(self._call, AsyncBinaryConnection) and self._call.has_room:
-                await self._write(message)
-            else:
-                self._unsent[batch_number] = message
-                self._writer = self._writer or self._loop.create_task(self._write_unsent())
+            self._send(
+                batch_number, numbered_request(batch_number, request, timeout_ms, traceparent, in_parts=in_parts)
+            )
             response: PostTransfersResponse = await future
             return response
         finally:
@@ -133,8 +142,52 @@ class PostingStream:
             self._unsent.pop(batch_number, None)
             self._partial_callbacks.pop(batch_number, None)
 
+    def post_single(self, request: bytes, timeout_s: float, on_end: Callable[[SingleResponse], None]) -> None:
+        """Send a serialized `PostTransfersRequest` with one transfer, and call `on_end` once. This needs no task.
+
+        The stream must be ready, and the previous single post must have ended.
+        """
+        if self._faster_transports is not None:
+            faster_stream = self._faster_transports.choose_stream(self._batch_number)
+            if faster_stream is not None:
+                return faster_stream.post_single(request, timeout_s, on_end)
+        batch_number = self._begin_batch(timeout_s)
+        self._single = batch_number, on_end
+        return self._send(batch_number, numbered_request(batch_number, request, max(int(timeout_s * 1000), 1)))
+
+    def _begin_batch(self, timeout_s: float) -> int:
+        """Return the number of a new batch, and start watching its deadline."""
+        self._batch_number = batch_number = self._batch_number + 1
+        self.last_used_s = now_s = self._loop.time()
+        if self._waiting_since_s is None:
+            self._waiting_since_s = now_s
+        self._deadlines_s[batch_number] = until_s = now_s + timeout_s
+        check_s = until_s if self._stall_timeout_s is None else min(until_s, now_s + self._stall_timeout_s)
+        if self._timer is None or check_s < self._timer.when():
+            self._schedule_deadline_check(check_s)
+        return batch_number
+
+    def _send(self, batch_number: int, message: bytes) -> None:
+        if self._writer is None and isinstance(self._call, AsyncBinaryConnection) and self._call.has_room:
+            try:
+                self._call.write_now(message)
+            except Exception as error:
+                self.end(f"a write failed: {error}")
+        else:
+            self._unsent[batch_number] = message
+            self._writer = self._writer or self._loop.create_task(self._write_unsent())
+
+    def _end_single(self, response: SingleResponse) -> None:
+        if self._single is not None:
+            (batch_number, on_end), self._single = self._single, None
+            del self._deadlines_s[batch_number]
+            self._unsent.pop(batch_number, None)
+            on_end(response)
+
     async def close(self) -> None:
         """Signal the end of the requests, and wait briefly for the server to end the stream. Idempotent."""
+        for leader_stream in () if self.leaders is None else list(self.leaders.links.values()):
+            await leader_stream.close()
         if self._faster_transports is not None:
             await self._faster_transports.close()
         if self.is_ready:
@@ -182,6 +235,11 @@ class PostingStream:
                     offer = offer._replace(processes=1 if process is None else process.processes)
                     self._faster_transports = FasterTransports(self._host, offer)
                     self.offers_leaders = bool(offer.leaders) and self._host.allows_leaders
+                routes = Routes.parse(str(metadata.get(ROUTES_KEY, "")))
+                if routes is not None and self._host is not None and self._host.allows_leaders:
+                    self.leaders = _create_leader_links(self._host)
+                    self.leaders.adopt(routes)
+                self.opened.set()
                 await self._dispatch_responses()
         except grpc.aio.AioRpcError as error:
             reason = f"{error.code().name}: {error.details()}"
@@ -191,13 +249,30 @@ class PostingStream:
             self.end(reason)
 
     async def _dispatch_responses(self) -> None:
+        if isinstance(self._call, AsyncBinaryConnection):
+            self._call.on_message = self._handle_message
         # Anything but bytes is gRPC's end-of-stream marker.
-        while isinstance(response := await self._call.read(), bytes):
-            self._handle_response(StreamTransfersResponse.FromString(response))
+        while isinstance(message := await self._call.read(), bytes):
+            self._handle_message(message)
+
+    def _handle_message(self, message: bytes) -> None:
+        """Handle one message from the server. A malformed message ends the stream."""
+        try:
+            result = None if self._single is None else decode_single_result(message, self._single[0])
+            response = result or StreamTransfersResponse.FromString(message)
+            self.has_responded, self._waiting_since_s = True, None
+            if isinstance(response, tuple):
+                self._end_single(response)
+            else:
+                self._handle_response(response)
+        except Exception as error:
+            self.end(f"{type(error).__name__}: {error}")
 
     def _handle_response(self, response: StreamTransfersResponse) -> None:
-        """Deliver a response to its batch's future, or drop it if the batch has timed out."""
-        self.has_responded, self._waiting_since_s = True, None
+        """Deliver a response to the batch's caller, or drop it if the batch has timed out."""
+        if self._single is not None and self._single[0] == response.batch_number:
+            self._end_single(response.results if response.HasField("results") else told_by(response.fault))
+            return
         future = self._waiting.get(response.batch_number)
         if future is None or future.done():
             return
@@ -229,8 +304,10 @@ class PostingStream:
 
     def _time_out_batch(self, number: int) -> None:
         """Fail a batch that has timed out, and end the stream if it is unresponsive."""
-        future, since_s = self._waiting[number], self._waiting_since_s
-        if not future.done():
+        future, since_s = self._waiting.get(number), self._waiting_since_s
+        if future is None:
+            self._end_single(BATCH_TIMED_OUT)
+        elif not future.done():
             future.set_exception(AttemptFailed(BATCH_TIMED_OUT))
         if since_s is not None and self._loop.time() - since_s >= UNRESPONSIVE_S_MAX:
             self.end("it did not answer")
@@ -240,8 +317,11 @@ class PostingStream:
         if self.ended_s is not None:
             return
         self.is_ready, self.ended_s = False, self._loop.time()
+        self.opened.set()
         self._unsent.clear()
         self._call.cancel()
+        if self.leaders is not None:
+            self.leaders.close()
         if self._faster_transports is not None:
             self._faster_transports.end(reason)
         if self._timer is not None:
@@ -251,6 +331,49 @@ class PostingStream:
         for future in self._waiting.values():
             if not future.done():
                 future.set_exception(AttemptFailed(status))
+        self._end_single(status)
+
+
+# Streams to the leaders of a cluster of several groups (see `routes`).
+
+_SearchResult: TypeAlias = tuple[Routes | None, PostingStream | None]
+
+
+def _create_leader_links(host: TransportHost) -> LeaderLinks[PostingStream]:
+    def start_search(routes: Routes, group: int, refreshes: bool) -> Search[PostingStream]:
+        return asyncio.create_task(_search_leader(host, routes, group, refreshes))
+
+    def abandon_search(search: Search[PostingStream]) -> None:
+        task = cast("asyncio.Task[_SearchResult]", search)
+        if not task.cancel() and not task.cancelled() and (stream := task.result()[1]) is not None:
+            close_link(stream)
+
+    def close_link(stream: PostingStream) -> None:
+        stream.end("the client closed it")
+
+    return LeaderLinks(start_search, abandon_search, close_link)
+
+
+async def _search_leader(host: TransportHost, known: Routes, group: int, refreshes: bool) -> _SearchResult:
+    """Try the replicas of a group in turn. Only the leader completes the greeting."""
+    routes = await host.fetch_routes() if refreshes and host.fetch_routes is not None else known
+    if routes is None:
+        return None, None
+    for name, port in routes.addresses.get(group, ()):
+        connection = AsyncBinaryConnection(host._replace(name=name), TransportOffer(port, routes.greeting(group)))
+        stream, is_found = PostingStream(connection, stall_timeout_s=LEADER_RESPONSE_S_MAX), False
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LEADERS_CONNECT_S_MAX):
+                    await stream.opened.wait()
+            is_found = stream.is_ready
+        finally:
+            if not is_found:
+                stream.end("it did not reach the leader")
+                stream._running.cancel()
+        if is_found:
+            return routes, stream
+    return routes, None
 
 
 # Faster transports for the asyncio client: first the router's binary transport, then a leader's. Each is connected in
@@ -344,7 +467,7 @@ class FasterTransports:
         """Return whether the active connection has no pending batch, and shares its router process with another."""
         if self._is_leaders or self._connection is None or self._active is None:
             return False
-        return self._connection.is_duplicate and not self._active._waiting
+        return self._connection.is_duplicate and not self._active._deadlines_s
 
     def _handle_loss(self, now_s: float) -> None:
         self._active = None

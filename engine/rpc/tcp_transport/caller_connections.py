@@ -14,7 +14,7 @@ import ssl
 import struct
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import grpc
 
@@ -60,6 +60,13 @@ Handler: TypeAlias = "grpc.RpcMethodHandler[bytes, bytes]"
 _Stream: TypeAlias = Callable[[None, Context], Awaitable[None]]
 
 
+class ConnectionTerms(NamedTuple):
+    """The greeting that a new client connection must send, and the invocation metadata of its stream."""
+
+    greeting_number: int = CLIENT_GREETING_GROUP
+    metadata: Metadata = ()
+
+
 class ClientTransportServer:
     """Serves a gRPC stream handler over the binary transport. If the address is None, it does not listen."""
 
@@ -70,15 +77,15 @@ class ClientTransportServer:
         handler: Handler,
         security: Security | None,
         is_open: Callable[[], bool] = lambda: True,
-        metadata: Metadata = (),
+        terms: Callable[[], ConnectionTerms] = ConnectionTerms,
     ) -> None:
         """Create the server, which does not listen until `start`.
 
-        `handler` is the stream's gRPC handler. `is_open` returns whether to accept new connections. The handler sees
-        `metadata` as the invocation metadata of every connection.
+        `handler` is the stream's gRPC handler. `is_open` returns whether to accept new connections, and `terms` is
+        called once for each of them.
         """
-        self._address, self._security, self.is_open, self.metadata = address, security, is_open, metadata
-        self.greets_with = encode_greeting(cluster_id, CLIENT_GREETING_GROUP)
+        self._address, self._security, self.is_open, self.terms = address, security, is_open, terms
+        self.cluster_id = cluster_id
         self.serve = cast(_Stream, handler.stream_stream)
         self.links: set[_ClientConnection] = set()
         self.links_max = min(CLIENT_CONNECTIONS_MAX, open_files.open_files_limit() // OPEN_FILES_DIVISOR)
@@ -130,7 +137,8 @@ class _ClientConnection(FrameProtocol):
     write_buffer_bytes = WRITE_BUFFER_BYTES
 
     def __init__(self, server: ClientTransportServer) -> None:
-        super().__init__(server.greets_with)
+        greeting_number, self._metadata = server.terms()
+        super().__init__(encode_greeting(server.cluster_id, greeting_number))
         self._server = server
         self._call: _StreamContext
         self.stream_task: asyncio.Task[None] | None = None
@@ -159,7 +167,7 @@ class _ClientConnection(FrameProtocol):
         """Start the StreamTransfers handler, after the client's valid opening message has arrived."""
         if self._greeting_timer is not None:
             self._greeting_timer.cancel()
-        self._call = _StreamContext(self, self._server.metadata)
+        self._call = _StreamContext(self, self._metadata)
         self.stream_task = self._loop.create_task(self._serve())
 
     def drain(self) -> None:

@@ -14,7 +14,12 @@ from engine.service.replica import Replica
 
 IDENTITY_KEY: Final = "postingengine-caller"
 """The metadata key under which a router names the original caller."""
-AT_LEADER: Final = (("at-leader", "yes"),)
+AT_LEADER_KEY: Final = "at-leader"
+"""The metadata key that marks a client as posting directly to a leader, without a router.
+
+If the cluster has several groups, its value is the placement epoch by which the client routes its transfers.
+"""
+AT_LEADER: Final = ((AT_LEADER_KEY, "yes"),)
 """gRPC metadata that marks a client as posting directly to the leader of a single-group cluster, without a router.
 
 Such clients are refused after a second group takes over accounts.
@@ -38,6 +43,8 @@ class RequestMetadata(NamedTuple):
     """The point in time for a consistent read across groups, or 0 to read the current state."""
     resends_waiting: bool = False
     """Whether the router retries the transfers that wait behind an underfunded bucket. See `RESENDS_WAITING`."""
+    client_epoch: int | None = None
+    """The placement epoch by which a client chose this leader among several groups. See `AT_LEADER_KEY`."""
 
 
 def parse_request_metadata(context: Context) -> RequestMetadata:
@@ -74,6 +81,9 @@ def check_routing_epoch(sender: RequestMetadata, replica: Replica) -> int | None
     if not sender.is_at_leader:
         require_placement(sender, replica)
         return sender.epoch
+    if sender.client_epoch is not None:
+        require_epoch(sender.client_epoch, replica)
+        return sender.client_epoch
     settings = replica.settings()
     if not owns_all_slots(settings, replica.identity.group):
         raise CallFailed(stale_placement("this group has only some of the accounts: post through a router"))
@@ -102,13 +112,15 @@ def _parse_metadata(metadata: Metadata) -> RequestMetadata:
         if isinstance(value, str):
             headers.setdefault(key, value)
     epoch, snapshot_time = headers.get(EPOCH_KEY, ""), headers.get(SNAPSHOT_TIME_KEY, "")
+    client_epoch = headers.get(AT_LEADER_KEY, "")
     return RequestMetadata(
         truncate_identity(headers.get(IDENTITY_KEY, "")),
         int(epoch) if epoch.isdecimal() else None,
         bool(headers.get(SPLIT_EPOCH_KEY)),
-        AT_LEADER[0][0] in headers,
+        AT_LEADER_KEY in headers,
         int(snapshot_time) if snapshot_time.isdecimal() and len(snapshot_time) < len(str(1 << 64)) else 0,
         RESENDS_WAITING[0] in headers,
+        int(client_epoch) if client_epoch.isdecimal() else None,
     )
 
 

@@ -1,4 +1,4 @@
-"""Tests that a leader serves clients directly only if its group holds all accounts of the cluster."""
+"""Tests that a leader serves clients directly only if they route by its placement of accounts."""
 
 import asyncio
 from pathlib import Path
@@ -21,6 +21,7 @@ from engine.service.replica import Replica
 from postingengine import Client
 from postingengine.sending import direct
 from postingengine.sending.link import BinaryConnection
+from postingengine.wire import leader_greeting_number
 from router.direct_post_metrics import DirectPostMetrics
 from tests.support.ports import free_address
 from tests.support.running_cluster import routing, running, two_groups
@@ -82,13 +83,14 @@ async def test_lone_posts_reach_a_leader_that_has_all_accounts_and_count_as_a_ro
     await asyncio.to_thread(client.close)  # the node has stopped clean before, with the caller still there
 
 
-async def test_a_leader_of_some_accounts_serves_no_callers_itself(tmp_path: Path) -> None:
+async def test_a_leader_of_some_accounts_disconnects_a_client_without_its_group_and_placement(tmp_path: Path) -> None:
     config = with_port(two_groups(tmp_path))
     async with running(config), asyncio.timeout(WAIT_S_MAX):
-        reader, writer = await asyncio.open_connection(*split_address(str(config.groups[0].replicas[0].callers)))
-        writer.write(encode_greeting(config.cluster_id, CLIENT_GREETING_GROUP))
-        assert await reader.read() == b""
-        writer.close()
+        for number in (CLIENT_GREETING_GROUP, leader_greeting_number(1, 1), leader_greeting_number(0, 2)):
+            reader, writer = await asyncio.open_connection(*split_address(str(config.groups[0].replicas[0].callers)))
+            writer.write(encode_greeting(config.cluster_id, number))
+            assert await reader.read() == encode_greeting(config.cluster_id, leader_greeting_number(0, 1))
+            writer.close()
 
 
 class ScriptedReplica:

@@ -1,0 +1,258 @@
+"""Decides which transfers go directly to their group's leader in a cluster of several groups.
+
+A direct post saves the hop through a router. It is only an optimization, and every retry goes through a router. The
+server's side of the protocol is described in `engine.rpc.direct_routes`.
+
+A router also rejects a different transfer under an id that it recently sent to another group. `RecentPosts` keeps that
+check working for the posts of one client.
+"""
+
+import struct
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final, Generic, Protocol, Self, TypeVar
+
+from postingengine.ids import ID_BYTES
+from postingengine.results import PACKED_RESULT
+from postingengine.sending.link import POSTS_BEFORE_UPGRADE, LeaderBackoff, encode_greeting
+from postingengine.transfers import FLAGS_AT, RECORD_BYTES, Flag, Kind
+from postingengine.v1.posting_service_pb2 import PostTransfersResponse
+from postingengine.wire import DIRECT_POST, direct_posts_field, leader_greeting_number
+
+SLOTS: Final = 4096
+_SLOT_SHIFT: Final = 52
+_MASK: Final = (1 << 64) - 1
+_MIX_1: Final = 0x9E3779B97F4A7C15
+_MIX_2: Final = 0xC2B2AE3D27D4EB4F
+_MIX_3: Final = 0xA0761D6478BD642F
+_MIX_4: Final = 0xE7037ED1A0B428DB
+_ACCOUNT_WORDS: Final = struct.Struct("<16x4Q")
+_KIND_AT: Final = FLAGS_AT - 1
+_DIRECT_KINDS: Final = frozenset(map(int, (Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE)))
+_ROUTER_FLAGS: Final = int(Flag.LINKED | Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
+"""A transfer with one of these flags needs a router. Only a router can measure the balance of a split account."""
+
+
+def _slot_by_first_hash(low: int, high: int, seed: int) -> int:
+    mixed = (low ^ seed ^ (high ^ seed >> 32) * _MIX_2) * _MIX_1 & _MASK
+    mixed = (mixed ^ mixed >> 32) * _MIX_2 & _MASK
+    return ((mixed ^ mixed >> 29) * _MIX_1 & _MASK) >> _SLOT_SHIFT
+
+
+def _slot_by_second_hash(low: int, high: int, seed: int) -> int:
+    product = (low ^ seed ^ _MIX_3) * (high ^ seed * _MIX_1 & _MASK ^ _MIX_4)
+    product = (product & _MASK ^ product >> 64 ^ seed) * _MIX_2
+    return (product & _MASK ^ product >> 64) >> _SLOT_SHIFT
+
+
+_SLOT_FUNCTIONS: Final = {1: _slot_by_first_hash, 2: _slot_by_second_hash}
+"""The functions of `engine.core.placement` by hash version. They never change, because stored data depends on them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Routes:
+    """One epoch of the placement of accounts, with the addresses at which each group's replicas accept posts."""
+
+    cluster_id: str
+    epoch: int
+    seed: int
+    slot_of: Callable[[int, int, int], int]
+    group_of_slot: list[int]
+    addresses: dict[int, list[tuple[str, int]]]
+
+    @classmethod
+    def parse(cls, header: str) -> Self | None:
+        """Parse the value of the `ROUTES_KEY` header. Return None if it is missing or this client cannot use it."""
+        try:
+            cluster_id, epoch, seed, hash_version, *entries = header.split()
+            group_of_slot, addresses = [-1] * SLOTS, {}
+            for entry in entries:
+                group, slot_ranges, replicas = entry.split("/")
+                for slot_range in slot_ranges.split(","):
+                    first, last = map(int, slot_range.split("-"))
+                    for slot in range(first, last + 1):
+                        group_of_slot[slot] = int(group)
+                hosts_and_ports = (replica.rpartition(":") for replica in replicas.split(",") if replica)
+                addresses[int(group)] = [(host.strip("[]"), int(port)) for host, _, port in hosts_and_ports]
+            routes = cls(
+                cluster_id, int(epoch), int(seed), _SLOT_FUNCTIONS[int(hash_version)], group_of_slot, addresses
+            )
+        except (ValueError, LookupError):
+            return None
+        return None if -1 in group_of_slot else routes
+
+    def group_of(self, record: bytes | bytearray) -> int | None:
+        """Return the group whose leader can decide this packed transfer alone, or None if it needs a router."""
+        if record[_KIND_AT] not in _DIRECT_KINDS or record[FLAGS_AT] & _ROUTER_FLAGS:
+            return None
+        debit_low, debit_high, credit_low, credit_high = _ACCOUNT_WORDS.unpack_from(record)
+        if _MASK in (debit_low, credit_low):  # The engine's own accounts are not placed by hash.
+            return None
+        group = self.group_of_slot[self.slot_of(debit_low, debit_high, self.seed)]
+        return group if group == self.group_of_slot[self.slot_of(credit_low, credit_high, self.seed)] else None
+
+    def greeting(self, group: int) -> bytes:
+        """Return the greeting that only the leader of `group` accepts, and only under this placement."""
+        return encode_greeting(self.cluster_id.encode(), leader_greeting_number(group, self.epoch))
+
+
+def needs_router(response: PostTransfersResponse) -> bool:
+    """Return whether a leader left a single transfer undecided and stored nothing.
+
+    That happens if the bucket of a split account is underfunded, or if another group has the original transfer.
+    """
+    results = response.packed_results
+    return not response.faults and len(results) == PACKED_RESULT.size and not PACKED_RESULT.unpack(results)[2]
+
+
+REMEMBERED_IDS_MIN: Final = 4096
+"""The client remembers at least this many of its latest ids, and at most twice as many."""
+UNANNOUNCED_POSTS_MAX: Final = 256
+"""The most direct posts that one request announces to a router. Older ones are announced only if their id recurs."""
+REMEMBERED_BATCH_ROWS_MAX: Final = 16
+"""The ids of a larger batch are not remembered, because that would slow down bulk loads."""
+PAUSE_AFTER_BATCH_S: Final = 5.0
+"""After such a batch, posts go through a router for this long, because the router remembers the batch's ids."""
+_ROUTER: Final = -1
+
+
+class RecentPosts:
+    """Remembers where a client sent its latest ids, so that a router sees both uses of a reused id.
+
+    An id that went to a router or to another group is not posted directly. Each request to a router announces the
+    direct posts since the previous one. Any thread may call the methods, because a race can only lose an entry.
+    """
+
+    def __init__(self) -> None:
+        self._newer: dict[bytes, int] = {}
+        self._older: dict[bytes, int] = {}
+        """The group, or `_ROUTER`, to which each id was first sent, in two generations."""
+        self._unannounced = deque[bytes](maxlen=UNANNOUNCED_POSTS_MAX)
+        self._paused_until_s = 0.0
+
+    @property
+    def has_unannounced(self) -> bool:
+        """Whether the next request to a router will announce direct posts."""
+        return bool(self._unannounced)
+
+    def try_direct(self, transfer_id: bytes, group: int, now_s: float) -> bool:
+        """Record a direct post to `group` and return True, unless it must go through a router. Time is monotonic."""
+        if now_s < self._paused_until_s or self._remember(transfer_id, group) != group:
+            return False
+        self._unannounced.append(DIRECT_POST.pack(transfer_id, group))
+        return True
+
+    def announce(self, packed: bytes | bytearray) -> bytes:
+        """Record that these packed transfers go to a router, and return the field with which their request starts."""
+        if len(packed) > REMEMBERED_BATCH_ROWS_MAX * RECORD_BYTES:
+            self._paused_until_s = time.monotonic() + PAUSE_AFTER_BATCH_S
+        else:
+            for offset in range(0, len(packed), RECORD_BYTES):
+                transfer_id = bytes(packed[offset : offset + ID_BYTES])
+                if (group := self._remember(transfer_id, _ROUTER)) != _ROUTER:
+                    self._unannounced.append(DIRECT_POST.pack(transfer_id, group))
+        if not self._unannounced:
+            return b""
+        posts, self._unannounced = self._unannounced, deque(maxlen=UNANNOUNCED_POSTS_MAX)
+        return direct_posts_field(b"".join(posts))
+
+    def _remember(self, transfer_id: bytes, destination: int) -> int:
+        """Return the first destination of an id, which is `destination` if the id is new."""
+        if len(self._newer) >= REMEMBERED_IDS_MIN:
+            self._older, self._newer = self._newer, {}
+        return self._newer.setdefault(transfer_id, self._older.get(transfer_id, destination))
+
+
+Link = TypeVar("Link")
+Link_co = TypeVar("Link_co", covariant=True)
+
+
+class Search(Protocol[Link_co]):
+    """A future for the routes that a search used, and for the connection to the leader if it found one."""
+
+    def done(self) -> bool:
+        """Return whether the search has ended."""
+
+    def result(self) -> tuple[Routes | None, Link_co | None]:
+        """Return the result of a search that has ended."""
+
+
+@dataclass(slots=True)
+class _GroupState:
+    """The progress of the search for one group's leader."""
+
+    routed_posts: int = 0
+    """The posts that went through a router since the last search."""
+    has_failed: bool = False
+    backoff: LeaderBackoff = field(default_factory=LeaderBackoff)
+
+
+class LeaderLinks(Generic[Link]):
+    """The connections of one sender to the groups' leaders, opened in the background. Use it from one thread at a time.
+
+    `start_search(routes, group, refreshes)` looks for a leader. With `refreshes`, it first gets new routes from the
+    router, because the last failure may mean that accounts or replicas have moved.
+    """
+
+    def __init__(
+        self,
+        start_search: Callable[[Routes, int, bool], Search[Link]],
+        abandon_search: Callable[[Search[Link]], object],
+        close_link: Callable[[Link], object],
+    ) -> None:
+        self._start_search, self._abandon_search, self._close_link = start_search, abandon_search, close_link
+        self.routes: Routes | None = None
+        self.links: dict[int, Link] = {}
+        self._states: dict[int, _GroupState] = {}
+        self._search: tuple[int, Search[Link]] | None = None
+
+    def adopt(self, routes: Routes | None) -> None:
+        """Use the routes that a router has sent, and close the connections that were opened with other routes."""
+        if routes != self.routes:
+            self.close()
+            self.routes = routes
+
+    def link_to(self, group: int, now_s: float) -> Link | None:
+        """Return the connection to a group's leader, or None if this post must go through a router."""
+        link = self.links.get(group)
+        if link is not None or self.routes is None:
+            return link
+        state = self._states.get(group) or self._states.setdefault(group, _GroupState())
+        state.routed_posts += 1
+        if self._search is not None:
+            if self._search[1].done():
+                self._finish_search(*self._search, now_s)
+        elif state.routed_posts >= POSTS_BEFORE_UPGRADE and state.backoff.is_over(now_s):
+            state.routed_posts = 0
+            self._search = group, self._start_search(self.routes, group, state.has_failed)
+        return None  # A finished search may have changed the routes by which the caller chose the group.
+
+    def drop(self, group: int, now_s: float, *, has_failed: bool) -> None:
+        """Close the connection to a group's leader. After a failure, the next search waits."""
+        if (link := self.links.pop(group, None)) is not None:
+            self._close_link(link)
+        if has_failed:
+            self._states[group].has_failed = True
+            self._states[group].backoff.record_failure(now_s)
+
+    def close(self) -> None:
+        """Close all connections and forget the routes."""
+        links, search = self.links, self._search
+        self.routes, self.links, self._search = None, {}, None
+        for link in links.values():
+            self._close_link(link)
+        if search is not None:
+            self._abandon_search(search[1])
+
+    def _finish_search(self, group: int, search: Search[Link], now_s: float) -> None:
+        routes, link = search.result()
+        self._search = None
+        if routes is not None:
+            self.adopt(routes)
+        if link is None:
+            self.drop(group, now_s, has_failed=True)
+        else:
+            self.links[group], self._states[group].has_failed = link, False
+            self._states[group].backoff.record_success(now_s)

@@ -1,0 +1,48 @@
+"""Extends the posting handlers with the work that is specific to single transfers."""
+
+from collections.abc import Awaitable
+from typing import Final
+
+import numpy as np
+
+from engine.rpc.streams import SendPartialResponse
+from postingengine.wire import DIRECT_POST, DIRECT_POSTS_TAG
+from router.posting import PostHandlers
+from router.request_context import ServerContext
+
+_DIRECT_POST: Final = np.dtype([("id", "<u8", 2), ("group", "<u2")])
+_ANNOUNCEMENT_LENGTH_BYTES_MAX: Final = 2
+"""An announcement has at most 16 KiB, so its length is a varint of at most this many bytes."""
+
+if _DIRECT_POST.itemsize != DIRECT_POST.size:
+    raise AssertionError("the two layouts of a direct post differ")
+
+
+class SinglePostHandlers(PostHandlers):
+    """Posting handlers that also learn the ids that a client has posted directly to leaders."""
+
+    def _post(
+        self, request: bytes, deadline_s: float, context: ServerContext, send_partial: SendPartialResponse | None = None
+    ) -> Awaitable[bytes]:
+        if request[: len(DIRECT_POSTS_TAG)] == DIRECT_POSTS_TAG:
+            request = self._record_direct_posts(request)
+        return super()._post(request, deadline_s, context, send_partial)
+
+    def _record_direct_posts(self, request: bytes) -> bytes:
+        """Remember the groups of the announced ids (`DIRECT_POSTS_TAG`), and return the rest of the request.
+
+        A wrong entry costs only a lookup, because the router asks the group before it rejects a reused id.
+        """
+        size, start = 0, len(DIRECT_POSTS_TAG)
+        for index, byte in enumerate(request[start : start + _ANNOUNCEMENT_LENGTH_BYTES_MAX]):
+            size, start = size | (byte & 0x7F) << 7 * index, start + 1
+            if byte < 0x80:
+                break
+        else:
+            return request
+        if size % _DIRECT_POST.itemsize or start + size > len(request):
+            return request
+        posts = np.frombuffer(request[start : start + size], _DIRECT_POST)
+        if set(posts["group"].tolist()) <= self._directory.clients.keys():
+            self._recent.check_and_record(posts["id"].copy(), posts["group"].repeat(2).reshape(-1, 2))
+        return request[start + size :]

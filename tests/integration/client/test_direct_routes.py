@@ -1,0 +1,180 @@
+"""Tests that both clients post within a group directly to its leader, and use a router for everything else."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from engine.config import ClusterConfig
+from engine.service.api import callers
+from postingengine import Account, AccountFlag, AsyncClient, Client, Flag, Outcome, Result, Transfer, new_id
+from postingengine.sending import direct, link, routes, stream
+from router.direct_post_metrics import DirectPostMetrics
+from tests.support.ports import free_address
+from tests.support.running_cluster import GROUPS, Running, routing, two_groups
+from tests.support.running_node import running_node
+from tests.support.secure_cluster import secured, shop
+
+WAIT_S_MAX = 60.0
+both_clients = pytest.mark.parametrize("client_type", [Client, AsyncClient])
+
+
+class LeaderCounts(DirectPostMetrics):
+    """Counts the transfers that reach the leaders without a router."""
+
+    count = 0
+
+    def transfers(self, results: Any, faults: Any) -> None:
+        self.count += len(results)
+
+
+class Session:
+    """A cluster of two groups with three accounts in each, and one client of either type."""
+
+    def __init__(self, cluster: Running, client: Client | AsyncClient, leaders: LeaderCounts) -> None:
+        self.cluster, self.client, self.leaders = cluster, client, leaders
+        self.accounts = [cluster.accounts(group, 3) for group in range(GROUPS)]
+
+    async def call(self, method: str, *args: Any, **options: Any) -> Any:
+        function = getattr(self.client, method)
+        if isinstance(self.client, AsyncClient):
+            return await function(*args, **options)
+        return await asyncio.to_thread(function, *args, **options)
+
+    async def post(self, debit: bytes, credit: bytes, amount: int = 1, **options: Any) -> tuple[Result, bool]:
+        """Return the result of a post, and whether a leader received it directly."""
+        count_before = self.leaders.count
+        result = await self.call("post", debit, credit, amount, ledger=1, **options)
+        return result, self.leaders.count > count_before
+
+    async def reach_leaders(self) -> None:
+        for debit, credit, _ in self.accounts:
+            while not (await self.post(debit, credit))[1]:
+                pass
+
+
+def with_callers_ports(config: ClusterConfig) -> ClusterConfig:
+    replace = msgspec.structs.replace
+    groups = [replace(group, replicas=(replace(group.replicas[0], callers=free_address()),)) for group in config.groups]
+    return replace(config, groups=tuple(groups))
+
+
+@pytest.fixture(autouse=True)
+def patient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a busy machine from looking like an unresponsive leader, and reach the leaders after few posts."""
+    monkeypatch.setattr(direct, "LEADER_RESPONSE_S_MAX", WAIT_S_MAX)
+    monkeypatch.setattr(stream, "LEADER_RESPONSE_S_MAX", WAIT_S_MAX)
+    monkeypatch.setattr(routes, "POSTS_BEFORE_UPGRADE", 2)
+    monkeypatch.setattr(link, "LEADERS_PAUSE_FIRST_S", 0.01)
+
+
+@asynccontextmanager
+async def session(
+    folder: Path, client_type: type[Client | AsyncClient], *, is_secure: bool = False, **options: Any
+) -> AsyncIterator[Session]:
+    config, credentials, leaders = with_callers_ports(two_groups(folder)), None, LeaderCounts()
+    if is_secure:
+        config = secured(config, folder)
+        caller = shop(config)
+        credentials, options = caller.credentials, {"ca": caller.ca, "cert": caller.cert, "key": caller.key}
+    async with AsyncExitStack() as stack, asyncio.timeout(WAIT_S_MAX):
+        for group in range(GROUPS):
+            await stack.enter_async_context(
+                running_node(config, group=group, credentials=credentials, caller_figures=leaders)
+            )
+        cluster = await stack.enter_async_context(routing(config, credentials))
+        current = Session(cluster, client_type(config.routers[0].grpc, timeout_s=WAIT_S_MAX, **options), leaders)
+        stack.push_async_callback(current.call, "close")
+        limit = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+        accounts = [
+            Account(id=account, ledger=1, flags=limit if account == group_accounts[2] else AccountFlag(0))
+            for group_accounts in current.accounts
+            for account in group_accounts
+        ]
+        assert all(result.posted for result in await current.call("create_accounts", accounts))
+        yield current
+
+
+@both_clients
+@pytest.mark.parametrize("is_secure", [False, True])
+async def test_a_card_payment_within_a_group_goes_directly_to_its_leader(
+    tmp_path: Path, client_type: Any, is_secure: bool
+) -> None:
+    async with session(tmp_path, client_type, is_secure=is_secure) as current:
+        await current.reach_leaders()
+        for group, (bank, _, card) in enumerate(current.accounts):
+            count_before = current.leaders.count
+            top_up, _ = await current.post(bank, card, 100, description="top-up")
+            hold = await current.call("reserve", card, bank, 60, ledger=1)
+            refusal, _ = await current.post(card, bank, 50)
+            capture = await current.call("commit", hold.id, card, bank, 40, ledger=1)
+            assert (top_up.group, hold.reserved, capture.posted) == (group, True, True)
+            assert refusal.outcome is Outcome.INSUFFICIENT_FUNDS
+            assert current.leaders.count == count_before + 4
+            assert (await current.call("balance", card)).posted == 60
+            assert (await current.call("transfers", [top_up.id]))[0].transfer.description == "top-up"
+        (bank, other, _), (abroad, _, _) = current.accounts
+        for credit, flags in ((abroad, Flag.NONE), (other, Flag.BALANCING_DEBIT)):
+            result, is_direct = await current.post(bank, credit, flags=flags)
+            assert result.outcome is not Outcome.UNSPECIFIED and not is_direct
+
+
+@both_clients
+async def test_a_client_that_reuses_an_id_in_another_group_gets_a_conflict(tmp_path: Path, client_type: Any) -> None:
+    async with session(tmp_path, client_type) as current:
+        await current.reach_leaders()
+        (first, second, _), (third, fourth, _) = current.accounts
+        original, is_direct = await current.post(first, second)
+        assert is_direct
+        assert (await current.post(third, fourth, id=original.id))[0].conflict
+        assert (await current.post(first, second, id=original.id))[0].replayed
+
+        original, is_direct = await current.post(first, second)
+        assert is_direct
+        assert (await current.call("post_batch", [Transfer(third, fourth, 1, 1, id=original.id)]))[0].conflict
+
+        for size in (1, routes.REMEMBERED_BATCH_ROWS_MAX + 1):
+            (original, *_) = await current.call("post_batch", [Transfer(first, second, 1, 1) for _ in range(size)])
+            assert (await current.post(third, fourth, id=original.id))[0].conflict
+
+
+@both_clients
+async def test_an_underfunded_bucket_is_funded_through_the_router(tmp_path: Path, client_type: Any) -> None:
+    async with session(tmp_path, client_type) as current:
+        (bank, _, fees), (abroad, _, _) = current.accounts
+        await current.cluster.split(fees)
+        assert (await current.post(abroad, fees, 100))[0].group == 1
+        await current.reach_leaders()
+        payment, is_direct = await current.post(fees, bank, 70)
+        assert is_direct and payment.posted and not payment.replayed
+        assert (await current.post(fees, bank, 70))[0].outcome is Outcome.INSUFFICIENT_FUNDS
+        assert (await current.call("balance", fees)).posted == 30
+
+
+@both_clients
+async def test_a_post_under_an_outdated_placement_is_posted_once_through_the_router(
+    tmp_path: Path, client_type: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with session(tmp_path, client_type) as current:
+        await current.reach_leaders()
+        (bank, _, card), _ = current.accounts
+        parse = callers._parse_metadata
+        with monkeypatch.context() as outdated:
+            outdated.setattr(callers, "_parse_metadata", lambda metadata: parse(metadata)._replace(client_epoch=0))
+            result, is_direct = await current.post(bank, card, 5, id=new_id())
+        assert result.posted and not result.replayed and not is_direct
+        assert (await current.call("balance", card)).posted == 5
+        await current.reach_leaders()
+
+
+@both_clients
+async def test_a_client_that_does_not_spread_load_always_uses_the_router(tmp_path: Path, client_type: Any) -> None:
+    async with session(tmp_path, client_type, spread_load=False) as current:
+        (debit, credit, _), _ = current.accounts
+        for _ in range(30):
+            assert (await current.post(debit, credit))[0].posted
+        assert current.leaders.count == 0
