@@ -17,8 +17,6 @@ from engine.core.records import Words
 
 START_DELAY_S: Final = 0.1
 """Delay from the start signal to the first call, so that every process has received the signal."""
-WARM_UP_POSTS: Final = 20
-"""Untimed posts per process, enough for the engine's client to settle on its fastest transport."""
 PRELOADED_MODULES: Final = (
     "bench.peers.calling",
     "bench.peers.engine",
@@ -36,6 +34,7 @@ class _CallerWork(NamedTuple):
     number: int
     """Zero-based index of the caller."""
     callers: int
+    warm_up_posts: int
 
 
 class _CallerReport(NamedTuple):
@@ -88,7 +87,7 @@ def run_blocking_callers(peer: Peer, mix: PeerWorkload, words: Words, pace: Pace
     context.set_forkserver_preload(list(PRELOADED_MODULES))
     rows_by_caller = [words[caller_index :: mix.callers] for caller_index in range(mix.callers)]
     callers = [
-        _CallerProcess(context, _CallerWork(peer, caller_rows, pace, caller_index, mix.callers))
+        _CallerProcess(context, _CallerWork(peer, caller_rows, pace, caller_index, mix.callers, mix.warm_up_posts))
         for caller_index, caller_rows in enumerate(rows_by_caller)
     ]
     try:
@@ -118,20 +117,25 @@ def _run_caller(pipe: Connection, share: _CallerWork) -> None:
     try:
         calls = [share.peer.prepare_call(share.rows[row : row + 1]) for row in range(len(share.rows))]
         with share.peer.blocking_caller() as post:
-            for request in calls[:WARM_UP_POSTS]:
+            for request in calls[: share.warm_up_posts]:
                 post(request)
             pipe.send("ready")
             started_s = pipe.recv()
             _sleep_until(started_s)
             cpu_s, latencies_s = time.process_time(), []
-            for begins_s, request in share.pace.schedule(started_s, calls[WARM_UP_POSTS:], share.number, share.callers):
+            for begins_s, request in share.pace.schedule(
+                started_s, calls[share.warm_up_posts :], share.number, share.callers
+            ):
                 _sleep_until(begins_s)
                 post(request)
                 latencies_s.append(time.perf_counter() - begins_s)
             ended_s, cpu_s = time.perf_counter(), time.process_time() - cpu_s
         pipe.send(
             _CallerReport(
-                min(len(calls), WARM_UP_POSTS) + len(latencies_s), ended_s, build_histogram(latencies_s).encode(), cpu_s
+                min(len(calls), share.warm_up_posts) + len(latencies_s),
+                ended_s,
+                build_histogram(latencies_s).encode(),
+                cpu_s,
             )
         )
     except Exception as error:

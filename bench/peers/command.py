@@ -27,7 +27,6 @@ from bench.options import (
     subset_type,
 )
 from bench.peers.engine import (
-    Certificates,
     EnginePeer,
     EngineSystem,
     RunningEngine,
@@ -38,8 +37,9 @@ from bench.peers.figures import ENGINE_NAME, Runs, build_metrics, count_wrong_ba
 from bench.peers.measuring import MeasurementOptions, MeasurementResult, measure
 from bench.peers.mixes import MIXES
 from bench.peers.page import render_page
-from bench.peers.peer import System
-from bench.peers.postgres import Postgres
+from bench.peers.peer import Certificates, System
+from bench.peers.postgres import FOLDER_MODE, Postgres
+from bench.peers.single_posts import SinglePostOptions, compare_single_posts, format_table
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin
 
 STANDARD_GRPC: Final = "standard-grpc"
@@ -47,13 +47,18 @@ POSTGRESQL: Final = "postgresql"
 TIGERBEETLE: Final = "tigerbeetle"
 ENGINE_CLIENTS: Final = {ENGINE_NAME: EnginePeer, STANDARD_GRPC: StandardGrpcPeer}
 SYSTEMS: Final = (*ENGINE_CLIENTS, POSTGRESQL)
-FOLDER_MODE: Final = 0o755
-"""Mode of the data folder, which PostgreSQL must be able to enter as a non-root user."""
+WRONG_BALANCES: Final = "the balances do not match the posted transfers, so the results above are invalid"
+SECURITY_MODES: Final = ("plain", "tls")
+SECONDS: Final = 6.0
+SINGLE_POST_SECONDS: Final = 1.5
 
 
 def main() -> None:
     """Measure each system in turn and print the JSON line."""
     options, machine = _parse_options(), MachineConditions()
+    if options.single_posts:
+        _compare_single_posts(options, machine)
+        return
     systems, page_path = _select_systems(options), create_report_folder(options.report) / "peers.html"
     print(f"the plots are in {page_path} and are updated after each run", file=sys.stderr)
     runs: dict[str, dict[str, list[MeasurementResult]]] = {}
@@ -72,7 +77,27 @@ def main() -> None:
         sys.exit(f"nothing was measured: {STANDARD_GRPC} needs --mixes callers or alone, and --server this engine")
     print(line)
     if count_wrong_balances(runs):
-        sys.exit("the balances do not match the posted transfers, so the results above are invalid")
+        sys.exit(WRONG_BALANCES)
+
+
+def _compare_single_posts(options: argparse.Namespace, machine: MachineConditions) -> None:
+    """Print the table of single posts to standard error, and its JSON line to standard output."""
+    if find_postgres_bin() is None:
+        sys.exit(NOT_INSTALLED)
+    folder = create_report_folder(options.report)
+    size = SinglePostOptions(options.rounds, options.seconds, options.accounts, options.seed)
+    comparisons = {mode: compare_single_posts(size, is_secure=mode == "tls") for mode in options.single_posts}
+    print(format_table(comparisons), file=sys.stderr)
+    differences = sum(comparison.differences for comparison in comparisons.values())
+    tables = {
+        mode: [row._asdict() | {"ratio": round(row.ratio, 2)} for row in comparison.rows]
+        for mode, comparison in comparisons.items()
+    }
+    line = json.dumps({**machine.figures(), "single_posts": tables, "differences": differences})
+    (folder / "single-posts.json").write_text(line + "\n")
+    print(line)
+    if differences:
+        sys.exit(WRONG_BALANCES)
 
 
 def _write_report(runs: Runs, state: Mapping[str, object], options: argparse.Namespace) -> str:
@@ -132,13 +157,25 @@ def _parse_options() -> argparse.Namespace:
         default=",".join(SYSTEMS),
         help="comma-separated systems; standard-grpc is this engine called through generated blocking gRPC stubs",
     )
+    parser.add_argument(
+        "--single-posts",
+        nargs="?",
+        const=SECURITY_MODES,
+        type=subset_type("mode", SECURITY_MODES),
+        metavar="plain,tls",
+        help="instead of the mixes, compare single posts in one and two groups with PostgreSQL, in about three minutes",
+    )
     parser.add_argument("--tigerbeetle", type=Path, help="the binary of TigerBeetle, to measure it too")
     parser.add_argument("--server", help="HOST:PORT of a running cluster to measure alone; test accounts stay there")
     parser.add_argument("--ca", type=Path, help="CA certificate of a secure cluster")
     parser.add_argument("--cert", type=Path, help="your certificate")
     parser.add_argument("--key", type=Path, help="its key")
     parser.add_argument("--rounds", type=at_least(1), default=3, help="rounds; each runs every mix on every system")
-    parser.add_argument("--seconds", type=parse_positive_seconds, default=6.0, help="seconds at full speed per round")
+    parser.add_argument(
+        "--seconds",
+        type=parse_positive_seconds,
+        help=f"seconds at full speed per round; {SECONDS:g}, or {SINGLE_POST_SECONDS:g} with --single-posts",
+    )
     parser.add_argument(
         "--rung-s", type=parse_seconds, default=3.0, help="seconds per rate of the final ramp; 0 skips it"
     )
@@ -152,6 +189,9 @@ def _parse_options() -> argparse.Namespace:
     parser.add_argument("--seed", type=at_least(0), default=1, help="random seed for accounts and amounts")
     parser.add_argument("--report", default=".build/bench", help="folder for the JSON line and the page")
     options = parser.parse_args()
+    options.seconds = options.seconds or (SINGLE_POST_SECONDS if options.single_posts else SECONDS)
+    if options.single_posts and (options.server or options.tigerbeetle):
+        parser.error("--single-posts starts its own clusters and PostgreSQL: leave --server and --tigerbeetle out")
     if options.server and options.tigerbeetle:
         parser.error("--server measures a cluster that runs, alone: leave --tigerbeetle out")
     return options

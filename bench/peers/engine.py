@@ -1,9 +1,11 @@
 """Adapter for this engine in the comparison benchmark, on a new or an already running cluster."""
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import grpc
 import numpy as np
@@ -14,7 +16,7 @@ from apps.bench.usage import ProcessTreeUsage, read_tree_usage
 from apps.common.connection import Server
 from bench.bulk import create_accounts, open_stub, read_balances
 from bench.cluster import running_cluster
-from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Ids, NotPosted, Peer, Poster
+from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Certificates, Ids, NotPosted, Peer, Poster
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import Words
 from postingengine import AsyncClient, Client
@@ -23,14 +25,6 @@ from postingengine.results import TOOK_EFFECT_MAX, Result
 from postingengine.v1 import posting_service_pb2, posting_service_pb2_grpc, transfer_pb2, types_pb2
 
 RESPONSE_S_MAX: Final = 10.0
-
-
-class Certificates(NamedTuple):
-    """Paths of the TLS files needed to call a secure cluster."""
-
-    ca: Path | None = None
-    cert: Path | None = None
-    key: Path | None = None
 
 
 class SingleTransfer(NamedTuple):
@@ -64,7 +58,8 @@ class EnginePeer:
     @asynccontextmanager
     async def callers(self, count: int) -> AsyncIterator[Sequence[Poster]]:
         """Yield `count` callers that share one client, which is the intended usage."""
-        async with AsyncClient(self._address, credentials=self._credentials(), timeout_s=DEADLINE_S) as client:
+        ca, cert, key = self._certificates or Certificates()
+        async with AsyncClient(self._address, ca=ca, cert=cert, key=key, timeout_s=DEADLINE_S) as client:
 
             async def post(call: Call) -> None:
                 if isinstance(call, SingleTransfer):
@@ -82,7 +77,8 @@ class EnginePeer:
     @contextmanager
     def blocking_caller(self) -> Iterator[BlockingPoster]:
         """Connect a blocking client."""
-        with Client(self._address, credentials=self._credentials(), timeout_s=DEADLINE_S) as client:
+        ca, cert, key = self._certificates or Certificates()
+        with Client(self._address, ca=ca, cert=cert, key=key, timeout_s=DEADLINE_S) as client:
 
             def post(call: SingleTransfer) -> None:
                 _require_posted(client.post(call.debit, call.credit, call.amount, ledger=LEDGER, id=call.id))
@@ -105,6 +101,42 @@ class EnginePeer:
 class StandardGrpcPeer(EnginePeer):
     """Calls the engine through generated gRPC stubs, as a client in any other language would."""
 
+    shares_channel = True
+    """Whether the callers on one event loop share a connection."""
+
+    def prepare_call(self, words: Words) -> Call:
+        """Build the request for one transfer, shape (1, 16)."""
+        call = super().prepare_call(words)
+        transfer = transfer_pb2.Transfer(
+            id=call.id,
+            debit_account=call.debit,
+            credit_account=call.credit,
+            amount=types_pb2.Uint128(low=call.amount),
+            ledger=LEDGER,
+            kind=transfer_pb2.TRANSFER_KIND_POST,
+        )
+        return posting_service_pb2.PostTransfersRequest(transfers=[transfer])
+
+    @asynccontextmanager
+    async def callers(self, count: int) -> AsyncIterator[Sequence[Poster]]:
+        """Yield `count` callers that post through the generated asyncio stub."""
+        credentials, options = self._credentials(), (("grpc.use_local_subchannel_pool", 1),)
+
+        async def post(stub: Any, request: Call) -> None:
+            _require_stub_posted(await stub.PostTransfers(request, timeout=DEADLINE_S))
+
+        async with AsyncExitStack() as stack:
+            stubs = []
+            for _ in range(1 if self.shares_channel else count):
+                channel = await stack.enter_async_context(
+                    grpc.aio.insecure_channel(self._address, options)
+                    if credentials is None
+                    else grpc.aio.secure_channel(self._address, credentials, options)
+                )
+                await asyncio.wait_for(channel.channel_ready(), DEADLINE_S)
+                stubs.append(posting_service_pb2_grpc.PostingServiceStub(channel))
+            yield [partial(post, stubs[index % len(stubs)]) for index in range(count)]
+
     @contextmanager
     def blocking_caller(self) -> Iterator[BlockingPoster]:
         """Open a gRPC channel, and yield a blocking caller that posts through the generated stub."""
@@ -116,22 +148,18 @@ class StandardGrpcPeer(EnginePeer):
         )
         with new_channel as channel:
             stub = posting_service_pb2_grpc.PostingServiceStub(channel)
+            yield lambda request: _require_stub_posted(stub.PostTransfers(request, timeout=DEADLINE_S))
 
-            def post(call: SingleTransfer) -> None:
-                transfer = transfer_pb2.Transfer(
-                    id=call.id,
-                    debit_account=call.debit,
-                    credit_account=call.credit,
-                    amount=types_pb2.Uint128(low=call.amount),
-                    ledger=LEDGER,
-                    kind=transfer_pb2.TRANSFER_KIND_POST,
-                )
-                request = posting_service_pb2.PostTransfersRequest(transfers=[transfer])
-                response = stub.PostTransfers(request, timeout=DEADLINE_S)
-                if not response.results or not 1 <= response.results[0].outcome <= TOOK_EFFECT_MAX:
-                    raise NotPosted(str(response))
 
-            yield post
+class SeparateChannelsPeer(StandardGrpcPeer):
+    """Calls the engine through generated gRPC stubs, with one connection per caller."""
+
+    shares_channel = False
+
+
+def _require_stub_posted(response: posting_service_pb2.PostTransfersResponse) -> None:
+    if not response.results or not 1 <= response.results[0].outcome <= TOOK_EFFECT_MAX:
+        raise NotPosted(str(response))
 
 
 def _require_posted(result: Result) -> None:

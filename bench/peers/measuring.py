@@ -13,12 +13,14 @@ from hdrh.histogram import HdrHistogram
 
 from apps.bench.batches import account_ids, expected_balances
 from apps.bench.usage import ProcessTreeUsage
-from bench.peers.calling import WARM_UP_POSTS, run_blocking_callers
+from bench.peers.calling import run_blocking_callers
 from bench.peers.mixes import PeerWorkload
 from bench.peers.pace import LoadResult, Pace
-from bench.peers.peer import Servers, System
+from bench.peers.peer import Ids, Peer, Servers, System
 from bench.peers.sending import run_async_callers
 
+CALLERS: Final = "callers"
+"""The name under which the callers' CPU time is reported."""
 WARM_UP_S: Final = 0.7
 HEADROOM_FACTOR: Final = 1.5
 """Safety factor on the number of transfers to generate, so that callers do not run out."""
@@ -84,33 +86,59 @@ def measure(system: System, mix: PeerWorkload, wanted: MeasurementOptions, folde
     Raise RuntimeError if anything fails.
     """
     with system.running(folder) as servers:
-        return _Measurement(servers, mix, wanted).run()
-
-
-class _Measurement:
-    """Runs the phases of one measurement and tracks the expected balances."""
-
-    def __init__(self, servers: Servers, mix: PeerWorkload, wanted: MeasurementOptions) -> None:
-        self._servers, self._mix, self._options = servers, mix, wanted
-        self._rng = np.random.default_rng(wanted.seed)
-        self._ids = account_ids(wanted.accounts, wanted.seed)
-        self._expected = np.zeros(wanted.accounts, np.int64)
-
-    def run(self) -> MeasurementResult:
-        mix, options, servers = self._mix, self._options, self._servers
-        asyncio.run(servers.peer.create_accounts(self._ids))
-        warm_up_result = self._send(Pace(WARM_UP_S), mix.warm_up_steps)
-        usage_before, disk_before = servers.usage(), servers.data_bytes()
-        load_result = self._send(Pace(options.seconds), self._estimate_steps(warm_up_result, options.seconds))
-        usage_after, disk_after = servers.usage(), servers.data_bytes()
-        if not (transfers := _count_transfers(mix, load_result)):
-            raise RuntimeError(f"nothing was answered within {options.seconds:g} s: choose more --seconds")
-        ramp = self._ramp(load_result)
-        actual_balances = asyncio.run(servers.peer.balances(self._ids))
+        books = Books(account_ids(wanted.accounts, wanted.seed), wanted.seed)
+        asyncio.run(servers.peer.create_accounts(books.ids))
+        run = books.run_at_full_speed(servers, mix, wanted.seconds, books.warm_up(servers, mix))
+        ramp = _ramp(books, servers.peer, mix, wanted, run.per_s)
         return MeasurementResult(
-            transfers / load_result.seconds,
-            load_result.latencies,
-            {"callers": load_result.cpu_s / transfers * 1e6}
+            run.per_s,
+            run.load.latencies,
+            run.cpu_us,
+            run.memory_mb,
+            run.written_bytes,
+            run.disk_bytes,
+            ramp,
+            books.count_wrong_balances(servers.peer),
+        )
+
+
+class FullSpeedRun(NamedTuple):
+    """One load phase at full speed. `MeasurementResult` describes the fields."""
+
+    load: LoadResult
+    per_s: float
+    cpu_us: Mapping[str, float]
+    memory_mb: Mapping[str, float]
+    written_bytes: Mapping[str, float]
+    disk_bytes: float | None
+
+
+class Books:
+    """Sends load to the accounts of one ledger system, and tracks their expected balances."""
+
+    def __init__(self, ids: Ids, seed: int) -> None:
+        self.ids, self._rng = ids, np.random.default_rng(seed)
+        self._expected = np.zeros(len(ids), np.int64)
+
+    def warm_up(self, servers: Servers, mix: PeerWorkload) -> LoadResult:
+        """Run the workload briefly."""
+        return self.send(servers.peer, mix, Pace(WARM_UP_S), mix.warm_up_steps)
+
+    def run_at_full_speed(
+        self, servers: Servers, mix: PeerWorkload, seconds: float, before: LoadResult
+    ) -> FullSpeedRun:
+        """Run the workload for `seconds`. The speed of the run `before` determines how many transfers are prepared."""
+        steps_per_s = _count_transfers(mix, before) / before.seconds / mix.rows_per_step
+        steps = int(steps_per_s * seconds * HEADROOM_FACTOR) + mix.warm_up_steps
+        usage_before, disk_before = servers.usage(), servers.data_bytes()
+        load = self.send(servers.peer, mix, Pace(seconds), steps)
+        usage_after, disk_after = servers.usage(), servers.data_bytes()
+        if not (transfers := _count_transfers(mix, load)):
+            raise RuntimeError(f"nothing was answered within {seconds:g} s: choose more --seconds")
+        return FullSpeedRun(
+            load,
+            transfers / load.seconds,
+            {CALLERS: load.cpu_s / transfers * 1e6}
             | {name: (usage_after[name].cpu_s - usage.cpu_s) / transfers * 1e6 for name, usage in usage_before.items()},
             {name: usage.memory_mb for name, usage in usage_after.items()},
             {
@@ -118,41 +146,40 @@ class _Measurement:
                 for name, usage in usage_after.items()
             },
             None if disk_before is None or disk_after is None else (disk_after - disk_before) / transfers,
-            ramp,
-            int((actual_balances != self._expected).sum()),
         )
 
-    def _ramp(self, fastest: LoadResult) -> tuple[RampStep, ...]:
-        """Raise the rate step by step until the system cannot sustain it."""
-        ramp_steps: list[RampStep] = []
-        seconds, per_s = self._options.rung_s, _count_transfers(self._mix, fastest) / fastest.seconds
-        for due_per_s in (self._options.rates or [share * per_s for share in RAMP_FRACTIONS]) if seconds else ():
-            steps_per_s = due_per_s / self._mix.rows_per_step
-            warm_up = self._mix.callers * WARM_UP_POSTS if self._mix.blocking else 0
-            load_result = self._send(Pace(seconds, steps_per_s), int(steps_per_s * seconds) + 1 + warm_up)
-            # A caller that finishes early has run out of work, so count at least the planned duration.
-            achieved_per_s = _count_transfers(self._mix, load_result) / max(load_result.seconds, seconds)
-            ramp_steps.append(RampStep(due_per_s, achieved_per_s, load_result.latencies))
-            if not ramp_steps[-1].is_sustained:
-                break
-        return tuple(ramp_steps)
-
-    def _estimate_steps(self, before: LoadResult, seconds: float) -> int:
-        per_s = _count_transfers(self._mix, before) / before.seconds / self._mix.rows_per_step
-        return int(per_s * seconds * HEADROOM_FACTOR) + self._mix.warm_up_steps
-
-    def _send(self, pace: Pace, steps: int) -> LoadResult:
+    def send(self, peer: Peer, mix: PeerWorkload, pace: Pace, steps: int) -> LoadResult:
         """Send transfers at the given pace, and add them to the expected balances."""
-        mix = self._mix
-        rows = mix.transfers(self._ids, steps, time.time_ns(), self._rng)
+        rows = mix.transfers(self.ids, steps, time.time_ns(), self._rng)
         if mix.blocking:
-            load_result = run_blocking_callers(self._servers.peer, mix, rows, pace)
+            load_result = run_blocking_callers(peer, mix, rows, pace)
         else:
-            load_result = asyncio.run(run_async_callers(self._servers.peer, mix, rows, pace))
+            load_result = asyncio.run(run_async_callers(peer, mix, rows, pace))
         shares = [rows[caller_index :: len(load_result.steps)] for caller_index in range(len(load_result.steps))]
         posted_rows = [share[: steps * mix.rows] for share, steps in zip(shares, load_result.steps, strict=True)]
-        self._expected += expected_balances(posted_rows, self._ids)
+        self._expected += expected_balances(posted_rows, self.ids)
         return load_result
+
+    def count_wrong_balances(self, peer: Peer) -> int:
+        """Return the number of accounts whose balance differs from the sum of the transfers."""
+        return int((asyncio.run(peer.balances(self.ids)) != self._expected).sum())
+
+
+def _ramp(
+    books: Books, peer: Peer, mix: PeerWorkload, options: MeasurementOptions, fastest_per_s: float
+) -> tuple[RampStep, ...]:
+    """Raise the rate step by step until the system cannot sustain it."""
+    ramp_steps, seconds = list[RampStep](), options.rung_s
+    for due_per_s in (options.rates or [share * fastest_per_s for share in RAMP_FRACTIONS]) if seconds else ():
+        steps_per_s = due_per_s / mix.rows_per_step
+        warm_up = mix.callers * mix.warm_up_posts if mix.blocking else 0
+        load_result = books.send(peer, mix, Pace(seconds, steps_per_s), int(steps_per_s * seconds) + 1 + warm_up)
+        # A caller that finishes early has run out of work, so count at least the planned duration.
+        achieved_per_s = _count_transfers(mix, load_result) / max(load_result.seconds, seconds)
+        ramp_steps.append(RampStep(due_per_s, achieved_per_s, load_result.latencies))
+        if not ramp_steps[-1].is_sustained:
+            break
+    return tuple(ramp_steps)
 
 
 def _count_transfers(mix: PeerWorkload, sent: LoadResult) -> int:

@@ -33,6 +33,13 @@ class PeerWorkload(NamedTuple):
     has_random_ids: bool = False
     holds: bool = False
     """Whether each transfer is reserved and then committed in a second call. Both count as transfers."""
+    warm_up_posts: int = 20
+    """Untimed posts per blocking caller, enough for the engine's client to settle on its fastest transport."""
+    index_parity: int | None = None
+    """If set, the distance between the indexes of a transfer's accounts is even (0) or odd (1).
+
+    The number of accounts must then be even, and at least 4.
+    """
 
     @property
     def rows_per_step(self) -> int:
@@ -49,6 +56,8 @@ class PeerWorkload(NamedTuple):
         count = steps * self.rows
         debit = rng.integers(1 if self.is_hot else 0, len(accounts), count)
         credit = (debit + 1 + rng.integers(0, len(accounts) - 1, count)) % len(accounts)
+        if self.index_parity is not None:
+            credit = (debit + 2 * rng.integers(1, len(accounts) // 2, count) - self.index_parity) % len(accounts)
         if self.is_hot:
             credit[:] = HOT_ACCOUNT
         records = batch_between(accounts, np.stack((debit, credit), axis=1), first, ledger=LEDGER, rng=rng)

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -21,6 +21,14 @@ Poster: TypeAlias = Callable[[Call], Awaitable[None]]
 BlockingPoster: TypeAlias = Callable[[Call], None]
 Ids: TypeAlias = npt.NDArray[np.uint64]
 """Account ids as pairs of uint64, shape (n, 2)."""
+
+
+class Certificates(NamedTuple):
+    """Paths of the TLS files of a caller or a server."""
+
+    ca: Path | None = None
+    cert: Path | None = None
+    key: Path | None = None
 
 
 class NotPosted(RuntimeError):

@@ -1,6 +1,7 @@
 """Adapter for PostgreSQL in the comparison benchmark: a primary and two synchronous standbys, called with psycopg."""
 
 import asyncio
+import shutil
 import signal
 import subprocess
 import time
@@ -18,7 +19,7 @@ from psycopg.pq import Format
 from apps.bench.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
 from apps.common.cluster_file import LOOPBACK, find_free_ports
 from bench.cluster import stop
-from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Ids, NotPosted, Poster
+from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Certificates, Ids, NotPosted, Poster
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin, non_root_prefix
 from engine.core.records import Kind, Words, extract_kinds
 
@@ -36,6 +37,8 @@ SETTINGS: Final = {
     "jit": "off",
 }
 """Server settings tuned for this load: no checkpoint during a measurement, and no JIT compilation per batch."""
+FOLDER_MODE: Final = 0o755
+"""Mode of the folder above the data, which PostgreSQL must be able to enter as a non-root user."""
 STANDBYS: Final = ("one", "two")
 
 POST: Final = "SELECT post(%b, %b, %b, %b)"
@@ -194,9 +197,11 @@ def _require_posted(answer: Any, rows: int) -> None:
 class PostgresServers:
     """A running primary and its standbys."""
 
-    def __init__(self, folder: Path, port: int, pids: Mapping[str, int]) -> None:
+    def __init__(self, folder: Path, port: int, pids: Mapping[str, int], ssl_mode: str) -> None:
         self._folder, self._pids = folder, pids
-        self.peer = PostgresPeer(f"host={LOOPBACK} port={port} user=books dbname=postgres connect_timeout=10")
+        self.peer = PostgresPeer(
+            f"host={LOOPBACK} port={port} user=books dbname=postgres connect_timeout=10 sslmode={ssl_mode}"
+        )
 
     def usage(self) -> Mapping[str, ProcessTreeUsage]:
         """Return the resource usage of each server, including its child processes."""
@@ -210,6 +215,10 @@ class PostgresServers:
 class Postgres:
     """Starts the installed PostgreSQL as a primary with two standbys."""
 
+    def __init__(self, certificates: Certificates | None = None) -> None:
+        """With a server's `certificates`, the callers and the standbys connect with TLS."""
+        self._certificates = certificates
+
     @contextmanager
     def running(self, folder: Path) -> Iterator[PostgresServers]:
         """Start new servers. Raise RuntimeError if PostgreSQL is not installed or a server does not start."""
@@ -220,14 +229,26 @@ class Postgres:
             cluster = _PostgresRunner(bin_folder, folder, stack)
             ports = find_free_ports(1 + len(STANDBYS))
             cluster.run("initdb", "--username=books", "--auth=trust", "--encoding=UTF8", "--locale=C", "-D", "primary")
-            pids = {"primary": cluster.start("primary", ports[0], {"cluster_name": "primary"})}
+            settings = {"cluster_name": "primary", **self._tls_settings(folder)}
+            pids = {"primary": cluster.start("primary", ports[0], settings)}
+            ssl_mode = "disable" if self._certificates is None else "require"
             for name, port in zip(STANDBYS, ports[1:], strict=True):
-                source = f"host={LOOPBACK} port={ports[0]} user=books application_name={name}"
+                source = f"host={LOOPBACK} port={ports[0]} user=books application_name={name} sslmode={ssl_mode}"
                 cluster.run("pg_basebackup", "-d", source, "-D", name, "-R", "-X", "stream", "-c", "fast")
                 pids[f"standby {name}"] = cluster.start(name, port, {"cluster_name": name})
-            servers = PostgresServers(folder, ports[0], pids)
+            servers = PostgresServers(folder, ports[0], pids, ssl_mode)
             _open_ledger(ports[0])
             yield servers
+
+    def _tls_settings(self, folder: Path) -> dict[str, str]:
+        """Copy the certificate and key to files that belong to the server's user, and return the settings for them."""
+        if self._certificates is None:
+            return {}
+        settings, owner = {"ssl": "on"}, folder.stat()
+        for name, source in (("ssl_cert_file", self._certificates.cert), ("ssl_key_file", self._certificates.key)):
+            settings[name] = shutil.copy(str(source), str(folder / name))
+            shutil.chown(settings[name], owner.st_uid, owner.st_gid)
+        return settings
 
 
 class _PostgresRunner:
@@ -235,7 +256,8 @@ class _PostgresRunner:
 
     def __init__(self, bin_folder: Path, folder: Path, stack: ExitStack) -> None:
         self._programs, self._folder, self._stack = bin_folder, folder, stack
-        self._as_owner = non_root_prefix(folder)
+        # The programs look for TLS files in their home folder, and fail if they cannot enter that folder.
+        self._as_owner = [*non_root_prefix(folder), "env", f"HOME={folder}"]
 
     def run(self, program: str, *arguments: str) -> None:
         """Run a PostgreSQL program to completion. Raise RuntimeError with its output if it fails."""

@@ -1,0 +1,74 @@
+"""A grpcio server that answers PostTransfers without doing any work, as the yardstick for plain gRPC calls."""
+
+import asyncio
+import multiprocessing
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from multiprocessing.connection import Connection
+from typing import Final
+
+import grpc
+import uvloop
+
+from apps.bench.usage import ProcessTreeUsage, read_tree_usage
+from apps.common.cluster_file import LOOPBACK
+from bench.cluster import exit_quietly_on_interrupt
+from bench.peers.engine import StandardGrpcPeer
+from bench.peers.peer import DEADLINE_S, Certificates, Peer
+from postingengine.v1.outcome_pb2 import OUTCOME_POSTED
+from postingengine.v1.posting_service_pb2 import PostTransfersResponse
+from postingengine.v1.transfer_pb2 import TransferResult
+
+_RESPONSE: Final = PostTransfersResponse(results=[TransferResult(outcome=OUTCOME_POSTED)]).SerializeToString()
+
+
+class EmptyServer:
+    """A running server that stores nothing."""
+
+    def __init__(self, pid: int, peer: Peer) -> None:
+        self._pid, self.peer = pid, peer
+
+    def usage(self) -> Mapping[str, ProcessTreeUsage]:
+        """Return the resource usage of the server's process."""
+        return {"server": read_tree_usage(self._pid)}
+
+    def data_bytes(self) -> None:
+        """Return None, because the server has no data."""
+
+
+@contextmanager
+def running_empty_server(own: Certificates | None, callers: Certificates | None) -> Iterator[EmptyServer]:
+    """Run the server in its own process. With certificates, it uses mutual TLS. Raises RuntimeError."""
+    context = multiprocessing.get_context("spawn")
+    pipe, child_pipe = context.Pipe()
+    process = context.Process(target=_run, args=(child_pipe, own), daemon=True)
+    process.start()
+    try:
+        if not pipe.poll(DEADLINE_S) or process.pid is None:
+            raise RuntimeError("the empty gRPC server did not start: see its output for the cause")
+        yield EmptyServer(process.pid, StandardGrpcPeer(f"{LOOPBACK}:{pipe.recv()}", callers))
+    finally:
+        process.terminate()
+        process.join(DEADLINE_S)
+
+
+def _run(pipe: Connection, certificates: Certificates | None) -> None:
+    exit_quietly_on_interrupt()
+    uvloop.run(_serve(pipe, certificates))
+
+
+async def _serve(pipe: Connection, certificates: Certificates | None) -> None:
+    async def respond(_request: bytes, _context: object) -> bytes:
+        return _RESPONSE
+
+    server, handlers = grpc.aio.server(), {"PostTransfers": grpc.unary_unary_rpc_method_handler(respond)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("postingengine.v1.PostingService", handlers)])
+    if certificates is None:
+        port = server.add_insecure_port(f"{LOOPBACK}:0")
+    else:
+        ca, cert, key = (path.read_bytes() for path in certificates if path is not None)
+        credentials = grpc.ssl_server_credentials([(key, cert)], ca, require_client_auth=True)
+        port = server.add_secure_port(f"{LOOPBACK}:0", credentials)
+    await server.start()
+    pipe.send(port)
+    await asyncio.Event().wait()

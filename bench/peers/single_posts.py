@@ -1,0 +1,191 @@
+"""`make bench-peers BENCH_OPTIONS=--single-posts`: compares single posts with PostgreSQL, with and without TLS.
+
+Each cluster runs together with PostgreSQL, and the two take turns in every round, so that a change in the machine's
+speed affects both. Every figure is the median over the rounds. The balances are checked at the end.
+"""
+
+import asyncio
+import statistics
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from apps.bench.batches import account_ids
+from apps.bench.local_cluster import BenchCluster
+from apps.common.cluster_file import load_folder_config
+from apps.common.credentials import OPERATOR
+from bench.cluster import print_progress, running_cluster
+from bench.peers.empty_server import running_empty_server
+from bench.peers.engine import EnginePeer, EngineServers, SeparateChannelsPeer, StandardGrpcPeer
+from bench.peers.measuring import CALLERS, Books, FullSpeedRun
+from bench.peers.mixes import MIXES, PeerWorkload
+from bench.peers.peer import Certificates, Ids, Servers
+from bench.peers.postgres import FOLDER_MODE, Postgres
+from engine.config import SecurityConfig, initial_settings
+from engine.core.placement import compute_account_slots
+from engine.core.settings import list_slot_owners
+from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name, router_name
+
+POSTGRESQL: Final = "PostgreSQL"
+EMPTY_CALL: Final = "empty call"
+_ALONE: Final = MIXES["alone"]._replace(warm_up_posts=100)
+_STUB: Final = PeerWorkload("generated stub, 64 in flight", 1, 64, 1000)
+
+Figure = Callable[[FullSpeedRun], float]
+
+
+class Row(NamedTuple):
+    """One figure of the engine, and the same figure of the system that it is compared with."""
+
+    name: str
+    unit: str
+    engine: float
+    baseline_name: str
+    baseline: float
+
+    @property
+    def ratio(self) -> float:
+        """The engine's figure divided by the baseline's."""
+        return self.engine / self.baseline
+
+
+class Comparison(NamedTuple):
+    """The rows of one security mode, and the number of balances that did not match the posted transfers."""
+
+    rows: list[Row]
+    differences: int
+
+
+class SinglePostOptions(NamedTuple):
+    """The size of the comparison."""
+
+    rounds: int
+    seconds: float
+    accounts: int
+    seed: int
+
+
+class _Load(NamedTuple):
+    """A workload together with the system that receives it."""
+
+    servers: Servers
+    books: Books
+    mix: PeerWorkload
+
+
+def compare_single_posts(options: SinglePostOptions, *, is_secure: bool) -> Comparison:
+    """Measure every row with or without TLS. Raises RuntimeError if a server or a post fails."""
+    rows, differences = list[Row](), 0
+    for groups in (1, 2):
+        with tempfile.TemporaryDirectory(prefix="bench-peers-") as name, ExitStack() as stack:
+            folder = Path(name)
+            folder.chmod(FOLDER_MODE)
+            (folder / "postgres").mkdir()
+            cluster = stack.enter_context(running_cluster(folder, replicas=3, groups=groups, secure=is_secure))
+            router_files = _certificates(cluster, router_name(0))
+            postgres = stack.enter_context(Postgres(router_files).running(folder / "postgres"))
+            engine = EngineServers(cluster, EnginePeer(cluster.router, _certificates(cluster, client_name(OPERATOR))))
+            ids = _accounts_in_alternating_groups(cluster, options)
+            systems = [_Load(servers, Books(ids, options.seed), _ALONE) for servers in (engine, postgres)]
+            for system in systems:
+                asyncio.run(system.servers.peer.create_accounts(ids))
+            if groups == 1:
+                rows += _one_group_rows(*systems, options)
+                rows += _stub_rows(cluster, systems[0].books, options)
+            else:
+                rows += _two_group_rows(*systems, options)
+            differences += sum(system.books.count_wrong_balances(system.servers.peer) for system in systems)
+    return Comparison(rows, differences)
+
+
+def _one_group_rows(engine: _Load, postgres: _Load, options: SinglePostOptions) -> Iterator[Row]:
+    ours, theirs = _take_turns([engine, postgres], options)
+    yield _row("one group, one at a time, p50", "ms", _latency_ms(50), ours, theirs)
+    yield _row("one group, one at a time, p99", "ms", _latency_ms(99), ours, theirs)
+    ours, theirs = _take_turns([load._replace(mix=MIXES["callers"]) for load in (engine, postgres)], options)
+    yield _row("32 blocking callers", "posts/s", lambda run: run.per_s, ours, theirs)
+
+
+def _two_group_rows(engine: _Load, postgres: _Load, options: SinglePostOptions) -> Iterator[Row]:
+    loads = [engine._replace(mix=_ALONE._replace(index_parity=parity)) for parity in (0, 1)]
+    within, between, theirs = _take_turns([*loads, postgres], options)
+    yield _row("two groups, within a group, p50", "ms", _latency_ms(50), within, theirs)
+    yield _row("two groups, between the groups, p50", "ms", _latency_ms(50), between, theirs)
+
+
+def _stub_rows(cluster: BenchCluster, books: Books, options: SinglePostOptions) -> Iterator[Row]:
+    caller = _certificates(cluster, client_name(OPERATOR))
+    loads = [
+        _Load(EngineServers(cluster, peer_type(cluster.router, caller)), books, _STUB)
+        for peer_type in (StandardGrpcPeer, SeparateChannelsPeer)
+    ]
+    with running_empty_server(_certificates(cluster, router_name(0)), caller) as empty:
+        shared, separate, baseline = _take_turns([*loads, _Load(empty, Books(books.ids, 0), _STUB)], options)
+    for name, runs in (("1 connection", shared), ("64 connections", separate)):
+        yield _row(f"plain stub, 64 in flight, {name}", "server CPU µs", _server_cpu_us, runs, baseline, EMPTY_CALL)
+
+
+def _take_turns(loads: Sequence[_Load], options: SinglePostOptions) -> list[list[FullSpeedRun]]:
+    """Run the loads one after another in each round, and return the runs of each load."""
+    print_progress(f"{loads[0].mix.title}, {options.rounds} rounds")
+    latest = [load.books.warm_up(load.servers, load.mix) for load in loads]
+    runs: list[list[FullSpeedRun]] = [[] for _ in loads]
+    for _ in range(options.rounds):
+        for index, (servers, books, mix) in enumerate(loads):
+            runs[index].append(books.run_at_full_speed(servers, mix, options.seconds, latest[index]))
+            latest[index] = runs[index][-1].load
+    return runs
+
+
+def _row(
+    name: str,
+    unit: str,
+    figure: Figure,
+    runs: Sequence[FullSpeedRun],
+    baseline_runs: Sequence[FullSpeedRun],
+    baseline_name: str = POSTGRESQL,
+) -> Row:
+    engine, baseline = (statistics.median(map(figure, series)) for series in (runs, baseline_runs))
+    return Row(name, unit, engine, baseline_name, baseline)
+
+
+def _latency_ms(percent: float) -> Figure:
+    return lambda run: float(run.load.latencies.get_value_at_percentile(percent)) / 1e3
+
+
+def _server_cpu_us(run: FullSpeedRun) -> float:
+    return sum(cpu_us for name, cpu_us in run.cpu_us.items() if name != CALLERS)
+
+
+def _certificates(cluster: BenchCluster, name: str) -> Certificates | None:
+    """Return the TLS files of a process or client of the cluster, or None if the cluster does not use TLS."""
+    security = load_folder_config(cluster.folder).security
+    if not isinstance(security, SecurityConfig):
+        return None
+    return Certificates(Path(security.folder) / AUTHORITY_FILE, *certificate_paths(Path(security.folder), name))
+
+
+def _accounts_in_alternating_groups(cluster: BenchCluster, options: SinglePostOptions) -> Ids:
+    """Return account ids of which, in a cluster of two groups, those at even indexes are in group 0."""
+    settings = initial_settings(load_folder_config(cluster.folder))
+    candidates = account_ids(4 * options.accounts + 100, options.seed)
+    slots = compute_account_slots(candidates, 0, settings.hash_seed, settings.placement_hash)
+    groups = np.array(list_slot_owners(settings))[slots]
+    if not groups.any():
+        return candidates[: options.accounts]
+    halves = [candidates[groups == group][: max(options.accounts // 2, 2)] for group in (0, 1)]
+    return np.stack(halves, axis=1).reshape(-1, 2)
+
+
+def format_table(comparisons: Mapping[str, Comparison]) -> str:
+    """Return the rows of each security mode as a text table."""
+    lines = [f"{'':8}{'':42}{'engine':>9}{'baseline':>10}{'ratio':>7}"]
+    for mode, comparison in comparisons.items():
+        for row in comparison.rows:
+            figures = f"{row.engine:9.5g}{row.baseline:10.5g}{row.ratio:7.2f}"
+            lines.append(f"{mode:8}{row.name:42}{figures}  {row.unit}, against {row.baseline_name}")
+    return "\n".join(lines)
