@@ -17,11 +17,18 @@ from engine.rpc.faults import CallFailed
 from engine.service.background_tasks import PerGroupTasks, cancel_and_wait, start_background_task
 from engine.service.reused_ids.findings import ComparisonCursor, ReusedIdFindings
 from engine.service.reused_ids.posted_ids import FingerprintBatch
+from engine.storage.journal.rows import RECENT_ROWS
 
 LOG: Final = logging.getLogger(__name__)
 
 ANNOUNCE_INTERVAL_S: Final = 2.0
 """Interval between announcements. Each costs one request per checking group, however few ids it has."""
+EARLY_ANNOUNCE_ROWS: Final = RECENT_ROWS * 3 // 8
+"""Number of new journal rows after which ids are announced before the interval has passed.
+
+Those rows are still in the cache of recent blocks. Reading them from the store would cost about ten times as much.
+"""
+GROWTH_POLL_INTERVAL_S: Final = 0.2
 HEARTBEAT_INTERVAL_S: Final = 10.0
 """Interval between the empty announcements of an idle group, through which it learns that a store has lost its ids."""
 CATCH_UP_PAUSE_S: Final = 0.05
@@ -74,6 +81,7 @@ class IdAnnouncer:
         self._group, self._transport, self._findings, self._is_leader = group, transport, findings, is_leader
         self._statuses: dict[int, _CheckerStatus] = {}
         self._next_interval_s = 0.0
+        self._interval_start_position = 0
         self._requests = PerGroupTasks()
         self._task: asyncio.Task[None] | None = None
 
@@ -121,8 +129,10 @@ class IdAnnouncer:
                 del self._statuses[checker]
         loop = asyncio.get_running_loop()
         started_s = loop.time()
-        if is_new_interval := started_s >= self._next_interval_s:
-            self._next_interval_s = started_s + ANNOUNCE_INTERVAL_S
+        next_position = self._transport.get_next_position()
+        has_grown = next_position >= self._interval_start_position + EARLY_ANNOUNCE_ROWS
+        if is_new_interval := has_grown or started_s >= self._next_interval_s:
+            self._next_interval_s, self._interval_start_position = started_s + ANNOUNCE_INTERVAL_S, next_position
         due = {
             checker: self._get_progress(checker)
             for checker in checkers
@@ -139,7 +149,7 @@ class IdAnnouncer:
         )
         if any(status.has_more for status in self._statuses.values()):
             return max(CATCH_UP_PAUSE_S, THROTTLE_MULTIPLIER * read_s)
-        return max(CATCH_UP_PAUSE_S, self._next_interval_s - loop.time())
+        return max(CATCH_UP_PAUSE_S, min(GROWTH_POLL_INTERVAL_S, self._next_interval_s - loop.time()))
 
     def _is_due(self, checker: int, now_s: float, *, is_new_interval: bool) -> bool:
         status = self._statuses[checker]
@@ -167,7 +177,7 @@ class IdAnnouncer:
                 generation=progress[0],
                 start=batch.start.encode(),
                 end=batch.end.encode(),
-                fingerprints=batch.fingerprints[batch.locate_share(checker)].tobytes(),
+                fingerprints=batch.posted.fingerprints[batch.select_share(checker)].tobytes(),
                 is_last=batch.is_last,
             )
         status.is_busy, status.has_more = True, False
@@ -196,10 +206,10 @@ class IdAnnouncer:
         """Record the repeated ids for a lookup in every other group that has announced ids to the checking group."""
         if not response.repeated_indexes:
             return
-        rows = batch.row_indexes[batch.locate_share(checker)][np.frombuffer(response.repeated_indexes, "<u4")]
+        repeated = batch.select_share(checker)[np.frombuffer(response.repeated_indexes, "<u4")]
         for other in set(response.senders) - {self._group}:
-            compared_rows = rows[batch.first_position + rows >= self._transport.first_compared_position(other)]
-            self._findings.add_suspects(other, batch.ids[compared_rows].tobytes(), batch.start, batch.end)
+            compared = repeated[batch.posted.positions[repeated] >= self._transport.first_compared_position(other)]
+            self._findings.add_suspects(other, batch.posted.ids[compared].tobytes(), batch.start, batch.end)
 
     def _resume(self, checker: int, received: Sequence[GenerationCursor]) -> None:
         """Move to the store's current generation, at the last point that the store and this group both remember.

@@ -9,23 +9,11 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import SLOTS
-from engine.core.cross_group.states import Step
-from engine.core.id_tables import hash_ids
-from engine.core.outcomes import FIRST_CONFLICT
-from engine.core.records import (
-    CALLER_TRANSFER_KINDS,
-    LAST_WORD,
-    LEG_SHIFT,
-    RECORD_BYTES,
-    RECORD_WORDS,
-    STEP_SHIFT,
-    Words,
-    extract_kinds,
-    extract_outcomes,
-)
+from engine.core.posted_rows import PostedRows
+from engine.core.records import LAST_WORD, LEG_SHIFT, RECORD_BYTES, Words, as_words
 from engine.core.settings import Settings
 from engine.service.reused_ids.findings import ComparisonCursor
-from engine.storage.journal.block import Block, read_block_layout
+from engine.storage.journal.block import BLOCK_BYTES_MAX, Block, read_block_layout
 from engine.storage.journal.step_rows import LEG_MASK, decode_block_steps, read_block_sides
 from engine.storage.store import Store
 
@@ -38,13 +26,7 @@ ANNOUNCED_ROWS_MAX: Final = 1 << 18
 ANNOUNCED_BLOCKS_MAX: Final = 8192
 """Maximum number of journal blocks per batch of fingerprints."""
 _SMALL_BLOCK_BYTES_MAX: Final = 64 * RECORD_BYTES
-"""Blocks up to this size are copied whole, because that is faster than selecting words from each of them."""
-_NEEDED_WORDS: Final = [0, 1, LAST_WORD]
-_FIRST_KIND: Final = np.uint64(min(CALLER_TRANSFER_KINDS))
-_KINDS: Final = np.uint64(len(CALLER_TRANSFER_KINDS))
-_EFFECTS: Final = np.uint64(FIRST_CONFLICT - 1)
-_IS_OWN_DECISION: Final = np.isin(np.arange(8), (Step.NONE, Step.DECIDE))
-"""For each kind of two-phase commit step, whether its journal rows record this group's own decision. Shape (8,)."""
+"""Blocks up to this size are joined before they are read, because a compiled call costs more than copying them."""
 
 
 class PostedIdBatch(NamedTuple):
@@ -73,7 +55,7 @@ def read_batch(store: Store, other: int, after: ComparisonCursor, since: int = 0
         for block_index, block in enumerate(blocks):
             if block_index >= BLOCKS_PER_READ_MAX or (count and count + len(block.rows) > LOOKUP_IDS_MAX):
                 return PostedIdBatch(_concatenate_ids(id_chunks), cursor, is_last=False)
-            id_chunks.append(block.rows[:, 0:2][_needs_lookup(block, other)])
+            id_chunks.append(_list_ids_to_look_up(block, other))
             count += len(id_chunks[-1])
             cursor = ComparisonCursor(block.header.end_position, block.header.log_index)
     return PostedIdBatch(_concatenate_ids(id_chunks), cursor, is_last=True)
@@ -87,26 +69,17 @@ def _concatenate_ids(id_chunks: list[Words]) -> Words:
     return np.ascontiguousarray(np.concatenate(id_chunks)) if id_chunks else np.empty((0, 2), np.uint64)
 
 
-def _is_posted_here(meta: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
-    """Return which journal rows are transfers that this group decided and posted, given the last word of each row."""
-    is_posted: npt.NDArray[np.bool_] = (
-        (extract_kinds(meta) - _FIRST_KIND < _KINDS)
-        & (extract_outcomes(meta) - np.uint64(1) < _EFFECTS)
-        & _IS_OWN_DECISION[(meta >> STEP_SHIFT).view(np.int64)]
-    )
-    return is_posted
-
-
-def _needs_lookup(block: Block, other: int) -> npt.NDArray[np.bool_]:
-    meta = block.rows[:, LAST_WORD].copy()
-    needs_lookup = _is_posted_here(meta)
+def _list_ids_to_look_up(block: Block, other: int) -> Words:
+    posted = PostedRows(len(block.rows))
+    posted.add(block.rows, 0)
     sides = read_block_sides(block)
-    if sides is not None:
-        involves_other = (sides == other).any(axis=1)
-        if ((meta[len(meta) - len(sides) :] >> LEG_SHIFT) & LEG_MASK).any():
-            involves_other = _spread_over_chains(block, involves_other)
-        needs_lookup[len(meta) - len(sides) :] &= ~involves_other
-    return needs_lookup
+    if sides is None:
+        return posted.ids
+    first_step_row, involves_other = len(block.rows) - len(sides), (sides == other).any(axis=1)
+    if ((block.rows[first_step_row:, LAST_WORD] >> LEG_SHIFT) & LEG_MASK).any():
+        involves_other = _spread_over_chains(block, involves_other)
+    is_known_to_other = np.concatenate((np.zeros(first_step_row, np.bool_), involves_other))
+    return posted.ids[~is_known_to_other[posted.positions]]
 
 
 def _spread_over_chains(block: Block, leg_mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
@@ -125,20 +98,16 @@ class FingerprintBatch(NamedTuple):
     end: ComparisonCursor
     is_last: bool
     """Whether the range reached the end of the saved journal."""
-    first_position: int
-    """The journal position of the first of the range's `k` rows."""
-    ids: Words
-    """The ids of all rows of the range, posted or not. Shape (k, 2)."""
-    row_indexes: npt.NDArray[np.int64]
-    """The indexes in `ids` of the posted transfers, ordered by checking group. Shape (n,)."""
-    fingerprints: npt.NDArray[np.uint64]
-    """The fingerprints of those transfers' ids, in the same order. Shape (n,)."""
+    posted: PostedRows
+    order: npt.NDArray[np.int64]
+    """The indexes of the transfers in `posted`, ordered by checking group. Shape (n,)."""
     checkers: npt.NDArray[np.uint16]
-    """The checking group of each fingerprint, in ascending order. Shape (n,)."""
+    """The checking group of each entry of `order`, in ascending order. Shape (n,)."""
 
-    def locate_share(self, checker: int) -> slice:
-        """Return the part of `row_indexes` and `fingerprints` that the group `checker` checks."""
-        return slice(*np.searchsorted(self.checkers, np.array((checker, checker + 1), np.uint16)).tolist())
+    def select_share(self, checker: int) -> npt.NDArray[np.int64]:
+        """Return the indexes in `posted` of the transfers whose ids the group `checker` checks."""
+        start, end = np.searchsorted(self.checkers, np.array((checker, checker + 1), np.uint16)).tolist()
+        return self.order[start:end]
 
 
 def read_fingerprints(
@@ -156,51 +125,39 @@ def read_fingerprints(
     batches = {}
     for start in starts:
         # A cursor is past the end if the data folder was replaced by an older one.
-        ids, meta, cursor = _read_rows(store, min(start, end), end, since)
-        row_indexes = np.flatnonzero(_is_posted_here(meta))
-        fingerprints = hash_ids(ids, settings.hash_seed)[row_indexes]
-        checkers = slot_owners[fingerprints.view(np.int64) & (SLOTS - 1)]
+        posted, cursor = _read_posted_rows(store, min(start, end), end, since, settings.hash_seed)
+        checkers = slot_owners[posted.fingerprints.view(np.int64) & (SLOTS - 1)]
         order = np.argsort(checkers, kind="stable")
-        batches[start] = FingerprintBatch(
-            min(start, end),
-            cursor,
-            cursor.position >= end.position,
-            cursor.position - len(ids),
-            ids,
-            row_indexes[order],
-            fingerprints[order],
-            checkers[order],
-        )
+        is_last = cursor.position >= end.position
+        batches[start] = FingerprintBatch(min(start, end), cursor, is_last, posted, order, checkers[order])
     return batches
 
 
-def _read_rows(
-    store: Store, start: ComparisonCursor, end: ComparisonCursor, since: int
-) -> tuple[Words, npt.NDArray[np.uint64], ComparisonCursor]:
-    """Return the ids and last words of the next rows between two cursors, and the cursor after those rows."""
-    chunks: list[Words] = []
+def _read_posted_rows(
+    store: Store, start: ComparisonCursor, end: ComparisonCursor, since: int, seed: int
+) -> tuple[PostedRows, ComparisonCursor]:
+    """Return the posted transfers among the next rows between two cursors, and the cursor after those rows."""
+    posted = PostedRows(min(end.position - start.position, ANNOUNCED_ROWS_MAX + BLOCK_BYTES_MAX // RECORD_BYTES), seed)
     small_blocks = bytearray()
     position, log_index, row_count = *start, 0
+
+    def add_rows(rows: bytes | memoryview, end_position: int) -> None:
+        posted.add(as_words(rows), end_position - len(rows) // RECORD_BYTES)
+
     with closing(_iterate_block_rows(store, start, since)) as blocks:
         for end_position, block_log_index, rows in islice(blocks, ANNOUNCED_BLOCKS_MAX):
             if block_log_index > end.log_index or row_count >= ANNOUNCED_ROWS_MAX:
                 break
-            position, log_index = end_position, block_log_index
-            row_count += len(rows) // RECORD_BYTES
             if len(rows) <= _SMALL_BLOCK_BYTES_MAX:
                 small_blocks += rows
-                continue
-            if small_blocks:
-                chunks.append(_select_words(small_blocks))
-                small_blocks = bytearray()
-            chunks.append(_select_words(rows))
-    words = np.concatenate((*chunks, _select_words(small_blocks)))
-    return words[:, :2], np.ascontiguousarray(words[:, 2]), ComparisonCursor(position, log_index)
-
-
-def _select_words(rows: bytes | bytearray | memoryview) -> Words:
-    """Return a copy of the two id words and the last word of each encoded row. Shape (k, 3)."""
-    return np.frombuffer(rows, np.uint64).reshape(-1, RECORD_WORDS)[:, _NEEDED_WORDS]
+            else:
+                add_rows(bytes(small_blocks), position)
+                small_blocks.clear()
+                add_rows(rows, end_position)
+            position, log_index = end_position, block_log_index
+            row_count += len(rows) // RECORD_BYTES
+    add_rows(bytes(small_blocks), position)
+    return posted, ComparisonCursor(position, log_index)
 
 
 def _iterate_block_rows(

@@ -171,7 +171,7 @@ async def test_what_groups_post_together_is_no_reused_id(tmp_path: Path, monkeyp
         decided_here = ids_of(read_batch(store, 9, ComparisonCursor()).ids)
         assert decided_here == [one.id for one in (alone, to_0, held, *linked)]
         (announced,) = read_fingerprints(store, initial_settings(config), [ComparisonCursor()]).values()
-        assert ids_of(announced.ids[sorted(announced.row_indexes)]) == decided_here
+        assert ids_of(announced.posted.ids) == decided_here
         assert (announced.end, announced.is_last) == (whole.cursor, True)
         monkeypatch.setattr(posted_ids, "BLOCKS_PER_READ_MAX", 1)
         assert part_by_part(store, 0) == decided_here, "nothing is missed, and nothing read twice"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.service.reused_ids import findings, posted_ids
+from engine.service.reused_ids import announcer, findings, posted_ids
 from tests.simulation.virtual_loop import virtually
 from tests.support.announcing_groups import AnnouncingCluster
 
@@ -49,6 +49,20 @@ def test_each_id_is_read_once_sent_once_and_looked_up_nowhere(tmp_path: Path, gr
         assert cluster.traffic["lookups"] == 0
 
     run(story, tmp_path, groups)
+
+
+def test_a_fast_growing_journal_is_announced_before_the_interval_has_passed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(announcer, "EARLY_ANNOUNCE_ROWS", 300)
+
+    async def story(cluster: AnnouncingCluster) -> None:
+        for block in range(100):  # One interval would collect 2,000 rows.
+            cluster.groups[0].journal.post(range(1 + 100 * block, 101 + 100 * block))
+            await asyncio.sleep(0.1)
+            assert 100 * (block + 1) - cluster.traffic["fingerprints"] <= 600
+
+    run(story, tmp_path)
 
 
 def test_the_number_of_requests_does_not_depend_on_the_number_of_records(tmp_path: Path) -> None:

@@ -34,11 +34,11 @@ def test_batches_cover_every_row_once(
         batch = read_fingerprints(cast(Store, journal), SETTINGS, [cursor], since)[cursor]
         assert (batch.start, batch.is_last) == (cursor, batch.end.position == row_count)
         for checker in (1, 3):
-            share = batch.locate_share(checker)
-            rows, fingerprints = batch.row_indexes[share], batch.fingerprints[share]
-            assert np.array_equal(fingerprints, hash_ids(batch.ids[rows], SETTINGS.hash_seed))
+            share = batch.select_share(checker)
+            ids, fingerprints = batch.posted.ids[share], batch.posted.fingerprints[share]
+            assert np.array_equal(fingerprints, hash_ids(ids, SETTINGS.hash_seed))
             assert ((fingerprints % 4096 < 1000) == (checker == 3)).all()
-            assert np.array_equal(batch.ids[rows, 0], batch.first_position + rows)
-            positions += batch.ids[rows, 0].tolist()
+            assert np.array_equal(ids[:, 0], batch.posted.positions[share])
+            positions += ids[:, 0].tolist()
         cursor = batch.end
     assert sorted(positions) == list(range(since, row_count))
