@@ -11,6 +11,7 @@ import numpy.typing as npt
 from engine.core.bounds import GROUPS_MAX
 from engine.core.jit import cached_jit
 from engine.core.placement import hash_id
+from engine.core.prefetch import prefetch
 from engine.core.records import Words
 
 CLAIM_SLOTS_MIN: Final = 1 << 12
@@ -27,12 +28,20 @@ _NO_CLAIMS: Final = np.uint32(0)
 _DEBIT_GROUP_SHIFT: Final = np.uint64(10)
 _HAS_EXTRA_CLAIMS: Final = np.uint64(1 << 20)
 _HAS_MIXED_GROUPS: Final = np.uint64(1 << 21)
+_PREFETCH_DISTANCE: Final = 16
 _ID_SHIFT: Final = np.uint64(22)
 _ID_HASH_MIN: Final = np.uint64(1 << 22)
 _ID_MASK: Final = np.uint64((1 << 64) - (1 << 22))
 
 if GROUPS_MAX > 1 << 10:
     raise AssertionError("the number of a group needs more than 10 bits")
+
+
+@cached_jit("void(u8[::1], u8[::1], i8)", inline="always")
+def _prefetch_later_slot(table: npt.NDArray[np.uint64], hashes: npt.NDArray[np.uint64], index: int) -> None:
+    """Prefetch the slot of an id that comes after `index`, because a busy router's table exceeds the CPU cache."""
+    later_hash = hashes[min(index + _PREFETCH_DISTANCE, len(hashes) - 1)]
+    prefetch(table, np.int64((later_hash >> _ID_SHIFT) & np.uint64(len(table) - 1)), 0)
 
 
 @cached_jit("i8(u8[:, :], u2[:, :], u8, b1, u8[::1], u4[::1], u8[::1])", nogil=True)
@@ -52,14 +61,14 @@ def _claim_ids(
     """
     slot_mask, refused_count = np.uint64(len(table) - 1), 0
     for row_index in range(len(rows)):
-        id_hash = hash_id(rows[row_index, 0], rows[row_index, 1], seed) & _ID_MASK
-        if id_hash == _EMPTY:
-            id_hash = _ID_HASH_MIN
+        claimed_hashes[row_index] = max(hash_id(rows[row_index, 0], rows[row_index, 1], seed) & _ID_MASK, _ID_HASH_MIN)
+    for row_index in range(len(rows)):
+        _prefetch_later_slot(table, claimed_hashes, row_index)
+        id_hash = claimed_hashes[row_index]
         new_entry = id_hash | np.uint64(sides[row_index, 0]) << _DEBIT_GROUP_SHIFT | np.uint64(sides[row_index, 1])
         slot = (id_hash >> _ID_SHIFT) & slot_mask
         while table[slot] != _EMPTY and (table[slot] ^ id_hash) & _ID_MASK != _EMPTY:
             slot = (slot + _ONE) & slot_mask
-        claimed_hashes[row_index] = id_hash
         if table[slot] == _EMPTY:
             table[slot] = new_entry
         elif force or table[slot] & ~_HAS_EXTRA_CLAIMS == new_entry:
@@ -85,6 +94,7 @@ def _release_claims(
     """
     slot_mask, count = np.uint64(len(table) - 1), 0
     for row_index in range(len(claimed_hashes)):
+        _prefetch_later_slot(table, claimed_hashes, row_index)
         id_hash = claimed_hashes[row_index]
         if id_hash & CLAIM_REFUSED != _EMPTY:
             continue
@@ -212,6 +222,8 @@ def _record_groups(
     """
     count = 0
     for row_index in range(len(rows)):
+        later_row = min(row_index + _PREFETCH_DISTANCE, len(rows) - 1)
+        prefetch(table, np.int64(hash_id(rows[later_row, 0], rows[later_row, 1], _SEED) & _RECENT_SLOT_MASK), 0)
         id_hash = hash_id(rows[row_index, 0], rows[row_index, 1], _SEED)
         slot = np.int64(id_hash & _RECENT_SLOT_MASK)
         stored_entry, credit_group = table[slot], np.uint64(sides[row_index, 1])

@@ -125,7 +125,6 @@ from engine.core.kernel.stored_records import (
 from engine.core.kernel.tables import (
     find_reservation,
     hash_id_at,
-    prefetch,
     prefetch_matching_row,
     prefetch_next_entry,
     prefetch_row,
@@ -133,6 +132,7 @@ from engine.core.kernel.tables import (
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO, add, is_less
 from engine.core.outcomes import build_precedence_ranks
+from engine.core.prefetch import prefetch
 from engine.core.records import AMOUNT, DEBIT, EFFECTIVE_AT, FOLLOWED, ID, LAST_WORD, LEDGER, REFERENCE, TIMESTAMP, Kind
 
 # ---- Checking a coordinator's decision ----

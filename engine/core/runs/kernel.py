@@ -63,12 +63,13 @@ from engine.core.kernel.tables import (
     find_account,
     find_hashed,
     hash_id_at,
-    prefetch,
     prefetch_matching_row,
+    prefetch_next_entry,
     prefetch_row,
     prefetch_slot,
 )
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
+from engine.core.prefetch import prefetch
 from engine.core.records import (
     AMOUNT,
     CREDIT,
@@ -238,6 +239,7 @@ def _find_transactions(tables: LedgerTables, work: WorkArrays, start: I64, end: 
         prefetch_slot(slots, work.hashes[record_index])
     for record_index in range(start, end):
         prefetch_matching_row(slots, tables.transactions, work.hashes[record_index])
+        prefetch_next_entry(slots, tables.transactions, work.hashes[record_index])
     for record_index in range(start, end):
         transaction_row = work.stored_indices[record_index] = find_hashed(
             slots, tables.transactions, work.hashes[record_index], batch[record_index, ID], batch[record_index, ID + 1]

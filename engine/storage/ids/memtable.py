@@ -9,8 +9,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.kernel.tables import prefetch
 from engine.core.kernel.u128 import ONE, ZERO
+from engine.core.prefetch import prefetch
 from engine.core.records import Words
 from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.jit import copy_row, entry, outlined

@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.kernel.tables import prefetch
 from engine.core.kernel.u128 import ONE, ZERO
+from engine.core.prefetch import prefetch
 from engine.core.records import Words
 from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper
 from engine.storage.read_ahead import preload_if_small
@@ -139,7 +139,7 @@ def _find_account_range(sections: RunSections, accounts_section: int, account: i
 
 
 _PREFETCH_DISTANCE: Final = 24
-"""Number of entries that the running sum loop looks ahead to prefetch their amounts into the CPU cache."""
+"""Number of entries that a loop looks ahead to prefetch their amounts or times into the CPU cache."""
 _DIGIT_BITS: Final = 11
 _DIGIT_MASK: Final = np.uint64((1 << _DIGIT_BITS) - 1)
 _NO_TIMES: Final = np.empty(0, np.uint64)
@@ -269,7 +269,10 @@ def _copy_selected_entries(
 ) -> int:
     """Copy the keys of the selected accounts, look up their transfers' times, and return the number copied."""
     count = 0
-    for key in keys:
+    for index in range(len(keys)):
+        if index + _PREFETCH_DISTANCE < len(keys):
+            prefetch(order_times, np.int64((keys[index + _PREFETCH_DISTANCE] & LOW_32_MASK) >> ONE), 0)
+        key = keys[index]
         if is_selected[key >> SHIFT_32]:
             selected_keys[count], times[count] = key, order_times[(key & LOW_32_MASK) >> ONE]
             count += 1
