@@ -1,21 +1,14 @@
-"""Tests the TypeScript client by building it and running it with Node.js against a live cluster."""
+"""Builds the TypeScript client, and runs it against a live cluster in each way that Node.js services load it."""
 
-import os
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from postingengine.testing import Engine
-from tests.support.paths import ROOT
+from tests.support.typescript_client import INSTALL_OPTIONS, build_client, install_locked_packages, run
 
 pytestmark = pytest.mark.long
-
-CLIENT = ROOT / "client" / "typescript"
-NODE_VERSION_MIN = 20
-INSTALL_S_MAX, TEST_S_MAX = 240, 120
-
 
 SHOP = """
 import { newId, PostingClient } from "posting-engine-client";
@@ -25,61 +18,64 @@ const client = new PostingClient(address, { ca, cert, key });
 console.log((await client.createAccount({ id: newId(), ledger: 1 })).outcome);
 client.close();
 """
+REQUIRE_BANNER = '--banner:js=import{createRequire}from"node:module";const require=createRequire(import.meta.url);'
+"""An ES module bundle needs `require`, because grpc-js loads Node's own modules with it."""
 
 
-def npm(
-    *arguments: str, within_s: float, folder: Path = CLIENT, **environment: str
-) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run(
-        ["npm", *arguments],
-        cwd=folder,
-        env=os.environ | environment,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=within_s,
-        check=False,
-    )
+@pytest.fixture(scope="module")
+def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build_client(tmp_path_factory.mktemp("typescript"))
 
 
-def require_packages() -> None:
-    """Install what the lock file names, unless it is there; skips the test where that cannot be."""
-    if shutil.which("node") is None or shutil.which("npm") is None:
-        pytest.skip("node and npm are not installed")
-    version = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True).stdout.strip()
-    if int(version.lstrip("v").split(".")[0]) < NODE_VERSION_MIN:
-        pytest.skip(f"node is {version}; the client needs {NODE_VERSION_MIN}")
-    installed, locked = CLIENT / "node_modules" / ".package-lock.json", CLIENT / "package-lock.json"
-    if not installed.exists() or installed.stat().st_mtime < locked.stat().st_mtime:
-        done = npm("ci", "--ignore-scripts", "--no-audit", "--no-fund", within_s=INSTALL_S_MAX)
-        if done.returncode:
-            pytest.skip(f"npm cannot install the client's packages: {done.stderr.strip()[-500:]}")
+@pytest.fixture(scope="module")
+def consumer(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A project with esbuild, jest and the packed client installed."""
+    project = shutil.copytree(package / "test/consumer", tmp_path_factory.mktemp("consumer") / "project")
+    install_locked_packages(project)
+    archive = run(package, "npm", "pack", "--silent", "--pack-destination", str(project)).strip()
+    run(project, "npm", "install", *INSTALL_OPTIONS, f"./{archive}")
+    return project
 
 
-def test_the_typescript_client_does_what_its_tests_say(posting_engine: Engine) -> None:
-    require_packages()
-    done = npm("test", within_s=TEST_S_MAX, POSTING_ENGINE=posting_engine.address)
-    assert done.returncode == 0, done.stdout + done.stderr
+def run_own_tests(package: Path, environment: dict[str, str]) -> None:
+    run(package, "node", "--test", *map(str, package.glob("dist/test/*.test.js")), environment=environment)
 
 
-def test_a_project_that_installs_it_from_its_folder_speaks_tls(tmp_path: Path) -> None:
-    require_packages()
+def test_the_clients_own_tests_pass(package: Path, posting_engine: Engine) -> None:
+    run_own_tests(package, {"POSTING_ENGINE": posting_engine.address})
+
+
+def test_a_project_that_installs_the_client_from_its_folder_uses_tls(package: Path, tmp_path: Path) -> None:
     with Engine(secure=True) as engine:
-        shown = {f"POSTING_ENGINE_{name.upper()}": str(path) for name, path in engine.certificates.items()}
-        done = npm("test", within_s=TEST_S_MAX, POSTING_ENGINE=engine.address, **shown)
-        assert done.returncode == 0, done.stdout + done.stderr
+        files = {name: str(engine.certificates[name]) for name in ("ca", "cert", "key")}
+        environment = {f"POSTING_ENGINE_{name.upper()}": path for name, path in files.items()}
+        folder = Path(files["ca"]).parent
+        (router_key,) = folder.glob("router*.key")
+        environment["POSTING_ENGINE_ROUTER_KEY"] = str(router_key)
+        environment["POSTING_ENGINE_ROUTER_CERT"] = str(router_key.with_suffix(".pem"))
+        run_own_tests(package, {"POSTING_ENGINE": engine.address, **environment})
         (tmp_path / "package.json").write_text('{"name": "shop", "version": "1.0.0", "type": "module"}')
         (tmp_path / "shop.js").write_text(SHOP)
-        # Its own copy of gRPC's package, as most services have one.
-        installed = npm("install", "@grpc/grpc-js", str(CLIENT), within_s=INSTALL_S_MAX, folder=tmp_path)
-        assert installed.returncode == 0, installed.stderr
-        files = [str(engine.certificates[name]) for name in ("ca", "cert", "key")]
-        paid = subprocess.run(
-            ["node", "shop.js", engine.address, *files],
-            cwd=tmp_path,
-            capture_output=True,
-            text=True,
-            timeout=TEST_S_MAX,
-            check=False,
-        )
-        assert paid.stdout == "ACCOUNT_CREATED\n", paid.stderr
+        # The project has its own copy of grpc-js, as most services do.
+        run(tmp_path, "npm", "install", *INSTALL_OPTIONS, "@grpc/grpc-js", str(package))
+        assert run(tmp_path, "node", "shop.js", engine.address, *files.values()) == "ACCOUNT_CREATED\n"
+
+
+@pytest.mark.parametrize("program", ["require.js", "import.mjs"])
+def test_the_client_loads_with_require_and_import(consumer: Path, posting_engine: Engine, program: str) -> None:
+    assert run(consumer, "node", program, environment={"POSTING_ENGINE": posting_engine.address}) == "paid\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "options"), [("bundle.cjs", ["--minify"]), ("bundle.mjs", ["--format=esm", REQUIRE_BANNER])]
+)
+def test_a_bundle_runs_without_any_other_file(
+    consumer: Path, posting_engine: Engine, tmp_path: Path, name: str, options: list[str]
+) -> None:
+    esbuild = str(consumer / "node_modules/.bin/esbuild")
+    run(consumer, esbuild, "import.mjs", "--bundle", "--platform=node", f"--outfile={tmp_path / name}", *options)
+    assert run(tmp_path, "node", name, environment={"POSTING_ENGINE": posting_engine.address}) == "paid\n"
+
+
+def test_the_client_works_under_jest_without_configuration(consumer: Path, posting_engine: Engine) -> None:
+    run(consumer, str(consumer / "node_modules/.bin/jest"), environment={"POSTING_ENGINE": posting_engine.address})

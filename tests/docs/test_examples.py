@@ -1,8 +1,6 @@
 """The examples in the README, the tutorial, the concept pages, the client guide and the recipes work as printed."""
 
 import re
-import shutil
-import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -17,10 +15,11 @@ import postingengine
 from postingengine import Client, id_of_name
 from postingengine.ids import NameId
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
-from tests.support.example_cluster import COMMAND_S_MAX, ExampleCluster
+from tests.support.example_cluster import ExampleCluster
 from tests.support.manual_examples import PRINTED_ADDRESS, Example, output_matches, read_examples, run_examples
 from tests.support.paths import ROOT
 from tests.support.postgres_server import postgres_server
+from tests.support.typescript_client import build_client, run
 
 CLIENT_GUIDE: Final = ROOT / "docs/clients.md"
 RECIPES: Final = sorted(ROOT.glob("docs/recipes/*.md"))
@@ -105,22 +104,12 @@ def test_python_recipes_print_the_same_wherever_their_accounts_live(
 
 @pytest.mark.long
 def test_typescript_example_prints_what_it_shows(cluster: ExampleCluster, tmp_path: Path) -> None:
-    if shutil.which("npm") is None:
-        pytest.skip("node and npm are not installed")
-    # Build in a copy, because another test may be building the client in the checkout at the same time.
-    package = tmp_path / "client/typescript"
-    shutil.copytree(ROOT / "client/typescript", package, ignore=shutil.ignore_patterns("node_modules", "dist"))
-    shutil.copytree(ROOT / "proto", tmp_path / "proto")
-    run = partial(subprocess.run, cwd=package, capture_output=True, text=True, timeout=COMMAND_S_MAX)
-    installation = run(["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"])
-    if installation.returncode:
-        pytest.skip(f"npm cannot install the client's packages: {installation.stderr[-500:]}")
-    run(["npm", "run", "build"], check=True)
+    package = build_client(tmp_path)
     cluster.start()
     (example,) = (example for example in read_examples(CLIENT_GUIDE) if example.language == "ts")
     (package / "example.mjs").write_text(example.code.replace(PRINTED_ADDRESS, cluster.address))
-    program = run(["node", "example.mjs"])
-    assert output_matches(example.output, program.stdout), program.stdout + program.stderr
+    output = run(package, "node", "example.mjs")
+    assert output_matches(example.output, output), output
 
 
 def test_grpcurl_example_is_a_valid_request() -> None:

@@ -41,6 +41,17 @@ export function minorUnits(text: string, scale: number): bigint {
   return minor;
 }
 
+/** Formats minor units as a decimal string with `scale` decimal places: `formatAmount(-1250n, 2)` is "-12.50". */
+export function formatAmount(minor: bigint, scale: number): string {
+  if (typeof minor !== "bigint") {
+    throw new TypeError(`the amount is ${JSON.stringify(minor)}; it must be a bigint of minor units, such as 1250n`);
+  }
+  whole(scale, "scale", SCALE_MAX);
+  const digits = String(minor < 0n ? -minor : minor).padStart(scale + 1, "0");
+  const unsignedText = scale === 0 ? digits : `${digits.slice(0, -scale)}.${digits.slice(-scale)}`;
+  return minor < 0n ? `-${unsignedText}` : unsignedText;
+}
+
 /** Encodes an amount. Throws an error that names the field if the amount is invalid. */
 export function halvesOf(amount: bigint, field: string): Halves {
   if (typeof amount !== "bigint") {

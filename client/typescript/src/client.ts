@@ -1,9 +1,8 @@
 // The client class. Refusals are returned as results, and a `Fault` is thrown only if a request has no outcome.
 
-import { readFileSync } from "node:fs";
 import { inspect } from "node:util";
 
-import { ChannelCredentials, credentials, status } from "@grpc/grpc-js";
+import { status } from "@grpc/grpc-js";
 
 import {
   type Account,
@@ -31,8 +30,10 @@ import { type AccountSearch, accountSearchMessage, type Found, type FoundMessage
 import { follow } from "./following.js";
 import { type History, type HistoryMessage, historyMessage, historyOf } from "./history.js";
 import { bytesOf, idOf, newId } from "./ids.js";
+import { Routers } from "./routers.js";
 import { type EntriesPage, type Entry, entryOf, type Period, statementMessage } from "./statements.js";
-import { type Followed, type Follower, following, type Result, resultOf, type Transfer, transferMessage } from "./transfers.js";
+import { buildCredentials, type TlsOptions } from "./tls.js";
+import { type Followed, type Follower, following, type Result, resultOf, type Transfer, transferMessage, withFlag } from "./transfers.js";
 
 const ITEMS_MAX = 8190;
 const MISSING_RESULT_STATUS = { code: status.UNKNOWN, message: "the server's response has no result for this item", details: [] };
@@ -49,17 +50,9 @@ const LIMITS_IGNORED: Told = {
   retryAfterMs: undefined,
 };
 
-export interface Options {
+export interface Options extends TlsOptions {
   /** The time limit of a call in milliseconds, including retries. The default is 10,000. */
   timeoutMs?: number;
-  /**
-   * For TLS, the CA certificate to trust. Like this service's `cert` and `key`, it is a PEM file's path or contents.
-   */
-  ca?: string | Buffer;
-  cert?: string | Buffer;
-  key?: string | Buffer;
-  /** gRPC credentials to use instead. They must come from the same copy of @grpc/grpc-js that this package uses. */
-  credentials?: ChannelCredentials;
 }
 
 interface ResultMessage {
@@ -78,6 +71,11 @@ interface TransfersPage extends Page {
   transfers: FoundMessage[];
 }
 
+interface TransferAnswer {
+  stored: FoundMessage | null;
+  fault: StatusMessage | null;
+}
+
 interface AccountsPage extends Page {
   accounts: AccountAnswer[];
 }
@@ -87,7 +85,7 @@ interface LedgersPage extends Page {
 }
 
 /**
- * Posts transfers and reads accounts, balances and events through a router or node.
+ * Posts transfers and reads accounts, balances and events through one or more routers.
  *
  * A refusal, such as insufficient funds, is returned as a `Result`. A `Fault` is thrown only if there is no outcome.
  * The client retries transient failures with the same ids until `timeoutMs` has passed. Repeating a write with the same
@@ -96,13 +94,17 @@ interface LedgersPage extends Page {
 export class PostingClient {
   readonly #connection: Connection;
 
-  /** Creates a client for the router or node at `address`, given as host:port. */
-  constructor(address: string, options: Options = {}) {
+  /**
+   * Creates a client for the routers at `addresses`: one host:port, or several in a list or separated by commas.
+   *
+   * Calls go to the first router until it fails, and then to the next one.
+   */
+  constructor(addresses: string | readonly string[], options: Options = {}) {
     const timeoutMs = options.timeoutMs ?? 10_000;
     if (typeof timeoutMs !== "number" || Number.isNaN(timeoutMs)) {
       throw new TypeError(`timeoutMs is ${inspect(timeoutMs)}; it must be a number of milliseconds`);
     }
-    this.#connection = new Connection(address, buildCredentials(options), timeoutMs);
+    this.#connection = new Connection(new Routers(addresses, buildCredentials(options)), timeoutMs);
   }
 
   close(): void {
@@ -132,7 +134,8 @@ export class PostingClient {
    * Throws as `post`. A retry is safe only with the same `id`, which is the commit's own idempotency key.
    */
   commit(reservation: Followed, { keepRest, ...options }: Follower & { keepRest?: boolean } = {}): Promise<Result> {
-    return this.post({ ...following("COMMIT", reservation, options, AMOUNT_ALL), flags: keepRest ? ["KEEP_REST"] : [] });
+    const commit = following("COMMIT", reservation, options, AMOUNT_ALL);
+    return this.post(keepRest ? withFlag(commit, "KEEP_REST") : commit);
   }
 
   /** Cancels a reservation, making its remaining amount available again. Throws as `post`. */
@@ -161,6 +164,24 @@ export class PostingClient {
     const request = { transfers: withIds.map(transferMessage) };
     const holds = withIds.map(({ kind }) => kind === "RESERVE");
     return this.#sendBatch("PostTransfers", request, withIds.map(({ id }) => id), { holds });
+  }
+
+  /**
+   * Posts up to 8190 transfers atomically, and returns one `Result` per leg, in order.
+   *
+   * If a leg is refused, its result gives the reason and the other legs report CHAIN_FAILED. Throws a `Fault` if there
+   * is no outcome. A retry is safe with the same legs, ids and order.
+   */
+  async postChain(legs: readonly Transfer[]): Promise<Result[]> {
+    const results = await this.postAll(legs.map((leg, index) => (index < legs.length - 1 ? withFlag(leg, "LINKED") : leg)));
+    const faults = results.filter((result) => result instanceof Fault);
+    if (faults.length > 0) {
+      // The other legs of an invalid leg only report that their chain is invalid, so prefer the fault with the cause.
+      const { told } = faults.find(({ reason }) => reason !== "CHAIN_INVALID") ?? faults[0]!;
+      const ids = faults.flatMap((fault) => fault.ids);
+      throw new Fault(told, ids.length > 0, ids);
+    }
+    return results as Result[];
   }
 
   /** Creates one account and returns its result. Throws a `Fault` if there is no outcome. A retry is safe. */
@@ -222,6 +243,16 @@ export class PostingClient {
       const faults = response.accounts.filter((item) => item.answer !== "state").map((item) => toldBy(item.fault));
       const failure = faults.find((fault) => fault.code !== status.NOT_FOUND);
       return [failure === undefined ? response.accounts.map(balanceOf) : undefined, failure];
+    });
+  }
+
+  /** Reads up to 8190 transfers, including refused ones, in the order of `ids`. An unknown id is returned as undefined. */
+  async transfers(ids: readonly string[]): Promise<(Found | undefined)[]> {
+    const request = { ids: requireBatchSize(ids).map((id) => bytesOf(id, "id")) };
+    return this.#connection.ask("GetTransfers", request, [], ({ transfers }: { transfers: TransferAnswer[] }) => {
+      const faults = transfers.filter(({ stored }) => !stored).map(({ fault }) => toldBy(fault ?? MISSING_RESULT_STATUS));
+      const failure = faults.find((fault) => fault.code !== status.NOT_FOUND);
+      return [failure ? undefined : transfers.map(({ stored }) => (stored ? foundOf(stored) : undefined)), failure];
     });
   }
 
@@ -342,23 +373,4 @@ function singleResult([answer]: (Result | Fault)[]): Result {
     throw answer;
   }
   return answer!;
-}
-
-/** Builds the channel credentials from the options. Throws a TypeError for an invalid combination. */
-function buildCredentials({ ca, cert, key, credentials: channelCredentials }: Options): ChannelCredentials {
-  const isPem = ca !== undefined || cert !== undefined || key !== undefined;
-  if (channelCredentials !== undefined && isPem) {
-    throw new TypeError("credentials and ca, cert and key exclude each other: give one or the other");
-  }
-  if (channelCredentials !== undefined && !(channelCredentials instanceof ChannelCredentials)) {
-    throw new TypeError("credentials are of another copy of @grpc/grpc-js, which this one cannot use: give ca, cert and key");
-  }
-  if (!isPem) {
-    return channelCredentials ?? credentials.createInsecure();
-  }
-  if ((cert === undefined) !== (key === undefined)) {
-    throw new TypeError("a certificate and its key belong together: give both, cert and key");
-  }
-  const [root, secret, chain] = [ca, key, cert].map((item) => (typeof item === "string" ? readFileSync(item) : item ?? null));
-  return credentials.createSsl(root, secret, chain);
 }

@@ -1,11 +1,12 @@
-// The gRPC connection to a router or node, with retries, paging and event streams.
+// Makes gRPC calls, with retries, failover between routers, paging and event streams.
 
 import { setTimeout as pause } from "node:timers/promises";
 
-import { type ChannelCredentials, Client, type ClientReadableStream, connectivityState, status, type ServiceError } from "@grpc/grpc-js";
+import { type Client, type ClientReadableStream, connectivityState, status, type ServiceError } from "@grpc/grpc-js";
 
 import { decode, encode } from "./contract.js";
 import { Fault, type Told, toldBy, toldByError } from "./faults.js";
+import type { Routers } from "./routers.js";
 
 const PACKAGE = "postingengine.v1.";
 const READY = connectivityState.READY;
@@ -42,10 +43,8 @@ interface CallOptions {
 /** Calls the methods of PostingService by name. */
 export class Connection {
   readonly timeoutMs: number;
-  readonly #address: string;
-  readonly #credentials: ChannelCredentials;
+  readonly #routers: Routers;
   readonly #streams = new Set<ClientReadableStream<Buffer>>();
-  #client: Client;
   /** The time of the last response, and the start of the first call after it. */
   #lastResponseMs = 0;
   #waitingSinceMs = 0;
@@ -56,11 +55,9 @@ export class Connection {
   #closeTimer: NodeJS.Timeout | undefined;
 
   /** `timeoutMs` is the time limit of a call, including retries. */
-  constructor(address: string, credentials: ChannelCredentials, timeoutMs: number) {
-    this.#address = address;
-    this.#credentials = credentials;
+  constructor(routers: Routers, timeoutMs: number) {
+    this.#routers = routers;
     this.timeoutMs = timeoutMs;
-    this.#client = this.#connect();
   }
 
   close(): void {
@@ -133,26 +130,29 @@ export class Connection {
     const untilMs = performance.now() + timeoutMs; // A monotonic clock, which wall-clock changes do not affect.
     let mayBeLogged = false;
     let lastEngineStatus: Told | undefined;
-    let attemptMs = ATTEMPT_MS_MAX;
+    // An unresponsive router must leave time to try another one.
+    let attemptMs = this.#routers.count > 1 ? Math.min(ATTEMPT_MS_MAX, timeoutMs / 2) : ATTEMPT_MS_MAX;
     for (let attempt = 1; ; attempt++) {
       if (isLast ? this.#isOver : this.#isClosed) {
         throw new Fault(CLOSED, mayBeLogged && ids.length > 0, ids);
       }
-      const client = this.#client;
+      const client = this.#routers.current;
       this.#waitingSinceMs = this.#lastResponseMs >= this.#waitingSinceMs ? performance.now() : this.#waitingSinceMs;
       const data = encode(`${PACKAGE}${method}Request`, { ...request, attempt: Math.min(attempt, ATTEMPT_MAX) });
       let value: Value | undefined;
       let failure: Told | undefined;
       const startedMs = performance.now();
-      const reply = await this.#call(method, data, Math.min(untilMs - startedMs, attemptMs));
-      if (performance.now() - startedMs > attemptMs / 2) {
+      const reply = await call(client, method, data, Math.min(untilMs - startedMs, attemptMs));
+      const isConnected = client.getChannel().getConnectivityState(false) === READY;
+      if (isConnected && performance.now() - startedMs > attemptMs / 2) {
         attemptMs *= 2; // A large batch may need more time and would otherwise never finish.
       }
       if (reply instanceof Error) {
-        failure = toldByError(reply, this.#isOver || client.getChannel().getConnectivityState(false) === READY);
+        failure = toldByError(reply, this.#isOver || isConnected);
       } else {
         [value, failure] = read(decode<Response>(`${PACKAGE}${method}Response`, reply), mayBeLogged);
       }
+      this.#failOverAfter(failure, client);
       if (!(reply instanceof Error) || failure!.code !== status.DEADLINE_EXCEEDED || failure!.reason !== "") {
         this.#lastResponseMs = performance.now();
       } else {
@@ -179,7 +179,7 @@ export class Connection {
   /** Yields the responses of a server stream, and throws a `Fault` with the reason when it ends. */
   async *hear<Response>(method: string, request: object): AsyncGenerator<Response, never, undefined> {
     this.requireOpen();
-    const client = this.#client;
+    const client = this.#routers.current;
     const data = encode(`${PACKAGE}${method}Request`, request);
     const stream = client.makeServerStreamRequest(pathOf(method), identity, identity, data);
     stream.on("error", () => undefined); // The iterator reports the error.
@@ -189,6 +189,7 @@ export class Connection {
       for (;;) {
         const reply = await nextResponse(stream, replies);
         if ("isTransient" in reply) {
+          this.#failOverAfter(reply, client);
           if (reply === STREAM_TIMED_OUT) {
             this.#reconnect(client);
           }
@@ -205,40 +206,23 @@ export class Connection {
   #end(): void {
     clearTimeout(this.#closeTimer);
     this.#isOver = true;
-    this.#client.close();
+    this.#routers.close();
   }
 
-  #call(method: string, data: Buffer, timeoutMs: number): Promise<Buffer | ServiceError> {
-    const deadline = Date.now() + timeoutMs;
-    return new Promise((resolve) => {
-      this.#client.makeUnaryRequest(pathOf(method), identity, identity, data, { deadline }, (error, reply) =>
-        resolve(error ?? reply!),
-      );
-    });
+  /** Moves to the next router after a failure that another router may not have. Overload is not such a failure. */
+  #failOverAfter(failure: Told | undefined, client: Client): void {
+    if (failure?.isTransient && failure.code !== status.RESOURCE_EXHAUSTED) {
+      this.#routers.failOver(client);
+    }
   }
 
   /**
    * Replaces a connection that a NAT or a dead host dropped silently. It reconnects once, however many calls notice.
    */
   #reconnect(stalled: Client): void {
-    if (stalled === this.#client && !this.#isClosed) {
-      stalled.close(); // Calls in flight can still complete.
-      this.#client = this.#connect();
+    if (!this.#isClosed && this.#routers.replace(stalled)) {
       this.#lastResponseMs = performance.now();
     }
-  }
-
-  #connect(): Client {
-    return new Client(this.#address, this.#credentials, {
-      "grpc.keepalive_time_ms": 10_000,
-      "grpc.keepalive_timeout_ms": 3000,
-      "grpc.enable_http_proxy": 0,
-      "grpc.enable_retries": 0,
-      "grpc.use_local_subchannel_pool": 1,
-      "grpc.initial_reconnect_backoff_ms": 100,
-      "grpc.max_reconnect_backoff_ms": 500,
-      "grpc.max_receive_message_length": 16 << 20,
-    });
   }
 }
 
@@ -250,6 +234,14 @@ export function pauseAfter(failure: Told | undefined, failures: number): number 
     return Math.min(failure.retryAfterMs, PUSHBACK_MS_MAX) * (1 + Math.random() / 2);
   }
   return Math.min(PAUSE_FIRST_MS * 2 ** failures, PAUSE_MS_MAX) * (0.5 + Math.random() / 2);
+}
+
+/** Makes one attempt of a unary call, and returns the response or the error. */
+function call(client: Client, method: string, data: Buffer, timeoutMs: number): Promise<Buffer | ServiceError> {
+  const deadline = Date.now() + timeoutMs;
+  return new Promise((resolve) => {
+    client.makeUnaryRequest(pathOf(method), identity, identity, data, { deadline }, (error, reply) => resolve(error ?? reply!));
+  });
 }
 
 function identity(bytes: Buffer): Buffer {

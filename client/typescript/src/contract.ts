@@ -1,14 +1,10 @@
 // Encodes and decodes the messages in proto/postingengine/v1. 64-bit integers are represented as strings.
 
-import { fileURLToPath } from "node:url";
+import protobuf from "protobufjs/light";
 
-import protobuf from "protobufjs";
+import schema from "./schema.json";
 
-const FOLDER = fileURLToPath(new URL("../../proto/", import.meta.url));
-
-const root = new protobuf.Root();
-root.resolvePath = (_, target) => (target.startsWith("google/protobuf/") ? target : FOLDER + target.replace(FOLDER, ""));
-root.loadSync(["google/rpc/status.proto", "google/rpc/error_details.proto", "postingengine/v1/posting_service.proto"]);
+const root = protobuf.Root.fromJSON(schema as protobuf.INamespace);
 
 /** Serializes a message of the named type. */
 export function encode(name: string, message: object): Buffer {

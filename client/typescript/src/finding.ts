@@ -50,13 +50,16 @@ export interface AccountSearch {
   stale?: boolean;
 }
 
+/** Whether a reservation is still open, or how it ended. */
+export type ReservationState = "OPEN" | "COMMITTED" | "RELEASED" | "EXPIRED";
+
 /** A stored transfer with its outcome and current state. */
 export interface Found extends Texts {
   id: string;
   kind: Kind;
   debit: string;
   credit: string;
-  /** Minor units that moved; 0 if refused. */
+  /** Minor units that moved; 0 if refused. For a reservation, the amount originally reserved, however it ended. */
   moved: bigint;
   ledger: number;
   code: number;
@@ -66,8 +69,18 @@ export interface Found extends Texts {
   outcome: string;
   posted: boolean;
   bookedAt: Date;
+  /** The value date, if the caller gave one. */
+  effectiveAt?: Date;
   /** For a reservation, the minor units that are still reserved. */
   remaining: bigint;
+  /** The state of a reservation. Undefined for other transfers and for a refused reservation. */
+  reservationState?: ReservationState;
+  /** For a reservation, the minor units committed so far. Undefined if an older engine did not record them. */
+  committed?: bigint;
+  /** For a reservation that has ended, the minor units that were released instead of committed. */
+  released?: bigint;
+  /** For a POST or COMMIT, the minor units reversed so far. Undefined if the coordinator group did not respond. */
+  reversed?: bigint;
 }
 
 /** The protobuf form of a StoredTransfer. */
@@ -83,9 +96,14 @@ export interface FoundMessage {
     followed: Uint8Array;
     referenceText: string;
     description: string;
+    effectiveAt: string;
   };
   moved: Halves;
   remaining: Halves;
+  reservationState: string | number;
+  committed: Halves | null;
+  givenBack: Halves | null;
+  reversed: Halves | null;
   outcome: string | number;
   timestamp: string;
 }
@@ -134,10 +152,12 @@ export function consistencyMessage(stale: boolean | undefined): object | undefin
 }
 
 /** Decodes a stored transfer. */
-export function foundOf({ transfer, moved, remaining, outcome, timestamp }: FoundMessage): Found {
+export function foundOf(message: FoundMessage): Found {
+  const { transfer, moved, remaining, reversed, outcome, timestamp } = message;
+  const kind = memberOf(transfer.kind, "TRANSFER_KIND_") as Kind;
   return {
     id: idOf(transfer.id),
-    kind: memberOf(transfer.kind, "TRANSFER_KIND_") as Kind,
+    kind,
     debit: idOf(transfer.debitAccount),
     credit: idOf(transfer.creditAccount),
     moved: unsigned(moved),
@@ -149,6 +169,21 @@ export function foundOf({ transfer, moved, remaining, outcome, timestamp }: Foun
     outcome: memberOf(outcome, "OUTCOME_"),
     posted: tookEffect(outcome),
     bookedAt: dateOf(timestamp),
+    ...(transfer.effectiveAt !== "0" && { effectiveAt: dateOf(transfer.effectiveAt) }),
     remaining: unsigned(remaining),
+    ...decodeReservation(message),
+    ...(reversed && (kind === "POST" || kind === "COMMIT") && { reversed: unsigned(reversed) }),
+  };
+}
+
+function decodeReservation({ reservationState, committed, givenBack }: FoundMessage): Partial<Found> {
+  const state = memberOf(reservationState, "RESERVATION_STATE_");
+  if (state === "UNSPECIFIED") {
+    return {};
+  }
+  return {
+    reservationState: state as ReservationState,
+    ...(committed && { committed: unsigned(committed) }),
+    ...(committed && state !== "OPEN" && { released: unsigned(givenBack) }),
   };
 }

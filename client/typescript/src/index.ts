@@ -1,13 +1,13 @@
 export { NO_LIMIT } from "./accounts.js";
 export type { Account, AccountChange, AccountFlag, AccountState, Allowance, Balance } from "./accounts.js";
 export type { FoundAccount, FoundEntry, Ledger, Left, Limits } from "./accounts.js";
-export { AMOUNT_ALL, minorUnits } from "./amounts.js";
+export { AMOUNT_ALL, formatAmount, minorUnits } from "./amounts.js";
 export type { Kind } from "./checks.js";
 export { PostingClient } from "./client.js";
 export type { Options } from "./client.js";
 export type { Event, EventKind, Following } from "./events.js";
 export { Fault } from "./faults.js";
-export type { AccountSearch, Found, Search } from "./finding.js";
+export type { AccountSearch, Found, ReservationState, Search } from "./finding.js";
 export type { History, Step } from "./history.js";
 export { idOfName, newId } from "./ids.js";
 export type { Entry, Period } from "./statements.js";

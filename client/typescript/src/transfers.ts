@@ -4,6 +4,7 @@ import { halvesOf } from "./amounts.js";
 import { type Kind, KINDS, oneOf, refuse, type Texts, textsMessage, whole } from "./checks.js";
 import { memberOf, tookEffect } from "./contract.js";
 import { bytesOf, referenceBytes } from "./ids.js";
+import { valueDateNanoseconds } from "./times.js";
 
 const TRANSFER_FLAGS = ["LINKED", "BALANCING_DEBIT", "BALANCING_CREDIT", "FORCE", "KEEP_REST", "LATE", "LIMIT_EXEMPT"] as const;
 
@@ -34,18 +35,27 @@ export interface Transfer extends Texts {
   code?: number;
   /** RESERVE only: seconds until the remaining amount is released automatically. The default is never. */
   timeoutS?: number;
+  /** The value date. The default is the booking time. A date in a closed business day needs the flag LATE. */
+  effectiveAt?: Date;
 }
 
 /** The original transfer to commit, release or reverse, as it was posted or as a search returned it. */
 export type Followed = Required<Pick<Transfer, "id" | "debit" | "credit" | "ledger">>;
 
 /** The own fields of a commit, release or reversal, such as its id and amount. */
-export type Follower = Partial<Pick<Transfer, "id" | "amount" | "code" | "reference" | "referenceText" | "description">>;
+export type Follower = Partial<
+  Pick<Transfer, "id" | "amount" | "code" | "reference" | "referenceText" | "description" | "effectiveAt" | "flags">
+>;
 
 /** Builds a COMMIT, RELEASE or REVERSE of the original transfer `followed`. */
 export function following(kind: Kind, followed: Followed, follower: Follower, amount: bigint): Transfer {
   const { id, debit, credit, ledger } = followed;
   return { amount, ...follower, debit, credit, ledger, kind, followed: id };
+}
+
+/** Returns a copy of the transfer that has the flag. */
+export function withFlag(transfer: Transfer, flag: TransferFlag): Transfer {
+  return { ...transfer, flags: [...new Set([...(transfer.flags ?? []), flag])] };
 }
 
 /** The permanent outcome of a request. A retry with the same id returns the same outcome. */
@@ -64,7 +74,7 @@ export interface Result {
 /** Encodes a transfer. Throws an error that names any invalid field. */
 export function transferMessage(transfer: Transfer & { id: string }): object {
   const { id, debit, credit, amount, ledger, kind, flags, followed, reference, code, timeoutS, ...rest } = transfer;
-  const { referenceText, description, ...unknown } = rest;
+  const { referenceText, description, effectiveAt, ...unknown } = rest;
   refuse(unknown, "a transfer");
   return {
     id: bytesOf(id, "id"),
@@ -78,6 +88,7 @@ export function transferMessage(transfer: Transfer & { id: string }): object {
     reference: referenceBytes(reference),
     code: whole(code ?? 0, "code", 65535),
     timeoutS: whole(timeoutS ?? 0, "timeoutS", 2 ** 32 - 1),
+    effectiveAt: valueDateNanoseconds(effectiveAt, "effectiveAt"),
     ...textsMessage(referenceText, description),
   };
 }

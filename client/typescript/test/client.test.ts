@@ -25,7 +25,7 @@ import {
   type Search,
   type Transfer,
 } from "../src/index.js";
-import { accounts, client, outcomes, serve } from "./engine.js";
+import { accounts, client, closedAddress, outcomes, serve } from "./engine.js";
 
 test("money moves once however often it is asked, and a refusal is a value", async () => {
   const [bank, alice] = await accounts();
@@ -73,7 +73,7 @@ test("credentials of another copy of gRPC are refused in one sentence", () => {
 });
 
 test("where nobody listens nothing was sent, and it may be tried again", async () => {
-  const caller = new PostingClient("127.0.0.1:1", { timeoutMs: 200 });
+  const caller = new PostingClient(await closedAddress(), { timeoutMs: 200 });
   await assert.rejects(caller.post({ debit: newId(), credit: newId(), amount: 1n, ledger: 1 }), (fault: Fault) => {
     assert.deepEqual([fault.outcomeUnknown, fault.retryable], [false, true], fault.message);
     return true;

@@ -1,8 +1,13 @@
-// A running cluster, whose router is at POSTING_ENGINE, with ledger 1 of 2 decimal places. A secure one wants the files
-// that POSTING_ENGINE_CA, POSTING_ENGINE_CERT and POSTING_ENGINE_KEY name. And servers that stand in for it.
+// Test fixtures: a client of a running cluster, and fake servers.
+//
+// POSTING_ENGINE is the router's address, and ledger 1 must have 2 decimal places. For a secure cluster,
+// POSTING_ENGINE_CA, POSTING_ENGINE_CERT and POSTING_ENGINE_KEY name the client's PEM files. The TLS tests also need
+// POSTING_ENGINE_ROUTER_CERT and POSTING_ENGINE_ROUTER_KEY.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
+import { type AddressInfo, createServer } from "node:net";
 import { after } from "node:test";
 
 import { type Metadata, Server, ServerCredentials, type ServerWritableStream } from "@grpc/grpc-js";
@@ -36,6 +41,15 @@ export function serve(rpc: Rpc, handler: Handler, others: Partial<Record<Rpc, Ha
     const unsafe = ServerCredentials.createInsecure();
     server.bindAsync("127.0.0.1:0", unsafe, (error, port) => (error === null ? resolve(port) : reject(error)));
   });
+}
+
+/** Returns a loopback address whose server has just been closed. */
+export async function closedAddress(): Promise<string> {
+  const server = createServer();
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const { port } = server.address() as AddressInfo;
+  await once(server.close(), "close");
+  return `127.0.0.1:${port}`;
 }
 
 export function outcomes(answers: (Result | Fault)[]): string[] {

@@ -1,0 +1,1 @@
+require("./checkout.js")(require("posting-engine-client")).then(console.log);

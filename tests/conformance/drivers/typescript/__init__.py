@@ -1,0 +1,11 @@
+"""The driver for the TypeScript client."""
+
+import shutil
+from pathlib import Path
+
+from tests.support.typescript_client import build_client
+
+
+def build(folder: Path) -> list[str]:
+    """Build the client, and put the driver into its package so that the driver can import the client by name."""
+    return ["node", shutil.copy(Path(__file__).with_name("driver.mjs"), build_client(folder))]

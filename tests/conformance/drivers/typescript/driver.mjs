@@ -1,0 +1,107 @@
+// Runs conformance commands with the TypeScript client.
+
+import { createInterface } from "node:readline";
+
+import { status } from "@grpc/grpc-js";
+import { Fault, formatAmount, idOfName, minorUnits, PostingClient } from "posting-engine-client";
+
+const LEDGERS = { EUR: 1 };
+const SCALE = 2;
+
+let client;
+
+const parseId = (text) => (text.startsWith("name:") ? idOfName(text.slice("name:".length)) : text);
+const format = (minor) => formatAmount(minor, SCALE);
+
+function parseTransfer({ id, debit, credit, amount, ledger, reference, effective_at }) {
+  return {
+    id: parseId(id),
+    debit: parseId(debit),
+    credit: parseId(credit),
+    amount: minorUnits(amount, SCALE),
+    ledger: LEDGERS[ledger],
+    referenceText: reference,
+    effectiveAt: effective_at && new Date(effective_at),
+  };
+}
+
+function postDependent({ op, id, original, amount }) {
+  return client[op](parseTransfer(original), { id: parseId(id), ...(amount && { amount: minorUnits(amount, SCALE) }) });
+}
+
+function formatStored({ id, kind, debit, credit, moved, outcome, reservationState, committed, remaining }) {
+  const reservation = reservationState && { state: reservationState, committed: format(committed), remaining: format(remaining) };
+  return { id, kind, debit, credit, moved: format(moved), outcome, ...reservation };
+}
+
+function formatEntry({ id, side, amount, balance, effectiveAt }) {
+  const effective_at = effectiveAt.toISOString().replace(/\.\d+/, "");
+  return { id, side, amount: format(amount), balance: format(balance), effective_at };
+}
+
+function formatError(error) {
+  if (error instanceof Fault && error.outcomeUnknown) {
+    return { error: "unknown_outcome", message: error.message, ids: error.ids };
+  }
+  const isInvalid = error instanceof TypeError || error instanceof RangeError || error.code === status.INVALID_ARGUMENT;
+  return { error: isInvalid ? "invalid" : "failed", message: error.stack };
+}
+
+async function collect(items, convert, count = Infinity) {
+  const collected = [];
+  for await (const item of items) {
+    if (collected.push(convert(item)) === count) {
+      break;
+    }
+  }
+  return collected;
+}
+
+const commands = {
+  connect({ servers, timeout_ms }) {
+    client?.close();
+    client = new PostingClient(servers, { timeoutMs: timeout_ms });
+    return {};
+  },
+  create_account({ id, ledger, no_overdraft }) {
+    const flags = no_overdraft ? ["DEBITS_MUST_NOT_EXCEED_CREDITS"] : [];
+    return client.createAccount({ id: parseId(id), ledger: LEDGERS[ledger], flags });
+  },
+  post: ({ transfer }) => client.post(parseTransfer(transfer)),
+  reserve: ({ transfer }) => client.reserve(parseTransfer(transfer)),
+  commit: postDependent,
+  release: postDependent,
+  reverse: postDependent,
+  async batch({ transfers }) {
+    const results = await client.postAll(transfers.map(parseTransfer));
+    return { results: results.map((result) => (result instanceof Fault ? formatError(result) : result)) };
+  },
+  chain: async ({ transfers }) => ({ results: await client.postChain(transfers.map(parseTransfer)) }),
+  async balance({ account }) {
+    const [balance] = await client.balances([parseId(account)]);
+    return { balance: balance ? { posted: format(balance.posted), available: format(balance.available) } : null };
+  },
+  async lookup({ id }) {
+    const [found] = await client.transfers([parseId(id)]);
+    return { transfer: found ? formatStored(found) : null };
+  },
+  async search({ account, reference }) {
+    const criteria = account ? { account: parseId(account) } : { referenceText: reference };
+    return { transfers: await collect(client.findTransfers(criteria), formatStored) };
+  },
+  statement: async ({ account }) => ({ entries: await collect(client.statement(parseId(account)), formatEntry) }),
+  async events({ account, count, cursor }) {
+    const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: ["POST"] });
+    return { events: await collect(events, ({ id, kind, amount, cursor }) => ({ id, kind, amount: format(amount), cursor }), count) };
+  },
+};
+
+for await (const line of createInterface({ input: process.stdin })) {
+  const command = JSON.parse(line);
+  try {
+    console.log(JSON.stringify(await commands[command.op](command)));
+  } catch (error) {
+    console.log(JSON.stringify(formatError(error)));
+  }
+}
+client?.close();
