@@ -81,6 +81,7 @@ nav:
       - internals/storage.md
       - internals/id-index.md
       - internals/reused-ids.md
+      - internals/id-claims.md
       - internals/formats.md
       - internals/raft.md
       - internals/cross-group.md

@@ -486,6 +486,12 @@ class ClusterConfig(_Section, frozen=True):
     """Resource limits and timeouts of each process. Every key has a default."""
     hot_accounts: HotAccountsConfig = HotAccountsConfig()
     """When an account counts as hot, and whether it is split automatically. Every key has a default."""
+    unique_ids: bool = False
+    """Whether two different transfers under one id are kept from both posting, even if they have no group in common.
+
+    With several groups, each transfer then costs one more log record and round trip, and depends on one more group.
+    Turn it on only after every process has been upgraded. It cannot be turned off again, because the groups log it.
+    """
     begun: bool = False
     """Whether the cluster has been bootstrapped. If you run `posting-engine node` yourself, set it to true after all
     groups have served for the first time. A single-replica group then refuses to start from scratch with an empty data
@@ -563,6 +569,7 @@ def initial_settings(config: ClusterConfig) -> Settings:
         ledgers=config.ledgers,
         slots=slot_ranges(config.groups),
         placement_hash=NEWEST_HASH_VERSION,
+        unique_ids=config.unique_ids,
     )
 
 

@@ -92,6 +92,8 @@ class ClusterDirectory:
         self.replicas = ReplicaStatusCache()
         self.roles: Roles | None = None
         """The newest access-control roles that any node has reported, or None before the first report."""
+        self.unique_ids = config.unique_ids
+        """Whether cluster.yml or any node has reported the setting `unique_ids`."""
         self._warned_unknown_roles = False
         """Whether the warning about roles from a newer release has been logged."""
         self.loaded = asyncio.Event()
@@ -153,7 +155,7 @@ class ClusterDirectory:
     @property
     def direct_routes_metadata(self) -> Metadata:
         """The stream header that lets clients post a transfer within one of several groups to that group's leader."""
-        if not self.loaded.is_set():
+        if not self.loaded.is_set() or self.unique_ids:  # Only a router can claim an id.
             return ()
         addresses = {group: client.direct_post_addresses for group, client in self.clients.items()}
         return build_routes_metadata(self.placement.settings, addresses)
@@ -219,6 +221,7 @@ class ClusterDirectory:
                 task.cancel()
 
     def _adopt(self, description: Description) -> None:
+        self.unique_ids |= description.unique_ids
         if self._has_new_roles(description):
             self.roles = read_roles(description)
         if self._has_new_placement(description):
@@ -230,7 +233,8 @@ class ClusterDirectory:
             self.loaded.set()
 
     def _is_newer(self, description: Description) -> bool:
-        return self._has_new_placement(description) or self._has_new_roles(description)
+        has_new_setting = description.unique_ids and not self.unique_ids
+        return has_new_setting or self._has_new_placement(description) or self._has_new_roles(description)
 
     def _has_new_placement(self, description: Description) -> bool:
         return not self.loaded.is_set() or description.placement_epoch > self.placement.epoch
@@ -313,4 +317,5 @@ def settings_from_description(description: Description) -> Settings:
         ),
         placement_epoch=description.placement_epoch,
         placement_hash=description.placement_hash or LEGACY_HASH_VERSION,
+        unique_ids=description.unique_ids,
     )

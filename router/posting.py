@@ -16,7 +16,7 @@ from engine.failpoints import Failpoint, is_armed, reach
 from engine.rpc.batch import SHARED_BATCH_GRACE_S, Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands
 from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
-from engine.rpc.group_client import BULK_CALLS, GroupClient, epoch_metadata
+from engine.rpc.group_client import BULK_CALLS, IDS_CLAIMED, GroupClient, epoch_metadata
 from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
 from engine.rpc.security.callers import apply_caller_limits, denied_transfers, may_post_anything
 from engine.rpc.steps import StepRequestOptions
@@ -28,10 +28,12 @@ from router.cross_group.batch_results import BatchResults
 from router.cross_group.claims import IdClaimRegistry
 from router.cross_group.classify import RowIndexes
 from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback
+from router.cross_group.general_driver import SenderLookup
 from router.cross_group.merge_queue import MergeQueue
 from router.cross_group.merged_posts import MergedPostSender
 from router.cross_group.network import GroupNetwork, LocalPostResponse
 from router.directory import ClusterDirectory
+from router.id_claims import IdClaimer
 from router.local_posts import RoutingEpochs, post_local, post_merged_calls, post_with_retries
 from router.metrics import TransferCounters
 from router.request_context import FailureLog, ServerContext, caller_metadata, request_deadline_s
@@ -64,6 +66,7 @@ class PostHandlers:
         self._merged_sender = MergedPostSender(
             self._send_merged, limits.live_batch_transfers_max, partial(self._send_merged, is_bulk=True)
         )
+        self._id_claimer = IdClaimer(directory)
         self._senders, self._background = buckets.senders, buckets.background
         self._background_work = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
 
@@ -200,9 +203,52 @@ class PostHandlers:
         caller: Metadata,
         send_partial: PartialResultsCallback | None,
     ) -> BatchResults:
+        """Post transfers to their groups, after claiming their ids if the cluster requires that."""
+        if self._needs_claims:
+            return await self._claim_and_post(transfers, batch, deadline_s, caller, send_partial)
+        results = await self._route_and_post(transfers, batch, deadline_s, caller, send_partial)
+        if results.stale:  # The router has just learned of the setting, or of a second group.
+            rows = np.array(sorted(results.stale))
+            results.merge_retry(rows, await self._claim_and_post(transfers[rows], batch, deadline_s, caller, None))
+        return results
+
+    @property
+    def _needs_claims(self) -> bool:
+        return self._directory.unique_ids and self._directory.placement.single_group is None
+
+    async def _claim_and_post(
+        self,
+        transfers: Words,
+        batch: Batch,
+        deadline_s: float,
+        caller: Metadata,
+        send_partial: PartialResultsCallback | None,
+    ) -> BatchResults:
+        sender_of: SenderLookup = self._senders.sender
+        if batch.texts:  # The unused ids of a conflicting chain are recorded with their texts.
+            sender_of = BatchTextSender(self._texts, batch.texts).wrap_senders(sender_of)
+        rows, results = await self._id_claimer.claim(
+            transfers, sender_of, caller, deadline_s, is_shared=batch.is_shared
+        )
+        caller = (*caller, IDS_CLAIMED)
+        if len(rows) == len(transfers):
+            return await self._route_and_post(transfers, batch, deadline_s, caller, send_partial)
+        if len(rows):
+            results.merge_subset(rows, await self._route_and_post(transfers[rows], batch, deadline_s, caller, None))
+        return results
+
+    async def _route_and_post(
+        self,
+        transfers: Words,
+        batch: Batch,
+        deadline_s: float,
+        caller: Metadata,
+        send_partial: PartialResultsCallback | None,
+    ) -> BatchResults:
         """Post transfers to their groups, and post again any that were routed by outdated information.
 
         Before each repeat, the router refreshes the assignment of accounts to groups and the map of split accounts.
+        Transfers are left in `BatchResults.stale` only if the refresh shows that their ids must be claimed first.
         """
         epochs, started_s = self._epochs(), time.monotonic()
         dispatcher = self._create_dispatcher(transfers, batch, deadline_s, caller)
@@ -222,6 +268,8 @@ class PostHandlers:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(until_s):
                     await asyncio.gather(self._directory.refresh_shared(), self._buckets.refresh())
+            if self._needs_claims and IDS_CLAIMED not in caller:
+                break
             if self._epochs() == epochs:
                 if time.monotonic() >= until_s:
                     results.fail_stale_rows(rows, stale_fault)

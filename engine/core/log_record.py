@@ -10,7 +10,8 @@ Layout, little-endian::
     extra    a payload that depends on the `RecordKind`
 
 The payload is msgpack for SETTINGS (`engine.core.settings`) and CHANGE (`engine.core.settings_change`).
-`engine.core.cross_group.step_record` defines it for STEPS, and `engine.core.texts` for TEXTS.
+`engine.core.cross_group.step_record` defines it for STEPS, `engine.core.texts` for TEXTS, and
+`engine.core.id_claims` for CLAIMS.
 
 The caller table is the only source for these parts of a transfer's history: the caller, the time at which the leader
 first saw the request, and the attempt number. The checksum covers all bytes after it.
@@ -49,6 +50,7 @@ The format version also selects the rules, so that a record has the same outcome
     digest of such a plan.
 11. Used only for records in which a caller's transfers are *tentative*. A tentative transfer that would be refused is
     reported as in doubt instead, and nothing is stored (`engine.core.kernel.in_doubt`).
+13. Used only for CLAIMS records (`engine.core.id_claims`).
 """
 
 import struct
@@ -73,8 +75,9 @@ RULES_8: Final = 8
 RULES_9: Final = 9
 RULES_10: Final = 10
 RULES_11: Final = 11
+RULES_13: Final = 13
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
-READABLE_VERSIONS: Final = range(1, RULES_11 + 1)
+READABLE_VERSIONS: Final = range(1, RULES_13 + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")
@@ -124,6 +127,8 @@ class RecordKind(IntEnum):
     """Changes one replicated setting. A redundant or invalid change has no effect. Older engines stop at this kind."""
     TEXTS = 5
     """Carries the descriptions and reference texts that later rows refer to. Older engines stop at this kind."""
+    CLAIMS = 6
+    """Binds ids to the transfers that may use them (`engine.core.id_claims`). Older engines stop at this kind."""
 
 
 _KINDS: Final = {int(kind): kind for kind in RecordKind}

@@ -85,6 +85,8 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     days: CalendarState = CalendarState()
     cuts: tuple[SlotCutover, ...] = ()
     """The resharding cutovers so far, oldest first."""
+    unique_ids: bool = False
+    """Whether a transfer's id must be claimed before it is posted (`engine.core.id_claims`). It is never turned off."""
 
 
 def encode_settings(settings: Settings) -> bytes:
@@ -97,6 +99,7 @@ def encode_settings(settings: Settings) -> bytes:
         "roles": Roles(),
         "days": CalendarState(),
         "cuts": (),
+        "unique_ids": False,
     }
     for name, default in defaults.items():
         if fields[name] == default:
@@ -157,6 +160,8 @@ def _check_permanent_fields(before: Settings, after: Settings) -> str | None:
         return "the cluster id and the hash seed cannot be changed"
     if before.placement_hash != after.placement_hash:
         return "the hash that places accounts cannot be changed"
+    if before.unique_ids and not after.unique_ids:
+        return "unique ids cannot be turned off"
     scales = {ledger.ledger: ledger.scale for ledger in after.ledgers}
     changed_ledgers = [ledger.ledger for ledger in before.ledgers if scales.get(ledger.ledger) != ledger.scale]
     return f"ledger {changed_ledgers[0]} is missing, or has another scale" if changed_ledgers else None

@@ -114,6 +114,10 @@ class BecomeCluster(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag
     cluster_id: str
 
 
+class RequireUniqueIds(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="require unique ids"):
+    """A logged change that permanently turns on `Settings.unique_ids`."""
+
+
 class MoveSlots(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="cut slots"):
     """A logged change that moves slots and their accounts to a new group (`engine.core.reshard_history`)."""
 
@@ -178,6 +182,7 @@ SettingsChange: TypeAlias = (
     | SetAccountMetadata
     | DayEnds
     | LimitZone
+    | RequireUniqueIds
 )
 
 
@@ -214,6 +219,8 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
         return None if problem_with_cut(settings, change.cut) else _apply_cutover(settings, change.cut)
     if isinstance(change, CloseDay | SetCalendar):
         new_settings = msgspec.structs.replace(settings, days=apply_days_change(settings.days, change, time_ns))
+    elif isinstance(change, RequireUniqueIds):
+        new_settings = msgspec.structs.replace(settings, unique_ids=True)
     else:
         new_settings = _apply_ledger_or_role_change(settings, change)
     return None if new_settings == settings or check_change(settings, new_settings) is not None else new_settings
@@ -287,6 +294,7 @@ def describe_settings(settings: Settings) -> dict[str, str]:
         **{f"ledger {ledger.ledger}": _format_ledger(ledger, settings) for ledger in settings.ledgers},
         **describe_roles(settings.roles),
         **describe_days(settings.days),
+        **({"unique_ids": "on"} if settings.unique_ids else {}),
     }
 
 

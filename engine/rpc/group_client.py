@@ -672,6 +672,8 @@ SPLIT_EPOCH_KEY: Final = "split-epoch"
 The value is the newest version (epoch) of the router's directory of split accounts, in decimal digits. If the group has
 no bucket for a transfer, it rejects the transfer with FAILED_PRECONDITION and BUCKET_MISSING before logging anything.
 """
+IDS_CLAIMED: Final = ("ids-claimed", "yes")
+"""The metadata entry by which a router states that it has claimed a request's ids (`engine.core.id_claims`)."""
 MERGED_CALLS: Final = ("merged-calls", "yes")
 """The gRPC metadata entry that marks a post in which a router has merged the transfers of several small calls.
 

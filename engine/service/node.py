@@ -37,7 +37,7 @@ from engine.rpc.server import (
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, ConnectionTerms, Handler
-from engine.rpc.tcp_transport.frames import POST_TRANSFERS, READ_METHODS, STEP, encode_greeting
+from engine.rpc.tcp_transport.frames import CLAIM_IDS, POST_TRANSFERS, READ_METHODS, STEP, encode_greeting
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import AT_LEADER, AT_LEADER_KEY, owns_all_slots, with_placement_check
@@ -513,6 +513,7 @@ def _make_servers(
     binary_handlers = {
         POST_TRANSFERS: wrap(POST_TRANSFERS, build_bytes_handler(posting, "PostTransfers")),
         STEP: wrap(STEP, build_bytes_handler(peer, "Step")),
+        CLAIM_IDS: wrap(CLAIM_IDS, build_bytes_handler(peer, "ClaimIds")),
     }
     server_greeting = encode_greeting(replica_identity.config.cluster_id, replica_identity.group)
     wrap_with_check = with_placement_check(replica, wrap)

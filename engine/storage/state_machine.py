@@ -34,6 +34,7 @@ from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
 from engine.core.cross_group.step_responses import ON_RECORD, StepResponses
 from engine.core.cross_group.step_summary import StepSummary, summarize_steps
+from engine.core.id_claims import ClaimResults, decode_claims
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import (
     RULES_8,
@@ -272,7 +273,7 @@ def replay_block(book: LedgerState, block: Block) -> None:
 
 UNSAVED_BYTES_MAX: Final = 16 << 20
 """If the unsaved journal blocks exceed this size, applying a log record waits until they are written to disk."""
-Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults
+Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults
 _NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
 _OPENING_STEPS: Final = np.array([Step.RESERVE, Step.DECIDE], np.uint8)
@@ -633,7 +634,16 @@ class StateMachine:
             with _translate_step_errors(log_index):
                 steps = load_steps(self.loader, record)
             return self._apply_steps(log_index, term, steps)
-        return self._apply_control_record(log_index, term, record)
+        apply = self._apply_claims if record.kind == RecordKind.CLAIMS else self._apply_control_record
+        return apply(log_index, term, record)
+
+    def _apply_claims(self, log_index: int, term: int, record: LogRecord) -> ClaimResults:
+        claims = decode_claims(record.extra)
+        is_first, conflicts = self._ids.add_claims(claims)
+        if not is_first.all():
+            record = record._replace(extra=claims[is_first].tobytes())
+        self._pending_block = PendingBlock(log_index, term, record, advance_time(self.book, record.timestamp_ns))
+        return ClaimResults(conflicts)
 
     def _apply_control_record(self, log_index: int, term: int, record: LogRecord) -> Results:
         """Apply a log record without transfers: cluster settings, a settings or metadata change, or transfer

@@ -18,12 +18,13 @@ from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts
 from engine.core.cross_group.states import REFUSED_STATES, Step, TransactionState
 from engine.core.cross_group.step_record import build_batched_steps
-from engine.core.cross_group.step_responses import OTHER_TRANSACTION, read_state
+from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses, read_state
 from engine.core.id_tables import CLAIM_REFUSED, ClaimedIds
 from engine.core.outcomes import is_conflict
 from engine.core.records import LINKED_BIT, RECORD_BYTES, Words
-from engine.rpc.steps import ANY_PLACEMENT
+from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
 from router.cross_group.classify import RowIndexes
+from router.cross_group.general_driver import SenderLookup
 from router.cross_group.network import BatchContext
 
 IN_DOUBT_CLAIM_S: Final = 5.0
@@ -223,6 +224,47 @@ async def find_known_rows(context: BatchContext, rows: RowIndexes) -> RowIndexes
     return rows[is_known]
 
 
+async def find_logged_chains(
+    transfers: Words, groups: Iterable[int], sender_of: SenderLookup, sent_as: StepRequestOptions, deadline_s: float
+) -> list[int]:
+    """Return the indexes of the transfers, shape (n, 16), whose whole chain one of `groups` has logged.
+
+    Raises `CallFailed`.
+    """
+    starts = chain_starts(transfers)
+    ends, logged_rows = np.append(starts[1:], len(transfers)), set[int]()
+
+    async def query(group: int) -> None:
+        for first_chain in range(0, len(starts), LOOKUP_IDS_MAX):
+            first_legs = transfers[starts[first_chain : first_chain + LOOKUP_IDS_MAX]]
+            responses = await _request_states(first_legs, group, sender_of, sent_as, deadline_s)
+            for index in np.flatnonzero(responses.entries["state"]).tolist():
+                start, end = starts[first_chain + index], ends[first_chain + index]
+                state = _read_single_state(responses, index, first_legs[index], group)
+                if state is not None and state.transaction.rows == transfers[start:end].tobytes():
+                    logged_rows.update(range(start, end))
+
+    await asyncio.gather(*map(query, groups))
+    return sorted(logged_rows)
+
+
+async def _request_states(
+    transfers: Words, group: int, sender_of: SenderLookup, sent_as: StepRequestOptions, deadline_s: float
+) -> StepResponses:
+    """Query one group for the state under each transfer's id. This clears the LINKED flags in `transfers`."""
+    transfers[:, 15] &= ~LINKED_BIT
+    sides = np.full((len(transfers), 2), group, np.uint16)
+    record = build_batched_steps(transfers, sides, batched_digests(transfers, sides), Step.ASK)
+    # Skip the epoch check, because stale rows are posted again without repeating this lookup.
+    sent_as = sent_as._replace(placement_epoch=ANY_PLACEMENT)
+    return (await sender_of(group).send_with_retries(record, sent_as, deadline_s)).answers
+
+
+def _read_single_state(responses: StepResponses, index: int, transfer: Words, group: int) -> TransactionState | None:
+    transaction = build_transaction(transfer.tobytes(), TransactionPlan((LegGroups(group, group),), group))
+    return read_state(responses, index, transaction, group)
+
+
 def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:
     """Return the state of the transfer that owns an id, given the states that several groups have logged under that id.
 
@@ -263,20 +305,13 @@ async def _query_group(
 
     The state is that of a different transfer with the id, or None if the group has logged the same transfer.
     """
-    transfers, sides = context.transfers[rows], np.full((len(rows), 2), group, np.uint16)
-    transfers[:, 15] &= ~LINKED_BIT
-    record = build_batched_steps(transfers, sides, batched_digests(transfers, sides), Step.ASK)
-    # Skip the epoch check, because stale rows are posted again without repeating this lookup.
-    sent_as = context.sent_as._replace(placement_epoch=ANY_PLACEMENT)
-    responses = (await context.network.sender_of(group).send_with_retries(record, sent_as, context.deadline_s)).answers
+    transfers = context.transfers[rows]
+    responses = await _request_states(transfers, group, context.network.sender_of, context.sent_as, context.deadline_s)
     matches = list[tuple[int, TransactionState | None]]()
     for index in np.flatnonzero(responses.entries["state"]).tolist():
         other_state = None
         if responses.entries["flags"][index] & OTHER_TRANSACTION or context.transfers[rows[index], 15] & LINKED_BIT:
-            transaction = build_transaction(
-                transfers[index].tobytes(), TransactionPlan((LegGroups(group, group),), group)
-            )
-            other_state = read_state(responses, index, transaction, group)
+            other_state = _read_single_state(responses, index, transfers[index], group)
             if other_state is not None and context.transfers[rows[index]].tobytes() in _split_rows(
                 other_state.transaction.rows
             ):

@@ -13,6 +13,7 @@ ASKS: Final = re.compile(r"client(?:_of)?(?:\([^()]*\))?\.(?:call|request)\(")
 WHO_ASK: Final = {
     "router/administration.py": "has replicas change",
     "router/fan_out.py": "reads",
+    "router/id_claims.py": "claims ids",
     "router/local_posts.py": "posts",
     "router/reads.py": "changes accounts",
     "router/split/buckets.py": "moves money between buckets",

@@ -45,6 +45,8 @@ class Layout(NamedTuple):
     """The group of each account, by name."""
     grows: tuple[int, ...] = ()
     """For each `acts.Grow` in turn, the source group from which the new group takes half of the accounts."""
+    unique_ids: bool = False
+    """The cluster setting. With it, the unused slots are spread over all groups, so that each group keeps claims."""
 
     def __str__(self) -> str:
         at = [" ".join(name for name, home in self.homes if home == group) or "-" for group in range(self.groups)]
@@ -229,7 +231,8 @@ def config_of(layout: Layout) -> ClusterConfig:
     }
     if len(homes) != len(layout.homes):
         raise ValueError("two accounts have one slot: name one of them otherwise")
-    owners = [homes.get(slot, slot % layout.groups if slot < 8 else 0) for slot in range(SLOTS)]
+    spread = layout.groups if layout.unique_ids else 1
+    owners = [homes.get(slot, slot % layout.groups if slot < 8 else slot * spread // SLOTS) for slot in range(SLOTS)]
     ranges: list[list[tuple[int, int]]] = [[] for _ in range(layout.groups)]
     for group, slots in groupby(range(SLOTS), key=lambda slot: owners[slot]):
         found = list(slots)
@@ -246,7 +249,14 @@ def config_of(layout: Layout) -> ClusterConfig:
         new = ReplicaConfig(id="a", peer=f"peer-{group}:1", grpc=f"node-{group}:1", folder="")
         groups = (*groups, GroupConfig(group=group, replicas=(new,), splits=source))
     limits = LimitsConfig(log_record_bytes_target=8 << 10, store_map_bytes_max=64 << 20)
-    return ClusterConfig(cluster_id="5a" * 16, hash_seed=HASH_SEED, ledgers=LEDGERS, groups=groups, limits=limits)
+    return ClusterConfig(
+        cluster_id="5a" * 16,
+        hash_seed=HASH_SEED,
+        ledgers=LEDGERS,
+        groups=groups,
+        limits=limits,
+        unique_ids=layout.unique_ids,
+    )
 
 
 @contextmanager

@@ -10,11 +10,9 @@ from tests.equality.play import id_of
 from tests.support.split_cluster import NO_ANSWER, SplitCluster, run_scenario
 
 
-def with_and_without(split: str, known_fault: str = "") -> pytest.MarkDecorator:
-    """Run a test without the split and with it. If `known_fault` gives a reason, the second run is expected to fail."""
-    marks = [pytest.mark.xfail(strict=True, raises=AssertionError, reason=known_fault)] if known_fault else []
-    cases = [pytest.param("", id="not split"), pytest.param(split, id="split", marks=marks)]
-    return pytest.mark.parametrize("split", cases)
+def with_and_without(split: str) -> pytest.MarkDecorator:
+    """Run a test without the split and with it."""
+    return pytest.mark.parametrize("split", ["", split], ids=["not split", "split"])
 
 
 @with_and_without("split fees")
@@ -71,14 +69,14 @@ def test_one_of_two_chains_that_need_each_others_money_is_posted(split: str) -> 
     assert not any(NO_ANSWER in response for response in responses)
 
 
-@with_and_without("split shop", "payments to a split account from different groups meet in no common log")
-def test_two_payments_to_one_account_cannot_share_an_id(split: str) -> None:
+@with_and_without("split shop")
+def test_two_payments_to_one_account_cannot_share_an_id_with_unique_ids(split: str) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         first = await cluster.send("post alice shop 10 id=order")
         return [first, await cluster.send("post bob shop 10 id=order", OTHER_ROUTER), await cluster.send("read shop")]
 
     history = f"account shop\naccount alice\naccount bob\n{split}\nwait 11"
-    responses = run_scenario({"shop": 0, "alice": 1, "bob": 2}, history, scenario)
+    responses = run_scenario({"shop": 0, "alice": 1, "bob": 2}, history, scenario, unique_ids=True)
     assert responses == ["POSTED", "ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT", "posted 0/10"]
 
 

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from tests.equality.acts import Batch, Wait
@@ -63,7 +64,7 @@ def sweep(scenario: Scenario, seed: int, allowed: Sequence[KnownDifference] = KN
         if positioned == scenario or not interrupted:
             return
         # Later operations have been interrupted at all of their calls, so the next runs keep only one of them.
-        scenario = Scenario(scenario.groups, scenario.operations[: interrupted[-1] + 2])
+        scenario = replace(scenario, operations=scenario.operations[: interrupted[-1] + 2])
 
 
 def _is_late(request: Request) -> bool:

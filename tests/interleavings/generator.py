@@ -62,6 +62,7 @@ class _Generator:
         (self._focus,) = rng.choices(list(FEATURES), list(FEATURES.values()))
         self._features = {self._focus} | {name for name in FEATURES if rng.random() < EXTRA_FEATURE_CHANCE}
         self._has_rounds = rng.random() < (0.6 if self._focus == "updates" else 0.15)
+        self._unique_ids = random.Random(-seed).random() < (0.85 if "reused ids" in self._features else 0.1)
         self._groups = rng.choice((2, 2, 3))
         self._hot = ["pool", "fund"][: 2 if rng.random() < (0.7 if self._focus == "chains" else 0.15) else 1]
         self._exhaustion_chance = rng.choice((0.1, 0.3, 0.9))
@@ -103,7 +104,7 @@ class _Generator:
                 if self._has_rounds and rng.random() < 0.5:
                     self._wait_for_round(is_just_before=rng.random() < 0.5)
                 self._add(self._command(), late_router, 1.0)
-        return Scenario(self._groups, tuple(map(self._vary_interruption, self._operations)))
+        return Scenario(self._groups, tuple(map(self._vary_interruption, self._operations)), self._unique_ids)
 
     def _vary_interruption(self, operation: Operation) -> Operation:
         """Sometimes replace an interruption by a crash that the caller follows with an immediate retry."""
@@ -217,6 +218,8 @@ class _Generator:
             router = target_router
         if rng.random() < 0.05:
             return Operation(Wait(rng.choice((1.0, 4.0, 4.0, 4.0, 35.0))))
+        if self._unique_ids and len(legs) == 1 and legs[0].kind is Kind.POST and self._uses("reused ids", 0.5):
+            return Operation(Batch(((self._change_accounts(legs[0]),),)), router)
         if legs and rng.random() < 0.15:  # An impatient caller retries or looks before the first attempt has ended.
             return Operation(rng.choice((target, Transfer(rng.choice(legs).id))), router)
         if isinstance(target, Batch) and len(target.chains[0]) > 1 and rng.random() < 0.65:
@@ -359,7 +362,7 @@ class _Generator:
         return Leg(Kind.POST, *pair, min(earlier.amount, 12) or 1, self._new_id())
 
     def _reuse_id(self) -> Leg | None:
-        """Return a different payment with the id and the hot account of a posted one, which nothing refers to."""
+        """Return a different payment with the id of a posted one, which nothing refers to."""
         commands = [operation.command for parent in self._operations for operation in (parent, *parent.rivals)]
         singles = [command.chains[0][0] for command in commands if len(legs_of(command)) == 1]  # type: ignore[union-attr]
         followed = {leg.of for command in commands for leg in legs_of(command)}
@@ -370,8 +373,15 @@ class _Generator:
         original = self._random.choice(originals)
         self._posted.remove(original)
         self._followable = [leg for leg in self._followable if leg != original]
+        return self._change_accounts(original) if self._unique_ids else replace(original, amount=original.amount + 1)
+
+    def _change_accounts(self, original: Leg) -> Leg:
+        """Return a payment with the same id and other accounts, which only `unique_ids` is sure to refuse."""
         varied = self._vary(original)
-        return varied if varied != original else replace(original, amount=original.amount + 1)
+        while (varied.debit, varied.credit) == (original.debit, original.credit):
+            debit, credit = self._random.sample(self._plain, 2)
+            varied = replace(original, debit=debit, credit=credit)
+        return varied
 
     def _limit(self, name: str) -> str:
         return self._accounts[name].limit

@@ -5,7 +5,7 @@ from functools import cached_property
 from typing import Final, TypeAlias
 
 from tests.equality.acts import Batch, Chain, Grow, Opening, Read, Split, Statement, Transfer, Update
-from tests.interleavings.scenario import Action, Operation, Scenario, format_command
+from tests.interleavings.scenario import UNIQUE_IDS, Action, Operation, Scenario, format_command
 
 FAULT: Final = "no answer: "
 """Starts a response that is a fault instead of an outcome."""
@@ -105,7 +105,7 @@ class History:
 
     def format(self) -> str:
         """Format the run as a script, with the responses as comments."""
-        lines = [f"groups {self.scenario.groups}"]
+        lines = [f"groups {self.scenario.groups}", *[UNIQUE_IDS] * self.scenario.unique_ids]
         for request in self.requests:
             if request.is_audit:
                 continue

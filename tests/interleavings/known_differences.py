@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from engine.core.records import AMOUNT_ALL, Flag, Kind
 from tests.equality.acts import Batch, Leg, Update
 from tests.interleavings.history import FAULT, History, Request, Step
-from tests.interleavings.model import ID_REUSED, POSTED
+from tests.interleavings.model import POSTED
 from tests.interleavings.scenario import Action, legs_of
 
 ABORTED: Final = "CHAIN_ABORTED"
@@ -93,15 +93,6 @@ def _row_overtakes_across_groups(history: History, step: Step, _: Step) -> bool:
     return _spans_homes(history, step.request) and step.response.startswith(POSTED)
 
 
-# ---- Reused ids ----
-
-
-def _id_posts_twice_on_split_account(mismatch: Mismatch) -> bool:
-    history, step, expected = mismatch
-    has_other_counterparty = expected in (f"{ID_REUSED}_WITH_DIFFERENT_{side}_ACCOUNT" for side in ("DEBIT", "CREDIT"))
-    return has_other_counterparty and ID_REUSED not in step.response and bool(_split_accounts(history, step.request))
-
-
 # ---- Aborted transactions ----
 
 
@@ -168,7 +159,6 @@ KNOWN_DIFFERENCES: Final = (
     KnownDifference("chain-needs-another-bucket", response=_chain_needs_another_bucket),
     KnownDifference("row-runs-early-across-groups", order=_row_runs_early_across_groups),
     KnownDifference("row-overtakes-across-groups", order=_row_overtakes_across_groups),
-    KnownDifference("id-posts-twice-on-split-account", response=_id_posts_twice_on_split_account),
     KnownDifference("deadlock-aborts-chain", response=_deadlock_aborts_chain),
     KnownDifference("changed-remainder-aborts-chain", response=_changed_remainder_aborts_chain),
     KnownDifference("abandoned-transaction-aborts", response=_abandoned_transaction_aborts),

@@ -60,7 +60,7 @@ class OrderSearch:
                 excuse = next((known for known in self._allowed if known.response and known.response(mismatch)), None)
                 if excuse is not None:
                     model, is_model_current = _replay(order), False
-                if excuse is None or not model.impose(step.item, step.response, expected):
+                if excuse is None or not model.impose(step.item, step.response):
                     if len(order) > self._depth:
                         self._depth, self.mismatch = len(order), mismatch
                     continue
@@ -91,7 +91,7 @@ def _replay(order: list[Placement]) -> OneGroup:
     model = OneGroup()
     for step, overruled, _ in order:
         if overruled is not None:
-            model.impose(step.item, step.response, overruled)
+            model.impose(step.item, step.response)
         elif not isinstance(step.item, Read | Transfer | Statement):
             model.apply(step.item)
     return model

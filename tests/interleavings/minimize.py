@@ -24,7 +24,7 @@ def minimize(failure: Verdict, seed: int, allowed: Sequence[KnownDifference]) ->
             scenario = failure.history.scenario
             for replacement in islice(_simplify(scenario, scenario.operations[index]), VARIANTS_PER_OPERATION_MAX):
                 operations = (*scenario.operations[:index], *replacement, *scenario.operations[index + 1 :])
-                verdict = check(Scenario(scenario.groups, operations), seed, allowed)
+                verdict = check(replace(scenario, operations=operations), seed, allowed)
                 if verdict.violation is not None and verdict.violation.kind == kind:
                     failure = verdict
                     break

@@ -81,8 +81,8 @@ class OneGroup:
         assert isinstance(events, list)
         return Outcome(self.ledger.apply_chains([events], BEGIN_NS).results[0].outcome).name
 
-    def impose(self, item: Item, response: str, expected: str) -> bool:
-        """Give an item the effect that `response` reports, although the model's own response is `expected`.
+    def impose(self, item: Item, response: str) -> bool:
+        """Give an item the effect that `response` reports, although the model itself would respond otherwise.
 
         Returns False if the ledger cannot have that effect, such as a payment that overdraws an account.
         """
@@ -90,8 +90,6 @@ class OneGroup:
             return True
         if not isinstance(item, tuple):
             return response != Outcome.ACCOUNT_UPDATED.name
-        if expected.startswith(ID_REUSED):
-            return self._post(tuple(replace(leg, id=f"{leg.id}'") for leg in item)) == response
         self._imposed[item] = response
         if response.startswith(f"{POSTED} "):
             return self._post((replace(item[0], amount=int(response.split()[1])),)) == response
@@ -129,5 +127,5 @@ class OneGroup:
             if stored.outcome == Outcome.POSTED and event.kind in (Kind.POST, Kind.COMMIT, Kind.REVERSE):
                 sign = (account == event.credit) - (account == event.debit)
                 amount = stored.moved * (-sign if event.kind == Kind.REVERSE else sign)
-                entries.append((name_of(event.id).rstrip("'"), amount))
+                entries.append((name_of(event.id), amount))
         return format_entries(entries)

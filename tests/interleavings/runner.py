@@ -16,7 +16,7 @@ from tests.equality.acts import Batch, Open, Opening, Read, Statement, Transfer,
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster
 from tests.interleavings.caller import Caller
 from tests.interleavings.history import FAULT, History, Request
-from tests.interleavings.model import POSTED, has_open_amount
+from tests.interleavings.model import ID_REUSED, POSTED, has_open_amount
 from tests.interleavings.scenario import Action, Command, Interruption, Operation, Scenario, Until, legs_of
 from tests.interleavings.scheduler import Scheduler
 from tests.simulation.groups.virtual_time import VirtualClock
@@ -141,6 +141,7 @@ class _Run:
         for request in uncertain:
             await self._resend(request)
         await self._add_moved_amounts()
+        self._extend_conflicts()
 
     async def _wait_until_settled(self) -> None:
         deadline_s = self._loop.time() + SETTLE_S_MAX
@@ -172,3 +173,14 @@ class _Run:
         for step in self._history.steps:
             if step.response == POSTED and len(step.chain) == 1 and has_open_amount(step.chain[0]):
                 (step.response,) = await self._caller.attempt(Transfer(step.chain[0].id), ROUTER)
+
+    def _extend_conflicts(self) -> None:
+        """Let a conflict take effect as late as the transfer that claimed its id, which may still have been pending.
+
+        A conflict moves nothing, and only promises that the id belongs to another transfer.
+        """
+        steps = self._history.steps if self._history.scenario.unique_ids else []
+        for step in (step for step in steps if step.response.startswith(ID_REUSED)):
+            rivals = (other for other in steps if other.request.overlaps(step.request))
+            holders = (other for other in rivals if step.chain[0].id in {leg.id for leg in other.chain})
+            step.end_s = max((step.end_s, *(holder.end_s for holder in holders)))

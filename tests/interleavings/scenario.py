@@ -1,6 +1,7 @@
 """Scenarios, as data and as scripts. A script extends the notation of `tests.equality.acts`.
 
 groups 3                            # the number of groups at the start
+unique-ids                          # turns on the cluster setting `unique_ids`
 account pool home=1 limit=debits
 post pool shop 5 id=t1 @other       # the first attempt goes to the other router; retries alternate
 merge pool
@@ -19,6 +20,7 @@ from tests.equality.acts import Act, Batch, Grow, Leg, Opening, read_lines, text
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout
 
 SPARE_SLOTS: Final = 5
+UNIQUE_IDS: Final = "unique-ids"
 
 
 @dataclass(frozen=True)
@@ -96,6 +98,7 @@ class Scenario:
 
     groups: int
     operations: tuple[Operation, ...]
+    unique_ids: bool = False
 
     def commands(self) -> Iterator[Command]:
         """Yield the command of every operation and rival."""
@@ -109,7 +112,7 @@ class Scenario:
         sources = tuple(int(command.of) for command in self.commands() if isinstance(command, Grow))
         # A slot with a split account never moves, so a source group needs other slots that it can give away.
         spares = tuple((f"spare{source}-{index}", source) for source in set(sources) for index in range(SPARE_SLOTS))
-        return Layout(self.groups, homes + spares, sources)
+        return Layout(self.groups, homes + spares, sources, self.unique_ids)
 
     def at_call(self, call_number: int) -> "Scenario":
         """Return the scenario in which each interruption without a position happens at `call_number`."""
@@ -119,7 +122,7 @@ class Scenario:
             else operation
             for operation in self.operations
         )
-        return Scenario(self.groups, operations)
+        return replace(self, operations=operations)
 
 
 def legs_of(command: Command) -> list[Leg]:
@@ -138,11 +141,13 @@ def format_command(command: Command) -> str:
 
 def parse_script(text: str) -> Scenario:
     """Parse a script. Raises ValueError with the offending line."""
-    groups, operations = 2, list[Operation]()
+    groups, operations, unique_ids = 2, list[Operation](), False
     for raw_line in text.splitlines():
         line = raw_line.partition("#")[0].strip()
         if line.startswith("groups "):
             groups = int(line.removeprefix("groups "))
+        elif line == UNIQUE_IDS:
+            unique_ids = True
         elif line.startswith("& "):
             interruption = operations[-1].interruption if operations else None
             if interruption is None:
@@ -151,7 +156,7 @@ def parse_script(text: str) -> Scenario:
             operations[-1] = replace(operations[-1], interruption=replace(interruption, rivals=rivals))
         elif line:
             operations.append(_parse_operation(line))
-    return Scenario(groups, tuple(operations))
+    return Scenario(groups, tuple(operations), unique_ids)
 
 
 def _parse_operation(line: str) -> Operation:

@@ -127,13 +127,18 @@ class SplitCluster:
 
 
 def run_scenario(
-    homes: dict[str, int], history: str, scenario: Callable[[SplitCluster], Awaitable[T]], grows: tuple[int, ...] = ()
+    homes: dict[str, int],
+    history: str,
+    scenario: Callable[[SplitCluster], Awaitable[T]],
+    grows: tuple[int, ...] = (),
+    *,
+    unique_ids: bool = False,
 ) -> T:
     """Run a scenario after a history, verify every journal, and return the scenario's result.
 
-    homes: each account's home group. grows: see `Layout.grows`.
+    homes: each account's home group. grows and unique_ids: see `Layout`.
     """
-    layout = Layout(max(homes.values()) + 1, tuple(homes.items()), grows)
+    layout = Layout(max(homes.values()) + 1, tuple(homes.items()), grows, unique_ids)
     with cluster(1, layout) as simulated, mock.patch("router.split.rebalancing.time", VirtualClock(simulated.loop)):
         running = SplitCluster(simulated)
         simulated.loop.run_until_complete(running.start(history))

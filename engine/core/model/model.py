@@ -5,12 +5,14 @@ with the kernel. Like `engine.core.apply_batch.apply_events`, it returns results
 """
 
 import heapq
+import struct
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX
 from engine.core.business_days import DayEnds
+from engine.core.id_claims import CLAIM_BYTES, FIELD_CONFLICTS
 from engine.core.limit_zones import LimitZone, with_zone
 from engine.core.log_record import RULES_2, RULES_9, RULES_11
 from engine.core.model.rules import InDoubt, LedgerRules, Underfunded, is_internal_account
@@ -41,6 +43,7 @@ CONFLICT_FIELDS: Final = (
 ANY_LIMIT_FLAGS: Final = sum(
     (AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS, *VELOCITY_FLAGS)
 )
+_CLAIM: Final = struct.Struct("<16s16s11H2x")
 
 
 class ModelResult(NamedTuple):
@@ -70,7 +73,7 @@ class ModelBatchResult(NamedTuple):
 
 
 class Model(LedgerRules):
-    """The reference model of one group, which applies EVENTS, SETTINGS and CHANGE records."""
+    """The reference model of one group, which applies EVENTS, SETTINGS, CHANGE and CLAIMS records."""
 
     def __init__(self, group: int, *, expiries_per_record_max: int = EXPIRIES_PER_RECORD_MAX) -> None:
         """Create an empty group without settings."""
@@ -88,6 +91,8 @@ class Model(LedgerRules):
         """
         self._is_tentative = False
         """Whether the current range of the batch reports a transfer as in doubt instead of refusing it."""
+        self.claims: dict[bytes, bytes] = {}
+        """The first claim of each id (`engine.core.id_claims`)."""
 
     # ---- One log record ----
 
@@ -156,6 +161,23 @@ class Model(LedgerRules):
                 return self._finish_batch([])
             self.apply_slot_cutover(change.cut)
         return self._finish_batch([]) if settings is None else self._adopt_settings(settings)
+
+    def apply_claims(self, payload: bytes) -> tuple[bytes, list[int]]:
+        """Apply the payload of a CLAIMS record. Return the payload for the journal, and each claim's conflict or 0."""
+        first_claims, conflicts = [], []
+        for offset in range(0, len(payload), CLAIM_BYTES):
+            claim = payload[offset : offset + CLAIM_BYTES]
+            claimed_id, digest, *field_hashes = _CLAIM.unpack(claim)
+            if claimed_id not in self.claims:
+                self.claims[claimed_id] = claim
+                first_claims.append(claim)
+            _, held_digest, *held_hashes = _CLAIM.unpack(self.claims[claimed_id])
+            fields = zip(FIELD_CONFLICTS, field_hashes, held_hashes, strict=True)
+            different_fields = (conflict for conflict, own, held in fields if own != held)
+            conflicts.append(
+                0 if digest == held_digest else next(different_fields, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN)
+            )
+        return b"".join(first_claims), conflicts
 
     def can_apply_cutover(self, _: SlotCutover) -> bool:
         """Return whether a resharding cutover can be applied now. Always False here; `CutoverModel` overrides it."""

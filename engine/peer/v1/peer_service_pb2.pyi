@@ -317,3 +317,19 @@ class ChangeLedgersResponse(_message.Message):
     has_limits: bool
     supports_limit_exempt: bool
     def __init__(self, ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., announced: _Optional[_Iterable[int]] = ..., roles: _Optional[bytes] = ..., days: _Optional[bytes] = ..., begun: _Optional[int] = ..., as_of: _Optional[int] = ..., has_limits: _Optional[bool] = ..., supports_limit_exempt: _Optional[bool] = ...) -> None: ...
+
+class ClaimIdsRequest(_message.Message):
+    __slots__ = ("cluster_id", "group", "claims")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    CLAIMS_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    group: int
+    claims: bytes
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., claims: _Optional[bytes] = ...) -> None: ...
+
+class ClaimIdsResponse(_message.Message):
+    __slots__ = ("conflicts",)
+    CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    conflicts: bytes
+    def __init__(self, conflicts: _Optional[bytes] = ...) -> None: ...

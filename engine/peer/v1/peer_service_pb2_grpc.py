@@ -71,6 +71,11 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsResponse.FromString,
                 _registered_method=True)
+        self.ClaimIds = channel.unary_unary(
+                '/engine.peer.v1.PeerService/ClaimIds',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ClaimIdsRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ClaimIdsResponse.FromString,
+                _registered_method=True)
         self.KeepTexts = channel.unary_unary(
                 '/engine.peer.v1.PeerService/KeepTexts',
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsRequest.SerializeToString,
@@ -142,6 +147,13 @@ class PeerServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ClaimIds(self, request, context):
+        """Binds ids to the transfers that may use them, in a cluster with `unique_ids`. A retry is safe.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def KeepTexts(self, request, context):
         """Stores texts in the group before the rows that refer to them arrive. A retry is safe.
         """
@@ -194,6 +206,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.ReadFingerprints,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsResponse.SerializeToString,
+            ),
+            'ClaimIds': grpc.unary_unary_rpc_method_handler(
+                    servicer.ClaimIds,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ClaimIdsRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ClaimIdsResponse.SerializeToString,
             ),
             'KeepTexts': grpc.unary_unary_rpc_method_handler(
                     servicer.KeepTexts,
@@ -397,6 +414,33 @@ class PeerService:
             '/engine.peer.v1.PeerService/ReadFingerprints',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadFingerprintsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ClaimIds(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/ClaimIds',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ClaimIdsRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ClaimIdsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -19,6 +19,7 @@ class PeerServiceStub:
     ReadReusedIds: grpc.UnaryUnaryMultiCallable[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
     AnnounceIds: grpc.UnaryUnaryMultiCallable[messages.AnnounceIdsRequest, messages.AnnounceIdsResponse]
     ReadFingerprints: grpc.UnaryUnaryMultiCallable[messages.ReadFingerprintsRequest, messages.ReadFingerprintsResponse]
+    ClaimIds: grpc.UnaryUnaryMultiCallable[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
     KeepTexts: grpc.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ChangeLedgers: grpc.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
 
@@ -31,6 +32,7 @@ class PeerServiceAsyncStub:
     ReadReusedIds: grpc.aio.UnaryUnaryMultiCallable[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
     AnnounceIds: grpc.aio.UnaryUnaryMultiCallable[messages.AnnounceIdsRequest, messages.AnnounceIdsResponse]
     ReadFingerprints: grpc.aio.UnaryUnaryMultiCallable[messages.ReadFingerprintsRequest, messages.ReadFingerprintsResponse]
+    ClaimIds: grpc.aio.UnaryUnaryMultiCallable[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
     KeepTexts: grpc.aio.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ChangeLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
 
@@ -56,6 +58,9 @@ class PeerServiceServicer:
     def ReadFingerprints(
         self, request: messages.ReadFingerprintsRequest, context: grpc.aio.ServicerContext[messages.ReadFingerprintsRequest, messages.ReadFingerprintsResponse]
     ) -> Awaitable[messages.ReadFingerprintsResponse]: ...
+    def ClaimIds(
+        self, request: messages.ClaimIdsRequest, context: grpc.aio.ServicerContext[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
+    ) -> Awaitable[messages.ClaimIdsResponse]: ...
     def KeepTexts(
         self, request: messages.KeepTextsRequest, context: grpc.aio.ServicerContext[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ) -> Awaitable[messages.KeepTextsResponse]: ...

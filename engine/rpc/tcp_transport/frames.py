@@ -30,6 +30,7 @@ from engine.rpc.message_parts import MessageParts, count_bytes
 
 POST_TRANSFERS: Final = "/postingengine.v1.PostingService/PostTransfers"
 STEP: Final = "/engine.peer.v1.PeerService/Step"
+CLAIM_IDS: Final = "/engine.peer.v1.PeerService/ClaimIds"
 READ_METHODS: Final = tuple(
     f"/postingengine.v1.PostingService/{name}"
     for name in (
@@ -37,7 +38,7 @@ READ_METHODS: Final = tuple(
         *("ListEntries", "ListTransfers", "ListAccounts"),
     )
 )
-METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS)
+METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS, CLAIM_IDS)
 """The methods of the binary transport. The index is the number on the wire, so only append to this tuple."""
 BASE_METHOD_COUNT: Final = 2
 ANNOUNCEMENT_CALL: Final = 0

@@ -187,6 +187,7 @@ class AdminServicer:
             placement_epoch=0 if settings is None else settings.placement_epoch,
             hash_seed=config.hash_seed if settings is None else settings.hash_seed,
             placement_hash=0 if settings is None else settings.placement_hash,
+            unique_ids=config.unique_ids or (settings is not None and settings.unique_ids),
             groups=self._describe_groups(settings),
             ledgers=[] if settings is None else ledger_messages(open_ledgers(settings)),
             differences=[

@@ -7,7 +7,14 @@ from typing import Final, NamedTuple
 from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.settings import Settings
 from engine.rpc.faults import CallFailed, stale_placement
-from engine.rpc.group_client import EPOCH_KEY, RESENDS_WAITING, SNAPSHOT_TIME_KEY, SPLIT_EPOCH_KEY, is_read_only
+from engine.rpc.group_client import (
+    EPOCH_KEY,
+    IDS_CLAIMED,
+    RESENDS_WAITING,
+    SNAPSHOT_TIME_KEY,
+    SPLIT_EPOCH_KEY,
+    is_read_only,
+)
 from engine.rpc.server import Context, HandlerDecorator, UnaryHandler
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.replica import Replica
@@ -24,6 +31,9 @@ AT_LEADER: Final = ((AT_LEADER_KEY, "yes"),)
 
 Such clients are refused after a second group takes over accounts.
 """
+IDS_NOT_CLAIMED: Final = stale_placement(
+    "this cluster has `unique_ids`, so transfers must come through a router of this release, which claims their ids"
+)
 METADATA_CACHE_SIZE: Final = 256
 """Size of the cache of parsed metadata. A router sends identical metadata with each request of a caller."""
 
@@ -45,6 +55,8 @@ class RequestMetadata(NamedTuple):
     """Whether the router retries the transfers that wait behind an underfunded bucket. See `RESENDS_WAITING`."""
     client_epoch: int | None = None
     """The placement epoch by which a client chose this leader among several groups. See `AT_LEADER_KEY`."""
+    has_claimed_ids: bool = False
+    """Whether the router has claimed the ids of the request's transfers. See `IDS_CLAIMED`."""
 
 
 def parse_request_metadata(context: Context) -> RequestMetadata:
@@ -76,8 +88,10 @@ def require_placement(sender: RequestMetadata, replica: Replica) -> None:
 def check_routing_epoch(sender: RequestMetadata, replica: Replica) -> int | None:
     """Return the version (epoch) of the account placement by which a batch was routed, or None if the sender gave none.
 
-    Raises `CallFailed` (PLACEMENT_STALE) for an outdated epoch.
+    Raises `CallFailed` (PLACEMENT_STALE) for an outdated epoch, and if the batch's ids should have been claimed.
     """
+    if is_missing_claims(sender, replica):
+        raise CallFailed(IDS_NOT_CLAIMED)
     if not sender.is_at_leader:
         require_placement(sender, replica)
         return sender.epoch
@@ -88,6 +102,17 @@ def check_routing_epoch(sender: RequestMetadata, replica: Replica) -> int | None
     if not owns_all_slots(settings, replica.identity.group):
         raise CallFailed(stale_placement("this group has only some of the accounts: post through a router"))
     return settings.placement_epoch
+
+
+def is_missing_claims(sender: RequestMetadata, replica: Replica) -> bool:
+    """Return whether this group accepts only transfers whose ids were claimed, and the sender has not claimed them.
+
+    A cluster's only group needs no claims, because it sees every id, and every later group copies its journal.
+    """
+    settings = replica.machine.book.settings
+    if sender.has_claimed_ids or settings is None or not (settings.unique_ids or replica.identity.config.unique_ids):
+        return False
+    return not owns_all_slots(settings, replica.identity.group)
 
 
 def owns_all_slots(settings: Settings, group: int) -> bool:
@@ -121,6 +146,7 @@ def _parse_metadata(metadata: Metadata) -> RequestMetadata:
         int(snapshot_time) if snapshot_time.isdecimal() and len(snapshot_time) < len(str(1 << 64)) else 0,
         RESENDS_WAITING[0] in headers,
         int(client_epoch) if client_epoch.isdecimal() else None,
+        IDS_CLAIMED[0] in headers,
     )
 
 

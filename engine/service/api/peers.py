@@ -16,6 +16,8 @@ from engine.peer.v1.peer_service_pb2 import (
     AnnounceIdsResponse,
     ChangeLedgersRequest,
     ChangeLedgersResponse,
+    ClaimIdsRequest,
+    ClaimIdsResponse,
     FindIdsRequest,
     FindIdsResponse,
     KeepTextsRequest,
@@ -38,7 +40,14 @@ from engine.rpc.server import Context, deadline_s
 from engine.rpc.steps import ANY_PLACEMENT
 from engine.rpc.texts import read_texts
 from engine.service.api.buckets import BucketIndex, make_buckets, read_buckets
-from engine.service.api.callers import caller_identity, parse_request_metadata, require_epoch
+from engine.service.api.callers import (
+    IDS_NOT_CLAIMED,
+    caller_identity,
+    is_missing_claims,
+    parse_request_metadata,
+    require_epoch,
+)
+from engine.service.api.id_claims import log_claims, starts_caller_transfers
 from engine.service.api.ledgers import change_ledgers
 from engine.service.api.runs import handle_runs
 from engine.service.api.transaction_steps import handle_steps, validate_steps
@@ -57,6 +66,7 @@ _Request: TypeAlias = (
     | AnnounceIdsRequest
     | ReadFingerprintsRequest
     | KeepTextsRequest
+    | ClaimIdsRequest
     | ChangeLedgersRequest
 )
 
@@ -82,6 +92,9 @@ class PeerServicer:
         self._require_same_cluster(request)
         if request.placement_epoch != ANY_PLACEMENT:
             require_epoch(request.placement_epoch, self._replica)
+            is_unclaimed = is_missing_claims(parse_request_metadata(context), self._replica)
+            if is_unclaimed and starts_caller_transfers(rows, request.steps):
+                raise CallFailed(IDS_NOT_CLAIMED)
         epoch = None if request.placement_epoch == ANY_PLACEMENT else request.placement_epoch
         caller = Caller(caller_identity(context), clamp_attempt(request.attempt), epoch=epoch)
         deadline, payload = deadline_s(context, self._default_timeout_s), request.steps
@@ -143,6 +156,14 @@ class PeerServicer:
         """Return the next part of the leader's fingerprint store to a follower."""
         self._require_same_cluster(request)
         return await self._require_id_checker().read(request)
+
+    async def ClaimIds(self, request: ClaimIdsRequest, context: Context) -> ClaimIdsResponse:  # noqa: N802
+        """Log id claims, and report those whose id belongs to a different transfer."""
+        self._require_same_cluster(request)
+        deadline = deadline_s(context, self._default_timeout_s)
+        return ClaimIdsResponse(
+            conflicts=await log_claims(self._replica, request.claims, caller_identity(context), deadline)
+        )
 
     async def KeepTexts(self, request: KeepTextsRequest, context: Context) -> KeepTextsResponse:  # noqa: N802
         """Log descriptions and text references, so that transfers that arrive later can refer to them by key."""

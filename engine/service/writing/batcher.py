@@ -22,6 +22,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import NotProposed, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, stale_placement, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts
+from engine.service.writing.claim_queue import ClaimQueue
 from engine.service.writing.clock import TimestampSource
 from engine.service.writing.map_budget import MapBudget
 from engine.service.writing.run_queue import RunQueue, RunSubmission
@@ -92,6 +93,7 @@ class Batcher:
         Its argument says whether any two-phase commit steps are proposed but not yet applied.
         """
         self._texts = TextQueue(clock_ns)
+        self._claims = ClaimQueue(clock_ns)
         self.map_budget = MapBudget(limits.store_map_bytes_max)
         self._ready_proposals: deque[Proposal] = deque()
         """Log records that are built and wait to be proposed.
@@ -186,6 +188,20 @@ class Batcher:
             return submission
         finally:
             self.map_budget.finish(size_bytes)
+
+    async def log_claims(self, claims: bytes, caller: Caller) -> bytes:
+        """Log and apply encoded id claims, and return their conflicts, one byte each. Raises `CallFailed`."""
+        if self.refusal is not None:
+            raise CallFailed(self.refusal)
+        self._require_current_placement(caller)
+        self.map_budget.require_room(len(claims))
+        conflicts = self._claims.admit(claims)
+        self._pump_soon()
+        self.map_budget.begin(len(claims))
+        try:
+            return await conflicts
+        finally:
+            self.map_budget.finish(len(claims))
 
     async def advance_time(self, to_ns: int) -> None:
         """Advance group time to `to_ns` by logging an empty record, and wait until it is applied.
@@ -322,6 +338,7 @@ class Batcher:
         self._texts.fail_queued(fault)
         self.steps.fail_queued(fault)
         self.runs.fail_queued(fault)
+        self._claims.fail_queued(fault)
         self._transfers.fail_queued(fault)
 
     def fail_overdue(self, wait_s: float = RECORD_WAIT_S_MAX) -> None:
@@ -334,6 +351,7 @@ class Batcher:
         while (
             self.steps.has_pending
             or self.runs.has_pending
+            or self._claims.has_pending
             or self._transfers.has_pending
             or self._texts.needs_flush
             or self._ready_proposals
@@ -371,10 +389,15 @@ class Batcher:
     def _next_record(self) -> Proposal | None:
         """Return the next log record to propose: one that is already built and waiting, or else a new one.
 
-        Descriptions and text references go first, then ordinary two-phase commit steps, then runs, then transfers.
+        Descriptions and text references go first, then two-phase commit steps, runs, id claims and transfers.
         """
         if not self._ready_proposals:
-            proposal = self.steps.next_record() or self.runs.next_record() or self._transfers.next_record()
+            proposal = (
+                self.steps.next_record()
+                or self.runs.next_record()
+                or self._claims.next_record()
+                or self._transfers.next_record()
+            )
             if self._texts.has_pending and (proposal is not None or self._texts.needs_flush):
                 self._ready_proposals.extend(self._texts.take_records())
             if proposal is not None:

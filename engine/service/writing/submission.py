@@ -16,6 +16,7 @@ from engine.core.batch_io import RESULT_DTYPE
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, StepResponses
+from engine.core.id_claims import ClaimResults
 from engine.core.log_record import DUPLICATES, NO_DUPLICATES
 from engine.core.outcomes import ResultFlag
 from engine.core.records import LINKED_BIT, Kind, Words, extract_kinds
@@ -262,9 +263,9 @@ SMALL_RECORDS_IN_FLIGHT_MAX: Final = 1
 """Limit on a queue's in-flight log records, at which the queue proposes only records that are at least half full."""
 OUTCOME_UNKNOWN_MESSAGE: Final = "the outcome is unknown because the log did not confirm the record; retry the same ids"
 
-Results: TypeAlias = "npt.NDArray[np.void] | StepResponses | RunResults"
+Results: TypeAlias = "npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults"
 """The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, one response per
-two-phase commit step, or the results of runs.
+two-phase commit step, or the results of runs or of id claims.
 """
 
 

@@ -10,6 +10,7 @@ from engine.core.settings_change import (
     AnnounceLedger,
     BecomeCluster,
     OpenLedger,
+    RequireUniqueIds,
     SetRoles,
     SettingsChange,
     encode_change,
@@ -198,4 +199,6 @@ def plan_settings_changes(
         changes.append(SetCalendar(calendar))
     closed_days = max((settings.days.closed for settings in all_settings), key=len)
     changes += map(CloseDay, closed_days[len(group_settings.days.closed) :])
+    if any(settings.unique_ids for settings in all_settings) and not group_settings.unique_ids:
+        changes.append(RequireUniqueIds())
     return [*changes, BecomeCluster(cluster_id)]

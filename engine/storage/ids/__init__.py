@@ -18,7 +18,8 @@ Steps
 6. A background thread merges eight runs of one level into one run of the next level (`run_merger`).
 
 The index also keeps totals for each original transfer, meaning a transfer that a COMMIT, RELEASE or REVERSE refers to:
-the amount committed, the amount reversed, and how a reservation ended.
+the amount committed, the amount reversed, and how a reservation ended. With `unique_ids`, it also keeps the first claim
+of each id in the group's slots (`claims`).
 
 Invariant
 ---------

@@ -1,4 +1,4 @@
-"""Defines the two families of id index entries. An entry is a sequence of u64 words, sorted by its first word.
+"""Defines the three families of id index entries. An entry is a sequence of u64 words, sorted by its first word.
 
 An original transfer is a transfer that a dependent transfer (COMMIT, RELEASE or REVERSE) refers to.
 
@@ -16,6 +16,8 @@ family      words    meaning
             1,2      the reservation's id
             3,4      total amount that the reservation's COMMITs posted
             5        position of the latest COMMIT << 8
+`CLAIMS`    0        fingerprint of the claimed id, computed with another seed
+            1-7      the claim (`engine.core.id_claims`), which starts with the id
 ==========  =======  ==============================================================================================
 
 Each transfer has one permanent `IDS` entry. A cross-group transaction that was prepared in this group has a second
@@ -60,9 +62,10 @@ class EntryFamily(IntEnum):
 
     IDS = 1
     FOLLOWED = 2
+    CLAIMS = 3
 
 
-ENTRY_WORDS: Final = {EntryFamily.IDS: 2, EntryFamily.FOLLOWED: 6}
+ENTRY_WORDS: Final = {EntryFamily.IDS: 2, EntryFamily.FOLLOWED: 6, EntryFamily.CLAIMS: 8}
 """Number of 64-bit words in each kind of id index entry."""
 
 COMMITTED_KEY_OFFSET: Final = np.uint64(0x9E3779B97F4A7C15)

@@ -13,8 +13,11 @@ from engine.core.apply_batch import as_kernel_array
 from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import step_words
+from engine.core.id_claims import decode_claims
 from engine.core.kernel.constants import STEP_COMMIT, STEP_HOLD, STEP_RELEASE
-from engine.core.records import LAST_WORD, LEG_SHIFT, STEP_SHIFT, Kind, Words
+from engine.core.log_record import RecordKind, read_record_kind
+from engine.core.records import LAST_WORD, LEG_SHIFT, STEP_SHIFT, Kind, Words, copy_word_pairs
+from engine.storage.ids.claims import ClaimDecision, decide_claims
 from engine.storage.ids.entries import (
     ENDED_MASK,
     ENTRY_WORDS,
@@ -41,6 +44,8 @@ _STARTUP_RUN_SIZE_FACTOR: Final = 16
 
 Larger runs mean that fewer runs need searching and merging.
 """
+_FILTERED: Final = (EntryFamily.IDS, EntryFamily.CLAIMS)
+"""The kinds of entry whose keys are in the Bloom filter."""
 _NO_KEY: Final = np.uint64(0)
 _NO_KEYS: Final = np.empty(0, np.uint64)
 _LEG_MASK: Final = np.uint64((1 << int(STEP_SHIFT - LEG_SHIFT)) - 1)
@@ -128,7 +133,7 @@ class IdempotencyIndex:
         gets a second entry.
         """
         limits, self._rows_at = limits or IdIndexLimits(), rows_at
-        ids_max = store.count_parts(EntryFamily.IDS) * entries_per_part(EntryFamily.IDS, limits.part_bytes)
+        ids_max = sum(store.count_parts(family) * entries_per_part(family, limits.part_bytes) for family in _FILTERED)
         self._filter = IdFilter(ids_max, limits.filter_keys)
         self.stored_runs = StoredRuns(store, limits.part_bytes, limits.unmerged_runs_max, self._add_part_to_filter)
         self._seed = np.uint64(self.stored_runs.seed)
@@ -157,9 +162,7 @@ class IdempotencyIndex:
         """
         largest_count = max(self._memtables[EntryFamily.IDS].count, self._memtables[EntryFamily.FOLLOWED].count)
         if largest_count and largest_count + len(rows) > self._entries_max:
-            self.stored_runs.queue(
-                {family: memtable.drain() for family, memtable in self._memtables.items()}, first_position
-            )
+            self._flush_memtables(first_position)
         self._end_position = first_position + len(rows)
         if lookup is not None and is_entire_batch(rows, lookup):
             self._memtables[EntryFamily.IDS].insert_ids(lookup.keys, first_position)
@@ -173,6 +176,34 @@ class IdempotencyIndex:
         if count:
             self._memtables[EntryFamily.FOLLOWED].insert(dependent_entries, count)
 
+    def add_claims(self, claims: Words) -> ClaimDecision:
+        """Decide the id claims of one log record, shape (n, 7), and store each claim that is the first of its id.
+
+        Adding the same claims again changes nothing.
+        """
+        memtable = self._memtables[EntryFamily.CLAIMS]
+        if memtable.count and memtable.count + len(claims) > self._entries_max:
+            self._flush_memtables(self._end_position)
+        keys = np.empty(len(claims), np.uint64)
+        fingerprint_ids(copy_word_pairs(claims, 0), self._seed ^ np.uint64(1), keys)
+        entries, candidates = np.column_stack((keys, claims)), self._filter.find_and_insert(keys)
+        key_indexes, matches = candidates, entries[:0]
+        if len(candidates):
+            # A damaged entry would hide a claim or change its digest, and a second transfer could then take the id.
+            self.require_undamaged(keys[candidates], EntryFamily.CLAIMS)
+            key_indexes, matches = self._search_family(EntryFamily.CLAIMS, keys[candidates])
+        decision = decide_claims(entries, candidates[key_indexes], matches)
+        new_entries = entries if decision.is_first.all() else entries[decision.is_first]
+        memtable.insert(new_entries, len(new_entries))
+        return decision
+
+    def _flush_memtables(self, end_position: int) -> None:
+        self.stored_runs.queue({family: memtable.drain() for family, memtable in self._memtables.items()}, end_position)
+
+    def _add_block_claims(self, block: Block) -> None:
+        if not len(block.rows) and read_record_kind(block.preamble) == RecordKind.CLAIMS:
+            self.add_claims(decode_claims(block.extra))
+
     def add_blocks(self, blocks: Iterable[Block]) -> None:
         """During startup, index the journal blocks that the saved part of the id index does not cover.
 
@@ -182,7 +213,8 @@ class IdempotencyIndex:
         for block in blocks:
             if block.header.end_position > self._end_position:
                 self.add(np.array(block.rows), block.header.first_position, read_later_steps(block))
-                self.stored_runs.spill()
+            self._add_block_claims(block)
+            self.stored_runs.spill()
         self._entries_max = entries_max
 
     def add_replayed(self, blocks: Iterable[Block]) -> None:
@@ -195,6 +227,7 @@ class IdempotencyIndex:
             if not rows:
                 first_position = block.header.first_position
             rows.append(block.rows)
+            self._add_block_claims(block)
             if (block_steps := read_later_steps(block)) is not None:
                 later_steps.append(block_steps)
             if block.header.end_position - first_position >= _REPLAY_BATCH_ROWS:
@@ -296,8 +329,8 @@ class IdempotencyIndex:
 
         Reading the part later could fetch it from the disk page by page.
         """
-        if family == EntryFamily.IDS:
-            self._filter.insert(read_part_keys(part))
+        if family in _FILTERED:
+            self._filter.insert(read_part_keys(part, EntryFamily(family)))
 
     def _fingerprint_ids(self, ids: Words) -> npt.NDArray[np.uint64]:
         keys = np.empty(len(ids), np.uint64)

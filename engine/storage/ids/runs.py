@@ -295,10 +295,10 @@ def _copy_keys(address: np.uint64, width: int, keys: npt.NDArray[np.uint64]) -> 
         keys[index] = load_word(address, index * width)
 
 
-def read_part_keys(part: MappedWords) -> npt.NDArray[np.uint64]:
+def read_part_keys(part: MappedWords, family: EntryFamily = EntryFamily.IDS) -> npt.NDArray[np.uint64]:
     """Return a copy of the transfer id hashes in one stored part of a sorted run."""
     keys = np.empty(part.entries, np.uint64)
-    _copy_keys(np.uint64(part.address), ENTRY_WORDS[EntryFamily.IDS], keys)
+    _copy_keys(np.uint64(part.address), ENTRY_WORDS[family], keys)
     return keys
 
 

@@ -95,9 +95,17 @@ class Journal:
             yield self._saved.decode(data)
 
     def verified_blocks_from(self, position: int) -> Generator[Block, None, None]:
-        """Yield the saved blocks from `position` on, verifying each block's hash and its link to the previous block."""
+        """Yield the saved blocks from `position` on, verifying each block's hash and its link to the previous block.
+
+        If blocks start exactly at `position`, all of them are included, even those without rows.
+        """
+
+        def seek(cursor: lmdb.Cursor) -> bool:
+            is_boundary = cursor.set_range(KEY.pack(position, 0)) and KEY.unpack(cursor.key())[0] == position
+            return is_boundary or seek_position(cursor, position)
+
         previous_hash = b""
-        for key, data in self.raw_blocks(lambda cursor: seek_position(cursor, position)):
+        for key, data in self.raw_blocks(seek):
             try:
                 previous_hash = check_block(data, previous_hash or decode_header(data).previous_hash).hash
                 block = decode_block(data)

@@ -11,9 +11,10 @@ from msgspec import structs
 
 from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import Step
+from engine.core.id_claims import decode_claims
 from engine.core.kernel.open_transactions import FIELD_HASH
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import RULES_10, read_format_version
+from engine.core.log_record import RULES_10, RecordKind, read_format_version, read_record_kind
 from engine.core.outcomes import took_effect
 from engine.core.records import DEPENDENT_KINDS, Kind, Words, as_records
 from engine.storage.checkpoint import Checkpoints
@@ -56,7 +57,7 @@ class IdIndexChecker:
         """
         self._ids, self._journal = ids, journal
         self._covered = ids.covered_position
-        ids.add_blocks(journal.blocks_from(self._covered))
+        ids.add_blocks(journal.verified_blocks_from(self._covered))
         self._expected_run_entries = 0
         self._dependent_totals: dict[bytes, tuple[int, int]] = {}
         self._committed: dict[bytes, list[int]] = {}
@@ -74,6 +75,10 @@ class IdIndexChecker:
 
         Raises `EngineStopped(CHECK_FAILED)` with the position of a mismatch.
         """
+        if read_record_kind(block.preamble) == RecordKind.CLAIMS:
+            is_first, conflicts = self._ids.add_claims(decode_claims(block.extra))
+            subject = f"the id claims of log record {block.header.log_index}"
+            expect(not is_first.any() and not conflicts.any(), f"the id index does not hold {subject}")
         records, steps = as_records(block.rows), read_row_steps(block.rows)
         indexed_rows = np.flatnonzero(np.isin(records["kind"], _KINDS_WITH_ID) & ~np.isin(steps, _NON_FIRST_STEPS))
         entry_count = self._check_lookups(

@@ -161,6 +161,8 @@ class OutcomeChecker:
             return self._model.apply_change(decode_change(block.extra), time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.TEXTS:
             return self._model.advance_time(time_ns), block.extra
+        if read_record_kind(block.preamble) == RecordKind.CLAIMS:
+            return self._model.advance_time(time_ns), self._model.apply_claims(block.extra)[0]
         steps = decode_block_steps(block)
         if steps is not None:
             steps = with_digests(steps)

@@ -69,7 +69,7 @@ class Directory:
     """What the router looks things up in."""
 
     def __init__(self, known: Placement, newest: Placement) -> None:
-        self.placement, self.newest = known, newest
+        self.placement, self.newest, self.unique_ids = known, newest, False
         self.clients = [Client(self, group) for group in (0, 1)]
         self.down: set[int] = set()
         self.moving: set[int] = set()

@@ -1,0 +1,61 @@
+"""Handles a router's id claims (`engine.core.id_claims`), and recognizes the steps that need claimed ids."""
+
+import asyncio
+
+import numpy as np
+
+from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.core.cross_group.states import VALIDATED_STEPS
+from engine.core.cross_group.step_record import StepsDecodeError, decode_steps
+from engine.core.id_claims import CLAIM_BYTES, decode_claims
+from engine.core.placement import compute_account_slots
+from engine.core.records import DEBIT, Words
+from engine.core.runs.request import is_run_payload
+from engine.core.settings_change import RequireUniqueIds, encode_change
+from engine.core.split.buckets import INTERNAL_PREFIX
+from engine.replication.interface import ID_CLAIMS_FORMAT_LEVEL
+from engine.rpc.faults import CallFailed, Reason, invalid, outcome_unknown, stale_placement
+from engine.service.replica import Replica
+from engine.service.upgrade import upgrade_fault
+from engine.service.writing.submission import Caller
+
+
+async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s: float) -> bytes:
+    """Log encoded claims, and return one byte per claim (`ClaimResults.conflicts`). Raises `CallFailed`.
+
+    A group's first claim also logs the setting, so that the group keeps enforcing it whatever cluster.yml says later.
+    """
+    if len(payload) % CLAIM_BYTES or not 0 < len(payload) <= BATCH_TRANSFERS_MAX * CLAIM_BYTES:
+        message = f"claims must hold 1 to {BATCH_TRANSFERS_MAX} claims of {CLAIM_BYTES} bytes; got {len(payload)} bytes"
+        raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="claims"))
+    await replica.wait_for_accounts(deadline_s)
+    if not replica.is_leader:
+        raise CallFailed(replica.not_leader_fault())
+    settings = replica.settings()
+    slots = compute_account_slots(decode_claims(payload), 0, settings.hash_seed, settings.placement_hash)
+    if not replica.machine.book.tables.slot_is_ours[slots].all():
+        raise CallFailed(stale_placement("another group keeps the claims of these ids; refresh the placement"))
+    try:
+        async with asyncio.timeout_at(deadline_s):
+            if not settings.unique_ids:
+                if version_fault := upgrade_fault(replica, "unique ids", ID_CLAIMS_FORMAT_LEVEL):
+                    raise CallFailed(version_fault)
+                await replica.batcher.log_change(encode_change(RequireUniqueIds()), identity)
+            return await replica.batcher.log_claims(payload, Caller(identity, 1, epoch=settings.placement_epoch))
+    except TimeoutError:
+        raise CallFailed(outcome_unknown("the ids were not claimed before the deadline; retry")) from None
+
+
+def starts_caller_transfers(rows: bytes | memoryview, payload: bytes) -> bool:
+    """Return whether a request of steps or runs could be the first to log a caller's transfer in this group.
+
+    Moves between the buckets of a split account do not count, because the engine chooses their ids.
+    """
+    if is_run_payload(payload):
+        return len(rows) > 0
+    try:
+        record = decode_steps(rows, payload)
+    except StepsDecodeError:
+        return False  # The request is about to be rejected as unreadable.
+    first_rows: Words = record.rows[record.steps["first_row"][np.isin(record.steps["step"], list(VALIDATED_STEPS))]]
+    return bool((first_rows[:, DEBIT] != np.frombuffer(INTERNAL_PREFIX, "<u8")[0]).any())

@@ -1,0 +1,164 @@
+"""Tests that with `unique_ids`, a reused id gets the response of one group, whatever the accounts and routers."""
+
+import asyncio
+import math
+from collections.abc import Callable
+
+import grpc
+import msgspec
+import pytest
+
+from engine.rpc.faults import Reason, fault_from_rpc_error
+from engine.rpc.tcp_transport.frames import POST_TRANSFERS
+from postingengine.v1.admin_service_pb2 import ServedAt
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
+from router.posting import PostHandlers
+from tests.equality.acts import Batch, read_lines
+from tests.equality.cluster import OTHER_ROUTER, ROUTER
+from tests.equality.play import id_of, outcome_of, transfers_of
+from tests.simulation.groups.wire import CLIENTS
+from tests.support.split_cluster import NO_ANSWER, SplitCluster, run_scenario
+
+HOMES = {"ann": 0, "amy": 0, "bob": 1, "ben": 1, "cy": 2, "shop": 2}
+ACCOUNTS = "\n".join(f"account {name}" for name in HOMES)
+OTHER_PAYER = "ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT"
+
+
+async def send_in_turn(cluster: SplitCluster, lines: list[str]) -> list[str]:
+    return [await cluster.send(line, (ROUTER, OTHER_ROUTER)[index % 2]) for index, line in enumerate(lines)]
+
+
+def turn_on_setting(cluster: SplitCluster) -> None:
+    """Give the nodes a cluster.yml with the setting. The routers keep their old one."""
+    for node in cluster.simulated.nodes:
+        assert node.replica is not None
+        node.replica.update_groups(msgspec.structs.replace(node.place.config, unique_ids=True))
+
+
+def find_id(cluster: SplitCluster, is_wanted: Callable[[int], bool]) -> str:
+    """Return an id whose claim group is wanted."""
+    placement = cluster.buckets()._directory.placement
+    return next(name for name in map("id{}".format, range(99)) if is_wanted(placement.home_group(id_of(name))))
+
+
+def build_request(line: str, *, is_shared: bool = False) -> PostTransfersRequest:
+    batch = read_lines(line)[0].act
+    assert isinstance(batch, Batch)
+    return PostTransfersRequest(
+        transfers=[row for chain in batch.chains for row in transfers_of(chain)], shared=is_shared
+    )
+
+
+async def send_briefly(
+    cluster: SplitCluster, request: PostTransfersRequest, timeout_s: float, server: str = ROUTER
+) -> str:
+    method = "PostTransfers" if server == ROUTER else POST_TRANSFERS
+    try:
+        data = await cluster.simulated.wire.call(CLIENTS, server, method, request.SerializeToString(), timeout_s, ())
+    except grpc.aio.AioRpcError as error:
+        fault = fault_from_rpc_error(error)
+        return f"{NO_ANSWER}: {fault and fault.reason}"
+    return ", ".join(map(outcome_of, PostTransfersResponse.FromString(data).results))
+
+
+def test_reused_ids_get_the_same_responses_as_on_one_group() -> None:
+    batch = " ; ".join(f"post ann amy {number + 1} id=b{number}" for number in range(40))
+    lines = [
+        *("post ann amy 1 id=a", "post bob ben 1 id=a", "post ann amy 1 id=a", "post bob cy 1 id=a"),
+        *("post ann shop 1 id=order", "post bob shop 1 id=order"),
+        *(batch, batch.replace("ann amy", "bob ben"), batch),
+        "post ann amy 1 id=c ; post bob ben 1 id=c ; post ann amy 1 id=c ; post bob ben 1 id=d",
+        *("post ann amy 1 id=e + post ann bob 1 id=f", "post cy ben 1 id=e + post cy ben 1 id=g", "transfer g"),
+        *("post ann bob 1 id=f", "post ann amy 1 id=g", "post ann amy 1 id=e + post ann bob 1 id=f"),
+        *("commit ann amy 1 id=h of=missing", "post bob ben 1 id=h"),
+        *(f"read {name}" for name in HOMES),
+    ]
+    history = f"{ACCOUNTS}\nsplit shop\nwait 11"
+    responses = run_scenario(HOMES, history, lambda cluster: send_in_turn(cluster, lines), unique_ids=True)
+    assert responses[:2] == ["POSTED", OTHER_PAYER]
+    assert responses == run_scenario(dict.fromkeys(HOMES, 0), ACCOUNTS, lambda cluster: send_in_turn(cluster, lines))
+
+
+@pytest.mark.parametrize("homes", [HOMES, dict.fromkeys(HOMES, 0)], ids=["three groups", "one group"])
+def test_ids_stay_taken_after_groups_are_added_and_restarted(homes: dict[str, int]) -> None:
+    def batch(accounts: str, first_id: int) -> str:
+        return " ; ".join(f"post {accounts} 1 id=t{number}" for number in range(first_id, first_id + 30))
+
+    async def scenario(cluster: SplitCluster) -> None:
+        for first_id in (0, 30):
+            assert set((await cluster.send(batch("ann amy", first_id))).split(", ")) == {"POSTED"}
+            await cluster.send("grow 0")
+        for node in cluster.simulated.nodes:
+            node.crash()
+            await asyncio.sleep(0.01)
+            await node.start()
+        for first_id in (0, 30):
+            for accounts, outcome in (("bob ben", OTHER_PAYER), ("ann amy", "POSTED")):
+                response = await cluster.send_with_retries(batch(accounts, first_id), OTHER_ROUTER)
+                assert set(response.split(", ")) == {outcome}
+
+    run_scenario(homes, ACCOUNTS, scenario, grows=(0, 0), unique_ids=True)
+
+
+@pytest.mark.parametrize(
+    "first",
+    ["post ann amy 1 id=t", "post ann cy 1 id=t", "post ann cy 1 id=t + post cy amy 1 id=u"],
+    ids=["local", "cross-group", "chain"],
+)
+def test_a_router_that_does_not_know_the_setting_learns_it_before_it_posts(first: str) -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        turn_on_setting(cluster)
+        return await send_in_turn(cluster, [first, "post bob ben 1 id=t"])
+
+    posted, conflict = run_scenario(HOMES, ACCOUNTS, scenario)
+    assert (set(posted.split(", ")), conflict) == ({"POSTED"}, OTHER_PAYER)
+
+
+def test_a_transfer_from_before_the_setting_keeps_its_outcome_if_another_claims_its_id() -> None:
+    earlier = "post ann amy 1 id=t + post ann amy 1 id=u ; post ann cy 1 id=v"
+
+    async def scenario(cluster: SplitCluster) -> str:
+        turn_on_setting(cluster)
+        assert await cluster.send("post amy ann 1 id=t ; post amy ann 1 id=v") == f"{OTHER_PAYER}, {OTHER_PAYER}"
+        return await cluster.send(earlier, OTHER_ROUTER)
+
+    assert run_scenario(HOMES, f"{ACCOUNTS}\n{earlier}", scenario).split(", ") == ["POSTED replayed"] * 3
+
+
+def test_groups_reject_transfers_whose_ids_were_not_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PostHandlers, "_needs_claims", False)  # The routers behave like those of an earlier release.
+    runs = " ; ".join(f"post ann bob 1 id=r{number}" for number in range(20))
+
+    async def scenario(cluster: SplitCluster) -> str:
+        leader, rejected = cluster.simulated.nodes[0].address, f"{NO_ANSWER}: {Reason.PLACEMENT_STALE}"
+        assert await send_briefly(cluster, build_request("post ann amy 1 id=direct"), 0.3, leader) == rejected
+        for line in ("post ann bob 1 id=a", "post ann bob 1 id=b + post ann cy 1 id=c", runs):
+            assert "POSTED" not in await send_briefly(cluster, build_request(line), 0.3)
+        return await cluster.send("read ann")
+
+    assert run_scenario(HOMES, ACCOUNTS, scenario, unique_ids=True).startswith("posted 0/0")
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["one caller", "shared"])
+def test_a_transfer_waits_for_its_claim_group_and_holds_back_only_its_own_caller(is_shared: bool) -> None:
+    async def scenario(cluster: SplitCluster) -> None:
+        ids = [find_id(cluster, group.__eq__) for group in (0, 2, 1)]
+        line = " ; ".join(f"post ann amy 1 id={name}" for name in ids)
+        cluster.simulated.be_late(2, math.inf)
+        request = build_request(line, is_shared=is_shared)
+        fault = f"{NO_ANSWER}: {Reason.GROUP_UNREACHABLE}"
+        assert await send_briefly(cluster, request, 3.0) == (f"POSTED, {fault}, POSTED" if is_shared else fault)
+        cluster.simulated.be_late(2, 0)
+        assert await cluster.send_with_retries(line, OTHER_ROUTER) == "POSTED, POSTED, POSTED"
+
+    run_scenario(HOMES, ACCOUNTS, scenario, unique_ids=True)
+
+
+@pytest.mark.parametrize("unique_ids", [False, True])
+def test_routers_advertise_direct_posts_only_without_the_setting(unique_ids: bool) -> None:
+    async def scenario(cluster: SplitCluster) -> bool:
+        directory = cluster.buckets()._directory
+        directory.client(0).set_replica_addresses("a", ServedAt(api=cluster.simulated.nodes[0].address, callers="c:1"))
+        return bool(directory.direct_routes_metadata)
+
+    assert run_scenario(HOMES, ACCOUNTS, scenario, unique_ids=unique_ids) != unique_ids
