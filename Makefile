@@ -152,8 +152,8 @@ image-wheels: $(BUILD)/runtime.stamp
 	$(BUILD_WHEELS) --require-hashes $(IMAGE_REQUIREMENTS:%=-r requirements/%.txt)
 	$(BUILD_WHEELS) .
 
-up: setup-runtime ## run a cluster on this machine, in ./data
-	$(BIN)/posting-engine up --folder data
+up: setup-runtime ## run a cluster on this machine, in ./data: HTTP=port adds an HTTP gateway
+	$(BIN)/posting-engine up --folder data $(if $(HTTP),--http $(HTTP))
 
 bench-smoke: setup-runtime ## run a short benchmark and print one line of JSON
 	$(ALONE) $(BIN)/python -m bench.smoke $(BENCH_OPTIONS)

@@ -30,7 +30,7 @@ markdown_extensions:
           format: !!python/name:pymdownx.superfences.fence_code_format
 
 nav:
-  - Start: [index.md, tutorial.md, clients.md, glossary.md]
+  - Start: [index.md, tutorial.md, clients.md, http.md, glossary.md]
   - Concepts:
       - concepts/accounts.md
       - concepts/transfers.md

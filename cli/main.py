@@ -21,6 +21,7 @@ COMMANDS_BY_TASK: Final = {
         "up": ("cli.cluster.up", "up"),
         "node": ("cli.cluster.processes", "node"),
         "router": ("cli.cluster.processes", "router"),
+        "gateway": ("cli.gateway", "gateway"),
         "warm-up": ("cli.cluster.processes", "warm_up"),
     },
     "Accounts and transfers": {

@@ -21,6 +21,7 @@ from apps.common.child_process import exit_with_parent
 from apps.common.cluster_file import (
     DEFAULT_LEDGERS,
     FILE_NAME,
+    LOOPBACK,
     ClusterShape,
     load_or_create_config,
     parse_ledgers,
@@ -30,6 +31,7 @@ from apps.common.connection import Server
 from apps.common.credentials import load_operator_credentials
 from cli.cluster.children import SupervisedProcess
 from cli.cluster.fork_server.client import read_hosts
+from cli.cluster.gateway_supervisor import GatewaySupervisor
 from cli.cluster.kernels import compile_once
 from cli.cluster.preflight import find_omitted_members
 from cli.cluster.supervisor import (
@@ -53,6 +55,7 @@ from cli.cluster.up_state import (
     write_atomically,
 )
 from cli.options import (
+    PORT_MAX,
     config_option,
     folder_option,
     groups_option,
@@ -96,6 +99,13 @@ router_processes_option = click.option(
 @ledger_option
 @secure_option
 @click.option(
+    "--http",
+    "http_port",
+    type=click.IntRange(1, PORT_MAX),
+    metavar="PORT",
+    help="Also run an HTTP gateway on this loopback port. In a secure cluster, it serves HTTPS and requires tokens.",
+)
+@click.option(
     "--ready-file",
     type=click.Path(dir_okay=False, path_type=Path),
     help="Keep this JSON file of addresses and process ids while the cluster serves. It is rewritten after "
@@ -125,6 +135,7 @@ def up(
     port: int | None,
     ledgers: tuple[str, ...],
     secure: bool,
+    http_port: int | None,
     ready_file: Path | None,
     hosts_file: Path | None,
     reloads: bool,
@@ -139,6 +150,8 @@ def up(
 
     Example: `posting-engine up --folder data --ledger EUR:2`
     """
+    if reloads and http_port is not None:
+        raise click.UsageError("--reload cannot add a gateway: run `posting-engine gateway`, or restart `up --http`")
     if reloads:
         reload_cluster(folder, secure=secure)
         return
@@ -169,12 +182,18 @@ def up(
     with hold_supervisor_lock(logs, address), _clear_ready_file(ready_file):
         _require_not_half_promoted(folder, config)
         wait_until_port_free(address)
+        if http_port is not None:
+            wait_until_port_free(f"{LOOPBACK}:{http_port}")
         if (data_loss_error := detect_lost_data(logs, config)) is not None:
             raise data_loss_error
         if secure:
             config = secure_cluster(path)
         compile_once(lambda message: _print_safely(message, err=True))
-        supervisor = Supervisor(config, path, logs, _announce, hosts)
+        supervisor = (
+            Supervisor(config, path, logs, _announce, hosts)
+            if http_port is None
+            else GatewaySupervisor(config, path, logs, _announce, hosts, http_port)
+        )
         if not asyncio.run(run_supervisor(supervisor, publish, on_ready)):
             raise EngineStopped(ExitCode.FAILED, f"not every process stopped clean: see {logs}")
     _print_safely("Stopped clean.")
@@ -311,6 +330,10 @@ def _load_or_create_config(
 def _announce_ready(supervisor: Supervisor, path: Path) -> None:
     """Print that the cluster is serving. Then print any differences between the cluster's settings and cluster.yml."""
     _print_safely(_format_ready_message(supervisor, path))
+    if isinstance(supervisor, GatewaySupervisor):
+        _print_safely(
+            f"The HTTP API is at {supervisor.gateway_url}, and its reference at {supervisor.gateway_url}/docs."
+        )
     asyncio.get_running_loop().run_in_executor(
         None, _print_setting_differences, _choose_entry_point(supervisor).address, supervisor.credentials
     )

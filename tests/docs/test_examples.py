@@ -1,6 +1,7 @@
 """The examples in the README, the tutorial, the concept pages, the client guide and the recipes work as printed."""
 
 import re
+import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -16,8 +17,16 @@ from postingengine import Client, id_of_name
 from postingengine.ids import NameId
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from tests.support.example_cluster import ExampleCluster
-from tests.support.manual_examples import PRINTED_ADDRESS, Example, output_matches, read_examples, run_examples
+from tests.support.manual_examples import (
+    PRINTED_ADDRESS,
+    PRINTED_HTTP_ADDRESS,
+    Example,
+    output_matches,
+    read_examples,
+    run_examples,
+)
 from tests.support.paths import ROOT
+from tests.support.ports import free_port
 from tests.support.postgres_server import postgres_server
 from tests.support.typescript_client import build_client, run
 
@@ -27,6 +36,7 @@ OTHER_PAGES: Final = [
     ROOT / "README.md",
     ROOT / "client/README.md",
     ROOT / "docs/tutorial.md",
+    ROOT / "docs/http.md",
     CLIENT_GUIDE,
     *(page for page in sorted(ROOT.glob("docs/concepts/*.md")) if read_examples(page)),
 ]
@@ -62,6 +72,10 @@ def salted_id(salt: int, name: str) -> UUID:
 def test_page_prints_what_it_shows(page: Path, cluster: ExampleCluster) -> None:
     examples = [example for example in read_examples(page) if example.language != "ts"]
     assert any(example.output for example in examples)
+    if any(PRINTED_HTTP_ADDRESS in example.code for example in examples):
+        if shutil.which("curl") is None:
+            pytest.skip("curl is not installed: `make debian` installs it")
+        cluster.http_port = free_port()
     cluster.start()
     differences = run_examples(examples, cluster, {})
     assert not differences, "\n".join(differences)

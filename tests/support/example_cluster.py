@@ -30,6 +30,8 @@ class ExampleCluster:
         """The router's host:port, once started."""
         self.environment = os.environ | {"PATH": f"{Path(executable()).parent}{os.pathsep}{os.environ['PATH']}"}
         """The environment for the cluster and for commands that use it."""
+        self.http_port: int | None = None
+        """Set this before `start` to run an HTTP gateway too."""
         self._process: subprocess.Popen[bytes] | None = None
         command = [executable(), "init", "--groups", "2", "--replicas", "1", "--port", str(free_port())]
         subprocess.run(command, cwd=working_directory, capture_output=True, timeout=COMMAND_S_MAX, check=True)
@@ -42,9 +44,10 @@ class ExampleCluster:
         """Start the cluster and wait until it serves."""
         ready_file, log_file = self.working_directory / "ready.json", self.working_directory / "up.log"
         ready_file.unlink(missing_ok=True)
+        http_option = [] if self.http_port is None else ["--http", str(self.http_port)]
         with log_file.open("ab") as log:
             self._process = subprocess.Popen(
-                [executable(), "up", "--ready-file", str(ready_file)],
+                [executable(), "up", "--ready-file", str(ready_file), *http_option],
                 cwd=self.working_directory,
                 env=self.environment,
                 stdin=subprocess.DEVNULL,

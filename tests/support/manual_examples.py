@@ -26,6 +26,7 @@ from postingengine import Client
 from tests.support.example_cluster import COMMAND_S_MAX, ExampleCluster
 
 PRINTED_ADDRESS: Final = "127.0.0.1:7000"
+PRINTED_HTTP_ADDRESS: Final = "localhost:8080"
 _PARTS: Final = re.compile(
     r"^<!-- clock: (?P<clock>\S+) -->$"
     r"|^```(?P<language>\w+)\n(?P<code>.*?)^```$(?:\n\n```text\n(?P<output>.*?)^```$)?",
@@ -94,7 +95,7 @@ def run_examples(examples: list[Example], cluster: ExampleCluster, environment: 
 
 def _run_command(command: str, cluster: ExampleCluster, environment: Mapping[str, str]) -> str:
     process = subprocess.run(
-        ["bash", "-o", "pipefail", "-c", command],
+        ["bash", "-o", "pipefail", "-c", command.replace(PRINTED_HTTP_ADDRESS, f"localhost:{cluster.http_port}")],
         cwd=cluster.working_directory,
         env={**cluster.environment, **environment},
         stdin=subprocess.DEVNULL,

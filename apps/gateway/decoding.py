@@ -1,0 +1,117 @@
+"""Reads a request's JSON body or query string into a type from `inputs`, with errors that name the field.
+
+The input types also limit nesting. None of them is recursive or accepts arbitrary JSON, so the decoder stops at the
+first bracket that the type does not expect, at a depth of four at most.
+"""
+
+import json
+import re
+from functools import cache
+from typing import Any, Final, TypeVar, get_origin
+from urllib.parse import parse_qsl
+
+import msgspec
+from starlette.requests import Request
+
+from apps.gateway.problems import QUOTED_CHARACTERS_MAX, ProblemError, invalid_field, quote_value, request_error
+
+InputType = TypeVar("InputType", bound=msgspec.Struct)
+
+BODY_BYTES_MAX: Final = 1 << 20
+QUERY_PARAMETERS_MAX: Final = 1024
+JSON_MEDIA_TYPE: Final = "application/json"
+
+_LOCATED_ERROR: Final = re.compile(r"(.*?)(?: - at `\$\.?([\w.\[\]]*)`)?", re.DOTALL)
+_MEMBER_ERROR: Final = re.compile(r"Object (missing required|contains unknown) field `(.*)`", re.DOTALL)
+_AMOUNT_FIELD_ENDINGS: Final = ("amount", "overdraft_limit", "_max")
+
+
+async def read_body(request: Request, body_type: type[InputType]) -> InputType:
+    """Read and decode the body. An empty body counts as `{}`. Raises `ProblemError`."""
+    headers = request.headers
+    if int(headers.get("content-length", 0)) > BODY_BYTES_MAX:
+        raise _body_too_large()
+    body = bytearray()
+    async for chunk in request.stream():
+        body += chunk
+        if len(body) > BODY_BYTES_MAX:
+            raise _body_too_large()
+    media_type = headers.get("content-type", "").partition(";")[0].strip().lower()
+    # A page of another site cannot send this media type or `Idempotency-Key` unless the server allows it by CORS.
+    if body and media_type != JSON_MEDIA_TYPE:
+        message = f"Content-Type must be {JSON_MEDIA_TYPE}; got {quote_value(media_type)}. With curl, use --json"
+        raise request_error(415, "MEDIA_TYPE_UNSUPPORTED", message, "Content-Type")
+    return decode_body(bytes(body) or b"{}", body_type)
+
+
+def decode_body(body: bytes, body_type: type[InputType]) -> InputType:
+    """Decode a JSON document. Raises `ProblemError`."""
+    try:
+        decoded = msgspec.json.decode(body, type=body_type)
+        _DUPLICATE_DETECTOR.decode(body.decode())
+    except msgspec.ValidationError as error:
+        raise _explain(error) from None
+    except ValueError as error:
+        raise request_error(400, "JSON_INVALID", f"the body is not valid JSON in UTF-8: {error}") from None
+    return decoded
+
+
+def decode_query(query_string: bytes, query_type: type[InputType]) -> InputType:
+    """Decode a query string, in which a list is a repeated parameter. Raises `ProblemError`."""
+    try:
+        pairs = parse_qsl(query_string.decode(), True, errors="strict", max_num_fields=QUERY_PARAMETERS_MAX)
+    except ValueError as error:
+        raise request_error(400, "QUERY_INVALID", f"the query string cannot be read: {error}") from None
+    parameters: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in _list_parameters(query_type):
+            parameters.setdefault(name, []).append(value)
+        elif name in parameters:
+            raise _repeated(name)
+        else:
+            parameters[name] = value
+    try:
+        return msgspec.convert(parameters, query_type, strict=False)
+    except msgspec.ValidationError as error:
+        raise _explain(error) from None
+
+
+@cache
+def _list_parameters(query_type: type[msgspec.Struct]) -> frozenset[str]:
+    fields = msgspec.structs.fields(query_type)
+    return frozenset(field.encode_name for field in fields if get_origin(field.type) is list)
+
+
+def _reject_duplicates(members: list[tuple[str, object]]) -> None:
+    """Reject a repeated key, because a proxy that checks the first amount would miss that the last amount counts."""
+    if len(dict(members)) < len(members):
+        names = [name for name, _ in members]
+        raise _repeated(next(name for name in names if names.count(name) > 1))
+
+
+_DUPLICATE_DETECTOR: Final = json.JSONDecoder(object_pairs_hook=_reject_duplicates)
+
+
+def _repeated(name: str) -> ProblemError:
+    return invalid_field(name[:QUOTED_CHARACTERS_MAX], "must appear only once", "FIELD_REPEATED")
+
+
+def _body_too_large() -> ProblemError:
+    message = f"the body must have at most {BODY_BYTES_MAX} bytes: send fewer transfers per request"
+    return request_error(413, "BODY_TOO_LARGE", message)
+
+
+def _explain(error: msgspec.ValidationError) -> ProblemError:
+    """Convert an error of msgspec, such as "Expected `str`, got `int` - at `$.amount`", to a problem."""
+    located = _LOCATED_ERROR.fullmatch(str(error))
+    message, path = (located[1], located[2] or "") if located else (str(error), "")
+    if member := _MEMBER_ERROR.fullmatch(message):
+        field = f"{path}.{member[2][:QUOTED_CHARACTERS_MAX]}" if path else member[2][:QUOTED_CHARACTERS_MAX]
+        if member[1] == "missing required":
+            return invalid_field(field, "is required", "FIELD_MISSING")
+        return invalid_field(field, "is not a field of this request: see /docs", "FIELD_UNKNOWN")
+    if not path:
+        return request_error(400, "JSON_INVALID", f"the body must be a JSON object: {message}")
+    if path.endswith(_AMOUNT_FIELD_ENDINGS) and message.endswith(("got `int`", "got `float`")):
+        return invalid_field(path, 'must be a string such as "12.50", because JSON parsers round numbers')
+    return invalid_field(path, f"is invalid: {message[: 2 * QUOTED_CHARACTERS_MAX]}")

@@ -1,0 +1,289 @@
+"""The request bodies and query parameters of the API. Their docstrings appear in the OpenAPI document."""
+
+from typing import Annotated, Final
+
+from msgspec import UNSET, Meta, Struct, UnsetType, field
+
+from apps.gateway.schema_types import (
+    Amount,
+    BalanceLimit,
+    BasisName,
+    Code,
+    EventKindName,
+    FlagName,
+    Id,
+    KindName,
+    LedgerCode,
+    Reference,
+    SideName,
+    Text,
+    Time,
+    Unsigned32,
+)
+
+TRANSFERS_PER_REQUEST_MAX: Final = 1000
+"""Most transfers in a batch or chain, because other callers wait while the gateway converts them."""
+PAGE_ITEMS_MAX: Final = 1000
+STREAM_S_MAX: Final = 86_400
+
+
+class Input(Struct, forbid_unknown_fields=True):
+    """Base class of all inputs. Unknown fields are rejected, so that a misspelled field cannot change a payment."""
+
+
+class LimitsInput(Input):
+    """Velocity limits for one side of an account. An omitted limit stays as it is, and null removes the limit."""
+
+    payment_max: Amount | UnsetType | None = UNSET
+    """Largest amount of a single payment."""
+    day_max: Amount | UnsetType | None = UNSET
+    """Largest total per day."""
+    month_max: Amount | UnsetType | None = UNSET
+    """Largest total per month."""
+
+
+class NewAccount(Input, kw_only=True):
+    """An account to create."""
+
+    id: Id | None = None
+    """The account's permanent id. Required unless the `Idempotency-Key` header is sent."""
+    ledger: LedgerCode
+    """The currency or asset."""
+    limit: BalanceLimit | None = None
+    """`debits` keeps the account from spending more than it has. `credits` keeps its balance from exceeding zero."""
+    overdraft_limit: Amount | None = None
+    """How far the account may go beyond its `limit`."""
+    code: Code = 0
+    """A category from your chart of accounts."""
+    name: Text | None = None
+    """Display name. If the id is `name:TEXT`, the default is TEXT."""
+    reference: Reference | None = None
+    """Your searchable business key, such as a customer number."""
+    description: Text | None = None
+    """One line of free text."""
+    debit_limits: LimitsInput | None = None
+    """Velocity limits on money leaving the account."""
+    credit_limits: LimitsInput | None = None
+    """Velocity limits on money entering the account."""
+    limits_time_zone: Text | None = None
+    """The zone in which the velocity limits count days, such as `Europe/Berlin`, or `business` for business days."""
+
+
+class NewAccountUpdate(Input, kw_only=True):
+    """A change to an account. `frozen` and `overdraft_limit` are required, because every update sets both."""
+
+    id: Id | None = None
+    """The id of this update. Required unless the `Idempotency-Key` header is sent."""
+    expected_version: Unsigned32
+    """The `version` that you read. The update is refused if the account has changed since."""
+    frozen: bool
+    """Whether the account refuses transfers after the update."""
+    overdraft_limit: Amount
+    """The overdraft limit after the update."""
+    closed: bool = False
+    """Close the account permanently. Its balance must be zero, with nothing reserved."""
+    ledger: LedgerCode | None = None
+    """The account's ledger. If omitted, it is looked up, which needs the `read` role."""
+    name: Text | None = None
+    """The new display name."""
+    debit_limits: LimitsInput | None = None
+    """New velocity limits on money leaving the account."""
+    credit_limits: LimitsInput | None = None
+    """New velocity limits on money entering the account."""
+    limits_time_zone: Text | None = None
+    """The new zone in which the velocity limits count days."""
+
+
+class TransferInput(Input, kw_only=True):
+    """The fields that every kind of transfer has."""
+
+    id: Id | None = None
+    """The id of this request, which makes it safe to resend. Required unless the `Idempotency-Key` header is sent."""
+    code: Code = 0
+    """Your category or reason."""
+    reference: Reference | None = None
+    """Your searchable business key, such as an invoice number."""
+    description: Text | None = None
+    """One line of free text."""
+    effective_at: Time | None = None
+    """The value date. The default is the booking time."""
+    flags: list[FlagName] = []
+    """Options. `force` and `limit_exempt` skip limits and need the `force` role. `late` allows a closed day."""
+
+
+class TransferWithAccounts(TransferInput, kw_only=True):
+    """The fields of a transfer that names its own accounts."""
+
+    debit: Id
+    """The account that pays."""
+    credit: Id
+    """The account that receives."""
+    ledger: LedgerCode
+    """The ledger of both accounts."""
+
+
+class NewTransfer(TransferWithAccounts, kw_only=True):
+    """A transfer that moves money immediately."""
+
+    amount: Amount
+    """The amount as a decimal string. A JSON number is rejected, because parsers round numbers."""
+
+
+class NewHold(NewTransfer, kw_only=True):
+    """A hold, which reserves money until it is committed, released or expires."""
+
+    expires_after_s: Unsigned32 = 0
+    """Seconds until the remaining amount is released automatically. 0 means never."""
+
+
+class DependentTransfer(TransferInput, kw_only=True):
+    """The fields of a transfer that refers to an earlier transfer."""
+
+    debit: Id | None = None
+    """The original's debit account. With `credit` and `ledger`, it saves a lookup that needs the `read` role."""
+    credit: Id | None = None
+    """The original's credit account."""
+    ledger: LedgerCode | None = None
+    """The original's ledger."""
+
+
+class NewCommit(DependentTransfer, kw_only=True):
+    """A request to move all or part of the money that a hold reserves."""
+
+    amount: Amount | None = None
+    """The amount to move. The default is all that is still reserved."""
+    keep_rest: bool = False
+    """Keep the remaining amount reserved for further commits, instead of releasing it."""
+
+
+class NewRelease(DependentTransfer, kw_only=True):
+    """A request to end a hold without moving its remaining amount."""
+
+
+class NewReversal(DependentTransfer, kw_only=True):
+    """A request to move all or part of a transfer back."""
+
+    amount: Amount | None = None
+    """The amount to move back. The default is all that has not been reversed yet."""
+
+
+class Leg(TransferWithAccounts, kw_only=True):
+    """A transfer of any kind in a batch or chain. A commit, release or reversal repeats the original's accounts."""
+
+    kind: KindName = "post"
+    """The operation. `reserve` creates a hold."""
+    amount: Amount | None = None
+    """Required for `post` and `reserve`. For `commit` and `reverse`, the default is all that remains."""
+    original: Id | None = None
+    """For `commit`, `release` and `reverse`: the hold or transfer to which this transfer refers."""
+    keep_rest: bool = False
+    """For `commit`: keep the remaining amount reserved."""
+    expires_after_s: Unsigned32 = 0
+    """For `reserve`: seconds until the hold expires. 0 means never."""
+
+
+class NewTransfers(Input):
+    """The transfers of a batch or chain."""
+
+    transfers: Annotated[list[Leg], Meta(min_length=1, max_length=TRANSFERS_PER_REQUEST_MAX)]
+    """The transfers, in the order in which they are applied."""
+
+
+class PageQuery(Input, kw_only=True):
+    """The parameters that every list has."""
+
+    limit: Annotated[int, Meta(ge=1, le=PAGE_ITEMS_MAX)] = 100
+    """Most items to return."""
+    cursor: str = ""
+    """The `next_cursor` of the previous page. The other parameters must not change."""
+
+
+class AccountQuery(PageQuery, kw_only=True):
+    """Filters for accounts."""
+
+    ledger: LedgerCode | None = None
+    """Only accounts of this ledger."""
+    name: Text = ""
+    """Only accounts with this name. A trailing asterisk matches every name with that prefix."""
+    reference: Reference | None = None
+    """Only accounts with this reference."""
+    code: list[Code] = []
+    """Only accounts with one of these codes."""
+
+
+class PeriodQuery(PageQuery, kw_only=True):
+    """The parameters of a list that covers a period."""
+
+    from_time: Time | None = field(default=None, name="from")
+    """Start of the period, inclusive."""
+    to_time: Time | None = field(default=None, name="to")
+    """End of the period, exclusive."""
+
+
+class StatementQuery(PeriodQuery, kw_only=True):
+    """The period and order of a statement."""
+
+    basis: BasisName = "booked"
+    """Whether the period and the order use the booking time or the value date."""
+
+
+class TransferQuery(PeriodQuery, kw_only=True):
+    """Filters for transfers."""
+
+    account: Id | None = None
+    """Only transfers of this account. `account` or `reference` is required."""
+    reference: Reference | None = None
+    """Only transfers with this reference."""
+    ledger: LedgerCode | None = None
+    """Only transfers of this ledger."""
+    side: SideName | None = None
+    """Only transfers that debit, or only transfers that credit, `account`."""
+    kind: list[KindName] = []
+    """Only transfers of one of these kinds."""
+    code: list[Code] = []
+    """Only transfers with one of these codes."""
+    amount_min: Amount | None = None
+    """Smallest amount, inclusive. It needs `ledger` or `account`."""
+    amount_max: Amount | None = None
+    """Largest amount, inclusive. It needs `ledger` or `account`."""
+    refusals: bool = False
+    """Include refused transfers."""
+    newest_first: bool = False
+    """Return the newest transfers first."""
+
+
+class HoldQuery(PageQuery, kw_only=True):
+    """Selects the open holds of one account."""
+
+    account: Id
+    """The account on either side of the holds."""
+
+
+class BalanceQuery(Input):
+    """Selects a point in an account's history."""
+
+    at: Time
+    """The time of the balance, inclusive."""
+    basis: BasisName = "booked"
+    """Whether `at` refers to the booking time or the value date."""
+
+
+class EventQuery(Input):
+    """The start and the filters of an event stream."""
+
+    after: str | None = None
+    """Resume after the event with this `cursor`."""
+    from_time: Time | None = field(default=None, name="from")
+    """Start at this time. Without `after` and `from`, only new events are sent."""
+    account: list[Id] = []
+    """Only events of one of these accounts."""
+    ledger: list[LedgerCode] = []
+    """Only events of one of these ledgers. Required if your `read` role is limited to some ledgers."""
+    kind: list[EventKindName] = []
+    """Only events of one of these kinds."""
+    code: list[Code] = []
+    """Only events with one of these codes."""
+    refusals: bool = False
+    """Include refused requests."""
+    duration_s: Annotated[float, Meta(ge=0, le=STREAM_S_MAX)] | None = None
+    """End the response after this many seconds, for callers that poll. By default the stream does not end."""

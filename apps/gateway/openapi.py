@@ -1,0 +1,201 @@
+"""Builds the OpenAPI 3.1 document from the operations, their types and their docstrings."""
+
+import ast
+import inspect
+import itertools
+import re
+import sys
+from collections.abc import Sequence
+from functools import cache
+from importlib.metadata import version
+from typing import Any, Final
+
+import msgspec
+
+from apps.gateway import inputs, outputs, problems
+from apps.gateway.decoding import JSON_MEDIA_TYPE
+from apps.gateway.operations import IDEMPOTENCY_KEY, Operation
+from apps.gateway.resources import events
+from apps.gateway.schema_types import Id
+
+Json = dict[str, Any]
+
+REPLAYED_HEADER: Final = "Idempotent-Replayed"
+SCHEMA_PREFIX: Final = "#/components/schemas/"
+TAGS: Final = ("accounts", "transfers", "holds", "chains", "batches", "events", "ledgers")
+INTRODUCTION: Final = """\
+A double-entry ledger over HTTP. Requests and responses are JSON.
+
+An id is a UUID, or `name:TEXT` for a UUID that depends only on the text. A ledger is a code such as `EUR`. An amount \
+is a decimal string such as `"12.50"`. A time is in the format of RFC 3339.
+
+Every POST needs an id that you choose, in the field `id` or in the header `Idempotency-Key`. After a timeout, a lost \
+connection, or the status 429, 503 or 504, resend the same request: it takes effect once, and the response says \
+`replayed` if it is the stored outcome. Ids never expire."""
+
+_READ_STATUSES: Final = (400, 401, 403, 404, 421, 429, 431, 500, 503, 504)
+_WRITE_STATUSES: Final = tuple(sorted((*_READ_STATUSES, 409, 413, 415, 422)))
+_EXAMPLE_TRANSFER: Final = {"debit": "name:alice", "credit": "name:shop", "amount": "12.50", "ledger": "EUR"}
+_EXAMPLE_FEE: Final = {"debit": "name:shop", "credit": "name:fees", "amount": "0.30", "ledger": "EUR"}
+_EXAMPLES: Final[dict[str, Json]] = {
+    "create_account": {"id": "name:alice", "ledger": "EUR"},
+    "update_account": {"id": "name:freeze-1", "expected_version": 1, "frozen": True, "overdraft_limit": "0"},
+    "create_transfer": {"id": "name:order-1", **_EXAMPLE_TRANSFER},
+    "reverse_transfer": {"id": "name:refund-1", "amount": "2.50"},
+    "create_hold": {"id": "name:hold-1", **_EXAMPLE_TRANSFER, "expires_after_s": 3600},
+    "commit_hold": {"id": "name:capture-1", "amount": "10.00"},
+    "release_hold": {"id": "name:cancel-1"},
+    "create_chain": {"transfers": [{"id": "name:order-2", **_EXAMPLE_TRANSFER}, {"id": "name:fee-2", **_EXAMPLE_FEE}]},
+    "create_batch": {"transfers": [{"id": "name:order-3", **_EXAMPLE_TRANSFER}, {"id": "name:fee-3", **_EXAMPLE_FEE}]},
+}
+_EXAMPLE_PATH_IDS: Final = {"account": "name:alice", "transfer": "name:order-1", "hold": "name:hold-1"}
+_REPLAYED: Final = {
+    "description": "Present if the response is the stored outcome of an earlier request.",
+    "schema": {"type": "string", "enum": ["true"]},
+}
+
+
+def build_document(operations: Sequence[Operation], *, needs_tokens: bool) -> Json:
+    """Return the OpenAPI document of a gateway."""
+    bodies = [operation.input_type for operation in operations if operation.method == "POST"]
+    schemas = _build_schemas([outputs.Problem, *bodies, *(operation.output_type for operation in operations)])
+    paths: dict[str, Json] = {}
+    for operation in operations:
+        paths.setdefault(operation.path, {})[operation.method.lower()] = _describe_operation(operation)
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "Posting engine", "version": version("posting-engine"), "description": INTRODUCTION},
+        "servers": [{"url": "/"}],
+        "tags": [{"name": tag} for tag in TAGS],
+        "security": [{"token": []}] if needs_tokens else [{}, {"token": []}],
+        "paths": paths,
+        "components": {
+            "schemas": schemas,
+            "responses": {f"Status{status}": _describe_problem(status) for status in _WRITE_STATUSES},
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}},
+        },
+    }
+
+
+def _describe_operation(operation: Operation) -> Json:
+    summary, _, description = inspect.cleandoc(operation.handler.__doc__ or "").partition("\n\n")
+    is_write, name = operation.method == "POST", operation.handler.__name__
+    success: Json = {
+        "description": inspect.cleandoc(operation.output_type.__doc__ or ""),
+        "content": {JSON_MEDIA_TYPE: {"schema": _reference_to(operation.output_type)}},
+    }
+    if operation.is_stream:
+        success = {
+            "description": "Server-sent events. The `data` of each message is an `Event`.",
+            "content": {events.MEDIA_TYPE: {"schema": {"type": "string"}}},
+        }
+    if "replayed" in operation.output_type.__struct_fields__:
+        success["headers"] = {REPLAYED_HEADER: _REPLAYED}
+    errors = {
+        str(status): {"$ref": f"#/components/responses/Status{status}"}
+        for status in (_WRITE_STATUSES if is_write else _READ_STATUSES)
+    }
+    described: Json = {
+        "operationId": name,
+        "tags": [operation.path.split("/")[2]],
+        "summary": summary.removesuffix("."),
+        "description": " ".join(description.split()) or summary,
+        "parameters": _describe_parameters(operation),
+        "responses": {str(operation.status): success, **errors},
+    }
+    if is_write:
+        content = {"schema": _reference_to(operation.input_type), "example": _EXAMPLES[name]}
+        described["requestBody"] = {"required": True, "content": {JSON_MEDIA_TYPE: content}}
+    return described
+
+
+def _describe_parameters(operation: Operation) -> list[Json]:
+    parameters: list[Json] = [
+        {
+            "name": name,
+            "in": "path",
+            "required": True,
+            "description": f"The id of the {name}, percent-encoded.",
+            "schema": msgspec.json.schema(Id) | {"examples": [_EXAMPLE_PATH_IDS[name]]},
+        }
+        for name in re.findall(r"{(\w+)}", operation.path)
+    ]
+    if operation.method == "POST":
+        description = (
+            "Replaces `id`. A key that is not an id stands for `name:KEY`. In a batch or chain, the ids of all "
+            "transfers are derived from the key."
+        )
+        return [*parameters, _describe_header(IDEMPOTENCY_KEY, description)]
+    query = _build_schemas([operation.input_type])[operation.input_type.__name__]
+    for name, field in query["properties"].items():
+        # A query string has no null, so an optional parameter is simply left out.
+        schema = next((option for option in field.get("anyOf", ()) if option.get("type") != "null"), field)
+        description, is_required = field.pop("description"), name in query["required"]
+        parameters.append(
+            {"name": name, "in": "query", "required": is_required, "description": description, "schema": schema}
+        )
+    if operation.is_stream:
+        parameters.append(_describe_header(events.LAST_EVENT_ID, "A cursor, which overrides `after` and `from`."))
+    return parameters
+
+
+def _describe_header(name: str, description: str) -> Json:
+    return {"name": name, "in": "header", "required": False, "description": description, "schema": {"type": "string"}}
+
+
+def _describe_problem(status: int) -> Json:
+    title, advice = problems.PROBLEM_TYPES[status]
+    described: Json = {
+        "description": f"{title}. {advice}",
+        "content": {problems.MEDIA_TYPE: {"schema": _reference_to(outputs.Problem)}},
+    }
+    if status in problems.RETRYABLE_STATUSES:
+        described["headers"] = {"Retry-After": {"description": "Seconds to wait.", "schema": {"type": "integer"}}}
+    if status == 422:
+        described["headers"] = {REPLAYED_HEADER: _REPLAYED}
+    return described
+
+
+def _reference_to(struct: type) -> Json:
+    return {"$ref": SCHEMA_PREFIX + struct.__name__}
+
+
+def _build_schemas(types: list[type[msgspec.Struct]]) -> dict[str, Json]:
+    """Return the JSON schemas of the types and of all types that they contain, with descriptions of their fields."""
+    _, schemas = msgspec.json.schema_components(types, ref_template=SCHEMA_PREFIX + "{name}")
+    for name, schema in schemas.items():
+        struct = getattr(inputs, name, None) or getattr(outputs, name)
+        descriptions = {
+            field: text
+            for base in struct.__mro__
+            if base.__module__ in (inputs.__name__, outputs.__name__)
+            for field, text in _read_field_docstrings(base.__module__)[base.__name__].items()
+        }
+        for field in msgspec.structs.fields(struct):
+            described = schema["properties"][field.encode_name]
+            described["description"] = descriptions[field.name]
+            _simplify(described)
+    return schemas
+
+
+def _simplify(schema: Json) -> None:
+    """Remove the details of a field's schema that code generators handle badly."""
+    if schema.get("default", 0) in (None, [], ""):
+        del schema["default"]
+    for part in (schema, schema.get("items", {}), *schema.get("anyOf", ())):
+        if "enum" in part:
+            part["type"] = "string"
+
+
+@cache
+def _read_field_docstrings(module: str) -> dict[str, dict[str, str]]:
+    """Return the docstring of each field by class and field name, because Python discards these docstrings."""
+    docstrings: dict[str, dict[str, str]] = {}
+    for definition in ast.parse(inspect.getsource(sys.modules[module])).body:
+        if isinstance(definition, ast.ClassDef):
+            fields = docstrings[definition.name] = {}
+            for statements in itertools.pairwise(definition.body):
+                match statements:
+                    case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                        fields[name] = " ".join(text.split())
+    return docstrings

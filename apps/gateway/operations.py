@@ -1,0 +1,80 @@
+"""The description of an API operation, from which the gateway builds both its routes and its OpenAPI document."""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple
+
+from msgspec import Struct
+from starlette.requests import Request
+
+from apps.gateway.problems import ProblemError, invalid_field, quote_value
+from apps.gateway.sessions import Session
+from apps.gateway.values import format_id, parse_id
+from postingengine.ids import NAME_PREFIX
+
+IDEMPOTENCY_KEY: Final = "Idempotency-Key"
+UUID_CHARACTERS: Final = 36
+
+
+class Call(NamedTuple):
+    """The context in which a handler serves one request."""
+
+    session: Session
+    request: Request
+    path_id: bytes
+    """The id in the path, or empty if the path has none."""
+
+    def choose_id(self, body_id: str | None, index: int = 0) -> bytes:
+        """Return the id of a write, from its `id` field or from the `Idempotency-Key` header.
+
+        `index` is the position of the transfer in a batch or chain. The first transfer gets the key's own id, so that a
+        key conflicts if it is reused for another kind of request. Raises `ProblemError`.
+        """
+        keys = self.request.headers.getlist(IDEMPOTENCY_KEY)
+        if not keys:
+            if body_id is None:
+                message = f"is required, so that the request is safe to resend: send it or the {IDEMPOTENCY_KEY} header"
+                raise invalid_field("id", message, "FIELD_MISSING")
+            return parse_id(body_id, "id")
+        if len(keys) > 1:
+            raise invalid_field(IDEMPOTENCY_KEY, "must appear only once", "FIELD_REPEATED")
+        id = _parse_key(keys[0])
+        if index:
+            id = parse_id(f"{NAME_PREFIX}{format_id(id)}/{index}", IDEMPOTENCY_KEY)
+        # The gateway stores nothing, so it can honor only one of the two. Ignoring either could post a retry twice.
+        if body_id is not None and parse_id(body_id, "id") != id:
+            message = f"and the {IDEMPOTENCY_KEY} header name different ids: send only one of them"
+            raise invalid_field("id", message)
+        return id
+
+
+def _parse_key(header: str) -> bytes:
+    """Return the id for an idempotency key. A key that is not an id itself stands for `name:KEY`."""
+    try:
+        key = header.encode("latin-1").decode()
+    except UnicodeDecodeError:
+        raise invalid_field(IDEMPOTENCY_KEY, f"must be UTF-8; got {quote_value(header)}") from None
+    if len(key) > 1 and key[0] == key[-1] == '"':  # The IETF draft for this header sends the key in quotes.
+        key = key[1:-1]
+    if key.startswith(NAME_PREFIX):
+        return parse_id(key, IDEMPOTENCY_KEY)
+    if len(key) == UUID_CHARACTERS:
+        try:
+            return parse_id(key, IDEMPOTENCY_KEY)
+        except ProblemError:
+            pass  # The key only has the length of a UUID.
+    return parse_id(NAME_PREFIX + key, IDEMPOTENCY_KEY)
+
+
+class Operation(NamedTuple):
+    """One method on one path. The handler's name and docstring appear in the OpenAPI document."""
+
+    method: str
+    path: str
+    handler: Callable[[Call, Any], Awaitable[Any]]
+    """Takes the call and the decoded input, and returns the output. Raises `ProblemError` or the client's `Fault`."""
+    input_type: type[Struct]
+    """The body of a POST, or the query parameters of a GET."""
+    output_type: type[Struct]
+    status: int = 200
+    is_stream: bool = False
+    """Whether the handler returns an `EventStream`, whose events have the type `output_type`."""

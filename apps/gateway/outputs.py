@@ -1,0 +1,393 @@
+"""The response bodies of the API. Their docstrings appear in the OpenAPI document.
+
+Every field is always present, and null means that it has no value. Outcomes, flags and event kinds are plain strings,
+because a generated client must not fail on a value that a later version adds.
+"""
+
+from typing import Literal
+
+from msgspec import Struct
+
+from apps.gateway.schema_types import (
+    Amount,
+    BalanceLimit,
+    Code,
+    KindName,
+    LedgerCode,
+    SideName,
+    SignedAmount,
+    Time,
+    Unsigned32,
+    Uuid,
+)
+
+
+class Problem(Struct):
+    """An error in the format of RFC 9457."""
+
+    type: str
+    """Link to the explanation of this status."""
+    title: str
+    """Short name of the status."""
+    status: int
+    """The HTTP status."""
+    detail: str
+    """What failed, and what to do next."""
+    code: str
+    """The reason for programs, such as `INSUFFICIENT_FUNDS`."""
+    field: str | None
+    """The field, parameter or header that caused the error, such as `transfers[2].amount`."""
+    id: Uuid | None
+    """The id that was refused, or whose outcome is unknown."""
+    replayed: bool
+    """Whether this refusal is the stored outcome of an earlier request."""
+    retryable: bool
+    """Whether the same request, with the same id, may succeed later."""
+    outcome_unknown: bool
+    """Whether this request may have taken effect. If so, resend it with the same id until you get its outcome."""
+
+
+class Receipt(Struct):
+    """Confirms that a transfer took effect."""
+
+    id: Uuid
+    """The transfer's id."""
+    kind: KindName
+    """The operation."""
+    outcome: str
+    """`POSTED`, also for a hold, a commit, a release and a reversal."""
+    replayed: bool
+    """Whether this is the stored outcome of an earlier request. If so, no money moved again."""
+    debit: Uuid
+    """The debit account."""
+    credit: Uuid
+    """The credit account."""
+    amount: Amount | None
+    """The amount moved, reserved or released. Null if the engine chose it and the gateway could not look it up."""
+    ledger: LedgerCode
+    """The ledger."""
+    original: Uuid | None
+    """The hold or transfer that was committed, released or reversed."""
+    booked_at: Time
+    """The booking time."""
+
+
+class ChainReceipt(Struct):
+    """Confirms that all transfers of a chain took effect."""
+
+    transfers: list[Receipt]
+    """The transfers, in the order of the request."""
+    replayed: bool
+    """Whether this is the stored outcome of an earlier request."""
+
+
+class BatchItem(Struct):
+    """The result of one transfer in a batch."""
+
+    id: Uuid
+    """The transfer's id."""
+    status: int
+    """The HTTP status that this transfer would have had as a single request."""
+    transfer: Receipt | None
+    """The receipt, if the transfer took effect."""
+    problem: Problem | None
+    """The reason, if the transfer did not take effect."""
+
+
+class BatchReceipt(Struct):
+    """The results of a batch. Check each result, because the transfers succeed or fail independently."""
+
+    results: list[BatchItem]
+    """One result per transfer, in the order of the request."""
+
+
+class AccountReceipt(Struct):
+    """Confirms that an account was created or updated."""
+
+    id: Uuid
+    """The id of the request. For a new account, this is the account's id."""
+    account: Uuid
+    """The account's id."""
+    outcome: str
+    """`ACCOUNT_CREATED` or `ACCOUNT_UPDATED`."""
+    replayed: bool
+    """Whether this is the stored outcome of an earlier request."""
+    booked_at: Time
+    """When the change took effect."""
+
+
+class Limits(Struct):
+    """The velocity limits of one side of an account, and how much they still allow."""
+
+    payment_max: Amount | None
+    """Largest amount of a single payment."""
+    day_max: Amount | None
+    """Largest total per day."""
+    month_max: Amount | None
+    """Largest total per month."""
+    left_today: Amount | None
+    """The amount that is still allowed today."""
+    left_this_month: Amount | None
+    """The amount that is still allowed this month."""
+
+
+class Account(Struct):
+    """An account with its current balances."""
+
+    id: Uuid
+    """The account's id."""
+    name: str | None
+    """The display name."""
+    ledger: LedgerCode
+    """The currency or asset."""
+    balance: SignedAmount
+    """Posted credits minus posted debits."""
+    available: SignedAmount
+    """The amount that can still be spent, after holds and including the overdraft limit."""
+    debits_posted: Amount
+    """Total of all posted debits."""
+    credits_posted: Amount
+    """Total of all posted credits."""
+    debits_reserved: Amount
+    """The amount that open holds may still debit."""
+    credits_reserved: Amount
+    """The amount that open holds may still credit."""
+    limit: BalanceLimit | None
+    """The side that must not exceed the other side."""
+    overdraft_limit: Amount
+    """How far the account may go beyond its `limit`."""
+    debit_limits: Limits | None
+    """Velocity limits on money leaving the account."""
+    credit_limits: Limits | None
+    """Velocity limits on money entering the account."""
+    limits_time_zone: str | None
+    """The zone in which the velocity limits count days."""
+    frozen: bool
+    """Whether the account refuses transfers until it is unfrozen."""
+    closed: bool
+    """Whether the account is closed permanently."""
+    code: Code
+    """The category from your chart of accounts."""
+    reference: str | None
+    """Your business key."""
+    description: str | None
+    """Your free text."""
+    version: Unsigned32
+    """The value to send as `expected_version` in the next update."""
+    created_at: Time
+    """When the account was created."""
+
+
+class PastBalance(Struct):
+    """The posted totals of an account at a point in time."""
+
+    balance: SignedAmount
+    """Posted credits minus posted debits."""
+    debits_posted: Amount
+    """Total of all posted debits."""
+    credits_posted: Amount
+    """Total of all posted credits."""
+
+
+class Entry(Struct):
+    """One line of an account's statement."""
+
+    transfer: Uuid
+    """The transfer that caused the entry."""
+    kind: KindName
+    """The transfer's operation."""
+    side: SideName
+    """Whether the entry debits or credits the account."""
+    amount: Amount
+    """The amount moved."""
+    running_balance: SignedAmount
+    """The account's balance after this entry."""
+    counter_account: Uuid
+    """The transfer's other account."""
+    ledger: LedgerCode
+    """The ledger."""
+    code: Code
+    """The transfer's code."""
+    reference: str | None
+    """The transfer's business key."""
+    description: str | None
+    """The transfer's free text."""
+    original: Uuid | None
+    """The hold or transfer that was committed or reversed."""
+    booked_at: Time
+    """The booking time."""
+    effective_at: Time
+    """The value date."""
+
+
+class HoldState(Struct):
+    """The current state of a hold."""
+
+    state: Literal["open", "committed", "released", "expired"]
+    """Whether the hold is still open, or how it ended."""
+    remaining: Amount
+    """The amount that is still reserved."""
+    committed: Amount | None
+    """The amount committed so far, or null if a group did not respond."""
+    released: Amount
+    """The amount that was released or has expired."""
+    expires_at: Time | None
+    """When the hold expires."""
+
+
+class Transfer(Struct):
+    """A stored transfer of any kind, with its outcome and its current state."""
+
+    id: Uuid
+    """The transfer's id."""
+    kind: KindName
+    """The operation."""
+    status: Literal["succeeded", "refused", "pending"]
+    """Whether the transfer took effect. It is `pending` while several groups are still deciding."""
+    outcome: str | None
+    """`POSTED` or the reason for the refusal. Null while the transfer is pending."""
+    debit: Uuid
+    """The debit account."""
+    credit: Uuid
+    """The credit account."""
+    amount: Amount
+    """The amount moved, reserved or released. Zero for a refused transfer."""
+    requested_amount: Amount | None
+    """The amount in the request, or null if the request was for all that remained."""
+    reversed_amount: Amount | None
+    """The amount reversed so far, or null if a group did not respond."""
+    ledger: LedgerCode
+    """The ledger. If the transfer was refused because its ledger does not exist, this is the number that it named."""
+    code: Code
+    """Your category or reason."""
+    reference: str | None
+    """Your business key."""
+    description: str | None
+    """Your free text."""
+    flags: list[str]
+    """The options of the request."""
+    original: Uuid | None
+    """The hold or transfer that this transfer commits, releases or reverses."""
+    hold: HoldState | None
+    """The state of the hold, if this transfer created one."""
+    booked_at: Time
+    """The booking time."""
+    effective_at: Time
+    """The value date."""
+
+
+class HistoryStep(Struct):
+    """One step that a group performed for a transfer, or for one of its commits, releases or reversals."""
+
+    transfer: Uuid
+    """The transfer, commit, release or reversal."""
+    kind: str
+    """Its operation."""
+    step: str
+    """The processing step, as in the output of `posting-engine transfer`."""
+    outcome: str | None
+    """The outcome, if this step produced one."""
+    amount: Amount | None
+    """The amount moved, reserved or released. For a refusal, the requested amount."""
+    caller: str | None
+    """The authenticated name of the caller."""
+    group: int
+    """The group that performed the step."""
+    booked_at: Time
+    """The time of the step."""
+
+
+class History(Struct):
+    """The audit trail of a transfer."""
+
+    transfer: Transfer
+    """The transfer's current state."""
+    steps: list[HistoryStep]
+    """The steps in time order."""
+    missing_groups: list[int]
+    """Groups that did not respond, so that their steps are missing."""
+
+
+class Event(Struct):
+    """One change in the ledger, such as a transfer or a new account."""
+
+    id: Uuid
+    """The id of the request. For `expire`, the id of the hold."""
+    kind: str
+    """A transfer's operation, or `expire`, `create_account`, `update_account` or `settings`."""
+    outcome: str
+    """Whether the request took effect, or why it was refused."""
+    account: Uuid | None
+    """The account that was created or updated."""
+    debit: Uuid | None
+    """The debit account of a transfer."""
+    credit: Uuid | None
+    """The credit account of a transfer."""
+    amount: Amount | None
+    """The amount moved, reserved or released. For a refusal, the requested amount."""
+    ledger: LedgerCode | None
+    """The ledger."""
+    code: Code
+    """The code of the request."""
+    reference: str | None
+    """The business key of the request."""
+    description: str | None
+    """The free text of the request."""
+    original: Uuid | None
+    """The hold or transfer that was committed, released or reversed."""
+    caller: str | None
+    """The authenticated name of the caller."""
+    booked_at: Time
+    """The booking time."""
+    effective_at: Time
+    """The value date."""
+    event_id: str
+    """The permanent identity of this event. Use it to detect a redelivery."""
+    cursor: str
+    """Store this value with the result of your work, and send it as `after` to resume."""
+
+
+class Ledger(Struct):
+    """A currency or asset."""
+
+    code: LedgerCode
+    """The code by which requests name the ledger."""
+    scale: int
+    """The number of decimal places."""
+
+
+class Page(Struct):
+    """The fields that every list has."""
+
+    has_more: bool
+    """Whether another page may follow. A page can be short or empty without being the last."""
+    next_cursor: str | None
+    """The `cursor` for the next page."""
+
+
+class AccountList(Page):
+    """A page of accounts."""
+
+    data: list[Account]
+    """The accounts."""
+
+
+class TransferList(Page):
+    """A page of transfers."""
+
+    data: list[Transfer]
+    """The transfers."""
+
+
+class EntryList(Page):
+    """A page of a statement."""
+
+    data: list[Entry]
+    """The entries, oldest first."""
+
+
+class LedgerList(Page):
+    """All ledgers."""
+
+    data: list[Ledger]
+    """The ledgers."""

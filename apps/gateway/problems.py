@@ -1,0 +1,166 @@
+"""Error responses in the format of RFC 9457, and their derivation from the client's faults and refusals.
+
+The status tells a caller what to do. HTTP libraries retry 429, 503 and 504, so only requests that may succeed later
+get those. A refusal is permanent and gets 422.
+"""
+
+from collections.abc import Mapping
+from functools import cache
+from typing import Final, NamedTuple
+
+from apps.common.output import read_member_docstrings
+from apps.gateway.outputs import Problem
+from postingengine import DeadlineExceeded, Fault, NotAdmitted, NotAllowed, NotFound, Outcome, Result
+
+MEDIA_TYPE: Final = "application/problem+json"
+QUOTED_CHARACTERS_MAX: Final = 80
+UNKNOWN_OUTCOME_ADVICE: Final = (
+    "The outcome is unknown, so the request may have taken effect: resend it with the same id, and it takes effect once"
+)
+
+
+class ProblemType(NamedTuple):
+    """The title of one HTTP error status, and what a caller should do about it."""
+
+    title: str
+    advice: str
+
+
+PROBLEM_TYPES: Final = {
+    400: ProblemType("Invalid request", "Correct the field that `field` names. The id is still unused."),
+    401: ProblemType("Not authenticated", "Send a valid token in the header `Authorization: Bearer TOKEN`."),
+    403: ProblemType("Not allowed", "The caller is missing a role, or the request came from another web site."),
+    404: ProblemType("Not found", "The account, transfer or path does not exist."),
+    405: ProblemType("Method not allowed", "Use a method from the `Allow` header."),
+    409: ProblemType("Id already used", "The id was used with other fields. Look it up before you pay again."),
+    413: ProblemType("Request too large", "Send fewer transfers per request."),
+    415: ProblemType("Unsupported media type", "Send the header `Content-Type: application/json`."),
+    421: ProblemType("Unknown host name", "Start the gateway with `--host NAME` to accept this name."),
+    422: ProblemType("Refused", "This outcome is final, and `code` gives the reason. A new attempt needs a new id."),
+    429: ProblemType("Overloaded", "This request had no effect. Resend it later with the same id."),
+    431: ProblemType("Headers too large", "Send shorter headers or a shorter URL."),
+    500: ProblemType("Internal error", "The gateway failed. Resend the request with the same id."),
+    503: ProblemType("Unavailable", "The request may have taken effect. Resend it with the same id."),
+    504: ProblemType("Timed out", "The request may have taken effect. Resend it with the same id."),
+}
+RETRYABLE_STATUSES: Final = frozenset({429, 500, 503, 504})
+
+_FIELD_BY_ENGINE_FIELD: Final = {
+    "debit_account": "debit",
+    "credit_account": "credit",
+    "followed": "original",
+    "timeout_s": "expires_after_s",
+    "reference_text": "reference",
+    "page_token": "cursor",
+    "begin": "after",
+    "from_time": "from",
+    "to_time": "to",
+}
+_FIELD_BY_OUTCOME_FRAGMENT: Final = {
+    "FOLLOWED": "original",
+    "DEBIT_ACCOUNT": "debit",
+    "CREDIT_ACCOUNT": "credit",
+    "AMOUNT": "amount",
+    "EXCEEDED": "amount",
+    "FUNDS": "amount",
+    "RESERVATION": "original",
+    "LEDGER": "ledger",
+    "FLAGS": "flags",
+    "TIMEOUT": "expires_after_s",
+    "CODE": "code",
+    "REFERENCE": "reference",
+    "EFFECTIVE_AT": "effective_at",
+    "DAY_CLOSED": "effective_at",
+    "VERSION": "expected_version",
+    "BELOW_USE": "overdraft_limit",
+    "NOT_EMPTY": "closed",
+    "ID_": "id",
+}
+"""The request field to which an outcome refers, by a part of the outcome's name. The first match wins."""
+
+
+class ProblemError(Exception):
+    """Ends a request with an error response."""
+
+    def __init__(self, problem: Problem, headers: Mapping[str, str] | None = None) -> None:
+        super().__init__(problem.detail)
+        self.problem, self.headers = problem, headers or {}
+
+
+def build_problem(status: int, code: str, detail: str, field: str | None = None) -> Problem:
+    """Build the body of an error response."""
+    return Problem(
+        type=f"/docs#status-{status}",
+        title=PROBLEM_TYPES[status].title,
+        status=status,
+        detail=detail,
+        code=code,
+        field=field,
+        id=None,
+        replayed=False,
+        retryable=status in RETRYABLE_STATUSES,
+        outcome_unknown=False,
+    )
+
+
+def request_error(status: int, code: str, detail: str, field: str | None = None) -> ProblemError:
+    """Build the error for a request that the gateway rejects without sending it to the engine."""
+    return ProblemError(build_problem(status, code, detail, field))
+
+
+def invalid_field(field: str, detail: str, code: str = "FIELD_INVALID") -> ProblemError:
+    """Build the error for one invalid field. `detail` continues a sentence that starts with the field's name."""
+    return request_error(400, code, f"{field} {detail}", field)
+
+
+def quote_value(text: str) -> str:
+    """Quote a caller's value for an error message, shortened if it is long."""
+    return repr(text if len(text) <= QUOTED_CHARACTERS_MAX else f"{text[:QUOTED_CHARACTERS_MAX]}...")
+
+
+def locate_in_item(problem: Problem, index: int) -> Problem:
+    """Make a problem's field refer to the transfer at `index` of a batch or chain."""
+    problem.field = f"transfers[{index}].{problem.field}" if problem.field else f"transfers[{index}]"
+    return problem
+
+
+def problem_of_fault(fault: Fault) -> Problem:
+    """Describe a request that has no outcome."""
+    detail = fault.told.message or fault.code.name
+    if fault.outcome_unknown:
+        # This case comes first, because an earlier attempt may have been logged even if the last one was denied.
+        status, detail = 504 if isinstance(fault, DeadlineExceeded) else 503, f"{detail}. {UNKNOWN_OUTCOME_ADVICE}"
+    elif isinstance(fault, NotAllowed):
+        status = 401 if fault.code.name == "UNAUTHENTICATED" else 403
+    elif isinstance(fault, NotFound):
+        status = 404
+    elif fault.retryable:
+        status = 429 if isinstance(fault, NotAdmitted) else 504 if isinstance(fault, DeadlineExceeded) else 503
+        detail = f"{detail}. This request had no effect: resend it later, with the same id if it has one"
+    else:
+        status = 400
+    field = _FIELD_BY_ENGINE_FIELD.get(fault.field, fault.field) or None
+    problem = build_problem(status, fault.reason or fault.code.name, detail, field)
+    problem.outcome_unknown = fault.outcome_unknown
+    problem.id = str(fault.ids[0]) if fault.ids else None
+    return problem
+
+
+def problem_of_refusal(result: Result) -> Problem:
+    """Describe a request that was refused, or whose id was already used with other fields."""
+    name = result.outcome.name
+    explanation = _outcome_explanations().get(name, "The engine refused the request.")
+    if result.conflict:
+        advice = "This request had no effect, but the first request with this id may have: look the id up."
+    else:
+        advice = "This outcome is final: use a new id for a new attempt."
+    field = next((field for fragment, field in _FIELD_BY_OUTCOME_FRAGMENT.items() if fragment in name), None)
+    problem = build_problem(409 if result.conflict else 422, name, f"{explanation} {advice}", field)
+    problem.id, problem.replayed = str(result.id), result.replayed
+    return problem
+
+
+@cache
+def _outcome_explanations() -> dict[str, str]:
+    docstrings = read_member_docstrings(Outcome)
+    return {name: text.replace("`followed`", "`original`") for name, text in docstrings.items()}

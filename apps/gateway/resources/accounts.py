@@ -1,0 +1,250 @@
+"""Operations on accounts: creation, updates, balances, statements and search."""
+
+from typing import Final
+
+from msgspec import UNSET
+
+from apps.gateway import inputs, outputs
+from apps.gateway.operations import Call, Operation
+from apps.gateway.problems import ProblemError, problem_of_refusal, request_error
+from apps.gateway.sessions import Session
+from apps.gateway.values import (
+    KIND_NAMES,
+    format_amount,
+    format_id,
+    format_optional_amount,
+    format_optional_id,
+    format_reference,
+    format_time,
+    parse_amount,
+    parse_reference,
+    parse_time,
+)
+from postingengine import (
+    NO_LIMIT,
+    Account,
+    AccountFlag,
+    AccountState,
+    AccountUpdate,
+    Allowance,
+    Basis,
+    Entry,
+    Ledger,
+    Limits,
+    Outcome,
+    Result,
+    Side,
+    id_of_name,
+)
+from postingengine.finding import AccountSearch
+from postingengine.ids import NAME_PREFIX
+
+_FLAG_BY_LIMIT: Final = {
+    None: AccountFlag.NONE,
+    "debits": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,
+    "credits": AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS,
+}
+_FIELD_BY_CONFLICT: Final = {
+    Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT: "overdraft_limit",
+    Outcome.ID_REUSED_WITH_DIFFERENT_FLAGS: "id",
+    Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT: "id",
+}
+"""The conflicts whose names refer to fields of a transfer, with the field to report for an account."""
+
+
+async def create_account(call: Call, body: inputs.NewAccount) -> outputs.AccountReceipt:
+    """Create an account.
+
+    Creating the same account again succeeds, and the response says `replayed`.
+    """
+    id, ledger = call.choose_id(body.id), await call.session.ledger_by_code(body.ledger)
+    overdraft_limit = "0" if body.overdraft_limit is None else body.overdraft_limit
+    account = Account(
+        # An id from `id_of_name` carries the name, which becomes the account's default name.
+        id_of_name(body.id.removeprefix(NAME_PREFIX)) if body.id and body.id.startswith(NAME_PREFIX) else id,
+        ledger.ledger,
+        code=body.code,
+        flags=_FLAG_BY_LIMIT[body.limit],
+        overdraft_limit=parse_amount(overdraft_limit, ledger, "overdraft_limit"),
+        reference=parse_reference(body.reference),
+        description=body.description or "",
+        name=body.name or "",
+        debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", None),
+        credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", None),
+        limits_time_zone=body.limits_time_zone or "",
+    )
+    return _build_receipt(await call.session.client.create_account(account), id)
+
+
+async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.AccountReceipt:
+    """Freeze, close or change an account.
+
+    Read the account first, and send its `version` as `expected_version`.
+    """
+    id, session = call.choose_id(body.id), call.session
+    if body.ledger is None:
+        ledger = await session.ledger_by_number((await read_account(session, call.path_id)).ledger)
+    else:
+        ledger = await session.ledger_by_code(body.ledger)
+    update = AccountUpdate(
+        call.path_id,
+        ledger.ledger,
+        body.expected_version,
+        overdraft_limit=parse_amount(body.overdraft_limit, ledger, "overdraft_limit"),
+        frozen=body.frozen,
+        closed=body.closed,
+        id=id,
+        name=body.name,
+        debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", NO_LIMIT),
+        credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", NO_LIMIT),
+        limits_time_zone=body.limits_time_zone or "",
+    )
+    return _build_receipt(await session.client.update_account(update), call.path_id)
+
+
+async def get_account(call: Call, _: inputs.Input) -> outputs.Account:
+    """Read an account and its balances.
+
+    The balances include every transfer that was acknowledged before this request.
+    """
+    return await _render_account(call.session, await read_account(call.session, call.path_id))
+
+
+async def list_accounts(call: Call, query: inputs.AccountQuery) -> outputs.AccountList:
+    """Search for accounts."""
+    search: AccountSearch = {"name": query.name, "codes": query.code, "page_accounts": query.limit}
+    if query.reference:
+        search["reference"] = parse_reference(query.reference)
+    ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
+    states, cursor = await call.session.client.read_account_page(search, ledger, query.cursor)
+    accounts = [await _render_account(call.session, state) for state in states]
+    return outputs.AccountList(bool(cursor), cursor or None, accounts)
+
+
+async def get_past_balance(call: Call, query: inputs.BalanceQuery) -> outputs.PastBalance:
+    """Read an account's balance at a point in time."""
+    time_ns, basis = parse_time(query.at, "at"), Basis[query.basis.upper()]
+    totals = await call.session.client.balance_at(call.path_id, time_ns, basis=basis)
+    amounts = (totals.posted, totals.debits_posted, totals.credits_posted)
+    return outputs.PastBalance(*(format_amount(amount, totals.scale) for amount in amounts))
+
+
+async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.EntryList:
+    """Read an account's statement.
+
+    Each entry has the running balance. A hold appears only after it is committed.
+    """
+    period_ns = parse_time(query.from_time, "from", is_lower_bound=True), parse_time(query.to_time, "to")
+    entries, cursor = await call.session.client.read_statement_page(
+        call.path_id, Basis[query.basis.upper()], period_ns, query.limit, query.cursor
+    )
+    data = [_render_entry(entry, await call.session.ledger_by_number(entry.ledger)) for entry in entries]
+    return outputs.EntryList(bool(cursor), cursor or None, data)
+
+
+async def list_ledgers(call: Call, _: inputs.Input) -> outputs.LedgerList:
+    """List the ledgers.
+
+    A ledger is a currency or asset. Operators add ledgers with `posting-engine ledgers add`.
+    """
+    ledgers = await call.session.read_ledgers()
+    return outputs.LedgerList(False, None, [outputs.Ledger(ledger.code, ledger.scale) for ledger in ledgers])
+
+
+async def read_account(session: Session, id: bytes) -> AccountState:
+    """Read one account. Raises `ProblemError` if it does not exist."""
+    (state,) = await session.client.accounts([id])
+    if state is None:
+        raise request_error(404, "ACCOUNT_NOT_FOUND", f"there is no account {format_id(id)}", "account")
+    return state
+
+
+def _parse_limits(limits: inputs.LimitsInput | None, ledger: Ledger, field: str, null: int | None) -> Limits | None:
+    """Convert velocity limits to minor units. `null` is the value that the client expects for a JSON null."""
+    if limits is None:
+        return None
+    amounts: list[int | None] = []
+    for name in Limits._fields:
+        text = getattr(limits, name)
+        amounts.append(
+            None if text is UNSET else null if text is None else parse_amount(text, ledger, f"{field}.{name}")
+        )
+    return Limits(*amounts)
+
+
+def _build_receipt(result: Result, account: bytes) -> outputs.AccountReceipt:
+    if result.refused:
+        problem = problem_of_refusal(result)
+        problem.field = _FIELD_BY_CONFLICT.get(result.outcome, problem.field)
+        raise ProblemError(problem)
+    return outputs.AccountReceipt(
+        format_id(result.id), format_id(account), result.outcome.name, result.replayed, format_time(result.timestamp)
+    )
+
+
+async def _render_account(session: Session, state: AccountState) -> outputs.Account:
+    balance, scale = state.balance, state.balance.scale
+    limits_debits = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS in state.flags
+    limits_credits = AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS in state.flags
+    return outputs.Account(
+        id=format_id(state.id),
+        name=state.name or None,
+        ledger=(await session.ledger_by_number(state.ledger)).code,
+        balance=format_amount(balance.posted, scale),
+        available=format_amount(balance.available, scale),
+        debits_posted=format_amount(balance.debits_posted, scale),
+        credits_posted=format_amount(balance.credits_posted, scale),
+        debits_reserved=format_amount(balance.debits_reserved, scale),
+        credits_reserved=format_amount(balance.credits_reserved, scale),
+        limit="debits" if limits_debits else "credits" if limits_credits else None,
+        overdraft_limit=format_amount(state.overdraft_limit, scale),
+        debit_limits=_render_limits(state.debit_limits, balance.debit_allowance, scale),
+        credit_limits=_render_limits(state.credit_limits, balance.credit_allowance, scale),
+        limits_time_zone=state.limits_time_zone or None,
+        frozen=AccountFlag.FROZEN in state.flags,
+        closed=AccountFlag.CLOSED in state.flags,
+        code=state.code,
+        reference=format_reference(state.reference),
+        description=state.description or None,
+        version=state.version,
+        created_at=format_time(state.created_at),
+    )
+
+
+def _render_limits(limits: Limits | None, allowance: Allowance | None, scale: int) -> outputs.Limits | None:
+    if limits is None:
+        return None
+    remaining = (None, None) if allowance is None else (allowance.left_today, allowance.left_this_month)
+    amounts = (None if amount is None else int(amount) for amount in (*limits, *remaining))
+    return outputs.Limits(*(format_optional_amount(amount, scale) for amount in amounts))
+
+
+def _render_entry(entry: Entry, ledger: Ledger) -> outputs.Entry:
+    return outputs.Entry(
+        transfer=format_id(entry.transfer_id),
+        kind=KIND_NAMES[entry.kind],
+        side="debit" if entry.side is Side.DEBIT else "credit",
+        amount=format_amount(entry.amount, ledger.scale),
+        running_balance=format_amount(entry.running_balance, ledger.scale),
+        counter_account=format_id(entry.counter_account),
+        ledger=ledger.code,
+        code=entry.code,
+        reference=format_reference(entry.reference),
+        description=entry.description or None,
+        original=format_optional_id(entry.followed),
+        booked_at=format_time(entry.timestamp),
+        effective_at=format_time(entry.effective_at or entry.timestamp),
+    )
+
+
+OPERATIONS: Final = (
+    Operation("POST", "/v1/accounts", create_account, inputs.NewAccount, outputs.AccountReceipt, 201),
+    Operation("GET", "/v1/accounts", list_accounts, inputs.AccountQuery, outputs.AccountList),
+    Operation("GET", "/v1/accounts/{account}", get_account, inputs.Input, outputs.Account),
+    Operation(
+        "POST", "/v1/accounts/{account}/updates", update_account, inputs.NewAccountUpdate, outputs.AccountReceipt, 201
+    ),
+    Operation("GET", "/v1/accounts/{account}/statement", get_statement, inputs.StatementQuery, outputs.EntryList),
+    Operation("GET", "/v1/accounts/{account}/balance", get_past_balance, inputs.BalanceQuery, outputs.PastBalance),
+    Operation("GET", "/v1/ledgers", list_ledgers, inputs.Input, outputs.LedgerList),
+)

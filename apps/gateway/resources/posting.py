@@ -1,0 +1,302 @@
+"""Operations that move or reserve money: transfers, holds, commits, releases, reversals, batches and chains.
+
+Each request is converted to the client's `Transfer` from its own fields and from immutable facts only. A resent request
+therefore gives the same transfer on any gateway, and the engine returns the stored outcome.
+"""
+
+import contextlib
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from apps.gateway import inputs, outputs
+from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
+from apps.gateway.problems import (
+    ProblemError,
+    build_problem,
+    invalid_field,
+    locate_in_item,
+    problem_of_fault,
+    problem_of_refusal,
+)
+from apps.gateway.resources.transfers import read_transfer
+from apps.gateway.values import (
+    KIND_NAMES,
+    format_id,
+    format_optional_amount,
+    format_optional_id,
+    format_time,
+    parse_amount,
+    parse_id,
+    parse_reference,
+    parse_time,
+)
+from postingengine import AMOUNT_ALL, Fault, Flag, Kind, Ledger, Outcome, Result, Transfer, as_id
+from postingengine.aio import original_of
+from postingengine.ids import NO_ID
+
+AMOUNT_LOOKUP_TIMEOUT_S: Final = 1.0
+"""Timeout for reading an amount that the engine chose. It is short, because the outcome is already known."""
+
+_BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
+
+
+class Parties(NamedTuple):
+    """The two accounts of a transfer, and their ledger."""
+
+    debit: bytes
+    credit: bytes
+    ledger: Ledger
+
+
+class Posting(NamedTuple):
+    """A transfer that is ready to send, with the values that its receipt needs."""
+
+    transfer: Transfer
+    parties: Parties
+    original: bytes
+    amount: int | None
+    """The minor units that the transfer moves, or None if the engine chooses the amount."""
+
+
+async def create_transfer(call: Call, body: inputs.NewTransfer) -> outputs.Receipt:
+    """Move money from one account to another.
+
+    The response is sent after a majority of replicas has synced the transfer to disk.
+    """
+    parties = await _parse_parties(call, body)
+    return await _post(call, _prepare(call.choose_id(body.id), Kind.POST, parties, body, body.amount))
+
+
+async def create_hold(call: Call, body: inputs.NewHold) -> outputs.Receipt:
+    """Reserve money for a later transfer.
+
+    The hold reduces the debit account's available balance until it is committed, released or expires.
+    """
+    id, parties = call.choose_id(body.id), await _parse_parties(call, body)
+    return await _post(call, _prepare(id, Kind.RESERVE, parties, body, body.amount, expires_s=body.expires_after_s))
+
+
+async def commit_hold(call: Call, body: inputs.NewCommit) -> outputs.Receipt:
+    """Move all or part of the money of a hold.
+
+    The commit is a transfer with an id of its own. Use that id, not the hold's, to reverse the payment.
+    """
+    id, parties = call.choose_id(body.id), await _find_parties(call, body, "hold")
+    posting = _prepare(id, Kind.COMMIT, parties, body, body.amount, original=call.path_id, keep_rest=body.keep_rest)
+    return await _post(call, posting)
+
+
+async def release_hold(call: Call, body: inputs.NewRelease) -> outputs.Receipt:
+    """Cancel a hold.
+
+    The remaining amount becomes available again.
+    """
+    id, parties = call.choose_id(body.id), await _find_parties(call, body, "hold")
+    return await _post(call, _prepare(id, Kind.RELEASE, parties, body, None, original=call.path_id))
+
+
+async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Receipt:
+    """Move all or part of a transfer back.
+
+    Several partial reversals may add up to the original amount.
+    """
+    id, parties = call.choose_id(body.id), await _find_parties(call, body, "transfer")
+    return await _post(call, _prepare(id, Kind.REVERSE, parties, body, body.amount, original=call.path_id))
+
+
+async def create_chain(call: Call, body: inputs.NewTransfers) -> outputs.ChainReceipt:
+    """Post several transfers atomically.
+
+    Either all transfers take effect or none does. If the chain is refused, `field` names the transfer that caused this.
+    """
+    postings = await _prepare_legs(call, body.transfers)
+    try:
+        results = await call.session.client.post_chain([posting.transfer for posting in postings])
+    except Fault as fault:
+        raise _locate_fault(fault) from None
+    refused = [index for index, result in enumerate(results) if result.refused]
+    if refused:
+        # A conflict comes first, because it means that an earlier request with that id may have moved money.
+        cause = min(refused, key=lambda i: (not results[i].conflict, results[i].outcome is Outcome.CHAIN_FAILED))
+        raise ProblemError(locate_in_item(problem_of_refusal(results[cause]), cause))
+    receipts = await _build_receipts(call, list(zip(postings, results, strict=True)))
+    return outputs.ChainReceipt(receipts, all(result.replayed for result in results))
+
+
+async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchReceipt:
+    """Post several independent transfers.
+
+    Status 200 means that every transfer has its final result, which may be a refusal. If any transfer has none, the
+    status is 429, 503 or 504: resend the whole batch, and the finished transfers are replayed.
+    """
+    postings = await _prepare_legs(call, body.transfers)
+    try:
+        results = list(await call.session.client.post_batch([posting.transfer for posting in postings]))
+    except Fault as fault:
+        raise _locate_fault(fault) from None
+    unfinished = [index for index, result in enumerate(results) if isinstance(result, Fault) and result.retryable]
+    if unfinished:
+        raise _unfinished_batch(results, unfinished)
+    pairs = list(zip(postings, results, strict=True))
+    posted = [(posting, result) for posting, result in pairs if isinstance(result, Result) and result.posted]
+    receipts, items = iter(await _build_receipts(call, posted)), []
+    for index, (posting, result) in enumerate(pairs):
+        id = format_id(as_id(posting.transfer.id))
+        if isinstance(result, Result) and result.posted:
+            items.append(outputs.BatchItem(id, 201, next(receipts), None))
+        else:
+            problem = problem_of_fault(result) if isinstance(result, Fault) else problem_of_refusal(result)
+            items.append(outputs.BatchItem(id, problem.status, None, locate_in_item(problem, index)))
+    return outputs.BatchReceipt(items)
+
+
+def _unfinished_batch(results: Sequence[Result | Fault], unfinished: list[int]) -> ProblemError:
+    """Build the error for a batch in which the transfers at the indexes `unfinished` must be resent."""
+    faults = [fault for fault in results if isinstance(fault, Fault) and fault.retryable]
+    fault = next((fault for fault in faults if fault.outcome_unknown), faults[0])
+    if len(unfinished) == len(results):
+        return ProblemError(problem_of_fault(fault))
+    # Other transfers may have posted, so the response must not say that the request had no effect.
+    message = (
+        f"{len(unfinished)} of {len(results)} transfers have no outcome yet ({fault.told.message}), and the others may"
+        " have taken effect: resend the batch with the same ids, and each transfer takes effect once"
+    )
+    problem = build_problem(503, fault.reason or fault.code.name, message)
+    problem.outcome_unknown = True
+    return ProblemError(locate_in_item(problem, unfinished[0]))
+
+
+def _locate_fault(fault: Fault) -> ProblemError:
+    problem = problem_of_fault(fault)
+    return ProblemError(problem if fault.item is None else locate_in_item(problem, fault.item))
+
+
+async def _parse_parties(call: Call, body: inputs.TransferWithAccounts) -> Parties:
+    debit, credit = parse_id(body.debit, "debit"), parse_id(body.credit, "credit")
+    if debit == credit:
+        raise invalid_field("credit", "must differ from debit")
+    return Parties(debit, credit, await call.session.ledger_by_code(body.ledger))
+
+
+async def _find_parties(call: Call, body: inputs.DependentTransfer, noun: str) -> Parties:
+    """Return the accounts and ledger of the transfer in the path, and look up those that the body omits."""
+    debit = None if body.debit is None else parse_id(body.debit, "debit")
+    credit = None if body.credit is None else parse_id(body.credit, "credit")
+    ledger = None if body.ledger is None else await call.session.ledger_by_code(body.ledger)
+    if debit and credit and ledger:
+        return Parties(debit, credit, ledger)
+    stored = await read_transfer(call.session, call.path_id, noun)
+    original = original_of(stored, debit, credit, None if ledger is None else ledger.ledger)
+    return Parties(
+        debit or as_id(original.debit),
+        credit or as_id(original.credit),
+        ledger or await call.session.ledger_by_number(int(original.ledger)),
+    )
+
+
+async def _prepare_legs(call: Call, legs: list[inputs.Leg]) -> list[Posting]:
+    postings = []
+    for index, leg in enumerate(legs):
+        try:
+            posting = _prepare(
+                call.choose_id(leg.id, index),
+                Kind[leg.kind.upper()],
+                await _parse_parties(call, leg),
+                leg,
+                leg.amount,
+                original=NO_ID if leg.original is None else parse_id(leg.original, "original"),
+                keep_rest=leg.keep_rest,
+                expires_s=leg.expires_after_s,
+            )
+        except ProblemError as error:
+            if error.problem.field != IDEMPOTENCY_KEY:
+                locate_in_item(error.problem, index)
+            raise
+        postings.append(posting)
+    return postings
+
+
+def _prepare(
+    id: bytes,
+    kind: Kind,
+    parties: Parties,
+    body: inputs.TransferInput,
+    amount_text: str | None,
+    *,
+    original: bytes = NO_ID,
+    keep_rest: bool = False,
+    expires_s: int = 0,
+) -> Posting:
+    """Convert a request to a transfer. The engine checks which fields and flags suit the kind."""
+    if amount_text is not None:
+        amount = parse_amount(amount_text, parties.ledger, "amount")
+        if not amount:
+            raise invalid_field("amount", "must be more than zero")
+    elif kind in (Kind.POST, Kind.RESERVE):
+        raise invalid_field("amount", "is required", "FIELD_MISSING")
+    else:
+        amount = 0 if kind is Kind.RELEASE else AMOUNT_ALL
+    flags = Flag.KEEP_REST if keep_rest else Flag.NONE
+    for name in set(body.flags):
+        flags |= Flag[name.upper()]
+    transfer = Transfer(
+        parties.debit,
+        parties.credit,
+        amount,
+        parties.ledger.ledger,
+        kind,
+        id,
+        flags,
+        original,
+        parse_reference(body.reference),
+        body.code,
+        expires_s,
+        parse_time(body.effective_at, "effective_at"),
+        body.description or "",
+    )
+    return Posting(transfer, parties, original, None if amount_text is None or int(flags) & _BALANCING else amount)
+
+
+async def _post(call: Call, posting: Posting) -> outputs.Receipt:
+    result = await call.session.client.post_transfer(posting.transfer)
+    if result.refused:
+        raise ProblemError(problem_of_refusal(result))
+    return (await _build_receipts(call, [(posting, result)]))[0]
+
+
+async def _build_receipts(call: Call, posted: list[tuple[Posting, Result]]) -> list[outputs.Receipt]:
+    """Build the receipts of transfers that took effect, and look up the amounts that the engine chose."""
+    moved: dict[tuple[bytes, bytes, bytes], int] = {}
+    if unknown_ids := [result.id for posting, result in posted if posting.amount is None]:
+        # A failed lookup must not hide that the money moved. For example, the caller may not have the `read` role.
+        with contextlib.suppress(Fault):
+            for stored in await call.session.client.transfers(unknown_ids, timeout_s=AMOUNT_LOOKUP_TIMEOUT_S):
+                for use in () if stored is None else (stored, *stored.duplicates):
+                    if use.outcome is Outcome.POSTED:
+                        moved[as_id(use.transfer.id), as_id(use.transfer.debit), as_id(use.transfer.credit)] = use.moved
+    return [
+        outputs.Receipt(
+            id=format_id(result.id),
+            kind=KIND_NAMES[transfer.kind],
+            outcome=result.outcome.name,
+            replayed=result.replayed,
+            debit=format_id(debit),
+            credit=format_id(credit),
+            amount=format_optional_amount(amount or moved.get((result.id, debit, credit)), ledger.scale),
+            ledger=ledger.code,
+            original=format_optional_id(original),
+            booked_at=format_time(result.timestamp),
+        )
+        for (transfer, (debit, credit, ledger), original, amount), result in posted
+    ]
+
+
+OPERATIONS: Final = (
+    Operation("POST", "/v1/transfers", create_transfer, inputs.NewTransfer, outputs.Receipt, 201),
+    Operation("POST", "/v1/transfers/{transfer}/reversals", reverse_transfer, inputs.NewReversal, outputs.Receipt, 201),
+    Operation("POST", "/v1/holds", create_hold, inputs.NewHold, outputs.Receipt, 201),
+    Operation("POST", "/v1/holds/{hold}/commit", commit_hold, inputs.NewCommit, outputs.Receipt, 201),
+    Operation("POST", "/v1/holds/{hold}/release", release_hold, inputs.NewRelease, outputs.Receipt, 201),
+    Operation("POST", "/v1/chains", create_chain, inputs.NewTransfers, outputs.ChainReceipt, 201),
+    Operation("POST", "/v1/batches", create_batch, inputs.NewTransfers, outputs.BatchReceipt),
+)

@@ -1,0 +1,190 @@
+"""Operations that read transfers and holds: lookup by id, audit trail and search."""
+
+from typing import Final, Literal, cast
+
+from apps.gateway import inputs, outputs
+from apps.gateway.operations import Call, Operation
+from apps.gateway.problems import invalid_field, request_error
+from apps.gateway.resources.accounts import read_account
+from apps.gateway.sessions import Session
+from apps.gateway.values import (
+    KIND_NAMES,
+    NS_PER_S,
+    format_amount,
+    format_id,
+    format_optional_amount,
+    format_optional_id,
+    format_reference,
+    format_time,
+    parse_amount,
+    parse_id,
+    parse_reference,
+    parse_time,
+)
+from postingengine import (
+    AMOUNT_ALL,
+    ChainState,
+    IdBytes,
+    Kind,
+    Ledger,
+    Outcome,
+    ReservationState,
+    Side,
+    StoredTransfer,
+    as_id,
+)
+from postingengine.finding import Search
+
+_HOLD_STATES: Final[dict[ReservationState, Literal["open", "committed", "released", "expired"]]] = {
+    ReservationState.OPEN: "open",
+    ReservationState.COMMITTED: "committed",
+    ReservationState.RELEASED: "released",
+    ReservationState.EXPIRED: "expired",
+}
+
+
+async def get_transfer(call: Call, _: inputs.Input) -> outputs.Transfer:
+    """Read a transfer of any kind.
+
+    A refused transfer is found too. Do not treat 404 as a failed payment, because the request may still be on its way.
+    """
+    return await _render_transfer(call.session, await read_transfer(call.session, call.path_id, "transfer"))
+
+
+async def get_hold(call: Call, _: inputs.Input) -> outputs.Transfer:
+    """Read a hold and its state."""
+    stored = await read_transfer(call.session, call.path_id, "hold")
+    if stored.transfer.kind is not Kind.RESERVE:
+        message = f"{format_id(call.path_id)} is not a hold: read it at /v1/transfers"
+        raise request_error(404, "HOLD_NOT_FOUND", message, "hold")
+    return await _render_transfer(call.session, stored)
+
+
+async def get_transfer_history(call: Call, _: inputs.Input) -> outputs.History:
+    """Read the audit trail of a transfer.
+
+    The steps show who requested the transfer, and its commits, releases and reversals.
+    """
+    history = await call.session.client.history(call.path_id)
+    scale = (await _ledger_of(call.session, history.transfer)).scale
+    steps = [
+        outputs.HistoryStep(
+            transfer=format_id(event.transfer_id),
+            kind=event.kind.name.lower(),
+            step=event.step.name.lower(),
+            outcome=None if event.outcome is None else event.outcome.name,
+            amount=None if event.amount == AMOUNT_ALL else format_amount(event.amount, scale),
+            caller=event.asked_by or None,
+            group=event.group,
+            booked_at=format_time(event.timestamp),
+        )
+        for event in history.events
+    ]
+    return outputs.History(await _render_transfer(call.session, history.transfer), steps, list(history.missing))
+
+
+async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.TransferList:
+    """Search for the transfers of an account or with a reference."""
+    if query.account is None and not query.reference:
+        raise invalid_field("account", "or reference is required", "FIELD_MISSING")
+    search: Search = {
+        "kinds": [Kind[kind.upper()] for kind in query.kind],
+        "codes": query.code,
+        "from_time": parse_time(query.from_time, "from", is_lower_bound=True),
+        "to_time": parse_time(query.to_time, "to"),
+        "refusals": query.refusals,
+        "newest_first": query.newest_first,
+    }
+    if query.account is not None:
+        search["account"] = parse_id(query.account, "account")
+    if query.reference:
+        search["reference"] = parse_reference(query.reference)
+    if query.side is not None:
+        search["side"] = Side[query.side.upper()]
+    ledger = None if query.ledger is None else await call.session.ledger_by_code(query.ledger)
+    if query.amount_min is not None or query.amount_max is not None:
+        ledger = ledger or await _ledger_of_account(call.session, query.account)
+        if query.amount_min is not None:
+            search["amount_min"] = parse_amount(query.amount_min, ledger, "amount_min")
+        if query.amount_max is not None:
+            search["amount_max"] = parse_amount(query.amount_max, ledger, "amount_max")
+    return await _read_page(call.session, search, 0 if ledger is None else ledger.ledger, query)
+
+
+async def list_holds(call: Call, query: inputs.HoldQuery) -> outputs.TransferList:
+    """List the open holds of an account."""
+    return await _read_page(call.session, {"account": parse_id(query.account, "account"), "open_holds": True}, 0, query)
+
+
+async def read_transfer(session: Session, id: bytes, noun: str) -> StoredTransfer:
+    """Read one transfer. If it does not exist, raises `ProblemError`, which calls it `noun`."""
+    (stored,) = await session.client.transfers([id])
+    if stored is None:
+        raise request_error(404, f"{noun.upper()}_NOT_FOUND", f"there is no {noun} {format_id(id)}", noun)
+    return stored
+
+
+async def _ledger_of_account(session: Session, account: str | None) -> Ledger:
+    if account is None:
+        raise invalid_field("ledger", "or account is required in a search by amount", "FIELD_MISSING")
+    return await session.ledger_by_number((await read_account(session, parse_id(account, "account"))).ledger)
+
+
+async def _ledger_of(session: Session, stored: StoredTransfer) -> Ledger:
+    may_exist = stored.outcome is not Outcome.LEDGER_UNKNOWN
+    return await session.ledger_by_number(int(stored.transfer.ledger), may_exist=may_exist)
+
+
+async def _read_page(session: Session, search: Search, ledger: int, query: inputs.PageQuery) -> outputs.TransferList:
+    search["page_transfers"] = query.limit
+    page, cursor = await session.client.read_transfer_page(search, ledger, query.cursor)
+    transfers = [await _render_transfer(session, stored) for stored in page]
+    return outputs.TransferList(bool(cursor), cursor or None, transfers)
+
+
+async def _render_transfer(session: Session, stored: StoredTransfer) -> outputs.Transfer:
+    transfer, (_, code, scale) = stored.transfer, await _ledger_of(session, stored)
+    is_pending = stored.chain_state is ChainState.OPEN or stored.outcome is Outcome.UNSPECIFIED
+    is_for_all = transfer.amount == AMOUNT_ALL or transfer.kind is Kind.RELEASE
+    return outputs.Transfer(
+        id=format_id(as_id(transfer.id)),
+        kind=KIND_NAMES[transfer.kind],
+        status="pending" if is_pending else "succeeded" if stored.outcome is Outcome.POSTED else "refused",
+        outcome=None if is_pending else stored.outcome.name,
+        debit=format_id(as_id(transfer.debit)),
+        credit=format_id(as_id(transfer.credit)),
+        amount=format_amount(stored.moved, scale),
+        requested_amount=None if is_for_all else format_amount(int(transfer.amount), scale),
+        reversed_amount=format_optional_amount(stored.reversed, scale),
+        ledger=code,
+        code=transfer.code,
+        reference=format_reference(cast(IdBytes, transfer.reference)),
+        description=transfer.description or None,
+        flags=[str(flag.name).lower() for flag in transfer.flags],
+        original=format_optional_id(as_id(transfer.followed)),
+        hold=_render_hold(stored, scale),
+        booked_at=format_time(stored.timestamp),
+        effective_at=format_time(cast(int, transfer.effective_at) or stored.timestamp),
+    )
+
+
+def _render_hold(stored: StoredTransfer, scale: int) -> outputs.HoldState | None:
+    if stored.reservation_state is ReservationState.NONE:
+        return None
+    expires_after_s = stored.transfer.expires_after_s
+    return outputs.HoldState(
+        state=_HOLD_STATES[stored.reservation_state],
+        remaining=format_amount(stored.remaining, scale),
+        committed=format_optional_amount(stored.committed, scale),
+        released=format_amount(stored.given_back, scale),
+        expires_at=format_time(stored.timestamp + expires_after_s * NS_PER_S) if expires_after_s else None,
+    )
+
+
+OPERATIONS: Final = (
+    Operation("GET", "/v1/transfers", list_transfers, inputs.TransferQuery, outputs.TransferList),
+    Operation("GET", "/v1/transfers/{transfer}", get_transfer, inputs.Input, outputs.Transfer),
+    Operation("GET", "/v1/transfers/{transfer}/history", get_transfer_history, inputs.Input, outputs.History),
+    Operation("GET", "/v1/holds", list_holds, inputs.HoldQuery, outputs.TransferList),
+    Operation("GET", "/v1/holds/{hold}", get_hold, inputs.Input, outputs.Transfer),
+)

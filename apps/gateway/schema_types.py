@@ -1,0 +1,37 @@
+"""The scalar types of the API, annotated for the OpenAPI document.
+
+The patterns only document the formats. `values` enforces them, because it can give better error messages.
+"""
+
+from typing import Annotated, Final, Literal, TypeAlias
+
+from msgspec import Meta
+
+NAME_CHARACTERS_MAX: Final = 256
+UUID_PATTERN: Final = "[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}"
+AMOUNT_PATTERN: Final = r"[0-9]{1,39}(\.[0-9]{1,39})?"
+
+
+def _string(pattern: str, example: str) -> Meta:
+    return Meta(extra_json_schema={"pattern": f"^{pattern}$"}, examples=[example])
+
+
+Id: TypeAlias = Annotated[str, _string(f"({UUID_PATTERN}|name:.+)", "name:alice")]
+Uuid: TypeAlias = Annotated[str, _string(UUID_PATTERN, "a6d7c987-4b9c-8022-8912-50fd349ace59")]
+Amount: TypeAlias = Annotated[str, _string(AMOUNT_PATTERN, "12.50")]
+SignedAmount: TypeAlias = Annotated[str, _string(f"-?{AMOUNT_PATTERN}", "-12.50")]
+Time: TypeAlias = Annotated[str, Meta(extra_json_schema={"format": "date-time"}, examples=["2026-01-31T12:00:00Z"])]
+LedgerCode: TypeAlias = Annotated[str, Meta(min_length=1, max_length=32, examples=["EUR"])]
+Code: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF)]
+Unsigned32: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF, extra_json_schema={"format": "int64"})]
+Text: TypeAlias = Annotated[str, Meta(max_length=256)]
+Reference: TypeAlias = Annotated[str, Meta(max_length=64)]
+
+KindName: TypeAlias = Literal["post", "reserve", "commit", "release", "reverse"]
+EventKindName: TypeAlias = Literal[
+    "post", "reserve", "commit", "release", "reverse", "expire", "create_account", "update_account", "settings"
+]
+FlagName: TypeAlias = Literal["balancing_debit", "balancing_credit", "force", "late", "limit_exempt"]
+SideName: TypeAlias = Literal["debit", "credit"]
+BasisName: TypeAlias = Literal["booked", "value"]
+BalanceLimit: TypeAlias = Literal["debits", "credits"]

@@ -1,0 +1,195 @@
+"""Keeps one engine client per bearer token, so that every request reaches the engine as its own caller.
+
+The gateway has no credentials for the engine, and never decides what a token may do. A client merges concurrent
+transfers into batches, and a batch has one caller. Requests therefore share a client only if their tokens are equal.
+
+A new token is first tried by reading the ledgers. Only a token that the engine accepted can evict another session, so
+invalid tokens cannot close the connections of real callers.
+"""
+
+import asyncio
+import re
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+from apps.gateway.paging import PagingClient
+from apps.gateway.problems import invalid_field, quote_value, request_error
+from postingengine import Ledger, NotAllowed
+
+UNVERIFIED_SESSIONS_MAX: Final = 64
+"""Most tokens that the engine is checking at the same time."""
+IDLE_S_MAX: Final = 300.0
+LEDGERS_AGE_S_MAX: Final = 10.0
+"""Age after which the cached ledgers are read again in the background, because a ledger can be renamed."""
+
+_BEARER: Final = re.compile(r"bearer +([A-Za-z0-9._~+/=-]{1,8000})", re.IGNORECASE | re.ASCII)
+
+
+class Session:
+    """One caller's client, and the ledgers that this caller has read. Use it only on the event loop."""
+
+    def __init__(self, client: PagingClient) -> None:
+        self.client = client
+        self.requests = 0
+        """The number of requests and event streams that are using the session."""
+        self.last_used_s = time.monotonic()
+        self.is_rejected = False
+        """Whether the engine rejected the token when the ledgers were last read."""
+        self._by_code: dict[str, Ledger] = {}
+        self._by_number: dict[int, Ledger] = {}
+        self._next_refresh_s = 0.0
+        self._refresh: asyncio.Task[None] | None = None
+
+    async def read_ledgers(self) -> list[Ledger]:
+        """Read all ledgers from the engine. Concurrent calls share one read. Raises `Fault`."""
+        await asyncio.shield(self._start_refresh())
+        return list(self._by_number.values())
+
+    async def ledger_by_code(self, code: str) -> Ledger:
+        """Return the ledger that a request names. Raises `ProblemError` or `Fault`."""
+        if code not in self._by_code:
+            await self.read_ledgers()
+        if code not in self._by_code:
+            message = f"must be one of {quote_value(', '.join(self._by_code))}; got {quote_value(code)}"
+            raise invalid_field("ledger", message, "LEDGER_UNKNOWN")
+        return self._by_code[code]
+
+    async def ledger_by_number(self, number: int, *, may_exist: bool = True) -> Ledger:
+        """Return the ledger of a stored record. Raises `Fault`.
+
+        A refused transfer can name a ledger that does not exist, whose number then serves as its code. Set `may_exist`
+        to False for such a transfer to save a read.
+        """
+        if may_exist and number not in self._by_number:
+            await self.read_ledgers()
+        return self._by_number.get(number) or Ledger(number, str(number), 0)
+
+    def begin_request(self) -> None:
+        """Count a request, and refresh old ledgers without delaying it."""
+        self.requests += 1
+        self.last_used_s = time.monotonic()
+        if self.last_used_s > self._next_refresh_s:
+            self._start_refresh()
+
+    def end_request(self) -> None:
+        """Stop counting a request."""
+        self.requests -= 1
+
+    async def close(self) -> None:
+        """Wait for pending transfers, and disconnect from the engine."""
+        if self._refresh is not None:
+            self._refresh.cancel()
+            await asyncio.wait({self._refresh})
+        await self.client.close()
+
+    def _start_refresh(self) -> "asyncio.Task[None]":
+        if self._refresh is None or self._refresh.done():
+            self._next_refresh_s = time.monotonic() + LEDGERS_AGE_S_MAX
+            self._refresh = asyncio.create_task(self._load_ledgers())
+            # Retrieve the error, because no request may be waiting for a background refresh.
+            self._refresh.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return self._refresh
+
+    async def _load_ledgers(self) -> None:
+        try:
+            self._by_number = dict(await self.client.ledgers())
+        except NotAllowed:
+            self.is_rejected = True
+            raise
+        self._by_code, self.is_rejected = {ledger.code: ledger for ledger in self._by_number.values()}, False
+
+
+class SessionPool:
+    """The sessions of all callers. Use it only on the event loop."""
+
+    def __init__(self, connect: Callable[[str], PagingClient], *, needs_tokens: bool, sessions_max: int) -> None:
+        """Create an empty pool.
+
+        `connect` builds the client for a token. If `needs_tokens` is False, all callers share one session.
+        """
+        self.needs_tokens = needs_tokens
+        self._connect, self._sessions_max = connect, sessions_max
+        self._sessions: OrderedDict[str, Session] = OrderedDict()
+        """The verified sessions by token, with the least recently used first."""
+        self._verifications: dict[str, asyncio.Task[None]] = {}
+        self._closing: set[asyncio.Task[None]] = set()
+
+    def __len__(self) -> int:
+        """Return the number of verified sessions."""
+        return len(self._sessions)
+
+    async def acquire(self, authorization: list[str]) -> Session:
+        """Return the session for a request's Authorization headers. Call its `end_request` afterwards.
+
+        Raises `ProblemError` or `Fault`.
+        """
+        token = _parse_token(authorization) if self.needs_tokens else ""
+        while (session := self._sessions.get(token)) is None or session.is_rejected:
+            await asyncio.shield(self._verifications.get(token) or self._start_verification(token))
+        self._sessions.move_to_end(token)
+        session.begin_request()
+        return session
+
+    def close_idle(self) -> None:
+        """Close the sessions that no request has used for a while, such as those of replaced tokens."""
+        idle_since_s = time.monotonic() - IDLE_S_MAX
+        for token, session in list(self._sessions.items()):
+            if token and not session.requests and session.last_used_s < idle_since_s:
+                self._evict(token)
+
+    async def close(self) -> None:
+        """Close all sessions."""
+        for verification in self._verifications.values():
+            verification.cancel()
+        await asyncio.gather(*self._verifications.values(), return_exceptions=True)
+        for token in list(self._sessions):
+            self._evict(token)
+        await asyncio.gather(*self._closing)
+
+    def _start_verification(self, token: str) -> "asyncio.Task[None]":
+        if len(self._verifications) >= UNVERIFIED_SESSIONS_MAX:
+            raise request_error(429, "TOO_MANY_TOKENS", "the gateway is checking too many new tokens: retry shortly")
+        verification = self._verifications[token] = asyncio.create_task(self._verify(token))
+        verification.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return verification
+
+    async def _verify(self, token: str) -> None:
+        """Try a new or rejected token, and keep its session if the engine accepts the token."""
+        try:
+            if (rejected_session := self._sessions.get(token)) is not None:
+                await rejected_session.read_ledgers()
+                return
+            session = Session(self._connect(token))
+            try:
+                await session.read_ledgers()
+                self._make_room()
+            except BaseException:
+                await session.close()
+                raise
+            self._sessions[token] = session
+        finally:
+            del self._verifications[token]
+
+    def _make_room(self) -> None:
+        if len(self._sessions) < self._sessions_max:
+            return
+        idle_token = next((token for token, session in self._sessions.items() if not session.requests), None)
+        if idle_token is None:
+            message = f"{self._sessions_max} other tokens have requests in progress: retry, or raise --tokens-max"
+            raise request_error(429, "TOO_MANY_TOKENS", message)
+        self._evict(idle_token)
+
+    def _evict(self, token: str) -> None:
+        closing = asyncio.create_task(self._sessions.pop(token).close())
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
+
+
+def _parse_token(authorization: list[str]) -> str:
+    bearer = _BEARER.fullmatch(authorization[0]) if len(authorization) == 1 else None
+    if bearer is None:
+        message = "this gateway requires a token: send one header `Authorization: Bearer TOKEN`"
+        raise request_error(401, "TOKEN_MISSING", message, "Authorization")
+    return bearer[1]

@@ -1,0 +1,137 @@
+"""Converts ids, amounts, references and times between JSON strings and the client's types, without rounding.
+
+Each parser takes the name of the field, and raises `ProblemError` with that name if the text is invalid.
+"""
+
+import re
+from datetime import UTC, date, datetime, timedelta
+from typing import Final
+
+from apps.gateway.problems import invalid_field, quote_value
+from apps.gateway.schema_types import AMOUNT_PATTERN, NAME_CHARACTERS_MAX, UUID_PATTERN, KindName
+from postingengine import IdBytes, Kind, Ledger, id_of_name
+from postingengine.ids import NAME_PREFIX, NO_ID
+
+AMOUNT_MAX: Final = (1 << 127) - 1
+"""The most minor units that an account can hold. Larger numbers are rejected, because one of them means "all"."""
+NS_PER_S: Final = 10**9
+TIME_NS_MIN: Final = 86_400 * NS_PER_S
+"""The earliest accepted time, because the engine gives smaller numbers other meanings."""
+TIME_NS_MAX: Final = (1 << 63) - 1
+TEXT_PREFIX: Final = "text:"
+KIND_NAMES: Final[dict[Kind, KindName]] = {
+    Kind.POST: "post",
+    Kind.RESERVE: "reserve",
+    Kind.COMMIT: "commit",
+    Kind.RELEASE: "release",
+    Kind.REVERSE: "reverse",
+}
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_UUID: Final = re.compile(UUID_PATTERN)
+_AMOUNT: Final = re.compile(AMOUNT_PATTERN)
+_TIME: Final = re.compile(
+    r"(\d{4}-\d\d-\d\d)[Tt](\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([Zz]|[+-]\d\d:[0-5]\d)",
+    re.ASCII,
+)
+
+
+def parse_id(text: str, field: str) -> bytes:
+    """Parse a UUID or `name:TEXT` into 16 bytes."""
+    if text.startswith(NAME_PREFIX):
+        name = text.removeprefix(NAME_PREFIX)
+        if len(name) > NAME_CHARACTERS_MAX:
+            raise invalid_field(field, f"must have at most {NAME_CHARACTERS_MAX} characters after `name:`")
+        try:
+            return id_of_name(name).bytes
+        except ValueError as error:
+            raise invalid_field(field, f"is not a valid name: {error}") from None
+    if _UUID.fullmatch(text) is None:
+        raise invalid_field(field, f'must be a UUID or a name such as "name:alice"; got {quote_value(text)}')
+    id = bytes.fromhex(text.replace("-", ""))
+    if id == NO_ID:
+        raise invalid_field(field, "must not be all zeros")
+    return id
+
+
+def format_id(id: bytes) -> str:
+    """Format 16 bytes as a UUID."""
+    digits = id.hex()
+    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
+
+
+def format_optional_id(id: bytes) -> str | None:
+    """Format 16 bytes as a UUID, or return None if they are all zeros."""
+    return format_id(id) if any(id) else None
+
+
+def parse_amount(text: str, ledger: Ledger, field: str) -> int:
+    """Parse a decimal string into the minor units of a ledger."""
+    if _AMOUNT.fullmatch(text) is None:
+        raise invalid_field(field, f'must be a decimal string without a sign, such as "12.50"; got {quote_value(text)}')
+    whole, _, fraction = text.partition(".")
+    if fraction[ledger.scale :].strip("0"):
+        message = f"must have at most {ledger.scale} decimal places in {ledger.code}; got {quote_value(text)}"
+        raise invalid_field(field, message, "AMOUNT_INEXACT")
+    minor_units = int(whole + fraction[: ledger.scale].ljust(ledger.scale, "0"))
+    if minor_units > AMOUNT_MAX:
+        raise invalid_field(field, f"is more than an account can hold; got {quote_value(text)}")
+    return minor_units
+
+
+def format_amount(minor_units: int, scale: int) -> str:
+    """Format minor units as a decimal string with exactly `scale` decimal places."""
+    digits = str(abs(minor_units)).rjust(scale + 1, "0")
+    sign = "-" if minor_units < 0 else ""
+    return f"{sign}{digits[:-scale]}.{digits[-scale:]}" if scale else sign + digits
+
+
+def format_optional_amount(minor_units: int | None, scale: int) -> str | None:
+    """Format minor units like `format_amount`, or return None if there is no amount."""
+    return None if minor_units is None else format_amount(minor_units, scale)
+
+
+def parse_reference(text: str | None) -> bytes | str:
+    """Parse a business key. As on the command line, a UUID is stored as an id unless it has the prefix `text:`."""
+    if not text:
+        return NO_ID
+    if _UUID.fullmatch(text):
+        return parse_id(text, "reference")
+    return text.removeprefix(TEXT_PREFIX) if _UUID.fullmatch(text.removeprefix(TEXT_PREFIX)) else text
+
+
+def format_reference(reference: IdBytes) -> str | None:
+    """Format a business key that was read from the engine, or return None if there is none."""
+    return reference.text or format_optional_id(reference)
+
+
+def parse_time(text: str | None, field: str, *, is_lower_bound: bool = False) -> int:
+    """Parse an RFC 3339 time into nanoseconds since 1970, or return 0 for None.
+
+    A lower bound before the earliest accepted time also gives 0, which the engine reads as "from the beginning".
+    """
+    if text is None:
+        return 0
+    parts = _TIME.fullmatch(text)
+    try:
+        moment = parts and datetime.fromisoformat(f"{parts[1]}T{parts[2]}{parts[4].upper()}")
+    except ValueError:
+        moment = None
+    if parts is None or moment is None:
+        hint = " (in a URL, write + as %2B)" if " " in text else ""
+        message = f'must be an RFC 3339 time such as "2026-01-31T12:00:00Z"; got {quote_value(text)}{hint}'
+        raise invalid_field(field, message)
+    time_ns = (moment - _EPOCH) // timedelta(seconds=1) * NS_PER_S + int((parts[3] or "").ljust(9, "0"))
+    if is_lower_bound and time_ns < TIME_NS_MIN:
+        return 0
+    if not TIME_NS_MIN <= time_ns <= TIME_NS_MAX:
+        raise invalid_field(field, f"must be between 1970-01-02 and 2262-04-11; got {quote_value(text)}")
+    return time_ns
+
+
+def format_time(time_ns: int) -> str:
+    """Format a time in RFC 3339, in UTC and with all nine decimal places, so that it can be sent back unchanged."""
+    if 0 < time_ns <= _EPOCH.toordinal():  # The engine stores a value date before 1970 as its ordinal number.
+        return f"{date.fromordinal(time_ns).isoformat()}T00:00:00.000000000Z"
+    seconds, nanoseconds = divmod(time_ns, NS_PER_S)
+    return f"{datetime.fromtimestamp(seconds, UTC).isoformat()[:19]}.{nanoseconds:09}Z"

@@ -1,0 +1,128 @@
+"""Supervises an HTTP gateway together with a local cluster, for `up --http`."""
+
+import asyncio
+import json
+import os
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from apps.common.cluster_file import LOOPBACK
+from cli.cluster.children import SupervisedProcess
+from cli.cluster.fork_server.client import Host
+from cli.cluster.supervisor import POLL_INTERVAL_S, READY_S_MAX, Announce, Supervisor
+from cli.gateway import find_routers
+from engine.config import ClusterConfig, split_address
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.process.new_groups import only_adds_groups
+from engine.rpc.security.certificates import CONSOLE, certificate_paths
+
+GATEWAY_STOP_S_MAX: Final = 20.0
+"""Time that the gateway gets to stop. It exceeds the default deadline of a request."""
+
+
+class GatewaySupervisor(Supervisor):
+    """A supervisor that also runs a gateway on loopback. The gateway is ready last and stops first."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        config_path: Path,
+        logs: Path,
+        announce: Announce,
+        hosts: Mapping[str, Host],
+        port: int,
+    ) -> None:
+        """Prepare the cluster and a gateway on `port`. Raises `EngineStopped` if the gateway could not serve."""
+        super().__init__(config, config_path, logs, announce, hosts)
+        self._gateway_address = f"{LOOPBACK}:{port}"
+        self._gateway = self._build_gateway(config)
+
+    @property
+    def gateway_url(self) -> str:
+        """The URL at which the gateway serves."""
+        return f"{'https' if '--tls-cert' in self._gateway.command else 'http'}://{self._gateway_address}"
+
+    def start(self) -> None:
+        """Start every process without waiting for it to serve."""
+        super().start()
+        self._gateway.start(self._report_gateway_crash, self._publish_state)
+
+    async def wait_until_ready(self) -> bool:
+        """Wait until the cluster serves and the gateway listens. Return False if a stop was requested first."""
+        return await super().wait_until_ready() and await self._wait_for_gateway()
+
+    async def stop(self) -> bool:
+        """Stop the gateway and then the cluster. Return whether all processes exited cleanly."""
+        if self._reloading is not None:  # Otherwise the reload could start a new gateway.
+            self._reloading.cancel()
+            await asyncio.wait({self._reloading})
+        return all([await self._gateway.stop(GATEWAY_STOP_S_MAX), await super().stop()])
+
+    def format_ready_file(self) -> str:
+        """Return the JSON for `up --ready-file`, with the gateway's address and process id."""
+        gateway = {
+            "address": self._gateway_address,
+            "url": self.gateway_url,
+            "pid": self._gateway.pid,
+            "restarts": self._gateway.restarts,
+        }
+        return json.dumps(json.loads(super().format_ready_file()) | {"gateway": gateway}, indent=2)
+
+    async def _validate_new_config(self, config: ClusterConfig) -> None:
+        find_routers(config)
+        await super()._validate_new_config(config)
+
+    async def _apply_config(self, config: ClusterConfig) -> SupervisedProcess | None:
+        """Apply a configuration, and then restart the gateway with the new routers and the installed version."""
+        keeps_gateway = only_adds_groups(self.config, config)
+        failed_child = await super()._apply_config(config)
+        if failed_child is None and not keeps_gateway:
+            await self._gateway.stop(GATEWAY_STOP_S_MAX)
+            self._gateway = self._build_gateway(config)
+            self._gateway.start(self._report_gateway_crash, self._publish_state)
+            await self._wait_for_gateway()
+        return failed_child
+
+    def _build_gateway(self, config: ClusterConfig) -> SupervisedProcess:
+        routers, ca = find_routers(config)
+        command = [sys.executable, "-m", "cli", "gateway", "--server", ",".join(routers)]
+        command += ["--listen", self._gateway_address, "--parent", str(os.getpid())]
+        if ca is None:
+            command = [
+                "env",
+                "--unset=POSTING_ENGINE_CA",
+                *command,
+            ]  # That variable would be meant for another cluster.
+        else:
+            # The console's certificate names the loopback addresses. The gateway shows it only to its own callers.
+            cert, key = certificate_paths(ca.parent, CONSOLE)
+            command += ["--ca", str(ca), "--tls-cert", str(cert), "--tls-key", str(key)]
+        log = self._logs / "gateway.log"
+        return SupervisedProcess("gateway", command, group=None, address=self._gateway_address, log=log)
+
+    async def _wait_for_gateway(self) -> bool:
+        """Wait until the gateway listens. Return False if a stop was requested first. Raises `EngineStopped`."""
+        deadline_s = time.monotonic() + READY_S_MAX
+        while not self._stop_requested.is_set():
+            try:
+                _, connection = await asyncio.open_connection(*split_address(self._gateway_address))
+            except OSError:
+                if self._gateway.gave_up is not None or time.monotonic() > deadline_s:
+                    message = f"the gateway does not serve: see {self._gateway.log}"
+                    raise EngineStopped(self._gateway.gave_up or ExitCode.UNREACHABLE, message) from None
+                await asyncio.sleep(POLL_INTERVAL_S)
+            else:
+                connection.close()
+                return True
+        return False
+
+    def _report_gateway_crash(self, gateway: SupervisedProcess, status: int) -> None:
+        self._publish_state()
+        cause = (
+            f"was killed by signal {-status}" if status < 0 else f"ended with {status}: {gateway.read_last_log_line()}"
+        )
+        next_step = "it is started again" if gateway.gave_up is None else "it stays down until `up --reload`"
+        self._announce(f"the gateway {cause}; {next_step}")

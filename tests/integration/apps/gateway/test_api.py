@@ -1,0 +1,347 @@
+"""The HTTP API against a real cluster of two groups, including the checks against its OpenAPI document."""
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote
+
+import httpx
+import pytest
+
+from postingengine import Client, id_of_name
+from tests.support.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events
+
+pytestmark = pytest.mark.long
+
+HERE: Final = Path(__file__).parent
+SCHEMATHESIS_SEED: Final = 20261226
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayCluster]:
+    options = ("--groups", "2", "--replicas", "1", "--ledger", "EUR:2", "--ledger", "JPY:0")
+    with gateway_cluster(tmp_path_factory.mktemp("gateway"), *options) as running_cluster:
+        yield running_cluster
+
+
+@pytest.fixture
+def http(cluster: GatewayCluster) -> Iterator[httpx.Client]:
+    with cluster.connect() as client:
+        yield client
+
+
+class Books(NamedTuple):
+    """The accounts of one test: a bank, a shop, and a customer who has 100.00 and cannot overdraw."""
+
+    http: httpx.Client
+    prefix: str
+
+    def id(self, name: str) -> str:
+        return f"name:{self.prefix}.{name}"
+
+    def uuid(self, name: str) -> str:
+        return str(id_of_name(f"{self.prefix}.{name}"))
+
+    def payment(self, name: str, amount: object, **changes: object) -> dict[str, object]:
+        accounts = {"debit": self.id("customer"), "credit": self.id("shop")}
+        return {"id": self.id(name), **accounts, "amount": amount, "ledger": "EUR", **changes}
+
+    def post(self, path: str, body: object, status: int = 201, **headers: str) -> Any:
+        response = self.http.post(
+            path, json=body, headers={name.replace("_", "-"): text for name, text in headers.items()}
+        )
+        assert response.status_code == status, response.text
+        assert response.headers["content-type"] == ("application/json" if status < 300 else "application/problem+json")
+        assert ("idempotent-replayed" in response.headers) is response.json().get("replayed", False)
+        return response.json()
+
+    def get(self, path: str, status: int = 200, **parameters: Any) -> Any:
+        response = self.http.get(path, params=parameters)
+        assert response.status_code == status, response.text
+        return response.json()
+
+    def balances(self, name: str = "customer") -> tuple[str, str]:
+        account = self.get(f"/v1/accounts/{self.id(name)}")
+        return account["balance"], account["available"]
+
+    def read_all(self, path: str, **parameters: Any) -> list[Any]:
+        items, page = [], {"has_more": True, "next_cursor": ""}
+        while page["has_more"]:
+            page = self.get(path, limit=2, cursor=page["next_cursor"], **parameters)
+            assert len(page["data"]) <= 2
+            items += page["data"]
+        return items
+
+
+@pytest.fixture
+def books(http: httpx.Client, request: pytest.FixtureRequest) -> Books:
+    books = Books(http, request.node.name)
+    for name, limit in (("bank", None), ("shop", None), ("customer", "debits")):
+        books.post("/v1/accounts", {"id": books.id(name), "ledger": "EUR", "limit": limit})
+    books.post("/v1/transfers", books.payment("top-up", "100", debit=books.id("bank"), credit=books.id("customer")))
+    return books
+
+
+def test_a_payment_needs_only_names_a_ledger_code_and_a_decimal_string(
+    http: httpx.Client, cluster: GatewayCluster
+) -> None:
+    for name in ("alice", "shop"):
+        assert http.post("/v1/accounts", json={"id": f"name:{name}", "ledger": "EUR"}).status_code == 201
+    payment = {"id": "name:order-1", "debit": "name:alice", "credit": "name:shop", "amount": "12.50", "ledger": "EUR"}
+    assert http.post("/v1/transfers", json=payment).json()["outcome"] == "POSTED"
+    assert http.get("/v1/accounts/name:shop").json()["balance"] == "12.50"
+    assert http.get("/v1/accounts/name:alice").json()["balance"] == "-12.50"
+    with Client(cluster.state()["router"]) as client:
+        shop = client.account(id_of_name("shop"))
+    assert (shop.name, shop.balance.posted) == ("shop", 1250)
+
+
+def test_a_retry_returns_the_stored_outcome_and_other_fields_conflict(books: Books) -> None:
+    first = books.post("/v1/transfers", books.payment("order", "12.5"))
+    assert (first["id"], first["amount"], first["replayed"]) == (books.uuid("order"), "12.50", False)
+    assert books.post("/v1/transfers", books.payment("order", "12.50")) == first | {"replayed": True}
+    for field, value in (("amount", "12.51"), ("code", 7), ("effective_at", "2030-01-01T00:00:00Z")):
+        conflict = books.post("/v1/transfers", books.payment("order", "12.50") | {field: value}, 409)
+        assert (conflict["field"], conflict["retryable"]) == (field, False)
+    assert books.balances() == ("87.50", "87.50")
+
+
+def test_a_refusal_is_final_even_after_the_money_has_arrived(books: Books) -> None:
+    refusal = books.post("/v1/transfers", books.payment("order", "150"), 422)
+    assert (refusal["code"], refusal["field"], refusal["retryable"]) == ("INSUFFICIENT_FUNDS", "amount", False)
+    books.post("/v1/transfers", books.payment("more", "100", debit=books.id("bank"), credit=books.id("customer")))
+    assert books.post("/v1/transfers", books.payment("order", "150"), 422) == refusal | {"replayed": True}
+    stored = books.get(f"/v1/transfers/{books.id('order')}")
+    assert (stored["status"], stored["amount"], stored["requested_amount"]) == ("refused", "0.00", "150.00")
+
+
+def test_an_idempotency_key_replaces_the_id(books: Books) -> None:
+    payment, key = books.payment("unused", "1", id=None), f"{books.prefix}.key"
+    assert books.post("/v1/transfers", payment, 400)["field"] == "id"
+    assert books.post("/v1/transfers", payment, Idempotency_Key=key)["id"] == books.uuid("key")
+    for spelling in (key, f'"{key}"', books.id("key"), books.uuid("key")):
+        assert books.post("/v1/transfers", payment, Idempotency_Key=spelling)["replayed"]
+    books.post("/v1/holds", payment, 409, Idempotency_Key=key)
+    assert books.post("/v1/transfers", books.payment("other", "1"), 400, Idempotency_Key=key)["field"] == "id"
+    for path in ("/v1/chains", "/v1/chains", "/v1/batches", "/v1/batches"):
+        books.post(path, {"transfers": [payment] * 3}, 201 if "chain" in path else 200, Idempotency_Key=key + path)
+    assert books.balances() == ("93.00", "93.00")
+
+
+def test_an_invalid_request_names_the_field_and_leaves_the_id_unused(books: Books) -> None:
+    invalid_values = {
+        "amount": (12.5, 12, "12.505", "-1", "1e3", "0", None, "9" * 39),
+        "debit": ("alice", "name:", "00000000-0000-0000-0000-000000000000"),
+        "credit": (books.id("customer"),),
+        "ledger": ("XXX", "1", 1),
+        "description": ("two\nlines", "é" * 200),
+        "effective_at": ("2026-01-31", "2026-02-30T00:00:00Z"),
+        "amout": ("1",),
+    }
+    for field, values in invalid_values.items():
+        for value in values:
+            assert books.post("/v1/transfers", books.payment("order", "1") | {field: value}, 400)["field"] == field
+    assert books.post("/v1/holds", books.payment("order", "1", flags=["limit_exempt"]), 400)["field"] == "flags"
+    assert not books.post("/v1/transfers", books.payment("order", "1"))["replayed"]
+
+
+def test_a_hold_is_committed_in_parts_released_and_reversed(books: Books) -> None:
+    hold = f"/v1/holds/{books.id('hold')}"
+    books.post("/v1/holds", books.payment("hold", "30", expires_after_s=3600))
+    assert books.balances() == ("100.00", "70.00")
+    assert [item["id"] for item in books.read_all("/v1/holds", account=books.id("shop"))] == [books.uuid("hold")]
+    books.post(f"{hold}/commit", {"id": books.id("capture"), "amount": "10", "keep_rest": True})
+    books.post(f"{hold}/commit?amount=1", {"id": books.id("never")}, 400)
+    assert books.post(f"{hold}/commit", {"id": books.id("big"), "amount": "21"}, 422)["field"] == "amount"
+    release = books.http.post(f"{hold}/release", headers={"Idempotency-Key": books.id("release")})
+    assert (release.status_code, release.json()["amount"]) == (201, "20.00")
+    state = books.get(hold)["hold"]
+    assert (state["remaining"], state["committed"], state["released"]) == ("0.00", "10.00", "20.00")
+
+    reversals = f"/v1/transfers/{books.id('capture')}/reversals"
+    books.post(reversals, {"id": books.id("refund-1"), "amount": "4"})
+    for is_replay in (False, True):
+        refund = books.post(reversals, {"id": books.id("refund-2")})
+        assert (refund["amount"], refund["replayed"]) == ("6.00", is_replay)
+    assert books.get(f"/v1/transfers/{books.id('capture')}")["reversed_amount"] == "10.00"
+    assert books.balances() == ("100.00", "100.00")
+    steps = books.get(f"/v1/transfers/{books.id('hold')}/history")["steps"]
+    assert {"reserve", "commit", "release"} <= {step["kind"] for step in steps}
+    assert books.post(f"/v1/holds/{books.id('missing')}/commit", {"id": books.id("late")}, 404)["field"] == "hold"
+    books.get(f"/v1/holds/{books.id('capture')}", 404)
+
+
+def test_a_balancing_transfer_reports_the_amount_that_moved(books: Books) -> None:
+    sweep = books.payment("sweep", "500", flags=["balancing_debit"])
+    assert books.post("/v1/transfers", sweep)["amount"] == "100.00"
+    assert books.post("/v1/transfers", sweep | {"id": books.id("again")})["amount"] == "0.00"
+
+
+def test_a_chain_posts_all_or_nothing_and_a_batch_posts_each_transfer_alone(books: Books) -> None:
+    refusal = books.post("/v1/chains", {"transfers": [books.payment("a", "60"), books.payment("b", "60")]}, 422)
+    assert (refusal["code"], refusal["field"]) == ("INSUFFICIENT_FUNDS", "transfers[1].amount")
+    invalid = {"transfers": [books.payment("c", "1"), books.payment("d", "1", description="\x00")]}
+    for path in ("/v1/chains", "/v1/batches"):
+        assert books.post(path, invalid, 400)["field"] == "transfers[1].description"
+    assert books.balances() == ("100.00", "100.00")
+
+    chain = {"transfers": [books.payment("c", "1"), books.payment("d", "2", kind="reserve")]}
+    assert [books.post("/v1/chains", chain)["replayed"] for _ in range(2)] == [False, True]
+    transfers = [
+        books.payment("e", None, kind="commit", original=books.id("d")),
+        books.payment("f", "500"),
+        books.payment("top-up", "1", debit=books.id("bank"), credit=books.id("customer")),
+        books.payment("g", "1", kind="commit"),
+        books.payment("h", "7"),
+    ]
+    results = books.post("/v1/batches", {"transfers": transfers}, 200)["results"]
+    assert [result["status"] for result in results] == [201, 422, 409, 400, 201]
+    assert (results[0]["transfer"]["amount"], results[3]["problem"]["field"]) == ("2.00", "transfers[3].original")
+    assert books.balances() == ("90.00", "90.00")
+
+
+def test_concurrent_requests_get_their_own_outcomes(books: Books) -> None:
+    variants: list[tuple[dict[str, object], int]] = [
+        ({}, 201),
+        ({"amount": "500"}, 422),
+        ({"flags": ["limit_exempt"], "expires_after_s": 1}, 400),
+        ({"credit": books.id("nobody")}, 422),
+    ]
+
+    def send(number: int) -> None:
+        changes, status = variants[number % len(variants)]
+        path = "/v1/holds" if "expires_after_s" in changes else "/v1/transfers"
+        response = books.post(path, books.payment(str(number), "1", description=f"#{number}") | changes, status)
+        assert response["id"] == (None if status == 400 else books.uuid(str(number)))
+
+    with ThreadPoolExecutor(32) as threads:
+        list(threads.map(send, range(200)))
+    assert books.balances() == ("50.00", "50.00")
+
+
+def test_statements_and_searches_page_with_cursors(books: Books) -> None:
+    value_date = "2026-01-31T12:00:00.123456789+01:00"
+    payments = [
+        books.payment(
+            str(number), str(number), reference=books.uuid("invoice") if number % 2 else "R/2", effective_at=value_date
+        )
+        for number in range(1, 6)
+    ]
+    times = [books.post("/v1/transfers", payment)["booked_at"] for payment in payments]
+    customer = books.id("customer")
+    statement = books.read_all(f"/v1/accounts/{customer}/statement")
+    assert [entry["running_balance"] for entry in statement] == ["100.00", "99.00", "97.00", "94.00", "90.00", "85.00"]
+    assert statement[1]["effective_at"] == "2026-01-31T11:00:00.123456789Z"
+    assert books.get(f"/v1/accounts/{customer}/balance", at=statement[2]["booked_at"])["balance"] == "97.00"
+
+    def search(**parameters: Any) -> list[str]:
+        return [transfer["amount"] for transfer in books.read_all("/v1/transfers", **parameters)]
+
+    assert search(reference=books.uuid("invoice")) == ["1.00", "3.00", "5.00"]
+    assert search(account=customer, reference="R/2", newest_first=True) == ["4.00", "2.00"]
+    assert search(account=customer, amount_min="2", amount_max="4.00", kind=["post"]) == ["2.00", "3.00", "4.00"]
+    assert search(account=customer, side="debit", **{"from": times[3]}) == ["4.00", "5.00"]
+    assert len(books.read_all("/v1/accounts", name=f"{books.prefix}.*", ledger="EUR")) == 3
+    assert books.get("/v1/transfers", 400, account=customer, cursor="forged")["field"] == "cursor"
+    books.get(f"/v1/accounts/{books.id('nobody')}/statement", 404)
+
+
+def test_an_account_is_limited_frozen_and_found_by_any_name(books: Books) -> None:
+    name = books.id("a/b?é %2F")
+    path = f"/v1/accounts/{quote(name, safe='')}"
+    books.post("/v1/accounts", {"id": name, "ledger": "JPY", "debit_limits": {"day_max": "500", "payment_max": "9"}})
+    assert books.post("/v1/accounts", {"id": name, "ledger": "EUR"}, 409)["field"] == "ledger"
+    account = books.get(path)
+    assert (account["name"], account["balance"]) == (name.removeprefix("name:"), "0")
+    update = {"id": books.id("freeze"), "expected_version": account["version"], "frozen": True, "overdraft_limit": "0"}
+    update["debit_limits"] = {"payment_max": None}
+    assert [books.post(f"{path}/updates", update)["replayed"] for _ in range(2)] == [False, True]
+    assert books.post(f"{path}/updates", update | {"id": books.id("stale")}, 422)["field"] == "expected_version"
+    account = books.get(path)
+    assert account["frozen"]
+    assert (account["debit_limits"]["payment_max"], account["debit_limits"]["left_today"]) == (None, "500")
+
+
+def test_events_resume_after_the_last_event_id(books: Books) -> None:
+    filters = {"account": books.id("shop"), "kind": "post"}
+    with books.http.stream("GET", "/v1/events", params=filters) as response:
+        assert response.headers["content-type"] == "text/event-stream"
+        books.post("/v1/transfers", books.payment("first", "1", description="Order 1"))
+        first = next(read_events(response))
+    assert (first["id"], first["amount"], first["description"]) == (books.uuid("first"), "1.00", "Order 1")
+    missed = [books.post("/v1/transfers", books.payment(str(number), "2"))["id"] for number in range(3)]
+    # `EventSource` repeats the original URL, so the header must win over `from`.
+    from_start = filters | {"from": "1970-01-01T00:00:00Z"}
+    for parameters, headers in (
+        (from_start, {"Last-Event-ID": first["cursor"]}),
+        (filters | {"after": first["cursor"]}, {}),
+    ):
+        with books.http.stream("GET", "/v1/events", params=parameters, headers=headers) as response:
+            assert [event["id"] for event in islice(read_events(response), 3)] == missed
+    assert books.get("/v1/events", 400, after="0:1")["field"] == "after"
+    assert books.http.get("/v1/events", params={"duration_s": 0}).text.startswith("id: 0:")
+
+
+def test_health_and_metrics(books: Books) -> None:
+    assert books.get("/readyz") == {"status": "ready"}
+    metrics = books.http.get("/metrics").text
+    assert 'posting_engine_gateway_request_seconds_count{operation="create_transfer",status="201"}' in metrics
+
+
+def run_tool(*command: str, folder: Path) -> str:
+    environment = os.environ | {
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "NO_PROXY": "*",
+    }
+    result = subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=3 * WAIT_S_MAX, check=False
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout + result.stderr
+
+
+def test_a_generated_client_completes_a_checkout(cluster: GatewayCluster, books: Books, tmp_path: Path) -> None:
+    options = ("--meta", "none", "--output-path", "generated", "--fail-on-warning")
+    run_tool("openapi-python-client", "generate", "--url", f"{cluster.url}/openapi.json", *options, folder=tmp_path)
+    shutil.copy(HERE / "checkout.py", tmp_path)
+    output = run_tool("python", "checkout.py", cluster.url, books.id(""), folder=tmp_path)
+    assert output.split() == ["INSUFFICIENT_FUNDS", "True", "committed", "20.00"]
+    assert books.balances() == ("80.00", "80.00")
+
+
+def test_schemathesis_finds_no_server_error_and_no_departure_from_the_document(tmp_path: Path) -> None:
+    # The generated requests create and close arbitrary accounts, so they get a cluster of their own.
+    with gateway_cluster(tmp_path, "--groups", "1", "--replicas", "1") as cluster, cluster.connect() as http:
+        payment = {"debit": "name:alice", "credit": "name:shop", "amount": "12.50", "ledger": "EUR"}
+        for name in ("alice", "shop", "fees"):
+            http.post("/v1/accounts", json={"id": f"name:{name}", "ledger": "EUR"}).raise_for_status()
+        http.post("/v1/transfers", json={"id": "name:order-1", **payment}).raise_for_status()
+        http.post("/v1/holds", json={"id": "name:hold-1", **payment, "expires_after_s": 3600}).raise_for_status()
+        configuration = ("--config-file", str(HERE / "schemathesis.toml"), "--no-color")
+        url, seed = f"{cluster.url}/openapi.json", str(SCHEMATHESIS_SEED)
+        output = run_tool("schemathesis", *configuration, "run", url, "--seed", seed, folder=tmp_path)
+    assert "Tested: 20" in output, output
+
+
+def test_the_reference_page_loads_nothing_else_and_fits_on_a_phone(cluster: GatewayCluster, http: httpx.Client) -> None:
+    playwright = pytest.importorskip("playwright.sync_api")
+    if shutil.which("chromium") is None:
+        pytest.skip("chromium is not installed: `make debian` installs it")
+    paths = http.get("/openapi.json").json()["paths"]
+    with playwright.sync_playwright() as started:
+        browser = started.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
+        page, requests = browser.new_page(viewport={"width": 375, "height": 700}), list[str]()
+        page.on("request", lambda request: requests.append(request.url))
+        page.goto(f"{cluster.url}/docs")
+        routes = page.locator(".route").all_inner_texts()
+        overflow = page.evaluate("document.documentElement.scrollWidth - innerWidth")
+        dead_links = page.evaluate("[...document.links].filter(a => a.hash && !document.querySelector(a.hash)).length")
+        browser.close()
+    assert set(routes) == {f"{method.upper()} {path}" for path, methods in paths.items() for method in methods}
+    assert (requests, overflow, dead_links) == ([f"{cluster.url}/docs"], 0, 0)
