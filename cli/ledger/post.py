@@ -129,7 +129,7 @@ def post(
     run the command again with the --id that it printed. The money moves only once, whatever happened to the first
     attempt.
 
-    Example: `posting-engine post name:alice name:bob 12.50`
+    Example: `posting-engine post name:alice name:bob 12.50 --id name:order-17`
     """
     try:
         ledger = _resolve_ledger(server, debit) if code_or_number is None else server.ledger(code_or_number)
