@@ -218,10 +218,10 @@ class Server:
         return {account.id: account.name for account in records if account.name}
 
     def find_accounts_by_name(self, name: str) -> list[bytes]:
-        """Return the ids of up to three accounts that have the given name."""
-        request = ListAccountsRequest(name=name, page_size=3, return_partial_success=True)
+        """Return the ids of up to three accounts that have exactly the given name."""
+        request = ListAccountsRequest(name=name, return_partial_success=True)
         records = (result.state.account for result in self.call(self.posting.ListAccounts, request).accounts)
-        return [account.id for account in records if account.name == name]
+        return [account.id for account in records if account.name == name][:3]
 
     def call(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
         """Call an RPC method, retrying transient failures until the deadline. Raises `EngineStopped`."""

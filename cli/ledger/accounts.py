@@ -502,7 +502,11 @@ def show(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None
     help="Show only accounts with this code. May be repeated.",
 )
 @search_reference_option("Show only accounts with this reference")
-@click.option("--name", default="", help="Show only accounts with this name. 'Assets:*' matches a prefix.")
+@click.option(
+    "--name",
+    default="",
+    help="Filter by name, ignoring case and accents. 'Assets:*' matches a prefix, and '*cash' any word.",
+)
 @click.option(
     "--all", "with_kept", is_flag=True, help="Include the internal accounts that commands create for their own use."
 )

@@ -32,6 +32,7 @@ import msgspec
 
 from engine.core.account_metadata import AccountMetadata, SetAccountMetadata, is_newer_metadata
 from engine.core.log_record import RecordKind, read_record_kind
+from engine.core.name_pattern import NamePattern
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import RecordPayloadStore
@@ -44,7 +45,7 @@ _BY_ID: Final = b"i"
 NAME_KEYS_PER_PAGE_MAX: Final = 1 << 16
 """Maximum number of index keys read for one page of a search by account name.
 
-It bounds the work of a search that passes over many former names.
+It bounds the work of a search that passes over many former names, or over names that do not match.
 """
 _BY_NAME: Final = b"n"
 _BY_FORMER_NAME: Final = b"f"
@@ -89,23 +90,19 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         unsaved_metadata, saved_items = self._look_up(list(accounts), _BY_ID)
         return unsaved_metadata | {key[1:]: self._decode(value) for key, value in saved_items}
 
-    def find(
-        self, name: str, *, is_prefix: bool, cursor: bytes, count: int, log_index: int
-    ) -> tuple[list[bytes], bytes]:
-        """Return up to `count` accounts that had a name at `log_index`, sorted by that name, and the next cursor.
+    def find(self, pattern: NamePattern, *, cursor: bytes, count: int, log_index: int) -> tuple[list[bytes], bytes]:
+        """Return up to `count` accounts whose name at `log_index` matches, sorted by that name, and the next cursor.
 
         The search reads only saved changes. An account that got its first name after `log_index` is found by that name.
-        If `is_prefix` is true, `name` is a prefix. `cursor` is the value that the previous page returned, and the last
-        page returns b"".
+        `cursor` is the value that the previous page returned, and the last page returns b"".
         """
         accounts = list[bytes]()
         if self._database is None:
             return accounts, b""
-        prefix = name.encode() + (b"" if is_prefix else b"\0")
         with self._environment.begin(db=self._database) as transaction:
             entries = heapq.merge(
-                _current_names(transaction, prefix, cursor, log_index),
-                _former_names(transaction, prefix, cursor, log_index),
+                _current_names(transaction, pattern, cursor, log_index),
+                _former_names(transaction, pattern, cursor, log_index),
             )
             # An account that returned to a former name has several entries with the same key.
             for keys_read, (key, periods) in enumerate(groupby(entries, itemgetter(0))):
@@ -172,33 +169,56 @@ def _name_key(account: bytes, metadata: AccountMetadata) -> bytes:
 
 
 def _current_names(
-    transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
+    transaction: lmdb.Transaction, pattern: NamePattern, cursor: bytes, log_index: int
 ) -> Iterator[tuple[bytes, bool]]:
-    """Yield (index key, flag) for each current account name that starts with `prefix` and comes after `cursor`.
+    """Yield (index key, flag) for the current account names after `cursor` that the search examines.
 
-    The flag says whether the account already had that name at `log_index`.
+    The flag says whether the name matches and the account already had it at `log_index`.
     """
-    for key, since_log_index in _items(transaction, _BY_NAME + prefix, cursor):
-        yield key, int.from_bytes(since_log_index, "big") <= log_index
+    for key, since_log_index, is_match in _scan_names(transaction, _BY_NAME, pattern, cursor):
+        yield key, is_match and int.from_bytes(since_log_index, "big") <= log_index
 
 
 def _former_names(
-    transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
+    transaction: lmdb.Transaction, pattern: NamePattern, cursor: bytes, log_index: int
 ) -> Iterator[tuple[bytes, bool]]:
-    """Yield (index key, flag) for each former account name that starts with `prefix` and comes after `cursor`.
+    """Yield (index key, flag) for the former account names after `cursor` that the search examines.
 
-    The flag says whether the account had that name at `log_index`.
+    The flag says whether the name matches and the account had it at `log_index`.
     """
     after_key = _BY_FORMER_NAME + cursor[1:] + b"\xff" * _LOG_INDEX_BYTES if cursor else b""
-    for key, since_index in _items(transaction, _BY_FORMER_NAME + prefix, after_key):
+    for key, since_index, is_match in _scan_names(transaction, _BY_FORMER_NAME, pattern, after_key):
         until_index = int.from_bytes(key[-_LOG_INDEX_BYTES:], "big")
-        yield _BY_NAME + key[1:-_LOG_INDEX_BYTES], int.from_bytes(since_index, "big") <= log_index < until_index
+        was_valid = int.from_bytes(since_index, "big") <= log_index < until_index
+        yield _BY_NAME + key[1:-_LOG_INDEX_BYTES], is_match and was_valid
 
 
-def _items(transaction: lmdb.Transaction, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-    """Yield the LMDB key-value pairs whose keys start with `prefix` and are greater than `after`, in key order."""
+def _scan_names(
+    transaction: lmdb.Transaction, index: bytes, pattern: NamePattern, after: bytes
+) -> Iterator[tuple[bytes, bytes, bool]]:
+    """Yield the key, the value and whether the name matches, for the entries of an index of names after a key.
+
+    After a name that does not match, the scan skips the names that cannot match for the same reason. For example, a
+    search for "wallet:*" reads one name that starts with "a" and then continues with "b".
+    """
     cursor = transaction.cursor()
-    if not cursor.set_range(max(prefix, after + b"\0")):
+    has_entry = cursor.set_range(max(index, after + b"\0"))
+    while has_entry and (key := bytes(cursor.key())).startswith(index):
+        name = key[len(index) : key.index(0)].decode()
+        is_match = pattern.matches(name)
+        yield key, bytes(cursor.value()), is_match
+        if is_match:
+            has_entry = cursor.next()
+        elif (prefix := pattern.find_excluded_prefix(name)) is not None:
+            has_entry = cursor.set_range(index + prefix.encode() + b"\xff")  # UTF-8 never contains this byte.
+        else:
+            has_entry = cursor.set_range(index + name.encode() + b"\x01")
+
+
+def _items(transaction: lmdb.Transaction, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the LMDB key-value pairs whose keys start with `prefix`, in key order."""
+    cursor = transaction.cursor()
+    if not cursor.set_range(prefix):
         return  # An unpositioned cursor would iterate from the first key.
     for key, value in cursor:
         if key[: len(prefix)] != prefix:

@@ -7,10 +7,11 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_metadata import AccountMetadata, normalize_account_name
+from engine.core.account_metadata import FIRST_VERSION, AccountMetadata, normalize_account_name
 from engine.core.cross_group.states import Step
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
+from engine.core.name_pattern import NamePattern
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.core.records import (
     ID,
@@ -238,8 +239,7 @@ async def _load_matching_transfers(
 SCAN_ROWS_MAX: Final = 1 << 20
 """Maximum rows of the account table that are scanned for one page."""
 SCAN_CHUNK_ROWS: Final = 1 << 14
-WILDCARD: Final = "*"
-"""The wildcard that ends a name to make it a prefix search."""
+_NO_METADATA: Final = AccountMetadata(FIRST_VERSION)
 _LOWER: Final = np.uint64(0xFFFFFFFF)
 _SIXTEEN_BITS: Final = np.uint64(0xFFFF)
 
@@ -333,10 +333,7 @@ def _find_accounts(
     rows = np.ascontiguousarray(rows[_match_creation_rows(rows, request, forms)][:, ID : ID + 2])
     packed_ids = rows[_are_at_home(replica.machine.book, rows)].tobytes()
     ids = [packed_ids[offset : offset + ID_BYTES] for offset in range(0, len(packed_ids), ID_BYTES)]
-    metadata = replica.machine.store.account_metadata.read(ids)
-    return [
-        account_id for account_id in ids if _matches_metadata(metadata.get(account_id), request)
-    ], matches.resume_after
+    return _filter_by_metadata(replica, ids, request), matches.resume_after
 
 
 def _find_by_name(
@@ -347,11 +344,11 @@ def _find_by_name(
     An account is returned if its name matched when the search began and still matches now.
     """
     book, metadata_store = replica.machine.book, replica.machine.store.account_metadata
-    name, is_prefix = request.name.removesuffix(WILDCARD), request.name.endswith(WILDCARD)
+    pattern = NamePattern(request.name)
     # `read_views` has saved every acknowledged rename, unless the read is stale.
     log_index = replica.machine.synced_log_index if cursor.log_index is None else cursor.log_index
-    ids, next_key = metadata_store.find(name, is_prefix=is_prefix, cursor=cursor.key, count=limit, log_index=log_index)
-    id_words, metadata = ids_to_words(ids), metadata_store.read(ids)
+    ids, next_key = metadata_store.find(pattern, cursor=cursor.key, count=limit, log_index=log_index)
+    id_words = ids_to_words(ids)
     row_indexes = book.locate_accounts(id_words)
     is_match = (row_indexes >= 0) & _are_at_home(book, id_words)  # This also drops accounts whose creation was refused.
     rows = book.account_rows()[row_indexes]
@@ -361,7 +358,7 @@ def _find_by_name(
         is_match &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
     matches = [ids[match_index] for match_index in np.flatnonzero(is_match).tolist()]
     next_cursor = _NameCursor(next_key, log_index) if next_key else None
-    return [account for account in matches if _matches_metadata(metadata.get(account), request)], next_cursor
+    return _filter_by_metadata(replica, matches, request), next_cursor
 
 
 def _are_at_home(book: LedgerState, ids: Words) -> npt.NDArray[np.bool_]:
@@ -375,16 +372,15 @@ def _are_at_home(book: LedgerState, ids: Words) -> npt.NDArray[np.bool_]:
     )
 
 
-def _matches_metadata(metadata: AccountMetadata | None, request: ListAccountsRequest) -> bool:
-    """Return whether an account passes the request's name filter and its filter for system-owned accounts
-    (`with_kept`).
-    """
-    name = "" if metadata is None else metadata.name
-    if request.name.endswith(WILDCARD):
-        name_matches = name.startswith(request.name.removesuffix(WILDCARD))
-    else:
-        name_matches = not request.name or name == request.name
-    return name_matches and (metadata is None or not metadata.kept_by or request.with_kept or bool(request.reference))
+def _filter_by_metadata(replica: Replica, accounts: list[bytes], request: ListAccountsRequest) -> list[bytes]:
+    """Return the accounts that pass the request's filters by name and for system-owned accounts (`with_kept`)."""
+    metadata, pattern = replica.machine.store.account_metadata.read(accounts), NamePattern(request.name)
+
+    def passes(account_metadata: AccountMetadata) -> bool:
+        is_visible = not account_metadata.kept_by or request.with_kept or bool(request.reference)
+        return is_visible and (not request.name or pattern.matches(account_metadata.name))
+
+    return [account for account in accounts if passes(metadata.get(account, _NO_METADATA))]
 
 
 def _name_cursor(state: list[object]) -> _NameCursor:

@@ -9,8 +9,10 @@ import pytest
 
 from engine.core.account_metadata import AccountMetadata, SetAccountMetadata
 from engine.core.log_record import RecordKind, encode_log_record
+from engine.core.name_pattern import NamePattern
 from engine.core.settings_change import encode_change
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage import account_metadata
 from engine.storage.account_metadata import DATABASE, AccountMetadataStore
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
@@ -62,7 +64,7 @@ def names(
 ) -> list[bytes]:
     found, behind = list[bytes](), b""
     while True:
-        page, behind = beside.find(name, is_prefix=begins, cursor=behind, count=count, log_index=log_index)
+        page, behind = beside.find(NamePattern(name + "*" * begins), cursor=behind, count=count, log_index=log_index)
         found += page
         if not behind:
             return found
@@ -72,7 +74,8 @@ def check(beside: AccountMetadataStore) -> None:
     assert beside.read([*HELD, number_id(99)]) == HELD
     for count in (1, 10):
         assert names(beside, "alice", count=count) == [ALICE, BOB]
-        assert names(beside, "a", begins=True, count=count) == [ALICE, BOB]
+        assert names(beside, "al", begins=True, count=count) == [ALICE, BOB]
+        assert names(beside, "a", begins=True, count=count) == [CASH, ALICE, BOB]
         assert names(beside, "", begins=True, count=count) == [CASH, ALICE, BOB]
         assert names(beside, "bob", count=count) == names(beside, "ali", count=count) == []
 
@@ -101,6 +104,45 @@ def test_the_newest_name_holds_wherever_the_journal_is(tmp_path: Path) -> None:
         (archived,) = read_manifest(tmp_path / "archive").groups
         rebuild_store(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
     check_folder(tmp_path / "restored")
+
+
+@pytest.mark.parametrize("keys_per_page", [3, 1 << 16])
+def test_skipping_names_finds_the_same_accounts_as_checking_every_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys_per_page: int
+) -> None:
+    monkeypatch.setattr(account_metadata, "NAME_KEYS_PER_PAGE_MAX", keys_per_page)
+    rng = random.Random(7)
+
+    def draw_text(length_max: int) -> str:
+        return "".join(rng.choices("sSßeéÉ\u0301:", k=rng.randint(1, length_max)))
+
+    first_names, new_names = ({number_id(number): draw_text(5) for number in range(1, 300)} for _ in range(2))
+    with opened(tmp_path, ROOMY) as machine:
+        records = [
+            beside_record([(account, AccountMetadata(version, name)) for account, name in named.items()])
+            for version, named in enumerate((first_names, new_names), 1)
+        ]
+        apply_all(machine, [settings_record(), *records])
+        machine.save()
+        found_count = 0
+        for _ in range(100):
+            text = rng.choice(["", "*"]) + draw_text(3) + rng.choice(["", "*"])
+            for log_index, named in ((2, first_names), (3, new_names)):
+                by_name = sorted(named, key=lambda account, named=named: (named[account].encode(), account))
+                expected = [account for account in by_name if NamePattern(text).matches(named[account])]
+                assert names(machine.store.account_metadata, text, count=7, log_index=log_index) == expected, text
+                found_count += len(expected)
+        assert found_count > 1000
+
+
+def test_a_search_by_prefix_does_not_read_the_other_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(account_metadata, "NAME_KEYS_PER_PAGE_MAX", 40)
+    wallets = [(number_id(number), AccountMetadata(1, f"Wallet:{number}")) for number in range(1000, 3000)]
+    with opened(tmp_path, ROOMY) as machine:
+        apply_all(machine, [settings_record(), beside_record(wallets)])
+        machine.save()
+        page = machine.store.account_metadata.find(NamePattern("wallet:2999*"), cursor=b"", count=9, log_index=2)
+        assert page == ([number_id(2999)], b"")
 
 
 def test_a_name_that_was_altered_is_found_and_a_store_without_any_is_read(tmp_path: Path) -> None:
