@@ -41,7 +41,9 @@ from postingengine.faults import (
 from postingengine.history import Step, TransferEvent, TransferHistory
 from postingengine.ids import Id, IdBytes, as_id, id_of_name, new_id
 from postingengine.reading import Consistency
+from postingengine.refunds import refund_in_proportion
 from postingengine.results import BatchResults, Result
+from postingengine.shares import Share, leg_id, split_by_percentages, split_by_shares
 from postingengine.statements import Basis, ChainState, Entry, PostedBalance, ReservationState, Side, StoredTransfer
 from postingengine.sync import Client
 from postingengine.transfers import Flag, Kind, Time, Transfer
@@ -86,6 +88,7 @@ __all__ = [
     "ReadPoint",
     "ReservationState",
     "Result",
+    "Share",
     "Side",
     "Step",
     "StoredTransfer",
@@ -96,8 +99,12 @@ __all__ = [
     "Unavailable",
     "as_id",
     "id_of_name",
+    "leg_id",
     "minor_units",
     "new_id",
+    "refund_in_proportion",
+    "split_by_percentages",
+    "split_by_shares",
     "token_credentials",
     "whole_units",
 ]

@@ -477,9 +477,9 @@ class AsyncClient(Posting):
         "find_accounts",
         """Iterate over the accounts that match `ledger`, `codes`, `reference` and `name`, with their balances.
 
-        A `name` that ends in an asterisk matches by prefix. `with_kept` includes the accounts that programs own for
-        their own bookkeeping. `consistency` says how up to date the results must be. Pages of `page_accounts` are
-        fetched on demand.
+        `name` ignores case and accents. It matches by prefix if it ends in an asterisk, and any word if it starts with
+        one. `with_kept` includes the accounts that programs own for their own bookkeeping. `consistency` says how up to
+        date the results must be. Pages of `page_accounts` are fetched on demand.
         """,
     )
 

@@ -51,7 +51,7 @@ class AccountSearch(TypedDict, total=False):
     codes: Iterable[int]
     reference: Reference
     name: str
-    """The account name. A trailing asterisk matches every name with that prefix."""
+    """The account name, ignoring case and accents. "zo*" matches a prefix, and "*lee" any word of a name."""
     with_kept: bool
     """Whether to include the accounts that programs own for their own bookkeeping (see `Account.kept_by`)."""
     page_accounts: int

@@ -44,7 +44,7 @@ export interface AccountSearch {
   reference?: string;
   /** Only accounts with this reference text. Use it instead of `reference`. */
   referenceText?: string;
-  /** The account name. A trailing asterisk matches every name with that prefix. */
+  /** The account name, ignoring case and accents. "zo*" matches a prefix, and "*lee" any word of a name. */
   name?: string;
   /** Whether possibly outdated data from one replica is acceptable. */
   stale?: boolean;

@@ -1,0 +1,110 @@
+"""Builds the chain that refunds part of an earlier chain, in proportion to its legs.
+
+The refund follows the money. Each leg takes its amount from a *pool*: first from what its debit account received in
+earlier legs, and then from the money that entered the chain from outside. A leg that takes a share of a pool also takes
+that share of the pool's refund, and passes both on to its credit account's pool. An account that passed on everything
+it received, such as an escrow account, therefore ends the refund at exactly zero.
+
+For example, a buyer pays 100 into escrow, escrow pays 60 to Ann and 40 to Ben, and Ann pays a fee of 6. A refund of 50
+reverses 3, 20, 30 and 50.
+
+No leg's refund shrinks as the total refund grows. The legs of a later refund are therefore the differences between two
+totals, and partial refunds that add up to the whole order reverse every leg exactly.
+"""
+
+import uuid
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from postingengine.amounts import AMOUNT_ALL, Amount
+from postingengine.faults import invalid
+from postingengine.ids import Id, as_id
+from postingengine.shares import leg_id, to_minor_units
+from postingengine.statements import StoredTransfer
+from postingengine.transfers import Flag, Kind, Transfer
+
+
+def refund_in_proportion(
+    legs: Sequence[Transfer | StoredTransfer],
+    amount: Amount,
+    *,
+    id: Id,
+    refunded_before: Amount = 0,
+    scale: int | None = None,
+) -> list[Transfer]:
+    """Return the reversals that refund `amount` of a posted chain, for `post_chain`. Nothing is posted yet.
+
+    `legs` are the chain's posts and commits in their original order, as you sent them or as `transfers` returns them.
+    `amount` is part of the money that entered the chain, and every leg is reversed in that proportion. The ids of the
+    reversals derive from `id`, so a retry with the same arguments refunds once.
+
+    Pass the sum of the chain's earlier refunds as `refunded_before`, so that rounding differences do not add up.
+    `Decimal` amounts need the ledger's number of decimal places as `scale`. Raises `InvalidItem`.
+    """
+    originals = [_read_original(leg, scale) for leg in legs]
+    if len({original.ledger for original, _ in originals}) != 1:
+        raise invalid("legs must be one or more transfers of a single ledger; refund each ledger separately", "legs")
+    before, refund = to_minor_units(refunded_before, scale), to_minor_units(amount, scale)
+    from_outside = _list_amounts_from_outside(originals)
+    if not 0 < refund <= sum(from_outside) - before:
+        message = f"amount must be above zero and at most {sum(from_outside) - before} minor units; got {refund}"
+        raise invalid(message, "amount")
+    earlier_totals, new_totals = (_distribute(originals, from_outside, total) for total in (before, before + refund))
+    reversals = [
+        replace(
+            original.reverse(new_total - earlier_total, id=leg_id(id, str(uuid.UUID(bytes=as_id(original.id))))),
+            reference=original.reference,
+        )
+        for (original, _), earlier_total, new_total in zip(originals, earlier_totals, new_totals, strict=True)
+        if new_total > earlier_total
+    ]
+    return reversals[::-1]  # An account gets its fee back before it returns the sale.
+
+
+def _read_original(leg: Transfer | StoredTransfer, scale: int | None) -> tuple[Transfer, int]:
+    """Return a leg's transfer, and the minor units that it moved."""
+    transfer = leg.transfer if isinstance(leg, StoredTransfer) else leg
+    if not isinstance(transfer, Transfer) or transfer.kind not in (Kind.POST, Kind.COMMIT):
+        raise invalid(f"only posts and commits can be refunded; got {transfer!r}", "legs")
+    if isinstance(leg, StoredTransfer):
+        return transfer, leg.moved
+    if transfer.amount == AMOUNT_ALL or transfer.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT):
+        raise invalid("a leg does not state the amount that it moved; pass the result of `transfers` instead", "legs")
+    return transfer, to_minor_units(transfer.amount, scale)
+
+
+def _list_amounts_from_outside(originals: Sequence[tuple[Transfer, int]]) -> list[int]:
+    """Return the part of each leg that its debit account had not received from earlier legs."""
+    received, from_outside = defaultdict[bytes, int](int), []
+    for original, moved in originals:
+        passed_on = min(moved, received[as_id(original.debit)])
+        received[as_id(original.debit)] -= passed_on
+        received[as_id(original.credit)] += moved
+        from_outside.append(moved - passed_on)
+    return from_outside
+
+
+@dataclass
+class _Pool:
+    """Money that later legs may take, and the part of it that is refunded."""
+
+    amount: int = 0
+    refund: int = 0
+
+    def take(self, amount: int) -> int:
+        """Remove an amount, and return its share of the refund, rounded half up."""
+        share = (2 * self.refund * amount + self.amount) // (2 * self.amount) if amount else 0
+        self.amount, self.refund = self.amount - amount, self.refund - share
+        return share
+
+
+def _distribute(originals: Sequence[tuple[Transfer, int]], from_outside: Sequence[int], refund: int) -> list[int]:
+    """Return how much of each leg is reversed after `refund` has been refunded in total."""
+    outside, pools, shares = _Pool(sum(from_outside), refund), defaultdict[bytes, _Pool](_Pool), []
+    for (original, moved), outside_amount in zip(originals, from_outside, strict=True):
+        share = outside.take(outside_amount) + pools[as_id(original.debit)].take(moved - outside_amount)
+        credit_pool = pools[as_id(original.credit)]
+        credit_pool.amount, credit_pool.refund = credit_pool.amount + moved, credit_pool.refund + share
+        shares.append(share)
+    return shares

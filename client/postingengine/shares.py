@@ -1,0 +1,88 @@
+"""Divides an amount into parts that add up exactly, and derives the ids of an order's legs.
+
+These functions call no server. The same arguments always give the same result, so a retry repeats the same chain.
+"""
+
+import uuid
+from collections.abc import Mapping
+from decimal import Decimal
+from fractions import Fraction
+from typing import Final, TypeAlias, TypeVar
+
+from postingengine.amounts import Amount, minor_units
+from postingengine.faults import invalid, wrong_type
+from postingengine.ids import Id, as_id, id_of_name
+
+Key = TypeVar("Key")
+Share: TypeAlias = int | Decimal | Fraction
+"""A weight or a percentage. Floats are rejected, because they are inexact."""
+
+_HUNDRED_PERCENT: Final = 100
+_SHARE_EXPONENT_MAX: Final = 100
+
+
+def leg_id(order: Id, label: str) -> uuid.UUID:
+    """Return the id of the leg of an order that `label` names, such as "fee" or "sale:ann".
+
+    It is the id of the name ORDER/LABEL, where ORDER is the order's id as a lowercase UUID. Every client can therefore
+    derive the same id. Raises `InvalidItem` if the label is empty or has surrounding whitespace.
+    """
+    if not label or label != label.strip():
+        raise invalid(f"a leg's label must not be empty or have surrounding whitespace; got {label!r}", "label")
+    return uuid.UUID(bytes=id_of_name(f"{uuid.UUID(bytes=as_id(order, 'order'))}/{label}").bytes)
+
+
+def split_by_shares(amount: Amount, shares: Mapping[Key, Share], *, scale: int | None = None) -> dict[Key, int]:
+    """Divide an amount in proportion to `shares`, and return each key's part in minor units.
+
+    The parts add up to the amount. Each is rounded down, and the remaining minor units go to the parts that lost the
+    most, or to the earlier key if two lost the same. Keys whose part is zero are omitted, because a transfer of zero is
+    invalid. For a `Decimal` amount, pass the ledger's number of decimal places as `scale`. Raises `InvalidItem`.
+    """
+    total = to_minor_units(amount, scale)
+    weights = {key: _to_fraction(share, "shares") for key, share in shares.items()}
+    if not (total_weight := sum(weights.values())):
+        raise invalid("shares must have at least one value above zero", "shares")
+    exact_parts = {key: total * weight / total_weight for key, weight in weights.items()}
+    parts = {key: int(exact_part) for key, exact_part in exact_parts.items()}
+    by_loss = sorted(parts, key=lambda key: parts[key] - exact_parts[key])
+    for key in by_loss[: total - sum(parts.values())]:
+        parts[key] += 1
+    return {key: part for key, part in parts.items() if part}
+
+
+def split_by_percentages(
+    amount: Amount, percentages: Mapping[Key, Share], *, remainder_to: Key | None = None, scale: int | None = None
+) -> dict[Key, int]:
+    """Divide an amount by percentages, and round as `split_by_shares` does.
+
+    The percentages must add up to 100, unless `remainder_to` names the key that receives the rest. Raises
+    `InvalidItem`.
+    """
+    shares = {key: _to_fraction(percentage, "percentages") for key, percentage in percentages.items()}
+    remainder = _HUNDRED_PERCENT - sum(shares.values())
+    if remainder < 0 or (remainder and remainder_to is None):
+        message = f"percentages must add up to 100, or to less if remainder_to is given; got {100 - float(remainder)}"
+        raise invalid(message, "percentages")
+    if remainder_to is not None:
+        shares[remainder_to] = shares.get(remainder_to, Fraction()) + remainder
+    return split_by_shares(amount, shares, scale=scale)
+
+
+def to_minor_units(amount: Amount, scale: int | None) -> int:
+    """Convert an amount to minor units. A `Decimal` needs `scale`, because no server is at hand to supply it."""
+    if isinstance(amount, Decimal) and scale is None:
+        raise invalid(
+            f"the amount {amount} is a Decimal, so pass the ledger's decimal places, such as scale=2", "scale"
+        )
+    return minor_units(amount, scale or 0)
+
+
+def _to_fraction(share: Share, field: str) -> Fraction:
+    if isinstance(share, bool) or not isinstance(share, int | Decimal | Fraction):
+        raise wrong_type(f"{field} must be ints, Decimals or Fractions; got a {type(share).__name__}", field)
+    if isinstance(share, Decimal) and not (share.is_finite() and abs(share.adjusted()) <= _SHARE_EXPONENT_MAX):
+        raise invalid(f"{field} must be zero or numbers from 1e-100 to 1e100; got {share}", field)
+    if share < 0:
+        raise invalid(f"{field} must not be negative; got {share}", field)
+    return Fraction(share)

@@ -1,0 +1,81 @@
+"""Tests that proportional refunds follow the money of a chain, and never reverse more than a leg moved."""
+
+import random
+from collections import Counter
+from decimal import Decimal
+
+import pytest
+
+from postingengine import Flag, InvalidItem, Kind, Transfer, refund_in_proportion
+
+BUYER, ESCROW, ANN, BEN, FEES = range(1, 6)
+ORDER = [
+    Transfer(BUYER, ESCROW, 100, 1, id=11, reference="order-1"),
+    Transfer(ESCROW, ANN, 60, 1, id=12),
+    Transfer(ESCROW, BEN, 40, 1, id=13),
+    Transfer(ANN, FEES, 6, 1, id=14),
+]
+
+
+def test_every_leg_is_reversed_in_proportion_and_in_reverse_order() -> None:
+    reversals = refund_in_proportion(ORDER, 50, id=99)
+    assert [(leg.followed, leg.amount) for leg in reversals] == [(14, 3), (13, 20), (12, 30), (11, 50)]
+    assert {leg.kind for leg in reversals} == {Kind.REVERSE}
+    assert reversals[-1].reference == "order-1"
+
+
+def test_a_retry_repeats_the_ids_and_another_refund_has_new_ids() -> None:
+    first, retry, other = (refund_in_proportion(ORDER, 50, id=refund_id) for refund_id in (98, 98, 99))
+    assert first == retry
+    assert len({leg.id for leg in first + other}) == 8
+
+
+def test_a_leg_whose_share_is_zero_is_omitted() -> None:
+    assert [leg.followed for leg in refund_in_proportion(ORDER, Decimal("0.01"), id=99, scale=2)] == [12, 11]
+
+
+def test_partial_refunds_keep_escrow_at_zero_and_together_reverse_every_leg_exactly() -> None:
+    rng = random.Random(5)
+    for _ in range(200):
+        sales = [rng.randint(1, 50) for _ in range(rng.randint(1, 5))]
+        promotion = rng.randrange(sum(sales))
+        legs = [
+            Transfer(BUYER, ESCROW, sum(sales) - promotion, 1),
+            *[Transfer(9, ESCROW, promotion, 1)] * bool(promotion),
+        ]
+        for seller, price in enumerate(sales, 20):
+            legs += [Transfer(ESCROW, seller, price, 1), Transfer(seller, FEES, rng.randint(1, price), 1)]
+        reversed_amounts, refunded = Counter(), 0
+        while refunded < sum(sales):
+            amount, balances = rng.randint(1, min(9, sum(sales) - refunded)), Counter()
+            for reversal in refund_in_proportion(legs, amount, id=99, refunded_before=refunded):
+                assert reversal.amount > 0
+                reversed_amounts[reversal.followed] += reversal.amount
+                balances[reversal.debit] += reversal.amount
+                balances[reversal.credit] -= reversal.amount
+            assert (balances[BUYER] + balances[9], balances[ESCROW]) == (amount, 0)
+            refunded += amount
+        assert reversed_amounts == {leg.id: leg.amount for leg in legs}
+
+
+@pytest.mark.parametrize(("amount", "refunded_before"), [(0, 0), (101, 0), (41, 60)])
+def test_a_refund_must_fit_in_what_remains_of_the_order(amount: int, refunded_before: int) -> None:
+    with pytest.raises(InvalidItem, match=f"at most {100 - refunded_before} minor units"):
+        refund_in_proportion(ORDER, amount, id=99, refunded_before=refunded_before)
+
+
+@pytest.mark.parametrize(
+    "legs",
+    [
+        [],
+        [None],
+        [ORDER[0], Transfer(ANN, BEN, 5, 2)],
+        [Transfer(ANN, BEN, 5, 1, Kind.RESERVE)],
+        [Transfer(ANN, BEN, 5, 1, Kind.RESERVE).commit()],
+        [Transfer(ANN, BEN, 5, 1, flags=Flag.BALANCING_DEBIT)],
+    ],
+)
+def test_legs_that_cannot_be_refunded_in_proportion_are_rejected(legs: list[Transfer]) -> None:
+    with pytest.raises(InvalidItem) as error:
+        refund_in_proportion(legs, 1, id=99)
+    assert error.value.field == "legs"
