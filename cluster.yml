@@ -46,7 +46,7 @@ limits:
   log_record_bytes_target: 131072       # transfers of many callers are packed into log records of this size
   log_records_in_flight_max: 16         # log records that a leader has proposed and not yet answered
   segment_bytes: 67108864               # size of one file of the replicated log
-  store_map_bytes_max: 68719476736      # maximum size of the store; reserves address space, not disk
+  store_map_bytes_max: 35184372088832   # this highest value lets the store grow with the disk
   store_resident_bytes_max: 268435456   # maximum part of the store's file that stays in process memory
   disk_free_bytes_min: 268435456        # with less free disk space, writes are refused and reads continue
 

@@ -120,7 +120,7 @@ A log offset consists of a segment number and a 32-bit position within the segme
 the next segment.
 """
 STORE_MAP_BYTES_MAX: Final = 1 << 45
-"""Upper bound of `store_map_bytes_max`.
+"""Default and upper bound of `store_map_bytes_max`.
 
 The store and the read models each map this much, and a process has 2^47 bytes of address space.
 """
@@ -332,11 +332,11 @@ class LimitsConfig(_Section, frozen=True):
     A replica that is further behind gets a snapshot instead. Raise it if snapshots are expensive and disk space is
     plentiful.
     """
-    store_map_bytes_max: int = 64 << 30
-    """Maximum size in bytes of the store's LMDB map.
+    store_map_bytes_max: int = STORE_MAP_BYTES_MAX
+    """Maximum size in bytes of the store, and of the read models.
 
-    The map reserves address space, not disk space. Raise it before the store fills the map, or after a node exits with
-    MAP_FULL.
+    The default is the highest value, which means no limit: a replica reserves as much address space as it can get, and
+    the store grows with the disk. Set a lower value only to cap the store.
     """
     store_resident_bytes_max: int = 256 << 20
     """Maximum bytes of the store's file that stay resident in the process.

@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from engine.config import ClusterConfig, group_config, metrics_address, replica_config, settings_differences
 from engine.core.roles import Roles
 from engine.exit_codes import EngineStopped, ExitCode
@@ -66,7 +68,7 @@ from engine.service.reused_ids.fingerprint_store import FingerprintStore
 from engine.service.reused_ids.worker import ReusedIdDetector, RpcGroupLookup
 from engine.service.snapshots import StoreSnapshots
 from engine.service.standby import ArchiveFollower, ArchiveLog
-from engine.service.store_size import StoreSizeWatch, require_address_space
+from engine.service.store_size import StoreSizeWatch, choose_map_bytes
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
 from engine.service.writing.clock import GroupClock, since_boot_ns
@@ -251,7 +253,9 @@ async def serve_node(
         LOG.warning("%s", warning)
     identity = FolderIdentity(replica_identity.config.cluster_id, replica_identity.group, replica_identity.replica.id)
     require_data_present(replica_identity)
-    require_address_space(replica_identity.config.limits.store_map_bytes_max)
+    config = replica_identity.config
+    limits = replace(config.limits, store_map_bytes_max=choose_map_bytes(config.limits.store_map_bytes_max))
+    replica_identity = replica_identity._replace(config=replace(config, limits=limits))
     path = Path(replica_identity.replica.folder)
     if group_config(replica_identity.config, replica_identity.group).splits is not None and not has_data(path):
         deprioritize_process()

@@ -2,6 +2,9 @@
 
 The store and the read models are two LMDB files, and `store_map_bytes_max` limits each of them. All replicas of a group
 hold the same data, so they reach the limit together, however much disk space is free.
+
+By default there is no limit. LMDB needs the size of its memory map in advance, and the map cannot grow later because
+compiled searches hold addresses within it. A replica therefore maps terabytes, which costs only address space.
 """
 
 import asyncio
@@ -11,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from engine.config import STORE_MAP_BYTES_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.storage.environment import address_space_bytes_max, data_file_bytes
@@ -21,6 +25,7 @@ LOG: Final = logging.getLogger(__name__)
 MAPS_PER_REPLICA: Final = 2
 WORKING_BYTES_MIN: Final = 1 << 30
 """Address space that a replica needs for its threads and tables after it has mapped its files."""
+AUTOMATIC_MAP_BYTES_MIN: Final = 64 << 20
 WARNING_SHARE: Final = 0.8
 """The fraction of the store's size limit above which a replica logs a warning.
 
@@ -29,7 +34,30 @@ The alert `PostingEngineStoreFilling` uses the same fraction.
 POLL_INTERVAL_S: Final = 1.0
 
 
-def require_address_space(map_bytes_max: int) -> None:
+def choose_map_bytes(configured_bytes: int) -> int:
+    """Return the size of each of a replica's two maps. Raises `EngineStopped(CONFIG_INVALID)` if they cannot fit.
+
+    Without a configured limit, that is the largest power of two that leaves as much address space for other uses.
+    """
+    map_bytes = configured_bytes
+    if configured_bytes == STORE_MAP_BYTES_MAX:
+        while map_bytes > AUTOMATIC_MAP_BYTES_MIN and not _can_map(
+            (MAPS_PER_REPLICA + 1) * map_bytes + WORKING_BYTES_MIN
+        ):
+            map_bytes //= 2
+    _require_address_space(map_bytes)
+    return map_bytes
+
+
+def _can_map(size_bytes: int) -> bool:
+    try:
+        mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE, prot=0).close()  # Inaccessible pages need no memory.
+    except OSError:
+        return False
+    return True
+
+
+def _require_address_space(map_bytes_max: int) -> None:
     """Raise `EngineStopped(CONFIG_INVALID)` if this process's limit on address space is too low for a replica.
 
     Without this check, maps that barely fit would make some later allocation fail, again after every restart.
@@ -103,8 +131,8 @@ class StoreSizeWatch:
         if is_filling and not self._has_warned:
             LOG.warning(
                 "the store in %s has used %d%% of its limit of %d MiB, and writes are refused at the limit even if the "
-                "disk has free space: raise `store_map_bytes_max` under `limits` in cluster.yml, then restart the "
-                "replicas one at a time",
+                "disk has free space: raise `store_map_bytes_max` under `limits` in cluster.yml or remove it, lift any "
+                "limit on address space, and then restart the replicas one at a time",
                 self._data_folder,
                 100 * used_bytes // self._limit_bytes,
                 self._limit_bytes >> 20,

@@ -80,7 +80,7 @@ def _resident_bytes() -> int:
 
 
 MAP_BYTES_MAX: Final = 64 << 30
-"""Default size limit of a store. It reserves address space, not disk space."""
+"""Size limit of a store that is opened without a configuration. It reserves address space, not disk space."""
 MAP_BYTES_SPARE: Final = 256 << 20
 """New writes are refused once less than this much of LMDB's memory map is free.
 

@@ -135,8 +135,7 @@ class StatementReader:
     def resume(self) -> None:
         """Open the read models on the current store. Safe to call from any thread."""
         machine = self._replica.machine
-        map_bytes_max = self._replica.identity.config.limits.store_map_bytes_max
-        views = Views(self._folder, machine.store, machine.book, map_bytes_max=map_bytes_max)
+        views = Views(self._folder, machine.store, machine.book, map_bytes_max=machine.store.map_bytes_max)
         views.start()
         self._views = views
         self._access.open()

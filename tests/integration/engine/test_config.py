@@ -88,7 +88,7 @@ def test_an_unknown_key_is_named() -> None:
         ("queue_age_ms_max: 2000", "queue_age_ms_max: 0", "queue_age_ms_max"),
         ("segment_bytes: 67108864", "segment_bytes: 4294967296", "segment_bytes must be at most 4294967295"),
         (
-            "store_map_bytes_max: 68719476736",
+            "store_map_bytes_max: 35184372088832",
             "store_map_bytes_max: 70368744177664",
             "store_map_bytes_max must be at most",
         ),

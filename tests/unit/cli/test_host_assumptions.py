@@ -15,6 +15,7 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc import sockets
+from engine.service.store_size import choose_map_bytes
 from engine.storage.environment import open_environment
 from engine.storage.ids import filter as id_filter
 from tests.support.running_node import cluster, write_cluster
@@ -72,6 +73,16 @@ def test_a_replica_with_limited_address_space_suggests_a_setting_that_works(tmp_
             assert node.returncode == ExitCode.OK
         finally:
             node.kill()
+
+
+def test_without_a_configured_limit_the_maps_take_what_the_address_space_allows() -> None:
+    script = (
+        "from engine.config import LimitsConfig; from engine.service.store_size import choose_map_bytes; "
+        "print(choose_map_bytes(LimitsConfig().store_map_bytes_max))"
+    )
+    limited = subprocess.run([*LIMITED_ADDRESS_SPACE, sys.executable, "-c", script], capture_output=True, check=True)
+    assert 1 << 30 <= int(limited.stdout) <= 2 << 30
+    assert choose_map_bytes(8 << 20) == 8 << 20
 
 
 @pytest.mark.long

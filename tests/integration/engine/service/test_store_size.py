@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine
+from engine.config import LimitsConfig
 from engine.service.store_size import WARNING_SHARE, StoreSizeWatch
 from tests.support.metrics_scrape import figures, with_metrics
 from tests.support.ports import free_address
@@ -34,6 +35,15 @@ async def test_a_warning_is_logged_once_when_a_file_passes_80_percent(
         assert len(caplog.messages) == warnings
     assert "81% of its limit" in caplog.text
     assert "raise `store_map_bytes_max`" in caplog.text
+
+
+async def test_by_default_the_limit_is_terabytes_and_costs_no_disk(tmp_path: Path) -> None:
+    address, config = free_address(), cluster(tmp_path, store_map_bytes_max=LimitsConfig().store_map_bytes_max)
+    async with running_node(with_metrics(config, address)) as node:
+        await node.make_accounts(ALICE, BOB)
+        await node.post(transfer(100, ALICE, BOB))
+        assert (await figures(address))[("posting_engine_store_limit_bytes",)] >= 1 << 40
+    assert (tmp_path / "data" / "store" / "data.mdb").stat().st_size < 64 << 20
 
 
 @pytest.mark.long
