@@ -50,6 +50,7 @@ class Driver:
         except queue.Empty:
             line = ""
         if not line:
+            self._lines.put("")  # Later scenarios then fail at once instead of waiting again.
             raise RuntimeError(
                 f"the driver did not respond (exit code {self._process.poll()})\n{self._log.read_text()}"
             )

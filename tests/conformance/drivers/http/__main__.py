@@ -1,0 +1,194 @@
+"""Runs conformance commands as plain HTTP requests. `connect` starts a gateway for the given routers."""
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from datetime import datetime
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPResponse
+from itertools import islice
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+Json = dict[str, Any]
+
+WAIT_S_MAX: Final = 90.0
+POLL_INTERVAL_S: Final = 0.05
+START_OF_JOURNAL: Final = "1970-01-01T00:00:00Z"
+
+
+class ProblemResponse(Exception):
+    """An error response, with its RFC 9457 body."""
+
+    def __init__(self, problem: Json) -> None:
+        super().__init__(problem)
+        self.problem = problem
+
+
+def problem_to_response(problem: Json) -> Json:
+    """Convert a refusal or conflict to a result, and any other problem to an error."""
+    if problem["status"] in (HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY):
+        return {"id": problem["id"], "outcome": problem["code"], "replayed": problem["replayed"]}
+    if problem["status"] in (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT) and problem["outcome_unknown"]:
+        return {"error": "unknown_outcome", "message": str(problem), "ids": [problem["id"]]}
+    return {"error": "invalid" if problem["status"] == HTTPStatus.BAD_REQUEST else "failed", "message": str(problem)}
+
+
+def format_stored(transfer: Json) -> Json:
+    fields = transfer | {"kind": transfer["kind"].upper(), "moved": transfer["amount"]}
+    hold = transfer["hold"]
+    return fields if hold is None else fields | hold | {"state": hold["state"].upper()}
+
+
+def format_entry(entry: Json) -> Json:
+    return {
+        "id": entry["transfer"],
+        "side": entry["side"].upper(),
+        "amount": entry["amount"],
+        "balance": entry["running_balance"],
+        "effective_at": f"{datetime.fromisoformat(entry['effective_at']):%Y-%m-%dT%H:%M:%SZ}",
+    }
+
+
+def parse_events(stream: HTTPResponse) -> Iterator[Json]:
+    """Yield the data of each server-sent event, with the event's `id` line as its cursor."""
+    fields: dict[str, str] = {}
+    for line in stream:
+        if line.strip():
+            name, _, value = line.decode().partition(":")
+            fields[name] = value.strip()
+            continue
+        if "data" in fields:
+            event = json.loads(fields["data"])
+            yield event | {"kind": event["kind"].upper(), "cursor": fields["id"]}
+        fields = {}
+
+
+class Commands:
+    """One public method per command, which takes the command's fields as arguments."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self._gateway: subprocess.Popen[bytes] | None = None
+
+    def close(self) -> None:
+        if self._gateway is not None:
+            self._gateway.kill()
+            self._gateway.wait()
+
+    def connect(self, servers: list[str], timeout_ms: int) -> Json:
+        self.close()
+        options = ["--server", ",".join(servers), "--listen", self._address, "--deadline", str(timeout_ms / 1000)]
+        command = [sys.executable, "-m", "cli", "gateway", *options]
+        self._gateway = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=sys.stderr)
+        deadline_s = time.monotonic() + WAIT_S_MAX
+        while self._gateway.poll() is None and time.monotonic() < deadline_s:
+            with suppress(ConnectionError, ProblemResponse), self._open("/readyz"):
+                return {}
+            time.sleep(POLL_INTERVAL_S)
+        raise RuntimeError("the gateway did not become ready")
+
+    def create_account(self, id: str, ledger: str, *, no_overdraft: bool) -> Json:
+        return self._call("/v1/accounts", {"id": id, "ledger": ledger} | ({"limit": "debits"} if no_overdraft else {}))
+
+    def post(self, transfer: Json) -> Json:
+        return self._call("/v1/transfers", transfer)
+
+    def reserve(self, transfer: Json) -> Json:
+        return self._call("/v1/holds", transfer)
+
+    def batch(self, transfers: list[Json]) -> Json:
+        items = self._call("/v1/batches", {"transfers": transfers})["results"]
+        return {"results": [item["transfer"] or problem_to_response(item["problem"]) for item in items]}
+
+    def chain(self, transfers: list[Json]) -> Json:
+        try:
+            return {"results": self._call("/v1/chains", {"transfers": transfers})["transfers"]}
+        except ProblemResponse as error:
+            refusal = problem_to_response(error.problem)
+            if "error" in refusal:
+                raise
+        # The gateway reports only the refused leg, which implies the outcome of the others.
+        others = refusal | {"outcome": "CHAIN_FAILED"}
+        return {"results": [refusal if leg["id"] == refusal["id"] else others | {"id": leg["id"]} for leg in transfers]}
+
+    def commit(self, original: Json, **fields: str) -> Json:
+        return self._call(f"/v1/holds/{quote(original['id'], safe='')}/commit", fields)
+
+    def release(self, original: Json, **fields: str) -> Json:
+        return self._call(f"/v1/holds/{quote(original['id'], safe='')}/release", fields)
+
+    def reverse(self, original: Json, **fields: str) -> Json:
+        return self._call(f"/v1/transfers/{quote(original['id'], safe='')}/reversals", fields)
+
+    def balance(self, account: str) -> Json:
+        found = self._find(f"/v1/accounts/{quote(account, safe='')}")
+        return {"balance": found and {"posted": found["balance"], "available": found["available"]}}
+
+    def lookup(self, id: str) -> Json:
+        found = self._find(f"/v1/transfers/{quote(id, safe='')}")
+        return {"transfer": found and format_stored(found)}
+
+    def search(self, **criteria: str) -> Json:
+        return {"transfers": [format_stored(item) for item in self._list("/v1/transfers", criteria)]}
+
+    def statement(self, account: str) -> Json:
+        entries = self._list(f"/v1/accounts/{quote(account, safe='')}/statement", {})
+        return {"entries": [format_entry(entry) for entry in entries]}
+
+    def events(self, account: str, count: int, cursor: str | None = None) -> Json:
+        # A browser resumes by repeating the original request with this header.
+        query = urlencode({"account": account, "kind": "post", "from": START_OF_JOURNAL})
+        with self._open(f"/v1/events?{query}", headers={"Last-Event-ID": cursor} if cursor else None) as stream:
+            return {"events": list(islice(parse_events(stream), count))}
+
+    @contextmanager
+    def _open(self, path: str, body: Json | None = None, headers: Json | None = None) -> Iterator[HTTPResponse]:
+        """Send a POST if there is a body, and otherwise a GET. Raise `ProblemResponse` for an error status."""
+        with closing(HTTPConnection(self._address, timeout=WAIT_S_MAX)) as connection:
+            if body is None:
+                connection.request("GET", path, headers=headers or {})
+            else:
+                connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+            with connection.getresponse() as response:
+                if response.status >= HTTPStatus.BAD_REQUEST:
+                    raise ProblemResponse(json.load(response) | {"status": response.status})
+                yield response
+
+    def _call(self, path: str, body: Json | None = None) -> Json:
+        with self._open(path, body) as response:
+            return json.load(response)
+
+    def _find(self, path: str) -> Json | None:
+        try:
+            return self._call(path)
+        except ProblemResponse as error:
+            if error.problem["status"] == HTTPStatus.NOT_FOUND:
+                return None
+            raise
+
+    def _list(self, path: str, query: Json) -> Iterator[Json]:
+        while True:
+            page = self._call(f"{path}?{urlencode(query)}")
+            yield from page["data"]
+            if not page["has_more"]:
+                return
+            query = query | {"cursor": page["next_cursor"]}
+
+
+def main() -> None:
+    with closing(Commands(sys.argv[1])) as commands:
+        for line in sys.stdin:
+            fields = json.loads(line)
+            try:
+                response = getattr(commands, fields.pop("op"))(**fields)
+            except ProblemResponse as error:
+                response = problem_to_response(error.problem)
+            print(json.dumps(response), flush=True)
+
+
+if __name__ == "__main__":
+    main()
