@@ -18,10 +18,15 @@ balances, and most accounts have enough money without the batch's credits.
 **The invariant.** The router lets a group refuse a transfer only after all of its suppliers have outcomes, or behind
 them in the same request. If a supplier has a retryable fault, the transfer gets that fault too.
 
-There is an exception, because thousands of transfers among a few accounts would otherwise run one by one. If more than
-`STRICT_STAGES_MAX` stages remain, the router relies on the balances that it reads. An account with enough for all
-remaining transfers then needs no supplier, and a transfer that must fail is no supplier. A transfer can be refused too
-early if another request changes those balances in the meantime.
+**Small batches** keep their order exactly. A transfer is deferred without being sent if it competes with an earlier one
+for an account's funds or credit limit, because it could otherwise take the money first. If the earlier transfer is
+slow, the later one goes ahead as soon as the earlier one has reserved its funds, or the account proves to have no
+limit.
+
+The invariant has an exception, because thousands of transfers among a few accounts would otherwise run one by one. If
+more than `STRICT_STAGES_MAX` stages remain, the router relies on the balances that it reads. An account with enough for
+all remaining transfers then needs no supplier, and a transfer that must fail is no supplier. A transfer can be refused
+too early if another request changes those balances in the meantime.
 
 **After a crash.** Nothing is stored for a deferred transfer. A retry through any router takes the same steps, in which
 the finished transfers return their stored outcomes.
@@ -32,12 +37,14 @@ group. Her group reports that it would refuse the payment. The router waits for 
 
 import asyncio
 from collections.abc import Callable, Coroutine, Set
+from contextlib import suppress
 from typing import Any, Final
 
 import numpy as np
 
 from engine.core.batch_dependencies import BLOCKED, BatchDependencies, Integers, Mask
-from engine.core.records import LINKED_BIT
+from engine.core.cross_group.plan import chain_starts
+from engine.core.records import CREDIT, DEBIT, LAST_WORD, LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.runs.routing import Phase, assign_first_phases
 from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Reason
 from router.cross_group.batch_results import BatchResults
@@ -52,10 +59,11 @@ from router.cross_group.classify import (
 )
 from router.cross_group.network import BatchContext
 
-STRICT_ROWS_MAX: Final = 8
-"""In a batch of at most this many transfers, and in any retry, transfers with suppliers do not overtake each other.
+SMALL_BATCH_CHAINS_MAX: Final = 8
+"""A batch of at most this many single transfers and chains has exactly the outcomes of its order.
 
-Otherwise a later transfer can be accepted tentatively, and take the money that a deferred transfer is waiting for.
+In a larger batch, a later transfer can be accepted tentatively, and take the money that an earlier transfer needs. A
+retry prevents that for transfers with suppliers.
 """
 STRICT_STAGES_MAX: Final = 16
 """Deferred transfers keep their exact order if that takes at most this many stages.
@@ -88,18 +96,27 @@ def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes 
         return None
     if is_plain and context.routed_by_map is None and sides[:, 0].tobytes() == sides[:, 1].tobytes():
         return None  # Each account is used in one group only, and that group keeps the order.
-    is_strict = len(transfers) <= STRICT_ROWS_MAX or context.sent_as.attempt > 1
-    if is_plain and not is_strict:
+    if _is_small(transfers):
+        unsent_rows = np.flatnonzero(BatchDependencies(transfers, sides).assign_stages(is_strict=True))
+        return unsent_rows if len(unsent_rows) else None
+    is_retry = context.sent_as.attempt > 1
+    if is_plain and not is_retry:
         return _NO_ROWS
     dependencies = BatchDependencies(transfers, sides)
     stages = dependencies.assign_stages()
     if not stages.any():
         return None
     is_deferred = (stages > 0) & ~_can_be_tentative(context)
-    if is_strict:
+    if is_retry:
         first = _find_first_dependent(context)
         is_deferred[first:] |= BatchDependencies(transfers[first:], sides[first:]).assign_stages(is_strict=True) > 0
     return np.flatnonzero(dependencies.assign_stages(is_strict=True, is_blocked=is_deferred) >= BLOCKED)
+
+
+def _is_small(transfers: Words) -> bool:
+    # The first test keeps a bulk batch from being scanned.
+    starts = chain_starts(transfers[: SMALL_BATCH_CHAINS_MAX + 1])
+    return len(starts) <= SMALL_BATCH_CHAINS_MAX and len(chain_starts(transfers)) <= SMALL_BATCH_CHAINS_MAX
 
 
 def _find_first_dependent(context: BatchContext) -> int:
@@ -134,6 +151,11 @@ class DeferredPoster:
         """How many stages of a long sequence are sent before the remaining transfers are planned again."""
         self._is_looked_up = np.zeros(len(context.transfers), np.bool_)
         """For each transfer, whether its groups were queried for its id."""
+        self._is_small = _is_small(context.transfers)
+        self._has_limits: dict[bytes, Mask] = {}
+        """For the accounts that were read while a transfer was slow, whether their funds and room are limited."""
+        self._has_funds = np.zeros(len(context.transfers), np.bool_)
+        """For each transfer, whether its payer's group is known to have reserved or refused the amount."""
         self._tasks = set[asyncio.Task[None]]()
         """The tentative pass and the stages that have not ended yet."""
         self._slow_stage_s = SLOW_STAGE_S + SLOW_STAGE_S_PER_ROW * len(context.transfers)
@@ -157,7 +179,14 @@ class DeferredPoster:
             self._end_blocked()
 
     def _analyze(self, rows: RowIndexes) -> BatchDependencies:
-        return BatchDependencies(self._context.transfers.take(rows, axis=0), self._context.sides.take(rows, axis=0))
+        context = self._context
+        dependencies = BatchDependencies(context.transfers.take(rows, axis=0), context.sides.take(rows, axis=0))
+        if self._has_limits:
+            accounts = dependencies.find_repeated_accounts(LIMIT_READS_MAX)
+            has_limits = [self._has_limits.get(account.tobytes(), (True, True)) for account in accounts.ids]
+            dependencies.set_limits(accounts.keys, np.array(has_limits, np.bool_).reshape(-1, 2))
+        dependencies.ignore_funds(self._has_funds[rows])
+        return dependencies
 
     def _find_blockers(self) -> Mask:
         """Return a mask of the transfers that were sent, have no outcome, and may still get one."""
@@ -170,18 +199,25 @@ class DeferredPoster:
             is_blocker[row] &= not is_rejected
         return is_blocker
 
-    def _find_blocked(self, is_waiting: Mask, is_blocker: Mask) -> Mask:
-        """Return a mask of the waiting transfers that depend on a blocker, directly or through other waiting ones."""
+    def _find_blocked(self, is_waiting: Mask, is_blocker: Mask, *, is_strict: bool) -> Mask:
+        """Return a mask of the waiting transfers that depend on a blocker, directly or through other waiting ones.
+
+        With `is_strict`, a transfer also depends on the earlier transfers that compete with it.
+        """
         is_blocked = np.zeros(len(is_waiting), np.bool_)
         if is_blocker.any():
             rows = np.flatnonzero(is_waiting | is_blocker)
-            is_blocked[rows] = self._analyze(rows).assign_stages(is_blocked=is_blocker[rows]) >= BLOCKED
+            is_blocked[rows] = (
+                self._analyze(rows).assign_stages(is_strict=is_strict, is_blocked=is_blocker[rows]) >= BLOCKED
+            )
         return is_blocked & is_waiting
 
     async def _post_unblocked(self) -> None:
         """Post deferred transfers until only those remain that depend on a transfer without an outcome."""
-        while (is_deferred := self._results.is_deferred).any():
-            rows = np.flatnonzero(is_deferred & ~self._find_blocked(is_deferred, self._find_blockers()))
+        while self._results.is_deferred.any():
+            if self._is_small and not len(self._find_unblocked(is_strict=True)):
+                await self._check_competition(self._find_unblocked(is_strict=False))
+            is_deferred, rows = self._results.is_deferred, self._find_unblocked(is_strict=self._is_small)
             if not len(rows):  # A blocked transfer still gets the outcome that an earlier attempt gave it.
                 if self._may_be_unblocked() or not len(rows := np.flatnonzero(is_deferred & ~self._is_looked_up)):
                     return
@@ -195,6 +231,38 @@ class DeferredPoster:
             else:  # The first stages often fund all others, so plan again after them.
                 await self._post_stages(stages[: self._stages_per_plan])
                 self._stages_per_plan *= 2
+
+    def _find_unblocked(self, *, is_strict: bool) -> RowIndexes:
+        is_deferred = self._results.is_deferred
+        return np.flatnonzero(
+            is_deferred & ~self._find_blocked(is_deferred, self._find_blockers(), is_strict=is_strict)
+        )
+
+    async def _check_competition(self, rows: RowIndexes) -> None:
+        """Find out whether these deferred transfers really compete with the slow or failed transfers before them.
+
+        Only their own groups are queried, so that a transfer for an unavailable group delays no others.
+        """
+        context, blockers = self._context._replace(deadline_s=self._read_deadline_s()), self._find_blockers()
+        accounts = _list_accounts(context.transfers[rows]) & _list_accounts(context.transfers[blockers])
+        is_payment = extract_kinds(context.transfers[:, LAST_WORD]) <= Kind.RESERVE
+        payments = np.flatnonzero(
+            blockers & is_payment & ~self._has_funds & np.isin(context.sides[:, 0], context.sides[rows])
+        )
+
+        async def read_limits(account: bytes) -> None:
+            with suppress(CallFailed):
+                (headroom,) = await context.network.splits.read_headroom([account], context.deadline_s)
+                self._has_limits[account] = np.isfinite(headroom)
+
+        async def look_up(pair_rows: RowIndexes) -> None:
+            with suppress(CallFailed):
+                self._has_funds[await find_known_rows(context, pair_rows, is_debit_only=True)] = True
+
+        await asyncio.gather(
+            *map(read_limits, sorted(accounts - self._has_limits.keys())),
+            *map(look_up, split_by_group_pair(payments, context.sides)),
+        )
 
     def _may_be_unblocked(self) -> bool:
         """Return whether blocked transfers should keep waiting for a running stage before their ids are looked up.
@@ -260,10 +328,14 @@ class DeferredPoster:
         is_waiting = results.is_deferred.copy()
         is_waiting[results.stale] = True
         is_failed = self._find_blockers() & ~is_waiting
-        if len(blocked_rows := np.flatnonzero(self._find_blocked(is_waiting, is_failed))):
+        if len(blocked_rows := np.flatnonzero(self._find_blocked(is_waiting, is_failed, is_strict=self._is_small))):
             results.fail_stale_rows(blocked_rows, results.faults[int(is_failed.argmax())])
             is_waiting[blocked_rows] = False
         results.stale, results.is_deferred[:] = np.flatnonzero(is_waiting).tolist(), False
+
+
+def _list_accounts(transfers: Words) -> set[bytes]:
+    return {account.tobytes() for account in transfers[:, DEBIT : CREDIT + 2].reshape(-1, 2)}
 
 
 def _choose_stages(dependencies: BatchDependencies, is_prepared: Mask) -> Integers:

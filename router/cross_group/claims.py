@@ -203,20 +203,22 @@ async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, I
     return IdLookupResult(list(conflicts.values()), in_other_groups.keys())
 
 
-async def find_known_rows(context: BatchContext, rows: RowIndexes) -> RowIndexes:
-    """Return those of `rows` whose ids one of their own groups has logged. Raises `CallFailed`.
+async def find_known_rows(context: BatchContext, rows: RowIndexes, *, is_debit_only: bool = False) -> RowIndexes:
+    """Return those of `rows` whose ids one of their own groups, or their debit group, has logged. Raises `CallFailed`.
 
     All `rows` must have the same pair of groups. The query names that pair, because a group responds with arrays if it
     has logged the same transfer and plan, and otherwise one transfer at a time.
     """
     if len(rows) > KNOWN_LOOKUP_IDS_MAX:
-        halves = await asyncio.gather(*(find_known_rows(context, half) for half in np.array_split(rows, 2)))
+        halves = await asyncio.gather(
+            *(find_known_rows(context, half, is_debit_only=is_debit_only) for half in np.array_split(rows, 2))
+        )
         return np.concatenate(halves)
     transfers, sides = context.transfers.take(rows, axis=0), context.sides.take(rows, axis=0)
     transfers[:, 15] &= ~LINKED_BIT
     record = build_batched_steps(transfers, sides, batched_digests(transfers, sides), Step.ASK)
     sent_as = context.sent_as._replace(placement_epoch=ANY_PLACEMENT)
-    senders = [context.network.sender_of(group) for group in sorted(set(sides[0].tolist()))]
+    senders = [context.network.sender_of(group) for group in sorted(set(sides[0, : 2 - is_debit_only].tolist()))]
     replies = await asyncio.gather(
         *(sender.send_with_retries(record, sent_as, context.deadline_s) for sender in senders)
     )

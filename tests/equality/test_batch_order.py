@@ -1,6 +1,7 @@
 """A transfer is not refused for lack of something that an earlier transfer of its batch supplies in another group."""
 
 import asyncio
+import math
 from collections import Counter
 from functools import partial
 from random import Random
@@ -188,7 +189,9 @@ def test_chains_do_not_wait_for_each_other_because_of_an_account_that_they_only_
 def test_a_group_with_an_earlier_release_logs_no_tentative_record(monkeypatch: pytest.MonkeyPatch) -> None:
     fault = refused(Reason.CALL_UNKNOWN, "a replica runs an earlier release")
     monkeypatch.setattr("engine.service.upgrade.upgrade_fault", lambda *_: fault)
-    assert post_batch(BATCHES["local payment"], HOMES) == "POSTED, INSUFFICIENT_FUNDS"
+    large_batch = " ; ".join([BATCHES["local payment"], *build_padding(10)])
+    assert post_batch(large_batch, HOMES).startswith("POSTED, INSUFFICIENT_FUNDS")
+    assert post_batch(BATCHES["local payment"], HOMES) == "POSTED, POSTED"
     assert post_batch(BATCHES["cross-group payment"], HOMES) == "POSTED, POSTED"
 
 
@@ -237,3 +240,14 @@ def test_only_dependent_transfers_share_the_fault_of_a_supplier(padding: int) ->
     assert NO_ANSWER in top_up and NO_ANSWER in payment
     assert unrelated == "INSUFFICIENT_FUNDS"
     assert retry_response.split(", ")[:3] == ["POSTED", "POSTED", "INSUFFICIENT_FUNDS"]
+
+
+@pytest.mark.parametrize("payer", ["mint", "ann"])
+def test_a_payment_to_an_unavailable_group_does_not_hold_up_the_payers_next_payment(payer: str) -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        cluster.simulated.be_late(HOMES["fees"], math.inf)
+        return (await cluster.send(f"post {payer} fees 60 id=b ; post {payer} shop 40 id=c")).split(", ")
+
+    first, second = run_scenario(HOMES, build_history(TOP_UP), scenario)
+    assert NO_ANSWER in first
+    assert second == "POSTED"

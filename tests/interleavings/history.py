@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, TypeAlias
 
-from tests.equality.acts import Batch, Chain, Grow, Opening, Read, Split, Statement, Transfer, Update
+from tests.equality.acts import Batch, Chain, Opening, Read, Split, Statement, Transfer, Update
 from tests.interleavings.scenario import UNIQUE_IDS, Action, Operation, Scenario, format_command
 
 FAULT: Final = "no answer: "
@@ -84,20 +84,14 @@ class History:
         return [step for request in self.requests for step in request.steps]
 
     @cached_property
-    def homes(self) -> dict[str, int]:
-        """The group of each account at the start."""
-        return dict(self.scenario.layout().homes)
+    def limits(self) -> dict[str, str]:
+        """The side that each account's balance limit applies to. See `Opening.limit`."""
+        return {command.name: command.limit for command in self.scenario.commands() if isinstance(command, Opening)}
 
     def split_accounts(self, request: Request) -> set[str]:
         """Return the accounts whose split began before `request` ended."""
         commands = (other.operation.command for other in self.requests if other.start_s < request.end_s)
         return {command.name for command in commands if isinstance(command, Split)}
-
-    def has_grown(self, request: Request) -> bool:
-        """Return whether the addition of a group began before `request` ended."""
-        return any(
-            isinstance(other.operation.command, Grow) for other in self.requests if other.start_s < request.end_s
-        )
 
     def concurrent_with(self, request: Request) -> list[Request]:
         """Return the requests that ran at the same time as `request`."""

@@ -10,11 +10,9 @@ from typing import Final, NamedTuple
 from engine.core.records import AMOUNT_ALL, Flag, Kind
 from tests.equality.acts import Batch, Leg, Update
 from tests.interleavings.history import FAULT, History, Request, Step
-from tests.interleavings.model import POSTED
 from tests.interleavings.scenario import Action, legs_of
 
 ABORTED: Final = "CHAIN_ABORTED"
-UNDERFUNDED: Final = ("INSUFFICIENT_FUNDS", "CREDIT_LIMIT_EXCEEDED")
 STALL_S: Final = 30.0
 """The time after which a group aborts a stuck transaction, and a router gives up a round of funding."""
 
@@ -33,8 +31,6 @@ class KnownDifference(NamedTuple):
     name: str
     response: Callable[[Mismatch], bool] | None = None
     """Whether a step may have its recorded response instead of the model's."""
-    order: Callable[[History, Step, Step], bool] | None = None
-    """Whether a step may take effect before an earlier step of its batch."""
     delay: Callable[[History, Request], bool] | None = None
     """Whether a request may finish late."""
 
@@ -46,12 +42,6 @@ def _accounts(legs: list[Leg]) -> set[str]:
 def _split_accounts(history: History, request: Request) -> set[str]:
     """Return the split accounts that a request's transfers use."""
     return _accounts(legs_of(request.operation.command)) & history.split_accounts(request)
-
-
-def _spans_homes(history: History, request: Request) -> bool:
-    """Return whether the accounts of a request's transfers may have different home groups."""
-    homes = {history.homes[name] for name in _accounts(legs_of(request.operation.command))}
-    return len(homes) > 1 or history.has_grown(request)
 
 
 def _has_chain(request: Request) -> bool:
@@ -67,30 +57,6 @@ def _chain_needs_another_bucket(mismatch: Mismatch) -> bool:
     follows = len(step.chain) > 1 and any(leg.of for leg in step.chain)
     is_split = bool(_split_accounts(history, step.request))
     return step.response == f"{FAULT}FUNDS_IN_ANOTHER_BUCKET" and follows and is_split
-
-
-# ---- The order of a batch ----
-
-
-def _supplies(earlier: Step, step: Step) -> bool:
-    """Return whether a posted step created a later step's original, or brought the money that it was missing."""
-    funded = {leg.credit for leg in earlier.chain if leg.kind in (Kind.POST, Kind.COMMIT)}
-    funded |= {leg.debit for leg in earlier.chain if leg.of}
-    debited = {leg.debit for leg in step.chain if not leg.of}
-    debited |= {leg.credit for leg in step.chain if leg.kind is Kind.REVERSE}
-    originals = {leg.id for leg in earlier.chain} & {leg.of for leg in step.chain}
-    return earlier.response.startswith(POSTED) and bool(
-        originals or (step.response in UNDERFUNDED and funded & debited)
-    )
-
-
-def _row_runs_early_across_groups(history: History, step: Step, earlier: Step) -> bool:
-    is_refused = not step.response.startswith(POSTED)
-    return _spans_homes(history, step.request) and is_refused and not _supplies(earlier, step)
-
-
-def _row_overtakes_across_groups(history: History, step: Step, _: Step) -> bool:
-    return _spans_homes(history, step.request) and step.response.startswith(POSTED)
 
 
 # ---- Aborted transactions ----
@@ -157,8 +123,6 @@ def _update_reaches_buckets_one_by_one(mismatch: Mismatch) -> bool:
 
 KNOWN_DIFFERENCES: Final = (
     KnownDifference("chain-needs-another-bucket", response=_chain_needs_another_bucket),
-    KnownDifference("row-runs-early-across-groups", order=_row_runs_early_across_groups),
-    KnownDifference("row-overtakes-across-groups", order=_row_overtakes_across_groups),
     KnownDifference("deadlock-aborts-chain", response=_deadlock_aborts_chain),
     KnownDifference("changed-remainder-aborts-chain", response=_changed_remainder_aborts_chain),
     KnownDifference("abandoned-transaction-aborts", response=_abandoned_transaction_aborts),

@@ -1,14 +1,16 @@
 """Searches for an order of a history's steps in which the one-group model gives every recorded response.
 
-The order must respect real time: a step that ended before another request started comes first. The steps of one batch
-keep their order. A known difference relaxes one of these rules for the steps that match its signature, and the search
-then continues, so a known difference cannot hide an unknown one later in the same run.
+The order must respect real time: a step that ended before another request started comes first. Two steps of one
+batch keep their order if either can affect the other's outcome (`batch_contract`). A known difference overrules the
+model for the steps that match its signature, and the search then continues, so a known difference cannot hide an
+unknown one later in the same run.
 """
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from tests.equality.acts import Read, Statement, Transfer
+from tests.interleavings.batch_contract import are_ordered
 from tests.interleavings.history import History, Step
 from tests.interleavings.known_differences import KnownDifference, Mismatch
 from tests.interleavings.model import OneGroup, agrees
@@ -18,9 +20,8 @@ class Placement(NamedTuple):
     """A step in a candidate order."""
 
     step: Step
-    overruled: str | None
-    """The model's response, if a known difference overrules it."""
-    differences: tuple[KnownDifference, ...]
+    excuse: KnownDifference | None
+    """The known difference that overrules the model's response, if any."""
 
 
 class OrderSearch:
@@ -37,7 +38,7 @@ class OrderSearch:
         """Return the known differences that a valid order uses, or None if no order is valid."""
         steps = sorted(self._history.steps, key=lambda step: (step.end_s, step.index))
         order = self._extend([], OneGroup(), steps)
-        return None if order is None else {known for placement in order for known in placement.differences}
+        return None if order is None else {excuse for _, excuse in order if excuse is not None}
 
     def _extend(self, order: list[Placement], model: OneGroup, remaining: list[Step]) -> list[Placement] | None:
         if not remaining:
@@ -49,12 +50,12 @@ class OrderSearch:
                 return None
             self._visited.add(state)
         is_model_current = True
-        for step, differences in candidates:
+        for step in candidates:
             model = model if is_model_current else _replay(order)
             is_read = isinstance(step.item, Read | Transfer | Statement)
             expected = model.apply(step.item)
             is_model_current = is_read
-            placement = Placement(step, None, differences)
+            placement = Placement(step, None)
             if not agrees(step.response, expected):
                 mismatch = Mismatch(self._history, step, expected)
                 excuse = next((known for known in self._allowed if known.response and known.response(mismatch)), None)
@@ -64,33 +65,28 @@ class OrderSearch:
                     if len(order) > self._depth:
                         self._depth, self.mismatch = len(order), mismatch
                     continue
-                placement = Placement(step, expected, (*differences, excuse))
+                placement = Placement(step, excuse)
             complete = self._extend([*order, placement], model, [other for other in remaining if other is not step])
             if complete is not None or is_read:  # A read changes nothing, so placing it later cannot help.
                 return complete
             is_model_current = False
         return None
 
-    def _candidates(self, remaining: list[Step]) -> Iterator[tuple[Step, tuple[KnownDifference, ...]]]:
-        """Yield each step that may come next, with the known differences that let it overtake steps of its batch."""
+    def _candidates(self, remaining: list[Step]) -> Iterator[Step]:
+        """Yield each step that may come next."""
         for step in remaining:
-            if step.request.start_s >= remaining[0].end_s:
-                continue
-            overtaken = [other for other in remaining if other.request is step.request and other.index < step.index]
-            excuses = [self._find_overtaking_excuse(step, earlier) for earlier in overtaken]
-            if all(excuses):
-                yield step, tuple(filter(None, excuses))
-
-    def _find_overtaking_excuse(self, step: Step, earlier: Step) -> KnownDifference | None:
-        matching = (known for known in self._allowed if known.order and known.order(self._history, step, earlier))
-        return next(matching, None)
+            earlier = (other for other in remaining if other.request is step.request and other.index < step.index)
+            if step.request.start_s < remaining[0].end_s and not any(
+                are_ordered(self._history.limits, other.chain, step.chain) for other in earlier
+            ):
+                yield step
 
 
 def _replay(order: list[Placement]) -> OneGroup:
     """Rebuild the model's state, which is cheaper than copying the state before every step."""
     model = OneGroup()
-    for step, overruled, _ in order:
-        if overruled is not None:
+    for step, excuse in order:
+        if excuse is not None:
             model.impose(step.item, step.response)
         elif not isinstance(step.item, Read | Transfer | Statement):
             model.apply(step.item)

@@ -15,7 +15,6 @@ ACCOUNTS: list[Observation] = [
 ]
 DEPOSIT: Observation = ("post ann pool 5 id=in", 1, 3, "POSTED")
 FALSE_REFUSAL = KnownDifference("false refusal", response=lambda mismatch: mismatch.expected == "POSTED")
-ANY_ORDER = KnownDifference("any order", order=lambda *_: True)
 
 
 def history_of(*observations: Observation) -> History:
@@ -47,15 +46,21 @@ def test_two_reads_during_one_write_cannot_go_back_in_time() -> None:
     assert isinstance(explain(backwards, ()), Mismatch)
 
 
-def test_a_batch_keeps_its_order_unless_a_known_difference_allows_another() -> None:
-    history = history_of(("post ann pool 5 id=in ; post pool ann 5 id=out", 1, 2, "POSTED ; INSUFFICIENT_FUNDS"))
-    assert isinstance(explain(history, ()), Mismatch)
-    assert explain(history, (ANY_ORDER,)) == {ANY_ORDER}
+def test_a_batch_keeps_the_order_of_transfers_that_can_affect_each_other() -> None:
+    funding = ("post ann pool 5 id=in ; post pool ann 5 id=out", 1, 2, "POSTED ; INSUFFICIENT_FUNDS")
+    assert isinstance(explain(history_of(funding), ()), Mismatch)
+    competing = ("post pool ann 5 id=a ; post pool ann 4 id=b", 4, 5, "INSUFFICIENT_FUNDS ; POSTED")
+    assert isinstance(explain(history_of(DEPOSIT, competing), ()), Mismatch)
+
+
+def test_independent_transfers_of_a_batch_may_become_visible_in_any_order() -> None:
+    deposits = ("post ann pool 5 id=a ; post ann pool 4 id=b", 1, 4, "POSTED ; POSTED")
+    assert explain(history_of(deposits, ("read pool", 2, 3, "posted 0/4, available 4")), ()) == set()
 
 
 def test_a_known_difference_does_not_hide_a_later_fault() -> None:
     refused: Observation = ("post pool ann 5 id=out", 4, 5, "INSUFFICIENT_FUNDS")
-    allowed = (FALSE_REFUSAL, ANY_ORDER)
+    allowed = (FALSE_REFUSAL,)
     assert explain(history_of(DEPOSIT, refused, ("read pool", 6, 7, "posted 0/5, available 5")), allowed) == {
         FALSE_REFUSAL
     }

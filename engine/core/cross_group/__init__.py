@@ -48,7 +48,7 @@ so any number of drivers can work on one transaction at once.
 - A retry of the same transfer posts once. However, a group knows only the ids of its own transfers. If one id is used
   for two different transfers with no group in common, both can post, unless one router recently sent both or the
   cluster has `unique_ids` (`engine.core.id_claims`).
-- A transfer can overtake an earlier transfer of its batch, but a router does not let it be refused for lack of
+- A transfer can overtake an earlier transfer of a large batch, but a router does not let it be refused for lack of
   something that the earlier transfer supplies (`router.cross_group.batch_order`).
 - A cross-group chain fails without being logged if it touches more than 16 groups, has a balancing leg, commits or
   reverses "the whole remaining amount", or has original transfers with different coordinators (`plan.PlanFault`). If

@@ -38,6 +38,12 @@ THREE_POSTS = [transfer(name, 0, 1, 10) for name in "abc"]
 AFTER_THREE_POSTS = [FUNDS - 30, FUNDS + 30, FUNDS, FUNDS]
 
 
+@pytest.fixture(autouse=True)
+def send_batches_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a few transfers of one payer reach the driver together, as the transfers of a large batch do."""
+    monkeypatch.setattr("router.cross_group.dispatch.plan_tentative_pass", lambda *_, **__: None)
+
+
 async def post(cluster: FourGroups, rows: list[bytes], sent_as: StepRequestOptions = FIRST_ATTEMPT) -> BatchResults:
     """Post one call, and wait for everything that follows its response."""
     posted = await cluster.dispatcher(rows, sent_as=sent_as).run()

@@ -1,0 +1,29 @@
+"""Interrupts small batches at each call, and allows no known difference from one group."""
+
+import pytest
+
+from tests.interleavings.checker import sweep
+from tests.interleavings.scenario import parse_script
+
+ACCOUNTS = """
+account pool home=0 limit=debits
+account loan home=0 limit=credits
+account ann home=0
+account bob home=1
+post ann pool 5 id=in + post loan ann 5 id=lent
+"""
+BATCHES = {
+    "last money": "post pool bob 5 id=first ; post pool ann 5 id=second ! {action}\n& wait 1.0",
+    "last room": "post bob loan 5 id=first ; post ann loan 5 id=second ! {action}\n& wait 1.0",
+    "later top-up": "post pool bob 6 id=first ; post ann pool 1 id=second ! {action}\n& wait 1.0",
+    "rival": "post pool bob 2 id=a ; post pool ann 2 id=b ! {action}\n& wait 1.0\n& post pool ann 2 id=r @other",
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("split", ["", "split pool\nsplit loan\n"], ids=["plain", "split"])
+@pytest.mark.parametrize("action", ["delay", "kill", "lose-request"])
+@pytest.mark.parametrize("name", BATCHES)
+def test_no_transfer_overtakes_an_earlier_one_that_competes_with_it(name: str, action: str, split: str) -> None:
+    for verdict in sweep(parse_script(ACCOUNTS + split + BATCHES[name].format(action=action)), seed=1, allowed=()):
+        assert verdict.violation is None, verdict.history.format()
