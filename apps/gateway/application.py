@@ -4,23 +4,22 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 import msgspec
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
+from starlette.requests import ClientDisconnect
 from starlette.routing import Route, Router
 from starlette.types import Receive, Scope, Send
 
 from apps.gateway import problems
 from apps.gateway.browser_guard import BrowserGuard
 from apps.gateway.decoding import JSON_MEDIA_TYPE, decode_query, read_body
+from apps.gateway.incoming import IncomingRequest
 from apps.gateway.inputs import Input
 from apps.gateway.monitoring import GatewayMetrics, Readiness
 from apps.gateway.openapi import REPLAYED_HEADER, build_document
 from apps.gateway.operations import Call, Operation
-from apps.gateway.outputs import Problem
 from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value, request_error
 from apps.gateway.reference_page import render_reference_page
 from apps.gateway.resources import accounts, events, posting, transfers
@@ -36,11 +35,20 @@ RETRY_AFTER_S: Final = 1
 METRICS_MEDIA_TYPE: Final = "text/plain; version=0.0.4"
 
 _COMMON_HEADERS: Final = [(b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")]
-_PAGE_HEADERS: Final = {
-    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'"
-}
+_PAGE_POLICY: Final = b"default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'"
+_REPLAYED: Final = (REPLAYED_HEADER.lower().encode(), b"true")
 
-Endpoint = Callable[[Request], Awaitable[Response]]
+
+class Reply(NamedTuple):
+    """A complete response."""
+
+    status: int
+    media_type: str
+    body: bytes
+    headers: tuple[tuple[bytes, bytes], ...] = ()
+
+
+Endpoint = Callable[[IncomingRequest], Awaitable[Reply]]
 
 
 class Gateway:
@@ -54,7 +62,7 @@ class Gateway:
         self._guard = None if sessions.needs_tokens else BrowserGuard(host_names)
         self._metrics = GatewayMetrics(sessions.__len__)
         document = build_document(OPERATIONS, needs_tokens=sessions.needs_tokens)
-        self._document, self._page = msgspec.json.encode(document), render_reference_page(document)
+        self._document, self._page = msgspec.json.encode(document), render_reference_page(document).encode()
         pages: dict[str, Endpoint] = {
             "/": self._get_reference_page,
             "/docs": self._get_reference_page,
@@ -70,67 +78,68 @@ class Gateway:
         routes = [Route(path, _Resource(self, methods)) for path, methods in by_path.items()]
         self._router = Router(routes, redirect_slashes=False, default=_Resource(self, {}))
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+    def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
         """Serve one request."""
         # Route by the encoded path, because a name may contain an encoded slash.
         scope["path"] = scope["raw_path"].decode("latin-1")
-        await self._router(scope, receive, send)
+        return self._router(scope, receive, send)
 
-    async def serve(self, methods: Mapping[str, Operation | Endpoint], request: Request, send: Send) -> None:
+    async def serve(self, methods: Mapping[str, Operation | Endpoint], request: IncomingRequest, send: Send) -> None:
         """Serve a request with the operation or page that `methods` has for its method."""
-        started_s, target = time.perf_counter(), methods.get(request.method)
+        started_s, target = time.perf_counter(), methods.get(request.scope["method"])
         name = target.handler.__name__ if isinstance(target, Operation) else "other"
-        stream = None
+        session = None
         try:
             if self._guard is not None:
-                self._guard.check(request.headers)
+                self._guard.check(request)
             if target is None:
                 raise _no_such_operation(request, methods)
-            if not isinstance(target, Operation):
-                response = await target(request)
+            if isinstance(target, Operation):
+                session = await self._sessions.acquire(request.header(b"authorization"))
+                output = await target.handler(Call(session, request, _path_id(request)), await _input(request, target))
+                reply = output if target.is_stream else _json_reply(target.status, JSON_MEDIA_TYPE, output)
             else:
-                session = await self._sessions.acquire(request.headers.getlist("authorization"))
-                try:
-                    output = await target.handler(
-                        Call(session, request, _path_id(request)), await _input(request, target)
-                    )
-                    if isinstance(output, events.EventStream):
-                        stream = output
-                        self._metrics.observe(name, 200, time.perf_counter() - started_s)
-                        with self._metrics.streams.track_inprogress():
-                            await stream.run(request.receive, send, _COMMON_HEADERS, self.stopping)
-                        return
-                finally:
-                    session.end_request()
-                response = _json_response(output, target.status, JSON_MEDIA_TYPE, {})
+                reply = await target(request)
         except ClientDisconnect:
-            return
+            pass
         except Exception as error:
-            if stream is not None:
-                raise  # The status has been sent, so the server can only close the connection.
-            response = _error_response(error, request)
-        self._metrics.observe(name, response.status_code, time.perf_counter() - started_s)
-        response.raw_headers += _COMMON_HEADERS
-        await response(request.scope, request.receive, send)
+            await self._send(name, started_s, _error_reply(error, request.scope["method"]), send)
+        else:
+            if isinstance(reply, Reply):
+                await self._send(name, started_s, reply, send)
+            else:
+                self._metrics.observe(name, 200, time.perf_counter() - started_s)
+                with self._metrics.streams.track_inprogress():
+                    await reply.run(request.receive, send, _COMMON_HEADERS, self.stopping)
+        finally:
+            if session is not None:
+                session.end_request()
 
-    async def _get_reference_page(self, _: Request) -> Response:
-        return Response(self._page, headers=_PAGE_HEADERS, media_type="text/html")
+    async def _send(self, operation: str, started_s: float, reply: Reply, send: Send) -> None:
+        self._metrics.observe(operation, reply.status, time.perf_counter() - started_s)
+        headers = [(b"content-type", reply.media_type.encode()), (b"content-length", b"%d" % len(reply.body))]
+        headers += (*_COMMON_HEADERS, *reply.headers)
+        await send({"type": "http.response.start", "status": reply.status, "headers": headers})
+        await send({"type": "http.response.body", "body": reply.body})
 
-    async def _get_document(self, _: Request) -> Response:
-        return Response(self._document, media_type=JSON_MEDIA_TYPE)
+    async def _get_reference_page(self, _: IncomingRequest) -> Reply:
+        return Reply(200, "text/html; charset=utf-8", self._page, ((b"content-security-policy", _PAGE_POLICY),))
 
-    async def _get_health(self, _: Request) -> Response:
-        return Response(b'{"status":"alive"}', media_type=JSON_MEDIA_TYPE)
+    async def _get_document(self, _: IncomingRequest) -> Reply:
+        return Reply(200, JSON_MEDIA_TYPE, self._document)
 
-    async def _get_readiness(self, _: Request) -> Response:
+    async def _get_health(self, _: IncomingRequest) -> Reply:
+        return _json_reply(200, JSON_MEDIA_TYPE, {"status": "alive"})
+
+    async def _get_readiness(self, _: IncomingRequest) -> Reply:
         if not await self._readiness.is_ready():
             raise request_error(503, "NOT_READY", "no router serves: check the cluster with `posting-engine describe`")
-        return Response(b'{"status":"ready"}', media_type=JSON_MEDIA_TYPE)
+        return _json_reply(200, JSON_MEDIA_TYPE, {"status": "ready"})
 
-    async def _get_metrics(self, request: Request) -> Response:
+    async def _get_metrics(self, request: IncomingRequest) -> Reply:
         if self._sessions.needs_tokens:  # The metrics reveal the volume of payments.
-            (await self._sessions.acquire(request.headers.getlist("authorization"))).end_request()
-        return Response(self._metrics.render(), media_type=METRICS_MEDIA_TYPE)
+            (await self._sessions.acquire(request.header(b"authorization"))).end_request()
+        return Reply(200, METRICS_MEDIA_TYPE, self._metrics.render())
 
 
 class _Resource:
@@ -139,21 +148,21 @@ class _Resource:
     def __init__(self, gateway: Gateway, methods: Mapping[str, Operation | Endpoint]) -> None:
         self._gateway, self._methods = gateway, methods
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await self._gateway.serve(self._methods, Request(scope, receive), send)
+    def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
+        return self._gateway.serve(self._methods, IncomingRequest(scope, receive), send)
 
 
-def _no_such_operation(request: Request, methods: Collection[str]) -> ProblemError:
+def _no_such_operation(request: IncomingRequest, methods: Collection[str]) -> ProblemError:
     path = quote_value(request.scope["path"])
     if not methods:
         return request_error(404, "PATH_UNKNOWN", f"there is no resource at {path}: see /docs")
     allowed = ", ".join(methods)
-    problem = build_problem(405, "METHOD_NOT_ALLOWED", f"{path} takes {allowed}; got {request.method}")
+    problem = build_problem(405, "METHOD_NOT_ALLOWED", f"{path} takes {allowed}; got {request.scope['method']}")
     return ProblemError(problem, {"Allow": allowed})
 
 
-def _path_id(request: Request) -> bytes:
-    for name, encoded_id in request.path_params.items():
+def _path_id(request: IncomingRequest) -> bytes:
+    for name, encoded_id in request.scope["path_params"].items():
         try:
             return parse_id(unquote(encoded_id, errors="strict"), name)
         except UnicodeDecodeError:
@@ -161,7 +170,7 @@ def _path_id(request: Request) -> bytes:
     return b""
 
 
-async def _input(request: Request, operation: Operation) -> msgspec.Struct:
+async def _input(request: IncomingRequest, operation: Operation) -> msgspec.Struct:
     query_string = request.scope["query_string"]
     if operation.method == "GET":
         return decode_query(query_string, operation.input_type)
@@ -170,25 +179,25 @@ async def _input(request: Request, operation: Operation) -> msgspec.Struct:
     return await read_body(request, operation.input_type)
 
 
-def _json_response(output: msgspec.Struct, status: int, media_type: str, headers: dict[str, str]) -> Response:
+def _json_reply(status: int, media_type: str, output: object, *headers: tuple[bytes, bytes]) -> Reply:
     if getattr(output, "replayed", False):
-        headers[REPLAYED_HEADER] = "true"
-    return Response(msgspec.json.encode(output) + b"\n", status, headers or None, media_type)
+        headers = (*headers, _REPLAYED)
+    return Reply(status, media_type, msgspec.json.encode(output) + b"\n", headers)
 
 
-def _error_response(error: Exception, request: Request) -> Response:
+def _error_reply(error: Exception, method: str) -> Reply:
     headers: dict[str, str] = {}
-    problem: Problem
     if isinstance(error, ProblemError):
         problem, headers = error.problem, dict(error.headers)
     elif isinstance(error, Fault):
         problem = problems.problem_of_fault(error)
     else:
-        LOG.error("a %s request failed", request.method, exc_info=error)
+        LOG.error("a %s request failed", method, exc_info=error)
         problem = build_problem(500, "INTERNAL", f"the gateway failed; see its log. {problems.UNKNOWN_OUTCOME_ADVICE}")
-        problem.outcome_unknown = request.method == "POST"
+        problem.outcome_unknown = method == "POST"
     if problem.retryable:
         headers["Retry-After"] = str(RETRY_AFTER_S)
     if problem.status == 401:
         headers["WWW-Authenticate"] = "Bearer"
-    return _json_response(problem, problem.status, problems.MEDIA_TYPE, headers)
+    encoded_headers = ((name.encode(), value.encode()) for name, value in headers.items())
+    return _json_reply(problem.status, problems.MEDIA_TYPE, problem, *encoded_headers)

@@ -14,8 +14,7 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import Final
 
-from starlette.datastructures import Headers
-
+from apps.gateway.incoming import IncomingRequest
 from apps.gateway.problems import quote_value, request_error
 
 CACHED_HOSTS_MAX: Final = 64
@@ -28,13 +27,13 @@ class BrowserGuard:
         """Accept `host_names` in addition to `localhost` and all IP addresses."""
         self._host_names = frozenset({"localhost", *(name.lower() for name in host_names)})
 
-    def check(self, headers: Headers) -> None:
+    def check(self, request: IncomingRequest) -> None:
         """Raise `ProblemError` if the request may come from a page of another site."""
-        host = headers.get("host", "")
+        host = request.header(b"host") or ""
         if not _is_accepted(host, self._host_names):
             message = f"the gateway does not accept the host {quote_value(host)}: start it with --host NAME"
             raise request_error(421, "HOST_UNKNOWN", message, "Host")
-        origin = headers.get("origin")
+        origin = request.header(b"origin")
         if origin is not None and origin.partition("://")[2].lower() != host.lower():
             message = f"the gateway does not serve pages of other sites; got the origin {quote_value(origin)}"
             raise request_error(403, "ORIGIN_FOREIGN", message, "Origin")

@@ -11,8 +11,9 @@ from typing import Any, Final, TypeVar, get_origin
 from urllib.parse import parse_qsl
 
 import msgspec
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect
 
+from apps.gateway.incoming import IncomingRequest
 from apps.gateway.problems import QUOTED_CHARACTERS_MAX, ProblemError, invalid_field, quote_value, request_error
 
 InputType = TypeVar("InputType", bound=msgspec.Struct)
@@ -26,21 +27,24 @@ _MEMBER_ERROR: Final = re.compile(r"Object (missing required|contains unknown) f
 _AMOUNT_FIELD_ENDINGS: Final = ("amount", "overdraft_limit", "_max")
 
 
-async def read_body(request: Request, body_type: type[InputType]) -> InputType:
+async def read_body(request: IncomingRequest, body_type: type[InputType]) -> InputType:
     """Read and decode the body. An empty body counts as `{}`. Raises `ProblemError`."""
-    headers = request.headers
-    if int(headers.get("content-length", 0)) > BODY_BYTES_MAX:
+    if int(request.header(b"content-length") or 0) > BODY_BYTES_MAX:
         raise _body_too_large()
-    body = bytearray()
-    async for chunk in request.stream():
-        body += chunk
+    body, has_more = bytearray(), True
+    while has_more:
+        message = await request.receive()
+        if message["type"] != "http.request":
+            raise ClientDisconnect
+        body += message["body"]
+        has_more = message["more_body"]
         if len(body) > BODY_BYTES_MAX:
             raise _body_too_large()
-    media_type = headers.get("content-type", "").partition(";")[0].strip().lower()
+    media_type = (request.header(b"content-type") or "").partition(";")[0].strip().lower()
     # A page of another site cannot send this media type or `Idempotency-Key` unless the server allows it by CORS.
     if body and media_type != JSON_MEDIA_TYPE:
-        message = f"Content-Type must be {JSON_MEDIA_TYPE}; got {quote_value(media_type)}. With curl, use --json"
-        raise request_error(415, "MEDIA_TYPE_UNSUPPORTED", message, "Content-Type")
+        detail = f"Content-Type must be {JSON_MEDIA_TYPE}; got {quote_value(media_type)}. With curl, use --json"
+        raise request_error(415, "MEDIA_TYPE_UNSUPPORTED", detail, "Content-Type")
     return decode_body(bytes(body) or b"{}", body_type)
 
 

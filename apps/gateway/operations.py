@@ -4,8 +4,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
-from starlette.requests import Request
 
+from apps.gateway.incoming import IncomingRequest
 from apps.gateway.problems import ProblemError, invalid_field, quote_value
 from apps.gateway.sessions import Session
 from apps.gateway.values import format_id, parse_id
@@ -19,7 +19,7 @@ class Call(NamedTuple):
     """The context in which a handler serves one request."""
 
     session: Session
-    request: Request
+    request: IncomingRequest
     path_id: bytes
     """The id in the path, or empty if the path has none."""
 
@@ -29,15 +29,13 @@ class Call(NamedTuple):
         `index` is the position of the transfer in a batch or chain. The first transfer gets the key's own id, so that a
         key conflicts if it is reused for another kind of request. Raises `ProblemError`.
         """
-        keys = self.request.headers.getlist(IDEMPOTENCY_KEY)
-        if not keys:
+        key = self.request.header(b"idempotency-key")
+        if key is None:
             if body_id is None:
                 message = f"is required, so that the request is safe to resend: send it or the {IDEMPOTENCY_KEY} header"
                 raise invalid_field("id", message, "FIELD_MISSING")
             return parse_id(body_id, "id")
-        if len(keys) > 1:
-            raise invalid_field(IDEMPOTENCY_KEY, "must appear only once", "FIELD_REPEATED")
-        id = _parse_key(keys[0])
+        id = _parse_key(key)
         if index:
             id = parse_id(f"{NAME_PREFIX}{format_id(id)}/{index}", IDEMPOTENCY_KEY)
         # The gateway stores nothing, so it can honor only one of the two. Ignoring either could post a retry twice.

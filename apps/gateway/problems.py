@@ -27,7 +27,7 @@ class ProblemType(NamedTuple):
 
 
 PROBLEM_TYPES: Final = {
-    400: ProblemType("Invalid request", "Correct the field that `field` names. The id is still unused."),
+    400: ProblemType("Invalid request", "This request had no effect. Correct the field that `field` names."),
     401: ProblemType("Not authenticated", "Send a valid token in the header `Authorization: Bearer TOKEN`."),
     403: ProblemType("Not allowed", "The caller is missing a role, or the request came from another web site."),
     404: ProblemType("Not found", "The account, transfer or path does not exist."),

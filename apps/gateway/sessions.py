@@ -120,8 +120,8 @@ class SessionPool:
         """Return the number of verified sessions."""
         return len(self._sessions)
 
-    async def acquire(self, authorization: list[str]) -> Session:
-        """Return the session for a request's Authorization headers. Call its `end_request` afterwards.
+    async def acquire(self, authorization: str | None) -> Session:
+        """Return the session for a request's Authorization header. Call its `end_request` afterwards.
 
         Raises `ProblemError` or `Fault`.
         """
@@ -187,9 +187,9 @@ class SessionPool:
         closing.add_done_callback(self._closing.discard)
 
 
-def _parse_token(authorization: list[str]) -> str:
-    bearer = _BEARER.fullmatch(authorization[0]) if len(authorization) == 1 else None
+def _parse_token(authorization: str | None) -> str:
+    bearer = _BEARER.fullmatch(authorization or "")
     if bearer is None:
-        message = "this gateway requires a token: send one header `Authorization: Bearer TOKEN`"
+        message = "this gateway requires a token: send the header `Authorization: Bearer TOKEN`"
         raise request_error(401, "TOKEN_MISSING", message, "Authorization")
     return bearer[1]

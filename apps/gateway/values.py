@@ -3,14 +3,16 @@
 Each parser takes the name of the field, and raises `ProblemError` with that name if the text is invalid.
 """
 
+import hashlib
 import re
 from datetime import UTC, date, datetime, timedelta
+from functools import lru_cache
 from typing import Final
 
 from apps.gateway.problems import invalid_field, quote_value
 from apps.gateway.schema_types import AMOUNT_PATTERN, NAME_CHARACTERS_MAX, UUID_PATTERN, KindName
 from postingengine import IdBytes, Kind, Ledger, id_of_name
-from postingengine.ids import NAME_PREFIX, NO_ID
+from postingengine.ids import NAME_PREFIX, NO_ID, custom
 
 AMOUNT_MAX: Final = (1 << 127) - 1
 """The most minor units that an account can hold. Larger numbers are rejected, because one of them means "all"."""
@@ -28,7 +30,10 @@ KIND_NAMES: Final[dict[Kind, KindName]] = {
 }
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_EPOCH_ORDINAL: Final = _EPOCH.toordinal()
 _UUID: Final = re.compile(UUID_PATTERN)
+_PLAIN_NAME: Final = re.compile(f"{NAME_PREFIX}(?!{NAME_PREFIX})[!-~]{{1,{NAME_CHARACTERS_MAX}}}")
+"""Matches a name that is certainly valid and needs no Unicode normalization."""
 _AMOUNT: Final = re.compile(AMOUNT_PATTERN)
 _TIME: Final = re.compile(
     r"(\d{4}-\d\d-\d\d)[Tt](\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([Zz]|[+-]\d\d:[0-5]\d)",
@@ -38,6 +43,10 @@ _TIME: Final = re.compile(
 
 def parse_id(text: str, field: str) -> bytes:
     """Parse a UUID or `name:TEXT` into 16 bytes."""
+    if _PLAIN_NAME.fullmatch(text):
+        # The hash from docs/reference/ids.md. `id_of_name` also builds a `uuid.UUID`, which triples the cost.
+        name_bytes = text[len(NAME_PREFIX) :].encode()
+        return custom(hashlib.blake2b(name_bytes, digest_size=16, person=b"posting-engine").digest())
     if text.startswith(NAME_PREFIX):
         name = text.removeprefix(NAME_PREFIX)
         if len(name) > NAME_CHARACTERS_MAX:
@@ -62,7 +71,7 @@ def format_id(id: bytes) -> str:
 
 def format_optional_id(id: bytes) -> str | None:
     """Format 16 bytes as a UUID, or return None if they are all zeros."""
-    return format_id(id) if any(id) else None
+    return format_id(id) if id.strip(b"\0") else None
 
 
 def parse_amount(text: str, ledger: Ledger, field: str) -> int:
@@ -131,7 +140,12 @@ def parse_time(text: str | None, field: str, *, is_lower_bound: bool = False) ->
 
 def format_time(time_ns: int) -> str:
     """Format a time in RFC 3339, in UTC and with all nine decimal places, so that it can be sent back unchanged."""
-    if 0 < time_ns <= _EPOCH.toordinal():  # The engine stores a value date before 1970 as its ordinal number.
+    if 0 < time_ns <= _EPOCH_ORDINAL:  # The engine stores a value date before 1970 as its ordinal number.
         return f"{date.fromordinal(time_ns).isoformat()}T00:00:00.000000000Z"
     seconds, nanoseconds = divmod(time_ns, NS_PER_S)
-    return f"{datetime.fromtimestamp(seconds, UTC).isoformat()[:19]}.{nanoseconds:09}Z"
+    return f"{_format_seconds(seconds)}.{nanoseconds:09}Z"
+
+
+@lru_cache(1)
+def _format_seconds(seconds: int) -> str:
+    return datetime.fromtimestamp(seconds, UTC).isoformat()[:19]

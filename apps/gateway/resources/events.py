@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from starlette.types import Receive, Send
@@ -33,6 +33,7 @@ LAST_EVENT_ID: Final = "Last-Event-ID"
 MEDIA_TYPE: Final = "text/event-stream"
 RECONNECT_S_MAX: Final = 30.0
 """How long a stream waits for an unavailable cluster before it ends with an error."""
+CANCEL_INTERVAL_S: Final = 0.1
 EVENTS_PER_WRITE: Final = 64
 """Most events that are converted before other requests get a turn."""
 
@@ -67,9 +68,7 @@ class EventStream:
             try:
                 await asyncio.wait(tasks, timeout=self._duration_s, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                for task in tasks:
-                    task.cancel()
-                await asyncio.wait(tasks)
+                await _cancel_all(tasks)
             if not forwarding.cancelled():
                 forwarding.result()
             await send({"type": "http.response.body", "body": b""})
@@ -105,7 +104,7 @@ async def stream_events(call: Call, query: inputs.EventQuery) -> EventStream:
     if query.after is not None and query.from_time is not None:
         raise invalid_field("from", "cannot be combined with after: send only one of them")
     begin: str | int | None = None
-    if last_event_id := call.request.headers.get(LAST_EVENT_ID):
+    if last_event_id := call.request.header(b"last-event-id"):
         begin = _check_cursor(last_event_id, LAST_EVENT_ID)
     elif query.after is not None:
         begin = _check_cursor(query.after, "after")
@@ -132,6 +131,18 @@ def _check_cursor(cursor: str, field: str) -> str:
     if not is_valid:
         raise invalid_field(field, f"must be the cursor of an event; got {quote_value(cursor)}")
     return cursor
+
+
+async def _cancel_all(tasks: "set[asyncio.Task[Any]]") -> None:
+    """Cancel the tasks until they have ended.
+
+    One request is not enough. In Python 3.11, the client's `asyncio.wait_for` ignores a cancellation that arrives
+    together with a batch of events, and the stream would then never end.
+    """
+    while tasks:
+        for task in tasks:
+            task.cancel()
+        _, tasks = await asyncio.wait(tasks, timeout=CANCEL_INTERVAL_S)
 
 
 async def _write(send: Send, data: bytes) -> None:

@@ -30,7 +30,7 @@ from apps.gateway.values import (
     parse_reference,
     parse_time,
 )
-from postingengine import AMOUNT_ALL, Fault, Flag, Kind, Ledger, Outcome, Result, Transfer, as_id
+from postingengine import AMOUNT_ALL, ChainState, Fault, Flag, Kind, Ledger, Outcome, Result, Transfer, as_id
 from postingengine.aio import original_of
 from postingengine.ids import NO_ID
 
@@ -49,13 +49,40 @@ class Parties(NamedTuple):
 
 
 class Posting(NamedTuple):
-    """A transfer that is ready to send, with the values that its receipt needs."""
+    """A validated transfer, with its amount in minor units."""
 
-    transfer: Transfer
+    id: bytes
+    kind: Kind
     parties: Parties
+    amount: int
+    flags: Flag
     original: bytes
-    amount: int | None
-    """The minor units that the transfer moves, or None if the engine chooses the amount."""
+    reference: bytes | str
+    code: int
+    expires_after_s: int
+    effective_at: int
+    description: str
+    is_amount_exact: bool
+    """Whether the transfer moves exactly `amount`. Otherwise the engine chooses the amount."""
+
+    def to_transfer(self) -> Transfer:
+        """Return the transfer in the client's form."""
+        debit, credit, ledger = self.parties
+        return Transfer(
+            debit,
+            credit,
+            self.amount,
+            ledger.ledger,
+            self.kind,
+            self.id,
+            self.flags,
+            self.original,
+            self.reference,
+            self.code,
+            self.expires_after_s,
+            self.effective_at,
+            self.description,
+        )
 
 
 async def create_transfer(call: Call, body: inputs.NewTransfer) -> outputs.Receipt:
@@ -63,8 +90,22 @@ async def create_transfer(call: Call, body: inputs.NewTransfer) -> outputs.Recei
 
     The response is sent after a majority of replicas has synced the transfer to disk.
     """
-    parties = await _parse_parties(call, body)
-    return await _post(call, _prepare(call.choose_id(body.id), Kind.POST, parties, body, body.amount))
+    id, parties = call.choose_id(body.id), await _parse_parties(call, body)
+    posting = _prepare(id, Kind.POST, parties, body, body.amount)
+    # `post` costs much less CPU time than `post_transfer`.
+    result = await call.session.client.post(
+        parties.debit,
+        parties.credit,
+        posting.amount,
+        ledger=parties.ledger.ledger,
+        id=id,
+        code=posting.code,
+        reference=posting.reference,
+        description=posting.description,
+        effective_at=posting.effective_at,
+        flags=posting.flags,
+    )
+    return await _require_posted(call, posting, result)
 
 
 async def create_hold(call: Call, body: inputs.NewHold) -> outputs.Receipt:
@@ -111,7 +152,7 @@ async def create_chain(call: Call, body: inputs.NewTransfers) -> outputs.ChainRe
     """
     postings = await _prepare_legs(call, body.transfers)
     try:
-        results = await call.session.client.post_chain([posting.transfer for posting in postings])
+        results = await call.session.client.post_chain([posting.to_transfer() for posting in postings])
     except Fault as fault:
         raise _locate_fault(fault) from None
     refused = [index for index, result in enumerate(results) if result.refused]
@@ -131,7 +172,7 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
     """
     postings = await _prepare_legs(call, body.transfers)
     try:
-        results = list(await call.session.client.post_batch([posting.transfer for posting in postings]))
+        results = list(await call.session.client.post_batch([posting.to_transfer() for posting in postings]))
     except Fault as fault:
         raise _locate_fault(fault) from None
     unfinished = [index for index, result in enumerate(results) if isinstance(result, Fault) and result.retryable]
@@ -141,7 +182,7 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
     posted = [(posting, result) for posting, result in pairs if isinstance(result, Result) and result.posted]
     receipts, items = iter(await _build_receipts(call, posted)), []
     for index, (posting, result) in enumerate(pairs):
-        id = format_id(as_id(posting.transfer.id))
+        id = format_id(posting.id)
         if isinstance(result, Result) and result.posted:
             items.append(outputs.BatchItem(id, 201, next(receipts), None))
         else:
@@ -239,13 +280,11 @@ def _prepare(
     flags = Flag.KEEP_REST if keep_rest else Flag.NONE
     for name in set(body.flags):
         flags |= Flag[name.upper()]
-    transfer = Transfer(
-        parties.debit,
-        parties.credit,
-        amount,
-        parties.ledger.ledger,
-        kind,
+    return Posting(
         id,
+        kind,
+        parties,
+        amount,
         flags,
         original,
         parse_reference(body.reference),
@@ -253,42 +292,56 @@ def _prepare(
         expires_s,
         parse_time(body.effective_at, "effective_at"),
         body.description or "",
+        amount_text is not None and not int(flags) & _BALANCING,
     )
-    return Posting(transfer, parties, original, None if amount_text is None or int(flags) & _BALANCING else amount)
 
 
 async def _post(call: Call, posting: Posting) -> outputs.Receipt:
-    result = await call.session.client.post_transfer(posting.transfer)
-    if result.refused:
+    return await _require_posted(call, posting, await call.session.client.post_transfer(posting.to_transfer()))
+
+
+async def _require_posted(call: Call, posting: Posting, result: Result) -> outputs.Receipt:
+    if not result.posted:
         raise ProblemError(problem_of_refusal(result))
+    if posting.is_amount_exact:
+        return _build_receipt(posting, result, posting.amount)
     return (await _build_receipts(call, [(posting, result)]))[0]
 
 
 async def _build_receipts(call: Call, posted: list[tuple[Posting, Result]]) -> list[outputs.Receipt]:
     """Build the receipts of transfers that took effect, and look up the amounts that the engine chose."""
-    moved: dict[tuple[bytes, bytes, bytes], int] = {}
-    if unknown_ids := [result.id for posting, result in posted if posting.amount is None]:
+    moved: dict[tuple[bytes, ...], int] = {}
+    if unknown_ids := [posting.id for posting, _ in posted if not posting.is_amount_exact]:
         # A failed lookup must not hide that the money moved. For example, the caller may not have the `read` role.
         with contextlib.suppress(Fault):
             for stored in await call.session.client.transfers(unknown_ids, timeout_s=AMOUNT_LOOKUP_TIMEOUT_S):
                 for use in () if stored is None else (stored, *stored.duplicates):
-                    if use.outcome is Outcome.POSTED:
-                        moved[as_id(use.transfer.id), as_id(use.transfer.debit), as_id(use.transfer.credit)] = use.moved
+                    if use.outcome is Outcome.POSTED and use.chain_state is not ChainState.OPEN:
+                        moved[tuple(map(as_id, (use.transfer.id, use.transfer.debit, use.transfer.credit)))] = use.moved
     return [
-        outputs.Receipt(
-            id=format_id(result.id),
-            kind=KIND_NAMES[transfer.kind],
-            outcome=result.outcome.name,
-            replayed=result.replayed,
-            debit=format_id(debit),
-            credit=format_id(credit),
-            amount=format_optional_amount(amount or moved.get((result.id, debit, credit)), ledger.scale),
-            ledger=ledger.code,
-            original=format_optional_id(original),
-            booked_at=format_time(result.timestamp),
+        _build_receipt(
+            posting,
+            result,
+            posting.amount if posting.is_amount_exact else moved.get((posting.id, *posting.parties[:2])),
         )
-        for (transfer, (debit, credit, ledger), original, amount), result in posted
+        for posting, result in posted
     ]
+
+
+def _build_receipt(posting: Posting, result: Result, amount: int | None) -> outputs.Receipt:
+    debit, credit, ledger = posting.parties
+    return outputs.Receipt(
+        id=format_id(posting.id),
+        kind=KIND_NAMES[posting.kind],
+        outcome=result.outcome.name,
+        replayed=result.replayed,
+        debit=format_id(debit),
+        credit=format_id(credit),
+        amount=format_optional_amount(amount, ledger.scale),
+        ledger=ledger.code,
+        original=format_optional_id(posting.original),
+        booked_at=format_time(result.timestamp),
+    )
 
 
 OPERATIONS: Final = (
