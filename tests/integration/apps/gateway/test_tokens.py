@@ -1,0 +1,137 @@
+"""In a secure cluster, every request through the gateway has its own caller's identity and roles, and no others."""
+
+import ssl
+import subprocess
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final
+
+import httpx
+import pytest
+
+from postingengine.testing import executable
+from tests.support.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events, wait_for
+from tests.support.ports import free_address, free_port
+from tests.support.tokens import THEIRS, token, write_keys
+
+pytestmark = pytest.mark.long
+
+GRANTS: Final = {
+    "client/operator": ("admin", "read", "operate"),
+    "backoffice": ("accounts", "read"),
+    "till": ("post", "--ledger", "EUR"),
+    "webshop": ("post", "read", "--ledger", "EUR"),
+}
+PAYMENT: Final = {"debit": "name:alice", "credit": "name:shop", "amount": "1.00", "ledger": "EUR"}
+
+
+class Callers:
+    """Sends the requests of all callers over the same connections."""
+
+    def __init__(self, cluster: GatewayCluster, http: httpx.Client) -> None:
+        self.http, self._cluster_id = http, cluster.state()["cluster_id"]
+        self._tokens = {name: token(sub=name, aud=self._cluster_id) for name in (*GRANTS, "stranger")}
+
+    def headers(self, name: str, **claims: Any) -> dict[str, str]:
+        signed = token(**{"sub": name, "aud": self._cluster_id} | claims) if claims else self._tokens[name]
+        return {"Authorization": f"Bearer {signed}"}
+
+    def get(self, name: str, path: str) -> httpx.Response:
+        return self.http.get(path, headers=self.headers(name))
+
+    def post(self, name: str, path: str, **body: object) -> httpx.Response:
+        return self.http.post(path, json=body, headers=self.headers(name))
+
+
+def init_cluster(folder: Path) -> None:
+    options = ("--folder", str(folder), "--groups", "1", "--replicas", "1", "--ledger", "EUR:2", "--ledger", "USD:2")
+    subprocess.run([executable(), "init", *options], capture_output=True, timeout=WAIT_S_MAX, check=True)
+
+
+@pytest.fixture(scope="module")
+def callers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callers]:
+    folder = tmp_path_factory.mktemp("secure")
+    init_cluster(folder)
+    before, _, routers = (folder / "cluster.yml").read_text().rpartition("- {grpc:")
+    (folder / "cluster.yml").write_text(f'{before}- {{tokens: "{free_address()}", grpc:{routers}security: {{}}\n')
+    write_keys(folder / "certificates")
+    with gateway_cluster(folder, "--secure") as cluster:
+        for name, roles in GRANTS.items():
+            cluster.run("roles", "grant", name, *roles)
+        cluster.run("roles", "policy", "enforced")
+        with cluster.connect(verify=ssl.create_default_context(cafile=folder / "certificates/ca.pem")) as http:
+            callers = Callers(cluster, http)
+            wait_for(lambda: callers.get("stranger", "/v1/ledgers").status_code == 403)
+            for name, ledger in (("alice", "EUR"), ("shop", "EUR"), ("dollars", "USD"), ("more-dollars", "USD")):
+                callers.post("backoffice", "/v1/accounts", id=f"name:{name}", ledger=ledger).raise_for_status()
+            yield callers
+
+
+def test_a_request_without_a_valid_token_is_rejected_on_every_path(callers: Callers) -> None:
+    assert callers.http.base_url.scheme == "https"
+    invalid_headers = (
+        {},
+        {"Authorization": "Basic dGlsbDp0aWxs"},
+        {"Authorization": "Bearer nonsense"},
+        callers.headers("webshop", key=THEIRS),
+        callers.headers("webshop", exp=time.time() - 3600),
+    )
+    for headers in invalid_headers:
+        response = callers.http.post("/v1/transfers", json={"id": "name:stolen", **PAYMENT}, headers=headers)
+        assert (response.status_code, response.headers["www-authenticate"]) == (401, "Bearer")
+        for path in ("/v1/ledgers", "/v1/accounts/name:shop", "/v1/events", "/metrics"):
+            assert callers.http.get(path, headers=headers).status_code == 401
+    assert callers.get("webshop", "/v1/transfers/name:stolen").status_code == 404
+    assert [callers.http.get(path).status_code for path in ("/readyz", "/docs", "/openapi.json")] == [200] * 3
+    assert callers.get("till", "/metrics").status_code == 200
+
+
+def test_roles_and_their_ledgers_apply(callers: Callers) -> None:
+    dollars = {"debit": "name:dollars", "credit": "name:more-dollars", "amount": "1", "ledger": "USD"}
+    denied = (
+        callers.post("till", "/v1/accounts", id="name:new", ledger="EUR"),
+        callers.post("till", "/v1/transfers", id="name:dollars-1", **dollars),
+        callers.post("till", "/v1/transfers", id="name:forced", flags=["force"], **PAYMENT),
+        callers.post("backoffice", "/v1/chains", transfers=[{"id": "name:leg", **PAYMENT}]),
+        callers.get("till", "/v1/accounts/name:shop"),
+        callers.get("webshop", "/v1/accounts/name:dollars"),
+        callers.get("webshop", "/v1/accounts/name:dollars/statement"),
+        callers.get("webshop", "/v1/events"),
+    )
+    assert [(response.status_code, response.json()["code"]) for response in denied] == [(403, "ROLE_MISSING")] * 8
+
+
+def test_a_caller_without_the_read_role_commits_a_hold_by_naming_its_accounts(callers: Callers) -> None:
+    callers.post("till", "/v1/holds", id="name:hold", **PAYMENT).raise_for_status()
+    assert callers.post("till", "/v1/holds/name:hold/commit", id="name:capture").status_code == 403
+    commit = callers.post("till", "/v1/holds/name:hold/commit", id="name:capture", **PAYMENT | {"amount": None})
+    assert (commit.status_code, commit.json()["amount"]) == (201, None)
+
+
+def test_concurrent_callers_keep_their_own_identities(callers: Callers) -> None:
+    names = ["till", "backoffice", "webshop", "stranger"] * 40
+
+    def pay(number: int) -> httpx.Response:
+        return callers.post(names[number], "/v1/transfers", id=f"name:mixed-{number}", code=7, **PAYMENT)
+
+    with ThreadPoolExecutor(32) as threads:
+        responses = list(threads.map(pay, range(len(names))))
+    assert [response.status_code for response in responses] == [201, 403] * 80
+    expected = {
+        response.json()["id"]: name for response, name in zip(responses, names, strict=True) if response.is_success
+    }
+    url = "/v1/events?from=1970-01-01T00:00:00Z&ledger=EUR&code=7"
+    with callers.http.stream("GET", url, headers=callers.headers("webshop")) as stream:
+        recorded = {event["id"]: event["caller"] for _, event in zip(expected, read_events(stream), strict=False)}
+    assert recorded == expected
+
+
+def test_a_secure_cluster_without_a_token_port_gets_no_gateway(tmp_path: Path) -> None:
+    init_cluster(tmp_path)
+    for arguments in (("up", "--secure", "--http", str(free_port())), ("gateway", "--listen", free_address())):
+        command = [executable(), *arguments, "--folder", str(tmp_path)]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S_MAX, check=False)
+        assert result.returncode != 0
+        assert "no router accepts tokens" in result.stderr

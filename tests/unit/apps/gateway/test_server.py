@@ -1,0 +1,193 @@
+"""The gateway's HTTP server in front of a fake engine: limits, protection from browsers, error statuses and TLS."""
+
+import asyncio
+import json
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import pytest
+from click.testing import CliRunner
+
+from apps.gateway import protocol, server
+from apps.gateway.decoding import BODY_BYTES_MAX
+from apps.gateway.resources.events import _cancel_all
+from apps.gateway.server import EngineAddress, Listener, ServerCertificate
+from cli.gateway import gateway as gateway_command
+from tests.support.certificates import certificate
+from tests.support.gateway_fakes import FakeClient, build_fault
+
+PAYMENT: Final = b'{"id": "name:1", "debit": "name:a", "credit": "name:b", "amount": "1", "ledger": "EUR"}'
+WAIT_S_MAX: Final = 60
+
+
+class RunningGateway(NamedTuple):
+    port: int
+    client: FakeClient
+
+    async def exchange(self, request: bytes, tls: ssl.SSLContext | None = None) -> bytes:
+        """Send raw bytes, and return all that arrives until the gateway closes the connection."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port, ssl=tls)
+        writer.write(request)
+        try:
+            return await asyncio.wait_for(reader.read(), WAIT_S_MAX)
+        finally:
+            writer.close()
+            await writer.wait_closed()
+
+    async def post(self, body: bytes = PAYMENT, **changes: object) -> tuple[int, Any]:
+        headers = {"Host": "localhost", "Content_Type": "application/json", "Content_Length": len(body)}
+        headers |= {"Connection": "close", **changes}
+        lines = "".join(
+            f"{name.replace('_', '-')}: {value}\r\n" for name, value in headers.items() if value is not None
+        )
+        response = await self.exchange(f"POST /v1/transfers HTTP/1.1\r\n{lines}\r\n".encode() + body)
+        return int(response[9:12]), json.loads(response.partition(b"\r\n\r\n")[2])
+
+
+@asynccontextmanager
+async def running_gateway(tls: ServerCertificate | None = None) -> AsyncIterator[RunningGateway]:
+    client, listening_socket, stop = FakeClient(), socket.create_server(("127.0.0.1", 0)), asyncio.Event()
+
+    class FakeEngine(EngineAddress):
+        def connect(self, token: str) -> FakeClient:
+            return client
+
+    async def wait_for_stop() -> None:
+        await stop.wait()
+
+    listener = Listener([listening_socket], tls, ["ledger.example"])
+    serving = asyncio.create_task(
+        server.serve(FakeEngine((), 1, False, None), listener, 1, lambda: None, wait_for_stop)
+    )
+    try:
+        yield RunningGateway(listening_socket.getsockname()[1], client)
+    finally:
+        stop.set()
+        await serving
+
+
+@pytest.fixture
+async def gateway(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunningGateway]:
+    monkeypatch.setattr(server, "HOUSEKEEPING_INTERVAL_S", 0.01)
+    async with running_gateway() as running:
+        yield running
+
+
+async def test_a_page_of_another_site_cannot_post(gateway: RunningGateway) -> None:
+    rejected = (
+        ({"Content_Type": "text/plain"}, 415),
+        ({"Content_Type": "application/x-www-form-urlencoded"}, 415),
+        ({"Content_Type": None}, 415),
+        ({"Origin": "https://other.example"}, 403),
+        ({"Origin": "null"}, 403),
+        ({"Host": "127.0.0.1:1", "Origin": "http://127.0.0.1:2"}, 403),
+        ({"Host": "other.example", "Origin": "http://other.example"}, 421),
+    )
+    for headers, status in rejected:
+        assert (await gateway.post(**headers))[0] == status, headers
+    assert not gateway.client.posted_ids
+    for headers in ({"Host": "[::1]:80"}, {"Host": "Ledger.example", "Origin": "https://ledger.example"}):
+        assert (await gateway.post(Content_Type="application/json; charset=utf-8", **headers))[0] == 201
+
+
+async def test_malformed_bodies_are_rejected(gateway: RunningGateway) -> None:
+    deep = b"[" * 100_000
+    rejected = {
+        deep: None,
+        b'{"flags": ' + deep: "flags[0]",
+        b'{"extra": ' + deep: "extra",
+        PAYMENT[:-1] + b', "amount": "1000"}': "amount",
+        PAYMENT[:-1] + b', "\\u0061mount": "1000"}': "amount",
+        PAYMENT[:-1] + b', "code": ' + b"9" * 5000 + b"}": "code",
+        PAYMENT.replace(b"name:a", b"name:\xff"): None,
+        PAYMENT.replace(b"name:a", b"name:\\ud800"): None,
+        PAYMENT + b"}": None,
+    }
+    for body, field in rejected.items():
+        status, problem = await gateway.post(body)
+        assert (status, problem["status"], problem["field"]) == (400, 400, field), problem
+    assert not gateway.client.posted_ids
+
+
+async def test_oversized_requests_are_rejected(gateway: RunningGateway) -> None:
+    assert (await gateway.post(PAYMENT.ljust(BODY_BYTES_MAX)))[0] == 201
+    assert (await gateway.post(b"", Content_Length=BODY_BYTES_MAX + 1))[0] == 413
+    chunk = b"%x\r\n%s" % (2 * BODY_BYTES_MAX, b" " * (BODY_BYTES_MAX + 1))
+    assert (await gateway.post(chunk, Content_Length=None, Transfer_Encoding="chunked"))[0] == 413
+    endless_header = b"GET / HTTP/1.1\r\nPadding: ".ljust(protocol.HEADER_BYTES_MAX + 1, b"x")
+    assert (await gateway.exchange(endless_header)).startswith(b"HTTP/1.1 431")
+
+
+async def test_a_stalled_request_is_dropped(gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(protocol, "STALL_S_MAX", 0.0)
+    for request in (
+        b"",
+        b"POST /v1/tra",
+        b"POST /v1/transfers HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{",
+    ):
+        with suppress(ConnectionResetError):
+            assert await gateway.exchange(request) == b""
+
+
+async def test_connections_beyond_the_limit_are_told_to_retry(
+    gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(protocol, "CONNECTIONS_MAX", 0)
+    assert (await gateway.exchange(b"")).startswith(b"HTTP/1.1 429")
+
+
+async def test_a_request_that_offers_http2_keeps_its_body_and_posts_once(gateway: RunningGateway) -> None:
+    status, _ = await gateway.post(
+        Connection="Upgrade, HTTP2-Settings, close", Upgrade="h2c", HTTP2_Settings="AAMAAABk"
+    )
+    assert (status, len(gateway.client.posted_ids)) == (201, 1)
+
+
+async def test_the_status_says_whether_money_may_have_moved(gateway: RunningGateway) -> None:
+    expected = (
+        (build_fault("DEADLINE_EXCEEDED", outcome_unknown=True), 504, True),
+        (build_fault("UNAVAILABLE", outcome_unknown=True), 503, True),
+        (build_fault("UNAUTHENTICATED", outcome_unknown=True), 503, True),
+        (build_fault("UNAVAILABLE"), 503, False),
+        (build_fault("RESOURCE_EXHAUSTED"), 429, False),
+        (build_fault("PERMISSION_DENIED"), 403, False),
+        (RuntimeError("a secret"), 500, True),
+    )
+    for error, expected_status, is_unknown in expected:
+        gateway.client.error = error
+        status, problem = await gateway.post()
+        assert (status, problem["outcome_unknown"]) == (expected_status, is_unknown)
+        assert problem["retryable"] is ("same id" in problem["detail"]) is (status != 403)
+        assert "secret" not in problem["detail"]
+
+
+async def test_a_stream_ends_even_if_its_task_ignores_the_first_cancellation() -> None:
+    async def forward() -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await asyncio.Event().wait()
+
+    task = asyncio.create_task(forward())
+    await asyncio.sleep(0)
+    await asyncio.wait_for(_cancel_all({task}), WAIT_S_MAX)
+    assert task.cancelled()
+
+
+async def test_a_renewed_certificate_is_used_and_a_mismatched_key_is_ignored(tmp_path: Path) -> None:
+    (old_cert, old_key), (new_cert, new_key) = (map(Path, certificate(tmp_path, name)) for name in ("old", "new"))
+    trusts_old, trusts_new = (ssl.create_default_context(cafile=cert) for cert in (old_cert, new_cert))
+    tls, request = ServerCertificate(old_cert, old_key), b"GET /healthz HTTP/1.0\r\nHost: localhost\r\n\r\n"
+    async with running_gateway(tls) as gateway:
+        for renewed, file, trust in ((new_cert, old_cert, trusts_old), (new_key, old_key, trusts_new)):
+            renewed.replace(file)
+            tls.reload_if_changed()
+            assert (await gateway.exchange(request, trust)).startswith(b"HTTP/1.1 200")
+
+
+def test_without_tls_the_gateway_listens_only_on_loopback() -> None:
+    result = CliRunner().invoke(gateway_command, ["--server", "127.0.0.1:1", "--listen", "ledger.example:8080"])
+    assert "listens only on loopback" in str(result.exception)

@@ -1,0 +1,51 @@
+"""Ids, amounts and times cross the gateway exactly."""
+
+from decimal import Decimal
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from apps.gateway import values
+from apps.gateway.problems import ProblemError
+from postingengine import Ledger, id_of_name, whole_units
+
+
+@given(st.text(st.characters(codec="utf-8"), max_size=20) | st.text(st.characters(codec="ascii"), max_size=20))
+@example("name:alice")
+@example("alice\n")
+@example("e\u0301")
+def test_a_name_has_the_same_id_as_in_the_client(name: str) -> None:
+    try:
+        expected = id_of_name(name)
+    except ValueError:
+        with pytest.raises(ProblemError):
+            values.parse_id(f"name:{name}", "id")
+    else:
+        assert values.format_id(values.parse_id(f"name:{name}", "id")) == str(expected)
+
+
+@given(st.integers(0, values.AMOUNT_MAX), st.integers(0, 18))
+def test_an_amount_survives_formatting_and_parsing(minor_units: int, scale: int) -> None:
+    text = values.format_amount(minor_units, scale)
+    assert Decimal(text) == whole_units(minor_units, scale)
+    assert values.parse_amount(text, Ledger(1, "X", scale), "amount") == minor_units
+
+
+@pytest.mark.parametrize("text", ["", "1.", ".5", "1,5", "1_0", "+1", " 1", "1\n", "١", "NaN", "0.1", str(2**128 - 1)])
+def test_an_ambiguous_inexact_or_huge_amount_is_rejected(text: str) -> None:
+    with pytest.raises(ProblemError):
+        values.parse_amount(text, Ledger(1, "JPY", 0), "amount")
+
+
+@given(st.integers(values.TIME_NS_MIN, values.TIME_NS_MAX))
+def test_a_time_keeps_its_nanoseconds(time_ns: int) -> None:
+    assert values.parse_time(values.format_time(time_ns), "at") == time_ns
+
+
+@pytest.mark.parametrize(
+    "text", ["2026-01-31T12:00:00", "2026-01-31T12:00:00+24:00", "0001-01-01T00:00:00+01:00", "2263-01-01T00:00:00Z"]
+)
+def test_a_time_needs_a_valid_offset_and_a_year_that_the_engine_can_store(text: str) -> None:
+    with pytest.raises(ProblemError):
+        values.parse_time(text, "at")
