@@ -175,7 +175,7 @@ async def post_with_retries(
         if time.monotonic() + RETRY_PAUSE_S + RETRY_RESERVE_S >= deadline_s:
             return last_response
         await asyncio.sleep(RETRY_PAUSE_S)
-        request = _next_attempt(join_parts(request))
+        request = next_attempt(join_parts(request))
 
 
 def _gave_up_early(fault: Fault, sent_s: float, deadline_s: float) -> bool:
@@ -221,7 +221,14 @@ def _mark_in_doubt(item_faults: list[_ItemFault], not_logged: Container[int]) ->
     )
 
 
-def _next_attempt(request: bytes) -> bytes:
+def mark_faults_in_doubt(response: bytes) -> bytes:
+    """Change every item fault of a serialized response to "outcome unknown", because an earlier attempt was lost."""
+    message = PostTransfersResponse.FromString(response)
+    return message.SerializeToString() if _mark_in_doubt(_item_faults(message), ()) else response
+
+
+def next_attempt(request: bytes) -> bytes:
+    """Return a serialized `PostTransfersRequest` with its attempt number increased."""
     retry = PostTransfersRequest.FromString(request)
     retry.attempt = max(retry.attempt, 1) + 1
     return retry.SerializeToString()

@@ -1,14 +1,16 @@
 """Extends the posting handlers with the work that is specific to single transfers."""
 
 from collections.abc import Awaitable
+from functools import cached_property
 from typing import Final
 
 import numpy as np
 
 from engine.rpc.streams import SendPartialResponse
 from postingengine.wire import DIRECT_POST, DIRECT_POSTS_TAG
+from router.gathered_calls import CallGatherer
 from router.posting import PostHandlers
-from router.request_context import ServerContext
+from router.request_context import ServerContext, request_deadline_s
 
 _DIRECT_POST: Final = np.dtype([("id", "<u8", 2), ("group", "<u2")])
 _ANNOUNCEMENT_LENGTH_BYTES_MAX: Final = 2
@@ -19,7 +21,19 @@ if _DIRECT_POST.itemsize != DIRECT_POST.size:
 
 
 class SinglePostHandlers(PostHandlers):
-    """Posting handlers that also learn the ids that a client has posted directly to leaders."""
+    """Posting handlers that gather concurrent calls, and learn the ids that clients have posted directly to leaders."""
+
+    @cached_property
+    def _gatherer(self) -> CallGatherer:
+        # A gathered batch must stay small enough to count as live traffic in its groups.
+        return CallGatherer(self._post, self._limits.live_batch_transfers_max)
+
+    async def post_transfers(self, request: bytes, context: ServerContext) -> bytes:
+        """Serve one PostTransfers call, taking and returning serialized messages."""
+        deadline_s = request_deadline_s(context, self._limits.post_deadline_ms_default)
+        if request[: len(DIRECT_POSTS_TAG)] == DIRECT_POSTS_TAG:
+            return await self._post(request, deadline_s, context)
+        return await self._gatherer.post(request, deadline_s, context)
 
     def _post(
         self, request: bytes, deadline_s: float, context: ServerContext, send_partial: SendPartialResponse | None = None

@@ -1,0 +1,247 @@
+"""Gathers the single transfers of concurrent PostTransfers calls into shared batches.
+
+Callers with a generated gRPC stub often send one transfer per call, and forwarding each call by itself costs the
+servers more than gRPC does. The router therefore batches such calls, as the Python client batches its posts.
+
+1. A call is posted by itself unless its caller has several calls in progress, so that a quiet router adds no delay.
+2. Otherwise the call waits until no more calls arrive, for at most `GATHER_S_MAX`. Only calls with the same identity
+   and a similar timeout wait together, because a batch has one identity and one deadline.
+3. Their transfers are posted as one shared batch, in which a slow transfer does not delay the others.
+4. A call whose transfer gets no outcome is posted again by itself. It therefore gets the error that it would have got
+   alone, except that the error says so if the batch may have logged the transfer.
+
+A call that is cancelled before step 3 is not posted. A later cancellation does not affect the batch.
+"""
+
+import asyncio
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from itertools import compress
+from typing import Final, NamedTuple, TypeAlias
+
+import numpy as np
+from google.protobuf.message import DecodeError
+
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.records import LINKED_BIT, RECORD_BYTES, RECORD_WORDS
+from engine.core.validation import faults_of
+from engine.rpc.batch import batch_from_request
+from engine.rpc.checks import refuse_commands
+from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Logged, after_unknown, fault_from_status
+from engine.rpc.message_codec import transfers_to_rows
+from engine.rpc.message_parts import encode_varint
+from engine.rpc.responses import BatchResponse, transfer_results
+from engine.rpc.streams import SendPartialResponse
+from engine.rpc.texts import Texts, packed_texts, select_referenced_texts
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
+from router.local_posts import mark_faults_in_doubt, next_attempt
+from router.request_context import ServerContext, caller_metadata
+
+SEPARATE_CALLS_MAX: Final = 3
+"""A caller's calls are posted separately while it has at most this many in progress."""
+GATHER_S_PER_CALL: Final = 0.0003
+"""How long a batch may wait per call that its caller has in progress.
+
+gRPC alone needs about this long for a call, so a router with that many calls could hardly respond sooner.
+"""
+GATHER_S_MAX: Final = 0.02
+QUIET_SHARE: Final = 0.2
+"""A batch starts early if no call has joined it for this share of its longest wait."""
+TIMER_S_MIN: Final = 0.001
+"""The resolution of the event loop's timers."""
+BACKLOG_PASSES: Final = 12
+"""A batch also keeps waiting if a call joins it within this many passes of the event loop.
+
+gRPC hands over one call every few passes, and hides the rest. A saturated router therefore sees few calls in progress.
+"""
+RETURN_S_MAX: Final = 0.03
+"""For this long after a batch, its caller is expected to make as many calls again."""
+BATCH_CALLS_MAX: Final = 128
+TIME_LEFT_S_MIN: Final = 0.05
+"""A call with less time than this until its deadline neither waits for a batch nor is posted again after a batch."""
+REQUEST_BYTES_MAX: Final = 1024
+"""A larger request cannot be a single transfer, so it is not parsed here."""
+_KIND_WORD: Final = 15
+_RESULTS_TAG: Final = b"\x0a"
+_PACKED_RESULT_HEAD: Final = b"\x12" + encode_varint(RESULT_DTYPE.itemsize)
+
+PostRequest: TypeAlias = Callable[[bytes, float, ServerContext, SendPartialResponse | None], Awaitable[bytes]]
+"""A function that posts a serialized request by a monotonic deadline for a call's caller. It raises `CallFailed`."""
+_Key: TypeAlias = tuple[str | bytes, int]
+"""A caller's identity, and the binary exponent of a call's timeout."""
+
+logger = logging.getLogger(__name__)
+
+
+class _Call(NamedTuple):
+    """A call that waits for its transfer to be posted in a shared batch."""
+
+    message: PostTransfersRequest
+    deadline_s: float
+    context: ServerContext
+    answer: "asyncio.Future[bytes | Fault | None]"
+    """The call's serialized response, the reason why its transfer has no outcome, or None if it was left out."""
+
+
+class CallGatherer:
+    """Serves PostTransfers calls, and combines those with a single transfer. Use it only on the event loop."""
+
+    def __init__(self, post: PostRequest, batch_calls_max: int = BATCH_CALLS_MAX) -> None:
+        self._post, self._batch_calls_max = post, min(batch_calls_max, BATCH_CALLS_MAX)
+        self._calls_in_progress = Counter[str | bytes]()
+        self._latest_batches: dict[str | bytes, list[_Call]] = {}
+        """The calls of each caller's latest batch, until `RETURN_S_MAX` after it has ended."""
+        self._forming: dict[_Key, list[_Call]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def post(self, request: bytes, deadline_s: float, context: ServerContext) -> bytes:
+        """Post a serialized request by a monotonic deadline, and return its response. Raises `CallFailed`."""
+        (_, identity), *trace = caller_metadata(context)
+        left_s = deadline_s - time.monotonic()
+        if trace or len(request) > REQUEST_BYTES_MAX or left_s < TIME_LEFT_S_MIN:
+            return await self._post(request, deadline_s, context, None)
+        self._calls_in_progress[identity] += 1
+        try:
+            message = _parse_single_transfer(request) if self._concurrency(identity) > SEPARATE_CALLS_MAX else None
+            if message is None:
+                return await self._post(request, deadline_s, context, None)
+            call = _Call(message, deadline_s, context, asyncio.get_running_loop().create_future())
+            self._join((identity, math.frexp(left_s)[1]), call)
+            answer = await call.answer
+            return answer if isinstance(answer, bytes) else await self._post_again(request, call, answer)
+        finally:
+            self._calls_in_progress[identity] -= 1
+            if not self._calls_in_progress[identity]:
+                del self._calls_in_progress[identity]
+
+    def _concurrency(self, identity: str | bytes) -> int:
+        """Estimate how many calls a caller makes at a time, including those that it is about to make again."""
+        return max(self._calls_in_progress[identity], len(self._latest_batches.get(identity, ())))
+
+    def _forget_batch(self, identity: str | bytes, calls: list[_Call]) -> None:
+        if self._latest_batches.get(identity) is calls:
+            del self._latest_batches[identity]
+
+    async def _post_again(self, request: bytes, call: _Call, fault: Fault | None) -> bytes:
+        """Post a call by itself, after its transfer got `fault` in a shared batch or was left out of it."""
+        if fault and call.deadline_s - time.monotonic() < TIME_LEFT_S_MIN and fault.retry_after_ms is not None:
+            raise CallFailed(fault)
+        if fault is None or fault.logged is Logged.NO:
+            return await self._post(request, call.deadline_s, call.context, None)
+        try:
+            # The higher attempt number attaches the call to any work that the batch left running.
+            return mark_faults_in_doubt(await self._post(next_attempt(request), call.deadline_s, call.context, None))
+        except CallFailed as error:
+            raise CallFailed(after_unknown(error.fault)) from error
+
+    def _join(self, key: _Key, call: _Call) -> None:
+        calls = self._forming.get(key)
+        if calls is None:
+            calls = self._forming[key] = []
+            task = asyncio.create_task(self._post_batch(key, calls))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        calls.append(call)
+        if len(calls) >= self._batch_calls_max:
+            del self._forming[key]
+
+    async def _wait_for_calls(self, key: _Key, calls: list[_Call]) -> None:
+        """Wait while more calls are likely to join a batch soon."""
+        started_s = time.monotonic()
+        while self._forming.get(key) is calls and time.monotonic() < started_s + GATHER_S_MAX:
+            size, wait_s = len(calls), min(GATHER_S_PER_CALL * self._concurrency(key[0]), GATHER_S_MAX)
+            is_complete = size >= len(self._latest_batches.get(key[0], ())) > 0
+            await asyncio.sleep(TIMER_S_MIN if is_complete else max(QUIET_SHARE * wait_s, TIMER_S_MIN))
+            if len(calls) > size and time.monotonic() < started_s + wait_s:
+                continue
+            size = len(calls)
+            for _ in range(BACKLOG_PASSES):
+                await asyncio.sleep(0)
+            if len(calls) == size:
+                break
+        if self._forming.get(key) is calls:
+            del self._forming[key]
+
+    async def _post_batch(self, key: _Key, calls: list[_Call]) -> None:
+        await self._wait_for_calls(key, calls)
+        self._latest_batches[key[0]] = calls
+        fault = INTERNAL_ERROR
+        try:
+            batched_calls, request = _build_batch([call for call in calls if not call.answer.done()])
+            if len(batched_calls) < len(calls):
+                batched_answers = {call.answer for call in batched_calls}
+                _answer_rest([call for call in calls if call.answer not in batched_answers], None)
+            if batched_calls:
+                deadline_s, answer = min(call.deadline_s for call in batched_calls), partial(_answer, batched_calls)
+                answer(await self._post(request, deadline_s, batched_calls[0].context, answer))
+        except CallFailed as error:
+            fault = error.fault._replace(item=None)
+        except Exception:
+            logger.exception("a batch of gathered calls failed")
+        finally:
+            _answer_rest(calls, fault)
+            asyncio.get_running_loop().call_later(RETURN_S_MAX, self._forget_batch, key[0], calls)
+
+
+def _parse_single_transfer(request: bytes) -> PostTransfersRequest | None:
+    """Parse the first attempt to post one transfer. Return None for any other request."""
+    try:
+        message = PostTransfersRequest.FromString(request)
+    except DecodeError:
+        return None
+    is_single = (len(message.transfers), len(message.packed)) in ((1, 0), (0, RECORD_BYTES))
+    return message if is_single and message.attempt <= 1 and not message.shared else None
+
+
+def _build_batch(calls: list[_Call]) -> tuple[list[_Call], bytes]:
+    """Return the calls whose transfers are valid and unlinked, and the serialized request for those transfers.
+
+    The transfers are converted together, because that takes half of the time that separate conversions would.
+    """
+    rows, texts = np.zeros((len(calls), RECORD_WORDS), np.uint64), Texts()
+    typed_indexes = [index for index, call in enumerate(calls) if not call.message.packed]
+    # The row of a transfer that cannot be converted stays zero, which is invalid.
+    rows[typed_indexes], _ = transfers_to_rows([calls[index].message.transfers[0] for index in typed_indexes], texts)
+    for index, call in enumerate(calls) if len(typed_indexes) < len(calls) else ():
+        if call.message.packed:
+            with suppress(CallFailed):
+                batch = batch_from_request(call.message)
+                rows[index] = batch.words[0]
+                texts |= batch.texts
+    rows[rows[:, _KIND_WORD] & LINKED_BIT != 0] = 0  # The flag would link the transfer to that of another call.
+    refuse_commands(rows)
+    is_valid = faults_of(rows) == 0
+    rows = rows[is_valid]
+    used_texts = packed_texts(select_referenced_texts(rows, texts)) if texts else None
+    request = PostTransfersRequest(packed=rows.tobytes(), attempt=1, shared=True, texts=used_texts)
+    return list(compress(calls, is_valid.tolist())), request.SerializeToString()
+
+
+def _answer(calls: list[_Call], response: bytes) -> None:
+    """Answer the calls whose transfers have an outcome or a fault in a batch's partial or final response."""
+    message = PostTransfersResponse.FromString(response)
+    packed, size = message.packed_results, RESULT_DTYPE.itemsize
+    results = transfer_results(BatchResponse(np.frombuffer(packed, RESULT_DTYPE), [], ()))
+    log_indexes = PostTransfersResponse(log_indexes=message.log_indexes).SerializeToString()
+    for index, (call, result) in enumerate(zip(calls, results, strict=True)):
+        if not result.outcome or call.answer.done():
+            continue
+        if call.message.packed:
+            call.answer.set_result(_PACKED_RESULT_HEAD + packed[index * size : (index + 1) * size] + log_indexes)
+        else:
+            serialized = result.SerializeToString()
+            call.answer.set_result(_RESULTS_TAG + encode_varint(len(serialized)) + serialized + log_indexes)
+    for item in message.faults:
+        if not calls[item.index].answer.done():
+            calls[item.index].answer.set_result((fault_from_status(item.status) or INTERNAL_ERROR)._replace(item=None))
+
+
+def _answer_rest(calls: list[_Call], fault: Fault | None) -> None:
+    for call in calls:
+        if not call.answer.done():
+            call.answer.set_result(fault)
