@@ -34,8 +34,8 @@ from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, b
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.traced_client import TracedGroupClient
 from router.administration import AdminHandlers
+from router.cross_group.immediate_steps import ImmediateStepSenders
 from router.cross_group.network import BackgroundCommits
-from router.cross_group.step_sender import StepSenders
 from router.directory import ClusterDirectory
 from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_sockets, share_ports
 from router.metrics import CallerMetrics, RouterMetrics
@@ -89,7 +89,7 @@ class Router:
             None if tracing is None else partial(create_group_client, factory=partial(TracedGroupClient, tracing))
         )
         self._directory = ClusterDirectory(config, security, traced_client_factory)
-        self._buckets = BucketManager(self._directory, StepSenders(self._directory), BackgroundCommits())
+        self._buckets = BucketManager(self._directory, ImmediateStepSenders(self._directory), BackgroundCommits())
         self._splitting = AccountSplitter(self._directory, config.limits, self._buckets)
         self._rebalancing = Rebalancer(self._directory, self._buckets, self._splitting)
         failures = FailureLog()

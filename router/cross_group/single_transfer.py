@@ -7,17 +7,25 @@ a retry, a changed amount or a fault, a `VectorizedDriver` takes over and first 
 import asyncio
 import struct
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
 from engine.core.cross_group.batched_transactions import BatchedTable, batched_digests, build_batched_table
 from engine.core.cross_group.states import State, Step
-from engine.core.cross_group.step_record import STEP, STEP_AMOUNT, Sides, StepRecord
+from engine.core.cross_group.step_record import PAYLOAD_HEADER, STEP, STEP_AMOUNT, STEPS_VERSION, Sides, StepRecord
+from engine.core.cross_group.step_responses import (
+    STEP_RESPONSES_VERSION,
+    StepResponsesDecodeError,
+    decode_step_responses,
+)
 from engine.core.records import Kind, Words
 from engine.core.runs.request import RunRequest
-from engine.rpc.faults import CallFailed
+from engine.failpoints import is_armed
+from engine.peer.v1.peer_service_pb2 import StepResponse
+from engine.rpc.faults import CallFailed, outcome_unknown
 from engine.rpc.steps import ANY_PLACEMENT, RunReplies, StepReplies, StepRequestOptions
+from router.cross_group.immediate_steps import ImmediateStepSender
 from router.cross_group.step_sender import STUCK_PAUSE_S, Sender
 from router.cross_group.vectorized_driver import RESERVE_FAMILY, RerouteCheck, VectorizedDriver
 
@@ -37,10 +45,22 @@ _SUCCESS_STATES: Final[dict[int, tuple[int, ...]]] = {
     Step.HOLD: (State.HELD,),
 }
 """The states with which a group responds to each two-phase commit step in the successful case."""
-_KIND_SHIFT: Final = 16
+_URGENT_STEPS: Final = (_RESERVE, _DECIDE)
+"""The steps for which the caller waits. The others are delayed on purpose, so that they share requests."""
+_KIND_OFFSET: Final = 122
 _STEP: Final = struct.Struct("<16s16sQIHHHHHBBQ")
 """The binary layout of one two-phase commit step (the `STEP` dtype) as a struct."""
 _NO_AMOUNTS: Final = np.empty(0, STEP_AMOUNT)
+_PAYLOAD_HEADER: Final = PAYLOAD_HEADER.pack(STEPS_VERSION, 0, 1, 1, 0)
+_PAYLOAD_PADDING: Final = bytes(4)
+"""With `_PAYLOAD_HEADER`, the fixed parts of what `encode_steps` returns for one step of one transfer."""
+_SINGLE_RESPONSE: Final = struct.Struct("<H2xII4xBB6xQQ24x")
+"""The start of what `encode_step_responses` returns.
+
+It holds the version and the numbers of responses and amounts, then the first state, flags, position and timestamp.
+"""
+
+_Response: TypeAlias = StepReplies | StepResponse | CallFailed
 
 if _STEP.size != STEP.itemsize:
     raise AssertionError("the two layouts of a step differ")
@@ -68,12 +88,12 @@ class SingleTransferDriver:
         self._transfers, self._senders, self._sent_as = transfers, senders, sent_as
         self._deadline_ns, self._reroutes = deadline_ns, reroutes
         self._sides = _cached_sides(senders.participant.group, senders.coordinator.group)
-        self._id_and_digest = transfers.data.cast("B")[:16].tobytes(), batched_digests(transfers, self._sides).tobytes()
-        self._family = _FAMILIES.get(int(transfers[0, 15]) >> _KIND_SHIFT & 0xFF, 0)
+        self._row, self._digest = transfers.tobytes(), batched_digests(transfers, self._sides).tobytes()
+        self._family = _FAMILIES.get(self._row[_KIND_OFFSET], 0)
         self._participant_state = self._coordinator_state = 0
         """The last `State` that the participant and the coordinator reported."""
         self._prepared_ns = 0
-        self._responses: tuple[list[StepReplies | CallFailed], list[StepReplies | CallFailed]] = [], []
+        self._responses: tuple[list[_Response], list[_Response]] = [], []
         """The responses received so far from the participant and from the coordinator."""
         self.position = self.timestamp = 0
         """The journal position and timestamp of the coordinator's decision."""
@@ -148,32 +168,77 @@ class SingleTransferDriver:
         is_decide_step = step == _DECIDE
         sender, responses = self._senders[is_decide_step], self._responses[is_decide_step]
         try:
-            if self._participant_state:
-                sent_as = self._sent_as._replace(placement_epoch=ANY_PLACEMENT)
-                replies = await sender.send_with_retries(self._build_record(step), sent_as, deadline_s)
-            else:
-                replies = await sender.send_once(self._build_record(step), self._sent_as, deadline_s)
+            response = await self._send(sender, step, deadline_s)
         except CallFailed as error:
             responses.append(error)
             return False
-        responses.append(replies)
-        state, flags, _, _, _, position, timestamp, *_ = replies.answers.entries[0].item()
-        if flags or len(replies.answers.amounts) or state not in _SUCCESS_STATES[step]:
+        responses.append(response)
+        state, flags, position, timestamp = _summarize(response)
+        if flags or state not in _SUCCESS_STATES[step]:
             return False
-        if replies.log_index:
-            self.log_indexes[sender.group] = max(replies.log_index, self.log_indexes.get(sender.group, 0))
+        if response.log_index:
+            self.log_indexes[sender.group] = max(response.log_index, self.log_indexes.get(sender.group, 0))
         if is_decide_step:
             self._coordinator_state, self.position, self.timestamp = state, position, timestamp
         else:
             self._participant_state, self._prepared_ns = state, timestamp
         return True
 
-    def _build_record(self, step: int) -> StepRecord:
+    async def _send(self, sender: Sender, step: int, deadline_s: float) -> StepReplies | StepResponse:
+        """Send the first step once, or a later step with retries. Raises `CallFailed`."""
+        caller, _, attempt = sent_as = self._sent_as
+        if self._participant_state:
+            sent_as = StepRequestOptions(caller, ANY_PLACEMENT, attempt)
+        packed_step, now_s = self._pack_step(step), asyncio.get_running_loop().time()
+        # Failpoints are reached only on the queued path.
+        if (
+            step in _URGENT_STEPS
+            and isinstance(sender, ImmediateStepSender)
+            and sender.is_quiet(now_s)
+            and not is_armed()
+        ):
+            payload = _PAYLOAD_HEADER + packed_step + self._sides.tobytes() + _PAYLOAD_PADDING
+            try:
+                return await sender.send_now(self._row, payload, sent_as, deadline_s)
+            except CallFailed as error:
+                has_time = asyncio.get_running_loop().time() + STUCK_PAUSE_S < deadline_s
+                if not (self._participant_state and has_time and error.fault.retry_after_ms is not None):
+                    raise
+                sent_as = sent_as._replace(attempt=attempt + 1)
+        record = StepRecord(self._transfers, np.frombuffer(packed_step, STEP), self._sides, _NO_AMOUNTS)
+        send = sender.send_with_retries if self._participant_state else sender.send_once
+        return await send(record, sent_as, deadline_s)
+
+    def _pack_step(self, step: int) -> bytes:
         time_ns = self._deadline_ns if step == _RESERVE else max(self.timestamp, self._prepared_ns)
-        packed_step = _STEP.pack(
-            *self._id_and_digest, time_ns, 0, 1, self._senders.coordinator.group, 0, 0, 1, step, 0, 0
-        )
-        return StepRecord(self._transfers, np.frombuffer(packed_step, STEP), self._sides, _NO_AMOUNTS)
+        coordinator = self._senders.coordinator.group
+        return _STEP.pack(self._row[:16], self._digest, time_ns, 0, 1, coordinator, 0, 0, 1, step, 0, 0)
+
+
+def _summarize(response: StepReplies | StepResponse) -> tuple[int, int, int, int]:
+    """Return the state, flags, position and timestamp of the response to one step.
+
+    The state is 0 if the response changes the amount or cannot be read.
+    """
+    if isinstance(response, StepReplies):
+        state, flags, _, _, _, position, timestamp, *_ = response.answers.entries[0].item()
+        return 0 if len(response.answers.amounts) else state, flags, position, timestamp
+    answers = response.answers
+    if len(answers) < _SINGLE_RESPONSE.size:
+        return 0, 0, 0, 0
+    version, count, amounts, state, flags, position, timestamp = _SINGLE_RESPONSE.unpack_from(answers)
+    return state if (version, count, amounts) == (STEP_RESPONSES_VERSION, 1, 0) else 0, flags, position, timestamp
+
+
+def _decode(response: StepResponse, group: int) -> StepReplies:
+    """Decode a group's response to one step. Raises `CallFailed` if it cannot be read."""
+    try:
+        answers = decode_step_responses(response.answers)
+    except StepResponsesDecodeError as error:
+        raise CallFailed(outcome_unknown(f"group {group} sent a response that cannot be read: {error}")) from error
+    if len(answers.entries) != 1:
+        raise CallFailed(outcome_unknown(f"group {group} gave {len(answers.entries)} answers to 1 step"))
+    return StepReplies(answers, response.log_index)
 
 
 class _ReplayingSender:
@@ -182,7 +247,7 @@ class _ReplayingSender:
     accepts_runs = False
     """The recorded responses belong to ordinary steps, so the driver must continue with those."""
 
-    def __init__(self, sender: Sender, responses: list[StepReplies | CallFailed]) -> None:
+    def __init__(self, sender: Sender, responses: list[_Response]) -> None:
         self._sender, self._responses = sender, responses[::-1]
         self.group = sender.group
 
@@ -210,7 +275,7 @@ class _ReplayingSender:
         response = self._responses.pop()
         if isinstance(response, CallFailed):
             raise response
-        return response
+        return response if isinstance(response, StepReplies) else _decode(response, self.group)
 
 
 @lru_cache(1 << 12)

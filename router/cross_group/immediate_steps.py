@@ -1,0 +1,63 @@
+"""Sends the step of a single cross-group transfer at once, if no other step to the same group could share its request.
+
+`StepSender` queues steps and sends them from a task of its own, so that concurrent calls share requests. On a quiet
+router that only adds latency, twice per transfer. The request on the wire is the same on both paths.
+"""
+
+from typing import Final
+
+from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
+from engine.rpc.group_client import GroupClient
+from engine.rpc.steps import StepRequestOptions
+from engine.rpc.tcp_transport.frames import STEP
+from router.cross_group.step_sender import DEADLINE_MARGIN_S, StepSender, StepSenders
+
+BUSY_S: Final = 0.05
+"""After steps have overlapped, all steps are queued for this long, because they are then likely to share requests."""
+
+
+class ImmediateStepSender(StepSender):
+    """A step sender that can also bypass its queue."""
+
+    def __init__(self, queued: StepSender, client: GroupClient, cluster_id: str) -> None:
+        """Replace `queued`, an unused sender for the group of `client`."""
+        super().__init__(queued.group, queued._send, queued._send_runs)
+        self._client, self._cluster_id = client, cluster_id
+        self._is_sending, self._busy_until_s = False, 0.0
+
+    def is_quiet(self, now_s: float) -> bool:
+        """Return whether `send_now` should be used for the next step. `now_s` is on the event loop's clock."""
+        if self._is_sending or self._new_requests or self._new_queue:
+            self._busy_until_s = now_s + BUSY_S
+        return now_s >= self._busy_until_s and not self._continuation_queue
+
+    async def send_now(
+        self, row: bytes, payload: bytes, sent_as: StepRequestOptions, deadline_s: float
+    ) -> StepResponse:
+        """Send one encoded step with its transfer, and return the group's response. Raises `CallFailed`."""
+        request = StepRequest(
+            cluster_id=self._cluster_id,
+            group=self.group,
+            placement_epoch=sent_as.placement_epoch,
+            rows=row,
+            steps=payload,
+            attempt=sent_as.attempt,
+        ).SerializeToString()
+        self._is_sending = True
+        try:
+            with self._client.expect_prompt_response():
+                response = await self._client.request(STEP, request, deadline_s - DEADLINE_MARGIN_S, sent_as.caller)
+        finally:
+            self._is_sending = False
+        return StepResponse.FromString(response.data)
+
+
+class ImmediateStepSenders(StepSenders):
+    """Holds one `ImmediateStepSender` per group."""
+
+    def sender(self, group: int) -> StepSender:
+        """Return a group's sender. Raises `CallFailed` (GROUP_UNKNOWN) if cluster.yml does not list the group."""
+        if group not in self._senders:
+            client, cluster_id = self._directory.client(group), self._directory.config.cluster_id
+            self._senders[group] = ImmediateStepSender(super().sender(group), client, cluster_id)
+        return self._senders[group]
