@@ -96,7 +96,7 @@ requirements: $(BUILD)/dev.stamp ## pin requirements/*.in with hashes, for every
 		../$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
 		--no-emit-index-url --no-emit-find-links --no-header --no-annotate $$name.in --output-file $$name.txt || exit 1; done
 
-proto: $(BUILD)/dev.stamp ## generate Python code from the .proto files
+proto: $(BUILD)/dev.stamp ## generate Python and Go code from the .proto files
 	$(BIN)/python proto/contract.py generate
 
 reference: setup ## generate docs/reference from the code

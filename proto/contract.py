@@ -1,10 +1,11 @@
-"""Generates the Python code for the protobuf contracts, and checks their style and compatibility.
+"""Generates the Python and Go code for the protobuf contracts, and checks their style and compatibility.
 
 There are two contracts. `postingengine.v1` is public, and its code ships with the client. `engine.peer.v1` is internal
 to nodes and routers. Run `python proto/contract.py COMMAND` with one of these commands:
 
-- `generate` writes `client/postingengine/v1` and `engine/peer/v1`.
-- `check` fails if that code is out of date, buf's lint rules are violated, or a contract is incompatible with
+- `generate` writes `client/postingengine/v1` and `engine/peer/v1`. It also writes `client/go/v1` if protoc's Go plugins
+  are installed, which `make debian` does.
+- `check` fails if the Python code is out of date, buf's lint rules are violated, or a contract is incompatible with
   `proto/baseline.binpb`.
 - `baseline` records the current contracts as the baseline that later changes must not break.
 - `export` writes the public contract and its imports to `.build/contract`, for other languages' generators.
@@ -53,6 +54,11 @@ RUNTIME_MIN: Final = "    6,\n    31,\n    1,\n"
 protoc demands its own version, although its output for these contracts also works on older runtimes. `tests/install`
 verifies this version.
 """
+GO_FOLDER: Final = ROOT / "client" / "go" / "v1"
+GO_PLUGINS: Final = ("protoc-gen-go", "protoc-gen-go-grpc")
+GO_SERVICE_FILE: Final = PACKAGE / "posting_service.proto"
+"""The Go module holds the code of this file and its imports, and leaves out the admin service."""
+GO_PROTOC_VERSION_PATTERN: Final = re.compile(r"^// (\t|- )protoc +\S+\n", re.MULTILINE)
 
 
 OUTCOME_HEAD: Final = '''\
@@ -149,6 +155,39 @@ def generate_package(contract: Path, package: Path, home: Path, files: list[File
         for enum, comments in documented_enums(file):
             if enum.name == "Outcome":
                 (target / OUTCOMES).write_text(outcome_module(enum, comments))
+
+
+def find_missing_go_plugins() -> list[str]:
+    """Return the names of protoc's Go plugins that are not on the PATH."""
+    return [plugin for plugin in GO_PLUGINS if shutil.which(plugin) is None]
+
+
+def generate_go(contract: Path) -> dict[str, str]:
+    """Return the Go code of the posting service and its messages, by file name."""
+    imports = {file.name: file.dependency for file in descriptors(contract)}
+    names = [GO_SERVICE_FILE.as_posix()]
+    for name in names:
+        names.extend(imported for imported in imports[name] if imported in imports and imported not in names)
+    with tempfile.TemporaryDirectory() as folder:
+        compile_files(contract, (), f"--go_out={folder}", f"--go-grpc_out={folder}", *names)
+        # Without protoc's version in the header, an upgrade of grpcio-tools does not outdate the code.
+        return {
+            path.name: GO_PROTOC_VERSION_PATTERN.sub("", path.read_text())
+            for path in (Path(folder) / PACKAGE).iterdir()
+        }
+
+
+def generate_all() -> None:
+    """Write the Python code, and the Go code if its plugins are installed."""
+    generate(PROTO, ROOT)
+    if missing := find_missing_go_plugins():
+        print(f"client/go/v1 was not generated, because {missing[0]} is missing: run 'make debian'.", file=sys.stderr)
+        return
+    sources = generate_go(PROTO)
+    for path in GO_FOLDER.glob("*.pb.go"):
+        path.unlink()
+    for name, source in sources.items():
+        (GO_FOLDER / name).write_text(source)
 
 
 def is_in_package(file: FileDescriptorProto, package: Path) -> bool:
@@ -329,7 +368,7 @@ def check() -> None:
 
 
 COMMANDS: Final[dict[str, Callable[[], None]]] = {
-    "generate": lambda: generate(PROTO, ROOT),
+    "generate": generate_all,
     "check": check,
     "baseline": lambda: write_baseline(PROTO),
     "export": lambda: export(PROTO, EXPORTED),

@@ -59,6 +59,15 @@ def test_the_contract_is_in_order() -> None:
     contract.check()
 
 
+def test_the_generated_go_code_is_current() -> None:
+    if missing := contract.find_missing_go_plugins():
+        pytest.skip(f"{missing[0]} is not installed")
+    committed = {path.name: path.read_text() for path in contract.GO_FOLDER.iterdir()}
+    generated = contract.generate_go(contract.PROTO)
+    stale = sorted(name for name in committed | generated if committed.get(name) != generated.get(name))
+    assert not stale, "run 'make proto'"
+
+
 def test_outcomes_are_the_engine_s_number_for_number() -> None:
     assert numbers(outcome_pb2.Outcome, "OUTCOME_") == {member.name: member.value for member in TOLD if member}
 

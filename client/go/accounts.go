@@ -1,0 +1,192 @@
+package postingengine
+
+import (
+	"context"
+	"time"
+
+	"golang.org/x/text/unicode/norm"
+	statuspb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+
+	pb "postingengine/v1"
+)
+
+// AccountFlags is a set of balance rules and status flags.
+type AccountFlags uint8
+
+const (
+	// DebitsMustNotExceedCredits keeps an account from spending more than its balance plus its overdraft limit.
+	DebitsMustNotExceedCredits = AccountFlags(pb.AccountFlag_ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS)
+	// CreditsMustNotExceedDebits is the same rule with debits and credits swapped.
+	CreditsMustNotExceedDebits = AccountFlags(pb.AccountFlag_ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS)
+	// Frozen accounts refuse every transfer except a release.
+	Frozen = AccountFlags(pb.AccountFlag_ACCOUNT_FLAG_FROZEN)
+	// Closed accounts permanently refuse every transfer.
+	Closed = AccountFlags(pb.AccountFlag_ACCOUNT_FLAG_CLOSED)
+)
+
+// Account holds the settings of an account.
+type Account struct {
+	// ID is the account's id. If it is zero, CreateAccount uses the id of Name.
+	ID ID
+	// Name is the display name, up to 256 bytes.
+	Name string
+	// Ledger is the code of the account's ledger, such as "EUR". It is required.
+	Ledger string
+	// Flags holds the balance rule. Without a rule, the balance may be any number.
+	Flags AccountFlags
+	// OverdraftLimit is how far below zero an account with a balance rule may go. In a response it is a Money.
+	OverdraftLimit Amount
+	// Code is a category from your chart of accounts.
+	Code uint16
+	// Reference is a searchable business key of up to 64 bytes.
+	Reference string
+	// ReferenceID is a business key in the form of an id. Set at most one of Reference and ReferenceID.
+	ReferenceID ID
+	// Description is one line of up to 256 bytes for people to read.
+	Description string
+}
+
+// AccountState is an account with its balances at the time of a read.
+type AccountState struct {
+	Account
+	// Version increases by one with each update of the account's settings.
+	Version   uint32
+	CreatedAt time.Time
+	// Balance is CreditsPosted minus DebitsPosted.
+	Balance Money
+	// Available is the amount that can be spent, after reservations and including the overdraft limit.
+	Available Money
+	// The totals of posted transfers and of open reservations.
+	DebitsPosted, CreditsPosted, DebitsReserved, CreditsReserved Money
+}
+
+// CreateAccount creates an account. Creating it again with the same fields succeeds, and reports Replayed.
+func (c *Client) CreateAccount(ctx context.Context, account Account) (Result, error) {
+	results, err := c.CreateAccounts(ctx, []Account{account})
+	return singleResult(account.ID, results, err)
+}
+
+// CreateAccounts creates accounts independently of each other. Check the Err of each result, as with PostBatch.
+func (c *Client) CreateAccounts(ctx context.Context, accounts []Account) ([]Result, error) {
+	if err := checkBatchSize(len(accounts), "accounts"); err != nil {
+		return nil, err
+	}
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	items := make([]*writeItem[*pb.Account], len(accounts))
+	for index, account := range accounts {
+		request, err := c.encodeAccount(ctx, account)
+		if err != nil {
+			return nil, withItem(err, index)
+		}
+		items[index] = &writeItem[*pb.Account]{id: decodeID(request.Id), request: request, chain: index}
+	}
+	return write(ctx, c, items, sendAccounts)
+}
+
+func sendAccounts(
+	ctx context.Context, service pb.PostingServiceClient, accounts []*pb.Account, attempt uint32, option grpc.CallOption,
+) ([]*pb.AccountResult, error) {
+	response, err := service.CreateAccounts(ctx, &pb.CreateAccountsRequest{Accounts: accounts, Attempt: attempt}, option)
+	return response.GetResults(), err
+}
+
+// GetAccount reads an account with its balances. It returns ErrNotFound if the account does not exist.
+func (c *Client) GetAccount(ctx context.Context, id ID) (*AccountState, error) {
+	states, err := c.GetAccounts(ctx, []ID{id})
+	if err != nil {
+		return nil, err
+	}
+	if states[0] == nil {
+		return nil, notFound("account", id)
+	}
+	return states[0], nil
+}
+
+// GetAccounts reads accounts in the order of ids. The entry of an account that does not exist is nil.
+func (c *Client) GetAccounts(ctx context.Context, ids []ID) ([]*AccountState, error) {
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	var response *pb.GetAccountsResponse
+	err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+		if response, err = service.GetAccounts(ctx, &pb.GetAccountsRequest{Ids: encodeIDs(ids)}); err != nil {
+			return err
+		}
+		return checkLookups(response.Accounts, len(ids))
+	})
+	if err != nil {
+		return nil, err
+	}
+	return decodeAll(ctx, response.Accounts, c.decodeAccount)
+}
+
+// checkLookups fails unless the server read or ruled out each of the count records.
+func checkLookups[Lookup interface{ GetFault() *statuspb.Status }](lookups []Lookup, count int) error {
+	if len(lookups) != count {
+		return malformed("does not have one result per id")
+	}
+	for _, lookup := range lookups {
+		if status := lookup.GetFault(); status != nil && codes.Code(status.Code) != codes.NotFound {
+			return faultFromStatus(status)
+		}
+	}
+	return nil
+}
+
+func (c *Client) encodeAccount(ctx context.Context, account Account) (*pb.Account, error) {
+	var e encoder
+	if account.ID.IsZero() && account.Name != "" {
+		account.ID, e.err = IDFromName(account.Name)
+		account.Name = norm.NFC.String(account.Name)
+	}
+	if account.OverdraftLimit == All {
+		e.fail(invalid("overdraft_limit", "overdraft_limit must be a number; for no limit, omit the balance rule"))
+	}
+	ledger, err := c.ledgerByCode(ctx, account.Ledger)
+	e.fail(err)
+	request := &pb.Account{
+		Id:             e.requiredID("id", account.ID),
+		Name:           e.text("name", account.Name),
+		Ledger:         ledger.Number,
+		Flags:          encodeFlags[pb.AccountFlag](uint8(account.Flags)),
+		OverdraftLimit: e.amount("overdraft_limit", account.OverdraftLimit, ledger),
+		Code:           uint32(account.Code),
+		ReferenceText:  e.text("reference_text", account.Reference),
+		Reference:      account.ReferenceID.encodeOptional(),
+		Description:    e.text("description", account.Description),
+	}
+	return request, e.err
+}
+
+// decodeAccount returns nil for an account that does not exist.
+func (c *Client) decodeAccount(ctx context.Context, lookup *pb.AccountAnswer) (*AccountState, error) {
+	state := lookup.GetState()
+	if state == nil {
+		return nil, nil
+	}
+	account, balances := state.GetAccount(), state.GetBalances()
+	ledger, err := c.ledgerByNumber(ctx, account.GetLedger(), false)
+	return &AccountState{
+		Account: Account{
+			ID:             decodeID(account.GetId()),
+			Name:           account.GetName(),
+			Ledger:         ledger.Code,
+			Flags:          AccountFlags(decodeFlags(account.GetFlags())),
+			OverdraftLimit: ledger.decodeAmount(account.GetOverdraftLimit()),
+			Code:           uint16(account.GetCode()),
+			Reference:      account.GetReferenceText(),
+			ReferenceID:    decodeReferenceID(account.GetReference(), account.GetReferenceText()),
+			Description:    account.GetDescription(),
+		},
+		Version:         state.Version,
+		CreatedAt:       decodeTime(state.CreatedAt),
+		Balance:         ledger.decodeBalance(balances.GetBalance()),
+		Available:       ledger.decodeBalance(balances.GetAvailable()),
+		DebitsPosted:    ledger.decodeAmount(balances.GetDebitsPosted()),
+		CreditsPosted:   ledger.decodeAmount(balances.GetCreditsPosted()),
+		DebitsReserved:  ledger.decodeAmount(balances.GetDebitsReserved()),
+		CreditsReserved: ledger.decodeAmount(balances.GetCreditsReserved()),
+	}, err
+}

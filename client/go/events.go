@@ -1,0 +1,246 @@
+package postingengine
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	pb "postingengine/v1"
+)
+
+// The kinds of events that are not transfers.
+const (
+	KindCreateAccount = Kind(pb.EventKind_EVENT_KIND_CREATE_ACCOUNT)
+	KindUpdateAccount = Kind(pb.EventKind_EVENT_KIND_UPDATE_ACCOUNT)
+	KindExpire        = Kind(pb.EventKind_EVENT_KIND_EXPIRE)
+	KindSettings      = Kind(pb.EventKind_EVENT_KIND_SETTINGS)
+)
+
+const (
+	eventBytes = 128
+	// streamIdleFirst is how long a stream may be quiet. Servers report progress at least every two seconds.
+	streamIdleFirst = 5 * time.Second
+	streamIdleMax   = 40 * time.Second
+)
+
+// EventQuery selects events. An event must pass every filter. Without Cursor and From, only new events are delivered.
+type EventQuery struct {
+	// Cursor resumes after the event that returned it, and takes precedence over From.
+	Cursor string
+	// From starts at the first event booked at or after this time. Use time.Unix(0, 0) for all events.
+	From    time.Time
+	Ledgers []string
+	// Accounts selects the events with one of these accounts on either side.
+	Accounts []ID
+	Kinds    []Kind
+	Codes    []uint16
+	// WithRefusals includes refused requests.
+	WithRefusals bool
+}
+
+// Event is one change to the ledger, such as a posted transfer or a created account.
+type Event struct {
+	// ID is the id of the transfer, the created account or the expired reservation.
+	ID   ID
+	Kind Kind
+	// Debit and Credit are the accounts of a transfer. For KindUpdateAccount, Debit is the updated account.
+	Debit, Credit ID
+	// Amount is the amount moved, reserved or released. For a refusal it is the requested amount.
+	Amount  Money
+	Ledger  string
+	Outcome Outcome
+	// TookEffect is false if the request was refused.
+	TookEffect bool
+	// Original is the transfer that the event commits, releases or reverses.
+	Original ID
+	BookedAt time.Time
+	// EffectiveAt is the value date. It equals BookedAt if the transfer has none.
+	EffectiveAt time.Time
+	Code        uint16
+	Reference   string
+	ReferenceID ID
+	Description string
+	// Group and Position identify the event permanently, so use them to detect a redelivery.
+	Group    uint32
+	Position uint64
+
+	before cursor
+}
+
+// Cursor returns the cursor that resumes after this event. Store it together with the result of your work.
+func (e Event) Cursor() string {
+	next := &pb.GroupPosition{Group: e.Group, Position: e.Position + 1, Time: uint64(e.BookedAt.UnixNano())}
+	return e.before.advancedTo(next).String()
+}
+
+// Events calls handle for each event, in the journal order of each group, until handle returns an error or the context
+// ends. It returns that error, or an *Error if the stream cannot start or fails permanently.
+//
+// After the stream has started, the client resumes it at any router without a gap, however long that takes.
+func (c *Client) Events(ctx context.Context, query EventQuery, handle func(Event) error) error {
+	stream, err := c.newEventStream(ctx, query)
+	if err != nil {
+		return err
+	}
+	startDeadline := time.Now().Add(c.config.Timeout)
+	for {
+		router := c.preferred.Load()
+		f := c.attemptAt(ctx, router, func(attemptCtx context.Context, service pb.PostingServiceClient) error {
+			return stream.receive(ctx, attemptCtx, service, handle)
+		})
+		if f == nil {
+			return stream.deliveryErr
+		}
+		stream.failures++
+		mayRetry := f.isTransient && (len(stream.cursor) > 0 || time.Now().Before(startDeadline))
+		if mayRetry && c.backOff(ctx, router, f, stream.failures) {
+			continue
+		}
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+		return f.toError()
+	}
+}
+
+// eventStream holds the state of one call of Events across its connections.
+type eventStream struct {
+	client  *Client
+	request *pb.SubscribeRequest
+	// cursor is empty until the first response.
+	cursor   cursor
+	failures int
+	idleMax  time.Duration
+	// deliveryErr is the error that ends the stream, usually the handler's.
+	deliveryErr error
+}
+
+func (c *Client) newEventStream(ctx context.Context, query EventQuery) (*eventStream, error) {
+	var e encoder
+	request := &pb.SubscribeRequest{
+		Accounts: encodeIDs(query.Accounts), Codes: encodeCodes(query.Codes), WithRefusals: query.WithRefusals,
+	}
+	for _, kind := range query.Kinds {
+		request.Kinds = append(request.Kinds, pb.EventKind(kind))
+	}
+	for _, code := range query.Ledgers {
+		ledger, err := c.ledgerByCode(ctx, code)
+		if err != nil {
+			return nil, err
+		}
+		request.Ledgers = append(request.Ledgers, ledger.Number)
+	}
+	stream := &eventStream{client: c, request: request, idleMax: streamIdleFirst}
+	if query.Cursor != "" {
+		start, err := parseCursor(query.Cursor)
+		e.fail(err)
+		stream.resumeAt(start)
+	} else if !query.From.IsZero() {
+		from := e.time("from_time", query.From)
+		request.FromTime = &from
+	}
+	return stream, e.err
+}
+
+// resumeAt makes the next connection start at a cursor. A group that was added later starts at its first event.
+func (s *eventStream) resumeAt(start cursor) {
+	s.request.Begin, s.request.FromTime = start.positions(), new(uint64)
+}
+
+// receive delivers the events of one connection. It returns nil only after it has set deliveryErr.
+//
+// attemptCtx carries the bearer token of this connection, so other calls must use ctx.
+func (s *eventStream) receive(
+	ctx, attemptCtx context.Context, service pb.PostingServiceClient, handle func(Event) error,
+) error {
+	if len(s.cursor) > 0 {
+		s.resumeAt(s.cursor)
+	}
+	streamCtx, cancel := context.WithCancel(attemptCtx)
+	defer cancel()
+	watchdog := time.AfterFunc(s.idleMax, cancel)
+	defer watchdog.Stop()
+	responses, err := service.Subscribe(streamCtx, s.request)
+	for count := 1; err == nil; count++ {
+		var response *pb.SubscribeResponse
+		if response, err = responses.Recv(); err != nil {
+			break
+		}
+		watchdog.Stop() // The time that the handler takes does not count.
+		if count > 1 {  // A server may send the first response and then fail at once.
+			s.failures, s.idleMax = 0, streamIdleFirst
+		}
+		var events []Event
+		if events, err = s.decodeEvents(ctx, response); errors.Is(err, ErrNotAllowed) {
+			s.deliveryErr = err
+			return nil
+		} else if err != nil {
+			break
+		}
+		for _, event := range events {
+			if s.deliveryErr = ctx.Err(); s.deliveryErr == nil {
+				s.deliveryErr = handle(event)
+			}
+			if s.deliveryErr != nil {
+				return nil
+			}
+		}
+		s.cursor = s.cursor.advancedTo(response.Next...)
+		watchdog.Reset(s.idleMax)
+	}
+	if streamCtx.Err() != nil && ctx.Err() == nil {
+		if s.idleMax < streamIdleMax {
+			s.idleMax *= 2 // The groups may be slow, and the stream would then never start.
+		}
+		return &fault{code: codes.Unavailable, message: "the event stream stalled", item: -1, isTransient: true}
+	}
+	return err
+}
+
+// decodeEvents unpacks the records of a response. SubscribeResponse in event.proto gives the layout.
+func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeResponse) ([]Event, error) {
+	events := make([]Event, len(response.Packed)/eventBytes)
+	if len(response.Packed)%eventBytes != 0 || len(response.Positions) != 8*len(events) {
+		return nil, malformed("has incomplete events")
+	}
+	texts := map[int]*pb.EventTexts{}
+	for _, text := range response.Texts {
+		texts[int(text.Event)] = text
+	}
+	order := binary.LittleEndian
+	for index := range events {
+		record, text := response.Packed[index*eventBytes:], texts[index]
+		outcome := pb.Outcome(order.Uint16(record[124:]))
+		ledger, err := s.client.ledgerByNumber(ctx, order.Uint32(record[112:]), !tookEffect(outcome))
+		if err != nil {
+			return nil, err
+		}
+		events[index] = Event{
+			ID:          decodeID(record),
+			Debit:       decodeID(record[16:]),
+			Credit:      decodeID(record[32:]),
+			Amount:      ledger.decodeAmount(&pb.Uint128{Low: order.Uint64(record[48:]), High: order.Uint64(record[56:])}),
+			Original:    decodeID(record[64:]),
+			ReferenceID: decodeReferenceID(record[80:], text.GetReferenceText()),
+			EffectiveAt: decodeTime(order.Uint64(record[96:])),
+			BookedAt:    decodeTime(order.Uint64(record[104:])),
+			Ledger:      ledger.Code,
+			Code:        order.Uint16(record[120:]),
+			Kind:        Kind(record[122]),
+			Outcome:     decodeOutcome(outcome),
+			TookEffect:  tookEffect(outcome),
+			Reference:   text.GetReferenceText(),
+			Description: text.GetDescription(),
+			Group:       response.Group,
+			Position:    order.Uint64(response.Positions[8*index:]),
+			before:      s.cursor,
+		}
+		if events[index].EffectiveAt.IsZero() {
+			events[index].EffectiveAt = events[index].BookedAt
+		}
+	}
+	return events, nil
+}

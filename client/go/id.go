@@ -1,0 +1,146 @@
+package postingengine
+
+import (
+	"crypto/rand"
+	"encoding/binary"
+	"encoding/hex"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"golang.org/x/text/unicode/norm"
+
+	"postingengine/internal/blake2b"
+)
+
+// ID identifies an account or a transfer. The zero ID means "none".
+//
+// A UUID type that is defined as [16]byte converts directly, as in postingengine.ID(uuid.New()).
+type ID [16]byte
+
+const namePrefix = "name:"
+
+// newestID is the last id that NewID returned.
+var newestID struct {
+	sync.Mutex
+	timeMs int64
+	id     ID
+}
+
+// NewID returns a new time-ordered id, a UUID of version 7. Ids ascend within a process, even if the clock is set back.
+//
+// Store the id before you post with it, because a retry with another id can move the money twice.
+func NewID() ID {
+	newestID.Lock()
+	defer newestID.Unlock()
+	id := &newestID.id
+	nowMs := time.Now().UnixMilli()
+	if nowMs <= newestID.timeMs {
+		binary.BigEndian.PutUint64(id[8:], binary.BigEndian.Uint64(id[8:])+1)
+		return *id
+	}
+	newestID.timeMs = nowMs
+	binary.BigEndian.PutUint64(id[:8], uint64(nowMs)<<16)
+	if _, err := rand.Read(id[6:]); err != nil {
+		panic(fmt.Errorf("postingengine: cannot read random bytes for an id: %w", err))
+	}
+	id[6] = id[6]&0x0F | 0x70
+	id[8] = id[8]&0x1F | 0x80 // The bit after the variant stays clear, to leave room for incrementing.
+	return *id
+}
+
+// IDFromName returns the permanent id of a name. Every client computes the same id, which the command line writes as
+// name:NAME. A name must not be empty, begin or end with white space, or begin with "name:".
+func IDFromName(name string) (ID, error) {
+	switch {
+	case name == "" || name != strings.TrimFunc(name, isSpace):
+		return ID{}, invalid("name", "a name must not be empty, or begin or end with white space; got %q", name)
+	case strings.HasPrefix(name, namePrefix):
+		return ID{}, invalid("name", "the name %q has the command line's prefix: remove %q", name, namePrefix)
+	case !utf8.ValidString(name):
+		return ID{}, invalid("name", "a name must be valid UTF-8; got %q", name)
+	}
+	// Go inserts a joiner after 30 combining marks in a row, so the id would differ from that of the other clients.
+	normalized := norm.NFC.String(name)
+	if strings.Count(normalized, norm.GraphemeJoiner) != strings.Count(name, norm.GraphemeJoiner) {
+		return ID{}, invalid("name", "a name must not have more than 30 combining marks in a row; got %q", name)
+	}
+	id := ID(blake2b.Sum128([]byte(normalized), "posting-engine"))
+	id[6] = id[6]&0x0F | 0x80
+	id[8] = id[8]&0x3F | 0x80
+	return id, nil
+}
+
+// MustIDFromName is like IDFromName, but panics if the name is invalid. Use it for names that your program controls.
+func MustIDFromName(name string) ID {
+	id, err := IDFromName(name)
+	if err != nil {
+		panic(err)
+	}
+	return id
+}
+
+// isSpace includes the four ASCII separators, because the other clients count them as white space.
+func isSpace(character rune) bool {
+	return unicode.IsSpace(character) || 0x1C <= character && character <= 0x1F
+}
+
+// ParseID parses a UUID, 32 hexadecimal digits, or "name:" followed by a name.
+func ParseID(text string) (ID, error) {
+	if strings.HasPrefix(text, namePrefix) {
+		return IDFromName(text[len(namePrefix):])
+	}
+	digits := text
+	if len(text) == 36 && text[8] == '-' && text[13] == '-' && text[18] == '-' && text[23] == '-' {
+		digits = strings.Replace(text, "-", "", 4)
+	}
+	decoded, err := hex.DecodeString(digits)
+	if err != nil || len(decoded) != len(ID{}) {
+		return ID{}, invalid("id", "an id must be a UUID, 32 hexadecimal digits or name:TEXT; got %q", text)
+	}
+	return decodeID(decoded), nil
+}
+
+// IsZero reports whether the id is all zeros, which means "none".
+func (id ID) IsZero() bool { return id == ID{} }
+
+// String formats the id as a UUID.
+func (id ID) String() string {
+	return fmt.Sprintf("%x-%x-%x-%x-%x", id[:4], id[4:6], id[6:8], id[8:10], id[10:])
+}
+
+// MarshalText formats the id as a UUID, for JSON and other text encodings.
+func (id ID) MarshalText() ([]byte, error) { return []byte(id.String()), nil }
+
+// UnmarshalText accepts the same forms as ParseID.
+func (id *ID) UnmarshalText(text []byte) (err error) {
+	*id, err = ParseID(string(text))
+	return err
+}
+
+// encodeOptional returns the id's bytes, or nil for the zero ID.
+func (id ID) encodeOptional() []byte {
+	if id.IsZero() {
+		return nil
+	}
+	return id[:]
+}
+
+// encode returns the id's bytes in a slice of their own.
+func (id ID) encode() []byte { return id[:] }
+
+func encodeIDs(ids []ID) [][]byte {
+	encoded := make([][]byte, len(ids))
+	for index, id := range ids {
+		encoded[index] = id.encode()
+	}
+	return encoded
+}
+
+func decodeID(encoded []byte) (id ID) {
+	copy(id[:], encoded)
+	return id
+}

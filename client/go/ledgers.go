@@ -1,0 +1,99 @@
+package postingengine
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	pb "postingengine/v1"
+)
+
+// Ledger is a currency or an asset.
+type Ledger struct {
+	// Number is the ledger's number in the gRPC API.
+	Number uint32
+	// Code is the ledger's name in this package, such as "EUR".
+	Code string
+	// Scale is the number of decimal places.
+	Scale int
+}
+
+// Ledgers reads the cluster's ledgers.
+func (c *Client) Ledgers(ctx context.Context) ([]Ledger, error) {
+	var ledgers []Ledger
+	err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+		ledgers, err = c.refreshLedgers(ctx, service)
+		return err
+	})
+	return append([]Ledger(nil), ledgers...), err
+}
+
+func (c *Client) refreshLedgers(ctx context.Context, service pb.PostingServiceClient) ([]Ledger, error) {
+	var ledgers []Ledger
+	for request := new(pb.ListLedgersRequest); ; {
+		response, err := service.ListLedgers(ctx, request)
+		if err != nil {
+			return nil, err
+		}
+		for _, ledger := range response.Ledgers {
+			ledgers = append(ledgers, Ledger{ledger.Ledger, ledger.Code, int(ledger.Scale)})
+		}
+		if request.PageToken = response.NextPageToken; request.PageToken == "" {
+			c.ledgers.Store(&ledgers)
+			return ledgers, nil
+		}
+	}
+}
+
+func (c *Client) cachedLedgers() []Ledger {
+	if ledgers := c.ledgers.Load(); ledgers != nil {
+		return *ledgers
+	}
+	return nil
+}
+
+func findLedger(ledgers []Ledger, matches func(Ledger) bool) (Ledger, bool) {
+	for _, ledger := range ledgers {
+		if matches(ledger) {
+			return ledger, true
+		}
+	}
+	return Ledger{}, false
+}
+
+// ledgerByCode resolves the ledger of a request. It reads the ledgers again for an unknown code, which may be new.
+func (c *Client) ledgerByCode(ctx context.Context, code string) (Ledger, error) {
+	hasCode := func(ledger Ledger) bool { return ledger.Code == code }
+	if ledger, isKnown := findLedger(c.cachedLedgers(), hasCode); isKnown {
+		return ledger, nil
+	}
+	ledgers, err := c.Ledgers(ctx)
+	if ledger, isKnown := findLedger(ledgers, hasCode); isKnown || err != nil {
+		return ledger, err
+	}
+	codes := make([]string, len(ledgers))
+	for index, ledger := range ledgers {
+		codes[index] = ledger.Code
+	}
+	return Ledger{}, invalid("ledger", "ledger must be one of %s; got %q", strings.Join(codes, ", "), code)
+}
+
+// ledgerByNumber resolves the ledger of a record in a response.
+//
+// A refused request can name a ledger that does not exist, and then gets a Ledger without a code. For other records the
+// lookup is retried until the router knows the ledger, because a guessed scale would misstate the amounts.
+func (c *Client) ledgerByNumber(ctx context.Context, number uint32, isRefusal bool) (Ledger, error) {
+	hasNumber := func(ledger Ledger) bool { return ledger.Number == number }
+	ledger, isKnown := findLedger(c.cachedLedgers(), hasNumber)
+	if isKnown || number == 0 {
+		return ledger, nil
+	}
+	err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) error {
+		ledgers, err := c.refreshLedgers(ctx, service)
+		if ledger, isKnown = findLedger(ledgers, hasNumber); err == nil && !isKnown && !isRefusal {
+			return malformed(fmt.Sprintf("does not list ledger %d", number))
+		}
+		return err
+	})
+	return ledger, err
+}

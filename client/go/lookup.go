@@ -1,0 +1,131 @@
+package postingengine
+
+import (
+	"context"
+	"math"
+	"time"
+
+	pb "postingengine/v1"
+)
+
+// ReservationState says whether a reservation is open, or how it ended.
+type ReservationState string
+
+// The states of a reservation.
+const (
+	Open      ReservationState = "OPEN"
+	Committed ReservationState = "COMMITTED"
+	Released  ReservationState = "RELEASED"
+	Expired   ReservationState = "EXPIRED"
+)
+
+// StoredTransfer is a transfer as it was requested, with its outcome and its current state.
+type StoredTransfer struct {
+	Transfer
+	Outcome Outcome
+	// TookEffect is false if the transfer was refused.
+	TookEffect bool
+	BookedAt   time.Time
+	// Moved is the amount that was moved or reserved. It differs from Amount for All and for a balancing transfer.
+	Moved Money
+	// Reversed is the amount reversed so far, or nil if the engine did not report it.
+	Reversed *Money
+	// State is empty unless the transfer is a successful reservation.
+	State ReservationState
+	// Remaining is the amount that a reservation still holds.
+	Remaining Money
+	// Committed is the amount of a reservation that was committed so far, or nil if the engine did not report it.
+	Committed *Money
+	// Duplicates lists other transfers that took effect under the same id, which is a bug in the caller.
+	Duplicates []*StoredTransfer
+}
+
+// GetTransfer reads a transfer, whether it took effect or was refused. It returns ErrNotFound for an unused id.
+//
+// ErrNotFound does not settle an unknown outcome, because the request may still be on its way. Post it again instead.
+func (c *Client) GetTransfer(ctx context.Context, id ID) (*StoredTransfer, error) {
+	transfers, err := c.GetTransfers(ctx, []ID{id})
+	if err != nil {
+		return nil, err
+	}
+	if transfers[0] == nil {
+		return nil, notFound("transfer", id)
+	}
+	return transfers[0], nil
+}
+
+// GetTransfers reads transfers in the order of ids. The entry of an unused id is nil.
+func (c *Client) GetTransfers(ctx context.Context, ids []ID) ([]*StoredTransfer, error) {
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	var response *pb.GetTransfersResponse
+	err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+		if response, err = service.GetTransfers(ctx, &pb.GetTransfersRequest{Ids: encodeIDs(ids)}); err != nil {
+			return err
+		}
+		return checkLookups(response.Transfers, len(ids))
+	})
+	if err != nil {
+		return nil, err
+	}
+	return decodeAll(ctx, response.Transfers, c.decodeTransferLookup)
+}
+
+func (c *Client) decodeTransferLookup(ctx context.Context, lookup *pb.TransferAnswer) (*StoredTransfer, error) {
+	if lookup.GetStored() == nil {
+		return nil, nil
+	}
+	stored, err := c.decodeStoredTransfer(ctx, lookup.GetStored())
+	if err == nil && len(lookup.Duplicates) > 0 {
+		stored.Duplicates, err = decodeAll(ctx, lookup.Duplicates, c.decodeStoredTransfer)
+	}
+	return stored, err
+}
+
+func (c *Client) decodeStoredTransfer(ctx context.Context, stored *pb.StoredTransfer) (*StoredTransfer, error) {
+	ledger, err := c.ledgerByNumber(ctx, stored.GetTransfer().GetLedger(), !tookEffect(stored.Outcome))
+	decodeOptional := func(amount *pb.Uint128) *Money {
+		if amount == nil {
+			return nil
+		}
+		money := ledger.decodeAmount(amount)
+		return &money
+	}
+	return &StoredTransfer{
+		Transfer:   decodeTransfer(stored.GetTransfer(), ledger),
+		Outcome:    decodeOutcome(stored.Outcome),
+		TookEffect: tookEffect(stored.Outcome),
+		BookedAt:   decodeTime(stored.Timestamp),
+		Moved:      ledger.decodeAmount(stored.Moved),
+		Reversed:   decodeOptional(stored.Reversed),
+		State:      ReservationState(trimEnum(stored.ReservationState, "RESERVATION_STATE_")),
+		Remaining:  ledger.decodeAmount(stored.Remaining),
+		Committed:  decodeOptional(stored.Committed),
+	}, err
+}
+
+func decodeTransfer(encoded *pb.Transfer, ledger Ledger) Transfer {
+	transfer := Transfer{
+		ID:           decodeID(encoded.GetId()),
+		Debit:        decodeID(encoded.GetDebitAccount()),
+		Credit:       decodeID(encoded.GetCreditAccount()),
+		Amount:       ledger.decodeAmount(encoded.GetAmount()),
+		Ledger:       ledger.Code,
+		Kind:         Kind(encoded.GetKind()),
+		Original:     decodeID(encoded.GetFollowed()),
+		Flags:        TransferFlags(decodeFlags(encoded.GetFlags())),
+		ExpiresAfter: time.Duration(encoded.GetTimeoutS()) * time.Second,
+		EffectiveAt:  decodeTime(encoded.GetEffectiveAt()),
+		Code:         uint16(encoded.GetCode()),
+		Reference:    encoded.GetReferenceText(),
+		ReferenceID:  decodeReferenceID(encoded.GetReference(), encoded.GetReferenceText()),
+		Description:  encoded.GetDescription(),
+	}
+	isMaximum := encoded.GetAmount().GetHigh()&encoded.GetAmount().GetLow() == math.MaxUint64
+	if transfer.Kind == KindRelease {
+		transfer.Amount = nil
+	} else if isMaximum && (transfer.Kind == KindCommit || transfer.Kind == KindReverse) {
+		transfer.Amount = All
+	}
+	return transfer
+}

@@ -1,0 +1,134 @@
+package postingengine
+
+import (
+	"context"
+	"math/rand"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+
+	pb "postingengine/v1"
+)
+
+const (
+	backoffFirst = 20 * time.Millisecond
+	backoffMax   = 500 * time.Millisecond
+	pushbackMax  = 5 * time.Second
+	// attemptTimeoutFirst is how long the client waits for one router before it tries the next.
+	attemptTimeoutFirst = 3 * time.Second
+	// attemptTimeMin must remain for a retry to start, because a shorter attempt only makes the outcome unknown.
+	attemptTimeMin = 10 * time.Millisecond
+)
+
+// attemptFunc makes one attempt at one router.
+type attemptFunc func(ctx context.Context, service pb.PostingServiceClient) error
+
+// retry repeats an attempt at the routers in turn. It returns nil after a success, or the last fault if that fault is
+// permanent or the deadline is near.
+func (c *Client) retry(ctx context.Context, attempt attemptFunc) *fault {
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	if f := c.checkUsable(ctx); f != nil {
+		return f
+	}
+	timeout := attemptTimeoutFirst
+	var earlier *fault
+	for failures := 1; ; failures++ {
+		router, started := c.preferred.Load(), time.Now()
+		attemptCtx, cancelAttempt := context.WithTimeout(ctx, timeout)
+		f := c.attemptAt(attemptCtx, router, attempt)
+		cancelAttempt()
+		if f == nil || !f.isTransient {
+			return f
+		}
+		if time.Since(started) > timeout/2 {
+			timeout *= 2 // A large batch may need more time, and would otherwise never finish.
+		}
+		if !c.backOff(ctx, router, f, failures) {
+			if f.code == codes.DeadlineExceeded && earlier != nil && earlier.code != f.code {
+				f.message += "; an earlier attempt failed: " + earlier.message
+			}
+			if f.cause = ctx.Err(); f.cause == nil && !c.isClosed.Load() {
+				f.cause = context.DeadlineExceeded // The client stops retrying shortly before the deadline.
+			}
+			return f
+		}
+		earlier = f
+	}
+}
+
+// read is retry for a call that changes nothing.
+func (c *Client) read(ctx context.Context, attempt attemptFunc) error {
+	if f := c.retry(ctx, attempt); f != nil {
+		return f.toError()
+	}
+	return nil
+}
+
+// checkUsable returns a fault if the client is closed or the context has ended.
+func (c *Client) checkUsable(ctx context.Context) *fault {
+	if c.isClosed.Load() {
+		return &fault{code: codes.Canceled, message: "the client is closed", item: -1}
+	}
+	if err := ctx.Err(); err != nil {
+		return &fault{code: codes.Canceled, message: err.Error(), item: -1, cause: err}
+	}
+	return nil
+}
+
+// attemptAt makes one attempt at the router with this index, with the current bearer token.
+func (c *Client) attemptAt(ctx context.Context, router int32, attempt attemptFunc) *fault {
+	if c.config.Token != nil {
+		token, err := c.config.Token(ctx)
+		if err != nil {
+			return &fault{code: codes.Unauthenticated, message: "cannot get a token: " + err.Error(), item: -1, cause: err}
+		}
+		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)
+	}
+	if err := attempt(ctx, pb.NewPostingServiceClient(c.connections[router])); err != nil {
+		return faultFromError(err)
+	}
+	return nil
+}
+
+// backOff switches to the next router and pauses. It reports whether another attempt may start.
+func (c *Client) backOff(ctx context.Context, failedRouter int32, f *fault, failures int) bool {
+	// Concurrent calls that failed at the same router move on only once.
+	c.preferred.CompareAndSwap(failedRouter, (failedRouter+1)%int32(len(c.connections)))
+	pause := pauseAfter(f, failures, len(c.connections))
+	if deadline, hasDeadline := ctx.Deadline(); hasDeadline && pause+attemptTimeMin >= time.Until(deadline) {
+		return false
+	}
+	timer := time.NewTimer(pause)
+	defer timer.Stop()
+	select {
+	case <-ctx.Done():
+	case <-timer.C:
+	}
+	return c.checkUsable(ctx) == nil
+}
+
+// pauseAfter returns the pause after consecutive failures. A pause that the engine requested takes precedence.
+// Otherwise the next router is tried at once, and the pause doubles after each round over all routers.
+func pauseAfter(f *fault, failures, routers int) time.Duration {
+	if pause := f.retryAfter; pause > 0 {
+		if pause > pushbackMax {
+			pause = pushbackMax
+		}
+		return pause + jitter(pause/2)
+	}
+	if failures%routers != 0 {
+		return 0
+	}
+	pause := backoffFirst
+	for round := 1; round < failures/routers && pause < backoffMax; round++ {
+		pause *= 2
+	}
+	if pause > backoffMax {
+		pause = backoffMax
+	}
+	return pause - jitter(pause/2)
+}
+
+func jitter(limit time.Duration) time.Duration { return time.Duration(rand.Int63n(int64(limit) + 1)) }

@@ -1,0 +1,124 @@
+package postingengine
+
+import (
+	"context"
+	"time"
+
+	pb "postingengine/v1"
+)
+
+// TransferQuery selects transfers. It needs an account or a reference, and a transfer must pass every filter.
+type TransferQuery struct {
+	// Account selects the transfers with this account on either side.
+	Account     ID
+	Reference   string
+	ReferenceID ID
+	Ledger      string
+	Kinds       []Kind
+	Codes       []uint16
+	// From is the earliest booking time, inclusive, and To the latest, exclusive. A zero time means no bound.
+	From, To time.Time
+	// AmountMin and AmountMax are inclusive bounds of the amount moved. They require Ledger.
+	AmountMin, AmountMax Amount
+	// WithRefusals includes refused transfers.
+	WithRefusals bool
+	// OpenReservations selects only the open reservations of Account.
+	OpenReservations bool
+	NewestFirst      bool
+	// PageSize is the number of transfers per request. The default is 1000.
+	PageSize int32
+}
+
+// AccountQuery selects accounts. An account must pass every filter that is set.
+type AccountQuery struct {
+	Ledger string
+	// Name selects the accounts with this name, or with this prefix if it ends in an asterisk.
+	Name        string
+	Reference   string
+	ReferenceID ID
+	Codes       []uint16
+	// PageSize is the number of accounts per request. The default is 1000.
+	PageSize int32
+}
+
+// FindTransfers searches for transfers, and returns them in booking order.
+func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterator[*StoredTransfer] {
+	ledger, err := c.ledgerFilter(ctx, query.Ledger)
+	e := encoder{err}
+	if query.Ledger == "" && (query.AmountMin != nil || query.AmountMax != nil) {
+		e.fail(invalid("ledger", "a search by amount requires the ledger, which gives the decimal places"))
+	}
+	request := &pb.ListTransfersRequest{
+		Account:       query.Account.encodeOptional(),
+		ReferenceText: e.text("reference_text", query.Reference),
+		Reference:     query.ReferenceID.encodeOptional(),
+		Ledger:        ledger.Number,
+		Codes:         encodeCodes(query.Codes),
+		FromTime:      e.time("from_time", query.From),
+		ToTime:        e.time("to_time", query.To),
+		AmountMin:     e.amount("amount_min", query.AmountMin, ledger),
+		AmountMax:     e.amount("amount_max", query.AmountMax, ledger),
+		WithRefusals:  query.WithRefusals,
+		OpenHolds:     query.OpenReservations,
+		NewestFirst:   query.NewestFirst,
+		PageSize:      query.PageSize,
+	}
+	for _, kind := range query.Kinds {
+		request.Kinds = append(request.Kinds, pb.TransferKind(kind))
+	}
+	return newIterator(ctx, c, e.err, func(ctx context.Context, token string) ([]*StoredTransfer, string, error) {
+		request.PageToken = token
+		var page *pb.ListTransfersResponse
+		err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+			page, err = service.ListTransfers(ctx, request)
+			return err
+		})
+		if err != nil {
+			return nil, "", err
+		}
+		transfers, err := decodeAll(ctx, page.Transfers, c.decodeStoredTransfer)
+		return transfers, page.NextPageToken, err
+	})
+}
+
+// FindAccounts searches for accounts, and returns them with their balances.
+func (c *Client) FindAccounts(ctx context.Context, query AccountQuery) *Iterator[*AccountState] {
+	ledger, err := c.ledgerFilter(ctx, query.Ledger)
+	e := encoder{err}
+	request := &pb.ListAccountsRequest{
+		Ledger:        ledger.Number,
+		Name:          e.text("name", query.Name),
+		ReferenceText: e.text("reference_text", query.Reference),
+		Reference:     query.ReferenceID.encodeOptional(),
+		Codes:         encodeCodes(query.Codes),
+		PageSize:      query.PageSize,
+	}
+	return newIterator(ctx, c, e.err, func(ctx context.Context, token string) ([]*AccountState, string, error) {
+		request.PageToken = token
+		var page *pb.ListAccountsResponse
+		err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+			if page, err = service.ListAccounts(ctx, request); err != nil {
+				return err
+			}
+			for _, lookup := range page.Accounts {
+				if lookup.GetState() == nil {
+					return faultFromStatus(lookup.GetFault())
+				}
+			}
+			return nil
+		})
+		if err != nil {
+			return nil, "", err
+		}
+		accounts, err := decodeAll(ctx, page.Accounts, c.decodeAccount)
+		return accounts, page.NextPageToken, err
+	})
+}
+
+// ledgerFilter resolves an optional ledger. The number 0 selects all ledgers.
+func (c *Client) ledgerFilter(ctx context.Context, code string) (Ledger, error) {
+	if code == "" {
+		return Ledger{}, nil
+	}
+	return c.ledgerByCode(ctx, code)
+}

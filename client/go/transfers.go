@@ -1,0 +1,248 @@
+package postingengine
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"google.golang.org/grpc"
+
+	pb "postingengine/v1"
+)
+
+// Kind is the operation that a transfer performs, or the type of an event.
+type Kind uint8
+
+// The kinds of transfers.
+const (
+	KindPost    = Kind(pb.TransferKind_TRANSFER_KIND_POST)
+	KindReserve = Kind(pb.TransferKind_TRANSFER_KIND_RESERVE)
+	KindCommit  = Kind(pb.TransferKind_TRANSFER_KIND_COMMIT)
+	KindRelease = Kind(pb.TransferKind_TRANSFER_KIND_RELEASE)
+	KindReverse = Kind(pb.TransferKind_TRANSFER_KIND_REVERSE)
+)
+
+// String returns the name that the manual uses, such as "POST".
+func (kind Kind) String() string { return trimEnum(pb.EventKind(kind), "EVENT_KIND_") }
+
+// TransferFlags is a set of options of a transfer.
+type TransferFlags uint8
+
+const (
+	// Linked chains a transfer to the next transfer of its batch. PostChain sets it.
+	Linked = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_LINKED)
+	// BalancingDebit moves as much as is available on the debit account, up to the amount.
+	BalancingDebit = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_BALANCING_DEBIT)
+	// BalancingCredit is like BalancingDebit, but for the credit account.
+	BalancingCredit = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_BALANCING_CREDIT)
+	// Force skips balance and velocity limits. If roles are enforced, it requires the role "force".
+	Force = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_FORCE)
+	// KeepRest makes a commit keep the remaining amount reserved.
+	KeepRest = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_KEEP_REST)
+	// Late books the transfer in the open business day even if its value date lies in a closed day.
+	Late = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_LATE)
+	// LimitExempt keeps velocity limits from checking or counting a fee. It requires the same role as Force.
+	LimitExempt = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_LIMIT_EXEMPT)
+)
+
+// Transfer is an instruction to move an amount from a debit account to a credit account.
+//
+// ID, Debit, Credit, Amount and Ledger are required. A retry must repeat every field.
+type Transfer struct {
+	// ID is the idempotency key. The client never generates it, because a caller's retry would then pay twice.
+	ID ID
+	// Debit is the account that pays, and Credit the account that receives.
+	Debit, Credit ID
+	// Amount is nil for a release. In a response it is a Money, All or nil.
+	Amount Amount
+	// Ledger is the code of both accounts' ledger, such as "EUR".
+	Ledger string
+	// Kind is the operation. The default is KindPost.
+	Kind Kind
+	// Original is the reservation to commit or release, or the transfer to reverse.
+	Original ID
+	Flags    TransferFlags
+	// ExpiresAfter is the time, in whole seconds, after which a reservation is released. The default is never.
+	ExpiresAfter time.Duration
+	// EffectiveAt is the value date. The default is the booking time.
+	EffectiveAt time.Time
+	// Code is your category or reason for the transfer.
+	Code uint16
+	// Reference is a searchable business key of up to 64 bytes, such as an invoice number.
+	Reference string
+	// ReferenceID is a business key in the form of an id. Set at most one of Reference and ReferenceID.
+	ReferenceID ID
+	// Description is one line of up to 256 bytes for people to read.
+	Description string
+}
+
+// NewCommit builds a commit of this reservation, for Post, PostBatch or PostChain. id is the commit's own id.
+func (t Transfer) NewCommit(id ID, amount Amount) Transfer {
+	return t.dependent(KindCommit, id, amount)
+}
+
+// NewRelease builds a release of this reservation, for Post, PostBatch or PostChain. id is the release's own id.
+func (t Transfer) NewRelease(id ID) Transfer { return t.dependent(KindRelease, id, nil) }
+
+// NewReversal builds a reversal of this transfer, for Post, PostBatch or PostChain. id is the reversal's own id.
+func (t Transfer) NewReversal(id ID, amount Amount) Transfer {
+	return t.dependent(KindReverse, id, amount)
+}
+
+func (t Transfer) dependent(kind Kind, id ID, amount Amount) Transfer {
+	return Transfer{ID: id, Debit: t.Debit, Credit: t.Credit, Amount: amount, Ledger: t.Ledger, Kind: kind, Original: t.ID}
+}
+
+// Post posts one transfer of any kind. The error is nil only if the transfer took effect, now or earlier.
+func (c *Client) Post(ctx context.Context, transfer Transfer) (Result, error) {
+	results, err := c.PostBatch(ctx, []Transfer{transfer})
+	return singleResult(transfer.ID, results, err)
+}
+
+// Reserve reserves the transfer's amount until it is committed or released, or until ExpiresAfter has passed.
+func (c *Client) Reserve(ctx context.Context, reservation Transfer) (Result, error) {
+	reservation.Kind = KindReserve
+	return c.Post(ctx, reservation)
+}
+
+// Commit posts All or a part of a reservation, and releases the remaining amount. id is the commit's own id.
+//
+// Only the ID, Debit, Credit and Ledger of the reservation are used.
+func (c *Client) Commit(ctx context.Context, id ID, reservation Transfer, amount Amount) (Result, error) {
+	return c.Post(ctx, reservation.NewCommit(id, amount))
+}
+
+// Release makes the remaining amount of a reservation available again. id is the release's own id.
+func (c *Client) Release(ctx context.Context, id ID, reservation Transfer) (Result, error) {
+	return c.Post(ctx, reservation.NewRelease(id))
+}
+
+// Reverse moves All or a part of a posted transfer or commit back. id is the reversal's own id.
+//
+// It looks up the original's accounts, and returns ErrNotFound if the original does not exist.
+func (c *Client) Reverse(ctx context.Context, id, original ID, amount Amount) (Result, error) {
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	stored, err := c.GetTransfer(ctx, original)
+	if err == nil && len(stored.Duplicates) > 0 {
+		err = invalid("followed", "several transfers have the id %v: select one, and post its NewReversal", original)
+	}
+	if err != nil {
+		return singleResult(id, nil, err)
+	}
+	return c.Post(ctx, stored.NewReversal(id, amount))
+}
+
+// PostBatch posts transfers independently of each other, and returns one result per transfer, in order.
+//
+// A nil error does not mean that every transfer took effect, so check the Err of each result. The error is set instead
+// of the results if a transfer cannot be encoded or no router responds.
+func (c *Client) PostBatch(ctx context.Context, transfers []Transfer) ([]Result, error) {
+	if err := checkBatchSize(len(transfers), "transfers"); err != nil {
+		return nil, err
+	}
+	if last := len(transfers) - 1; transfers[last].Flags&Linked != 0 {
+		return nil, withItem(invalid("flags", "the last transfer must not be Linked: pass all legs to PostChain"), last)
+	}
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	items := make([]*writeItem[*pb.Transfer], len(transfers))
+	chain := 0
+	for index, transfer := range transfers {
+		request, err := c.encodeTransfer(ctx, transfer)
+		if err != nil {
+			return nil, withItem(err, index)
+		}
+		items[index] = &writeItem[*pb.Transfer]{id: transfer.ID, request: request, chain: chain}
+		if transfer.Flags&Linked == 0 {
+			chain = index + 1
+		}
+	}
+	return write(ctx, c, items, sendTransfers)
+}
+
+// PostChain posts transfers atomically: either all legs take effect or none does.
+//
+// If the chain is refused, the error describes the leg that caused the refusal, and the results are returned too.
+func (c *Client) PostChain(ctx context.Context, legs ...Transfer) ([]Result, error) {
+	linked := append([]Transfer(nil), legs...)
+	for index := 0; index < len(linked)-1; index++ {
+		linked[index].Flags |= Linked
+	}
+	results, err := c.PostBatch(ctx, linked)
+	for _, result := range results {
+		if severity(result.Err) > severity(err) {
+			err = result.Err
+		}
+	}
+	var details *Error
+	if errors.As(err, &details) && details.Kind == ErrOutcomeUnknown {
+		whole := *details
+		whole.IDs = nil
+		for _, leg := range legs {
+			whole.IDs = append(whole.IDs, leg.ID)
+		}
+		err = &whole
+	}
+	return results, err
+}
+
+// severity ranks the errors of a chain's legs, so that the chain reports the cause and not a consequence.
+func severity(err error) int {
+	var details *Error
+	switch {
+	case !errors.As(err, &details):
+		return 0
+	case details.Outcome == ChainFailed:
+		return 1
+	case details.Kind == ErrOutcomeUnknown:
+		return 4
+	case details.Field != "":
+		return 3
+	}
+	return 2
+}
+
+func sendTransfers(
+	ctx context.Context, service pb.PostingServiceClient, transfers []*pb.Transfer, attempt uint32, option grpc.CallOption,
+) ([]*pb.TransferResult, error) {
+	response, err := service.PostTransfers(ctx, &pb.PostTransfersRequest{Transfers: transfers, Attempt: attempt}, option)
+	return response.GetResults(), err
+}
+
+func (c *Client) encodeTransfer(ctx context.Context, transfer Transfer) (*pb.Transfer, error) {
+	if transfer.Kind == 0 {
+		transfer.Kind = KindPost
+	}
+	var e encoder
+	request := &pb.Transfer{
+		Id:            e.requiredID("id", transfer.ID),
+		DebitAccount:  e.requiredID("debit_account", transfer.Debit),
+		CreditAccount: e.requiredID("credit_account", transfer.Credit),
+		Kind:          pb.TransferKind(transfer.Kind),
+		Followed:      transfer.Original.encodeOptional(),
+		Flags:         encodeFlags[pb.TransferFlag](uint8(transfer.Flags)),
+		TimeoutS:      e.seconds("timeout_s", transfer.ExpiresAfter),
+		EffectiveAt:   e.time("effective_at", transfer.EffectiveAt),
+		Code:          uint32(transfer.Code),
+		ReferenceText: e.text("reference_text", transfer.Reference),
+		Reference:     transfer.ReferenceID.encodeOptional(),
+		Description:   e.text("description", transfer.Description),
+	}
+	if transfer.Amount == nil && transfer.Kind != KindRelease {
+		e.fail(invalid("amount", "amount is required; to commit or reverse the entire remaining amount, pass All"))
+	}
+	if transfer.Amount == All && transfer.Kind != KindCommit && transfer.Kind != KindReverse {
+		e.fail(invalid("amount", "only a commit or a reversal takes the amount All; got a %v", transfer.Kind))
+	}
+	if e.err != nil {
+		return nil, e.err
+	}
+	ledger, err := c.ledgerByCode(ctx, transfer.Ledger)
+	if err != nil {
+		return nil, err
+	}
+	request.Ledger = ledger.Number
+	request.Amount, err = ledger.encodeAmount("amount", transfer.Amount)
+	return request, err
+}
