@@ -1,0 +1,142 @@
+package postingengine;
+
+import java.math.BigDecimal;
+import java.text.Normalizer;
+import java.util.EnumSet;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.Set;
+import java.util.UUID;
+import postingengine.v1.AccountFlag;
+
+/** The immutable settings of an account. Methods throw {@link InvalidRequestException} for an invalid argument. */
+public final class Account {
+  /** Holds all fields except the overdraft limit and the ledger, which need the resolved ledger. */
+  private final postingengine.v1.Account fields;
+  private final BigDecimal overdraftLimit;
+  private final String ledger;
+
+  private Account(postingengine.v1.Account.Builder fields, BigDecimal overdraftLimit, String ledger) {
+    this.fields = fields.build();
+    this.overdraftLimit = overdraftLimit;
+    this.ledger = ledger;
+  }
+
+  /** Describes an account without a balance rule, so that its balance may be any number. */
+  public static Account of(UUID id, String ledger) {
+    postingengine.v1.Account.Builder fields = postingengine.v1.Account.newBuilder().setId(Fields.id("id", id));
+    return new Account(fields, BigDecimal.ZERO, Fields.required("ledger", ledger));
+  }
+
+  /** Describes an account that has this name and the id {@code Ids.ofName(name)}. */
+  public static Account named(String name, String ledger) {
+    return of(Ids.ofName(name), ledger).withName(Normalizer.normalize(name, Normalizer.Form.NFC));
+  }
+
+  /** Returns a copy that also has the flag, such as ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS. */
+  public Account withFlag(AccountFlag flag) {
+    return flags().contains(flag) ? this : with(fields.toBuilder().addFlags(flag));
+  }
+
+  /** Returns a copy whose balance rule lets it go this far below zero. */
+  public Account withOverdraftLimit(BigDecimal limit) {
+    return new Account(fields.toBuilder(), Fields.required("overdraft_limit", limit), ledger);
+  }
+
+  /** Returns a copy with a display name of up to 256 bytes. */
+  public Account withName(String name) {
+    return with(fields.toBuilder().setName(Fields.text("name", name)));
+  }
+
+  /** Returns a copy with a category from your chart of accounts, from 0 to 65535. */
+  public Account withCode(int code) {
+    return with(fields.toBuilder().setCode(Fields.code(code)));
+  }
+
+  /** Returns a copy with a searchable business key of up to 64 bytes. */
+  public Account withReference(String text) {
+    return with(fields.toBuilder().clearReference().setReferenceText(Fields.text("reference_text", text)));
+  }
+
+  /** Returns a copy with a searchable business key in the form of an id. */
+  public Account withReference(UUID key) {
+    return with(fields.toBuilder().clearReferenceText().setReference(Fields.id("reference", key)));
+  }
+
+  /** Returns a copy with one line of up to 256 bytes for people to read. */
+  public Account withDescription(String text) {
+    return with(fields.toBuilder().setDescription(Fields.text("description", text)));
+  }
+
+  public UUID id() {
+    return Fields.decodeId(fields.getId());
+  }
+
+  public String ledger() {
+    return ledger;
+  }
+
+  public Set<AccountFlag> flags() {
+    return fields.getFlagsCount() == 0 ? Set.of() : EnumSet.copyOf(fields.getFlagsList());
+  }
+
+  public BigDecimal overdraftLimit() {
+    return overdraftLimit;
+  }
+
+  public String name() {
+    return fields.getName();
+  }
+
+  public int code() {
+    return fields.getCode();
+  }
+
+  /** Returns the text reference, or "". */
+  public String reference() {
+    return fields.getReferenceText();
+  }
+
+  public Optional<UUID> referenceId() {
+    return Optional.ofNullable(Fields.decodeId(fields.getReference()));
+  }
+
+  public String description() {
+    return fields.getDescription();
+  }
+
+  @Override
+  public boolean equals(Object other) {
+    return other instanceof Account that && fields.equals(that.fields) && ledger.equals(that.ledger)
+        && overdraftLimit.compareTo(that.overdraftLimit) == 0;
+  }
+
+  @Override
+  public int hashCode() {
+    return Objects.hash(fields, ledger);
+  }
+
+  @Override
+  public String toString() {
+    return "Account[id=%s, name=%s, ledger=%s, flags=%s]".formatted(id(), name(), ledger, flags());
+  }
+
+  postingengine.v1.Account encode(Ledger resolved) {
+    return fields.toBuilder()
+        .setLedger(resolved.number())
+        .setOverdraftLimit(resolved.encode("overdraft_limit", overdraftLimit))
+        .build();
+  }
+
+  static Account decode(postingengine.v1.Account stored, Ledger ledger) {
+    postingengine.v1.Account.Builder fields = stored.toBuilder().clearOverdraftLimit().clearLedger();
+    if (!stored.getReferenceText().isEmpty()) {
+      fields.clearReference(); // The bytes are only a digest of the text.
+    }
+    return new Account(fields, ledger.decode(stored.getOverdraftLimit()), ledger.code());
+  }
+
+  private Account with(postingengine.v1.Account.Builder changed) {
+    return new Account(changed, overdraftLimit, ledger);
+  }
+}

@@ -1,0 +1,46 @@
+package postingengine;
+
+import java.util.UUID;
+import postingengine.v1.ListAccountsRequest;
+
+/** Selects accounts. An account must pass every filter. Each method changes the query and returns it. */
+public final class AccountQuery {
+  final ListAccountsRequest.Builder request = ListAccountsRequest.newBuilder();
+  String ledger;
+
+  /** Selects the accounts with this name, or with this prefix if it ends in an asterisk. */
+  public AccountQuery name(String name) {
+    request.setName(Fields.text("name", name));
+    return this;
+  }
+
+  /** Selects the accounts with this text reference. */
+  public AccountQuery reference(String text) {
+    request.setReferenceText(Fields.text("reference_text", text));
+    return this;
+  }
+
+  /** Selects the accounts with this reference. */
+  public AccountQuery reference(UUID key) {
+    request.setReference(Fields.id("reference", key));
+    return this;
+  }
+
+  /** Selects the accounts in the ledger with this code. */
+  public AccountQuery ledger(String code) {
+    ledger = Fields.required("ledger", code);
+    return this;
+  }
+
+  /** Adds a code that the accounts may have. */
+  public AccountQuery code(int code) {
+    request.addCodes(Fields.code(code));
+    return this;
+  }
+
+  /** Sets the number of accounts per request. The default is 1000. */
+  public AccountQuery pageSize(int size) {
+    request.setPageSize(size);
+    return this;
+  }
+}

@@ -1,0 +1,52 @@
+package postingengine;
+
+import java.math.BigDecimal;
+import java.time.Instant;
+import java.util.UUID;
+import postingengine.v1.EntrySide;
+import postingengine.v1.TransferKind;
+
+/**
+ * One entry of a statement: the effect of a posted transfer on an account.
+ *
+ * @param runningBalance the account's balance after this entry
+ * @param counterAccount the transfer's other account
+ * @param original the reservation that was committed or the transfer that was reversed, or null
+ * @param effectiveAt the value date, which equals the booking time if the transfer has none
+ * @param reference the text reference, or ""
+ * @param referenceId the reference in the form of an id, or null
+ */
+public record Entry(
+    UUID transferId,
+    TransferKind kind,
+    EntrySide side,
+    BigDecimal amount,
+    BigDecimal runningBalance,
+    UUID counterAccount,
+    String ledger,
+    UUID original,
+    Instant bookedAt,
+    Instant effectiveAt,
+    int code,
+    String reference,
+    UUID referenceId,
+    String description) {
+
+  static Entry decode(postingengine.v1.Entry entry, Ledger ledger) {
+    return new Entry(
+        Fields.decodeId(entry.getTransferId()),
+        entry.getKind(),
+        entry.getSide(),
+        ledger.decode(entry.getAmount()),
+        ledger.decode(entry.getRunningBalance()),
+        Fields.decodeId(entry.getCounterAccount()),
+        ledger.code(),
+        Fields.decodeId(entry.getFollowed()),
+        Fields.decodeTime(entry.getTimestamp()),
+        Fields.decodeTime(entry.getEffectiveAt()),
+        entry.getCode(),
+        entry.getReferenceText(),
+        Fields.decodeReferenceId(entry.getReference(), entry.getReferenceText()),
+        entry.getDescription());
+  }
+}

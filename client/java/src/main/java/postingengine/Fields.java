@@ -1,0 +1,83 @@
+package postingengine;
+
+import com.google.protobuf.ByteString;
+import java.math.BigDecimal;
+import java.nio.ByteBuffer;
+import java.nio.charset.StandardCharsets;
+import java.time.Instant;
+import java.util.UUID;
+import java.util.regex.Pattern;
+
+/** Checks and converts the fields of requests and responses. Invalid values throw InvalidRequestException. */
+final class Fields {
+  private static final UUID NO_ID = new UUID(0, 0);
+  private static final Instant TIME_MAX = Instant.ofEpochSecond(0, Long.MAX_VALUE);
+  private static final Pattern DECIMAL = Pattern.compile("[0-9]{1,80}(\\.[0-9]{1,80})?");
+
+  private Fields() {}
+
+  static InvalidRequestException invalid(String field, String rule, Object value) {
+    return new InvalidRequestException(Fault.ofInvalidField(field, field + " " + rule + "; got " + value));
+  }
+
+  static <T> T required(String field, T value) {
+    if (value == null) {
+      throw invalid(field, "is required", null);
+    }
+    return value;
+  }
+
+  static ByteString id(String field, UUID id) {
+    if (required(field, id).equals(NO_ID)) {
+      throw invalid(field, "must not be all zeros", id);
+    }
+    ByteBuffer bytes = ByteBuffer.allocate(16).putLong(id.getMostSignificantBits());
+    return ByteString.copyFrom(bytes.putLong(id.getLeastSignificantBits()).array());
+  }
+
+  /** Rejects unpaired surrogates, which protobuf would replace silently. The engine checks the rest. */
+  static String text(String field, String text) {
+    if (!StandardCharsets.UTF_8.newEncoder().canEncode(required(field, text))) {
+      throw invalid(field, "must not have an unpaired surrogate", text);
+    }
+    return text;
+  }
+
+  static BigDecimal decimal(String field, String text) {
+    if (!DECIMAL.matcher(required(field, text)).matches()) {
+      throw invalid(field, "must be digits with an optional decimal point, such as 12.50", text);
+    }
+    return new BigDecimal(text);
+  }
+
+  static int code(int code) {
+    if (code < 0 || code > 0xFFFF) {
+      throw invalid("code", "must be from 0 to 65535", code);
+    }
+    return code;
+  }
+
+  /** Returns nanoseconds since 1970. */
+  static long time(String field, Instant time) {
+    if (required(field, time).isBefore(Instant.EPOCH) || time.isAfter(TIME_MAX)) {
+      throw invalid(field, "must be from 1970 to 2262", time);
+    }
+    return time.getEpochSecond() * 1_000_000_000L + time.getNano();
+  }
+
+  /** Returns null for 0, which means "none". */
+  static Instant decodeTime(long nanoseconds) {
+    return nanoseconds == 0 ? null : Instant.ofEpochSecond(0, nanoseconds);
+  }
+
+  /** Returns null for no bytes or all zeros, which mean "none". */
+  static UUID decodeId(ByteString bytes) {
+    UUID id = bytes.isEmpty() ? NO_ID : Ids.ofBytes(bytes.toByteArray());
+    return id.equals(NO_ID) ? null : id;
+  }
+
+  /** Returns null for a text reference, because the bytes are then only a digest of the text. */
+  static UUID decodeReferenceId(ByteString bytes, String text) {
+    return text.isEmpty() ? decodeId(bytes) : null;
+  }
+}

@@ -1,0 +1,81 @@
+package postingengine;
+
+import java.nio.ByteBuffer;
+import java.nio.charset.StandardCharsets;
+import java.security.SecureRandom;
+import java.text.Normalizer;
+import java.util.HexFormat;
+import java.util.UUID;
+import java.util.regex.Pattern;
+
+/** Creates the ids of accounts and transfers. Any other UUID except all zeros is a valid id too. */
+public final class Ids {
+  private static final String NAME_PREFIX = "name:";
+  private static final Pattern HEX_ID =
+      Pattern.compile("\\p{XDigit}{32}|\\p{XDigit}{8}(-\\p{XDigit}{4}){3}-\\p{XDigit}{12}");
+  private static final SecureRandom RANDOM = new SecureRandom();
+
+  private static UUID newestId = new UUID(0, 0);
+
+  private Ids() {}
+
+  /**
+   * Returns a new time-ordered id, a UUID of version 7. Ids ascend within a process, even if the clock is set back.
+   *
+   * <p>Store the id before you post with it, because a retry with another id can move the money twice.
+   */
+  public static synchronized UUID newId() {
+    long nowMs = System.currentTimeMillis();
+    if (nowMs > newestId.getMostSignificantBits() >>> 16) {
+      // The bit after the variant stays clear, to leave room for incrementing.
+      newestId = new UUID(nowMs << 16 | 0x7000 | RANDOM.nextInt(0x1000), 1L << 63 | RANDOM.nextLong() >>> 3);
+    } else {
+      newestId = new UUID(newestId.getMostSignificantBits(), newestId.getLeastSignificantBits() + 1);
+    }
+    return newestId;
+  }
+
+  /**
+   * Returns the permanent id of a name. Every client computes the same id, which the command line writes as name:NAME.
+   *
+   * @throws InvalidRequestException if the name is empty, begins or ends with white space, or begins with "name:"
+   */
+  public static UUID ofName(String name) {
+    if (Fields.text("name", name).isEmpty() || isSpace(name.charAt(0)) || isSpace(name.charAt(name.length() - 1))) {
+      throw Fields.invalid("name", "must not be empty, or begin or end with white space", '"' + name + '"');
+    }
+    if (name.startsWith(NAME_PREFIX)) {
+      throw Fields.invalid("name", "must not begin with the command line's prefix " + NAME_PREFIX, name);
+    }
+    byte[] text = Normalizer.normalize(name, Normalizer.Form.NFC).getBytes(StandardCharsets.UTF_8);
+    byte[] digest = Blake2b.digest128(text, "posting-engine");
+    digest[6] = (byte) (digest[6] & 0x0F | 0x80);
+    digest[8] = (byte) (digest[8] & 0x3F | 0x80);
+    return ofBytes(digest);
+  }
+
+  /**
+   * Parses a UUID, 32 hexadecimal digits, or "name:" followed by a name.
+   *
+   * @throws InvalidRequestException if the text has none of these forms
+   */
+  public static UUID parse(String text) {
+    if (Fields.required("id", text).startsWith(NAME_PREFIX)) {
+      return ofName(text.substring(NAME_PREFIX.length()));
+    }
+    if (!HEX_ID.matcher(text).matches()) {
+      throw Fields.invalid("id", "must be a UUID, 32 hexadecimal digits or name:TEXT", text);
+    }
+    return ofBytes(HexFormat.of().parseHex(text.replace("-", "")));
+  }
+
+  static UUID ofBytes(byte[] bytes) {
+    ByteBuffer buffer = ByteBuffer.wrap(bytes);
+    return new UUID(buffer.getLong(), buffer.getLong());
+  }
+
+  /** Includes non-breaking spaces and U+0085, because the other clients count them as white space. */
+  private static boolean isSpace(char character) {
+    return Character.isWhitespace(character) || Character.isSpaceChar(character) || character == 0x85;
+  }
+}

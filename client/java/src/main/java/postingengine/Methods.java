@@ -1,0 +1,60 @@
+package postingengine;
+
+import com.google.protobuf.Descriptors;
+import com.google.protobuf.Message;
+import io.grpc.MethodDescriptor;
+import io.grpc.MethodDescriptor.MethodType;
+import io.grpc.protobuf.ProtoUtils;
+import postingengine.v1.CreateAccountsRequest;
+import postingengine.v1.CreateAccountsResponse;
+import postingengine.v1.GetAccountsRequest;
+import postingengine.v1.GetAccountsResponse;
+import postingengine.v1.GetTransfersRequest;
+import postingengine.v1.GetTransfersResponse;
+import postingengine.v1.ListAccountsRequest;
+import postingengine.v1.ListAccountsResponse;
+import postingengine.v1.ListEntriesRequest;
+import postingengine.v1.ListEntriesResponse;
+import postingengine.v1.ListLedgersRequest;
+import postingengine.v1.ListLedgersResponse;
+import postingengine.v1.ListTransfersRequest;
+import postingengine.v1.ListTransfersResponse;
+import postingengine.v1.PostTransfersRequest;
+import postingengine.v1.PostTransfersResponse;
+import postingengine.v1.PostingServiceProto;
+import postingengine.v1.SubscribeRequest;
+import postingengine.v1.SubscribeResponse;
+
+/** The RPCs that the client calls. They are described here, so that the build needs no gRPC plugin for protoc. */
+final class Methods {
+  static final MethodDescriptor<CreateAccountsRequest, CreateAccountsResponse> CREATE_ACCOUNTS =
+      describe("CreateAccounts", CreateAccountsRequest.getDefaultInstance(), CreateAccountsResponse.getDefaultInstance());
+  static final MethodDescriptor<PostTransfersRequest, PostTransfersResponse> POST_TRANSFERS =
+      describe("PostTransfers", PostTransfersRequest.getDefaultInstance(), PostTransfersResponse.getDefaultInstance());
+  static final MethodDescriptor<GetAccountsRequest, GetAccountsResponse> GET_ACCOUNTS =
+      describe("GetAccounts", GetAccountsRequest.getDefaultInstance(), GetAccountsResponse.getDefaultInstance());
+  static final MethodDescriptor<GetTransfersRequest, GetTransfersResponse> GET_TRANSFERS =
+      describe("GetTransfers", GetTransfersRequest.getDefaultInstance(), GetTransfersResponse.getDefaultInstance());
+  static final MethodDescriptor<ListEntriesRequest, ListEntriesResponse> LIST_ENTRIES =
+      describe("ListEntries", ListEntriesRequest.getDefaultInstance(), ListEntriesResponse.getDefaultInstance());
+  static final MethodDescriptor<ListTransfersRequest, ListTransfersResponse> LIST_TRANSFERS =
+      describe("ListTransfers", ListTransfersRequest.getDefaultInstance(), ListTransfersResponse.getDefaultInstance());
+  static final MethodDescriptor<ListAccountsRequest, ListAccountsResponse> LIST_ACCOUNTS =
+      describe("ListAccounts", ListAccountsRequest.getDefaultInstance(), ListAccountsResponse.getDefaultInstance());
+  static final MethodDescriptor<ListLedgersRequest, ListLedgersResponse> LIST_LEDGERS =
+      describe("ListLedgers", ListLedgersRequest.getDefaultInstance(), ListLedgersResponse.getDefaultInstance());
+  static final MethodDescriptor<SubscribeRequest, SubscribeResponse> SUBSCRIBE =
+      describe("Subscribe", SubscribeRequest.getDefaultInstance(), SubscribeResponse.getDefaultInstance());
+
+  private Methods() {}
+
+  private static <Q extends Message, R extends Message> MethodDescriptor<Q, R> describe(
+      String name, Q request, R response) {
+    Descriptors.ServiceDescriptor service = PostingServiceProto.getDescriptor().findServiceByName("PostingService");
+    boolean isStream = service.findMethodByName(name).toProto().getServerStreaming();
+    return MethodDescriptor.newBuilder(ProtoUtils.marshaller(request), ProtoUtils.marshaller(response))
+        .setFullMethodName(MethodDescriptor.generateFullMethodName(service.getFullName(), name))
+        .setType(isStream ? MethodType.SERVER_STREAMING : MethodType.UNARY)
+        .build();
+  }
+}

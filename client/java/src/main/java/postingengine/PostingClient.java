@@ -1,0 +1,246 @@
+package postingengine;
+
+import io.grpc.ChannelCredentials;
+import io.grpc.Deadline;
+import io.grpc.InsecureChannelCredentials;
+import io.grpc.Status;
+import io.grpc.TlsChannelCredentials;
+import java.io.IOException;
+import java.math.BigDecimal;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+import java.util.Optional;
+import java.util.UUID;
+import java.util.function.Supplier;
+import java.util.function.UnaryOperator;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
+import java.util.stream.Stream;
+
+/**
+ * A blocking client for a cluster. It is safe for concurrent use, so create one per process.
+ *
+ * <p>Every request that moves money carries an id that the caller chooses. The client retries with that id at all
+ * routers until its timeout, and the engine applies each id at most once. A method that returns one {@link Result}
+ * throws a {@link PostingException} unless the request took effect. After an {@link OutcomeUnknownException}, send the
+ * same request with the same id again.
+ */
+public final class PostingClient implements AutoCloseable {
+  /** The most transfers, accounts or ids that one call takes. */
+  public static final int BATCH_ITEMS_MAX = 8190;
+
+  private final Routers routers;
+  private final LedgerCache ledgers;
+  private final Reads reads;
+  private final Writes writes;
+
+  private PostingClient(Routers routers) {
+    this.routers = routers;
+    ledgers = new LedgerCache(routers);
+    reads = new Reads(routers, ledgers);
+    writes = new Writes(routers, ledgers);
+  }
+
+  /** Starts to configure a client. It uses the first "host:port" until that router fails, and then the next. */
+  public static Builder builder(String... routers) {
+    return new Builder(List.of(routers));
+  }
+
+  /** Creates an account. Creating it again with the same fields succeeds, and reports a replay. */
+  public Result createAccount(Account account) {
+    return Writes.requireSuccess(createAccounts(List.of(account))).get(0);
+  }
+
+  /** Creates accounts independently of each other. Check each result, as with {@link #postBatch}. */
+  public List<Result> createAccounts(List<Account> accounts) {
+    return writes.createAccounts(accounts, routers.newDeadline());
+  }
+
+  /** Posts one transfer of any kind. It returns only if the transfer took effect, now or earlier. */
+  public Result post(Transfer transfer) {
+    return postChain(List.of(transfer)).get(0);
+  }
+
+  /**
+   * Posts transfers independently of each other, and returns one result per transfer, in order.
+   *
+   * <p>Check each result, because this method throws only if a transfer cannot be encoded or no router responds.
+   */
+  public List<Result> postBatch(List<Transfer> transfers) {
+    return writes.postBatch(transfers, routers.newDeadline());
+  }
+
+  /** Posts transfers atomically: all legs take effect, or none does and the exception describes the cause. */
+  public List<Result> postChain(List<Transfer> legs) {
+    return writes.postChain(legs, routers.newDeadline());
+  }
+
+  /** Reserves the transfer's amount until it is committed, is released or expires. Duration.ZERO never expires. */
+  public Result reserve(Transfer reservation, Duration expiresAfter) {
+    return post(reservation.asReservation(expiresAfter));
+  }
+
+  /** Posts all that remains of a reservation. The id is the commit's own id. */
+  public Result commit(UUID id, Transfer reservation) {
+    return post(reservation.newCommit(id));
+  }
+
+  /** Posts a part of a reservation, and releases the remaining amount. The id is the commit's own id. */
+  public Result commit(UUID id, Transfer reservation, BigDecimal part) {
+    return post(reservation.newCommit(id, part));
+  }
+
+  /** Makes the remaining amount of a reservation available again. The id is the release's own id. */
+  public Result release(UUID id, Transfer reservation) {
+    return post(reservation.newRelease(id));
+  }
+
+  /**
+   * Moves back all that remains of a posted transfer or commit. The id is the reversal's own id.
+   *
+   * @throws NotFoundException if the original does not exist
+   */
+  public Result reverse(UUID id, UUID original) {
+    return lookUpAndReverse(original, transfer -> transfer.newReversal(id));
+  }
+
+  /**
+   * Moves back a part of a posted transfer or commit. The id is the reversal's own id.
+   *
+   * @throws NotFoundException if the original does not exist
+   */
+  public Result reverse(UUID id, UUID original, BigDecimal part) {
+    return lookUpAndReverse(original, transfer -> transfer.newReversal(id, part));
+  }
+
+  /** Reads an account with its balances. */
+  public Optional<AccountState> getAccount(UUID id) {
+    return getAccounts(List.of(id)).get(0);
+  }
+
+  /** Reads accounts in the order of their ids. */
+  public List<Optional<AccountState>> getAccounts(List<UUID> ids) {
+    return reads.getAccounts(ids, routers.newDeadline());
+  }
+
+  /**
+   * Reads a transfer, whether it took effect or was refused.
+   *
+   * <p>An empty result does not settle an unknown outcome, because the request may still be on its way. Post the
+   * transfer again instead.
+   */
+  public Optional<StoredTransfer> getTransfer(UUID id) {
+    return getTransfers(List.of(id)).get(0);
+  }
+
+  /** Reads transfers in the order of their ids. */
+  public List<Optional<StoredTransfer>> getTransfers(List<UUID> ids) {
+    return reads.getTransfers(ids, routers.newDeadline());
+  }
+
+  /** Reads an account's entries, oldest first. The stream fetches pages as needed, each with its own timeout. */
+  public Stream<Entry> statement(StatementQuery query) {
+    return reads.statement(query);
+  }
+
+  /** Searches for transfers, in booking order. The stream fetches pages as needed, each with its own timeout. */
+  public Stream<StoredTransfer> findTransfers(TransferQuery query) {
+    return reads.findTransfers(query);
+  }
+
+  /** Searches for accounts. The stream fetches pages as needed, each with its own timeout. */
+  public Stream<AccountState> findAccounts(AccountQuery query) {
+    return reads.findAccounts(query);
+  }
+
+  /** Opens a stream of events, which the caller must close. */
+  public EventStream events(EventQuery query) {
+    return new EventStream(routers, ledgers, query);
+  }
+
+  /** Reads the cluster's ledgers. */
+  public List<Ledger> ledgers() {
+    return ledgers.readAll(routers.newDeadline());
+  }
+
+  /** Closes the connections. Writes that are still in flight end with an {@link OutcomeUnknownException}. */
+  @Override
+  public void close() {
+    routers.close();
+  }
+
+  private Result lookUpAndReverse(UUID original, UnaryOperator<Transfer> toReversal) {
+    Deadline deadline = routers.newDeadline();
+    StoredTransfer stored = reads.getTransfers(List.of(original), deadline).get(0).orElseThrow(() ->
+        new NotFoundException(new Fault(Status.Code.NOT_FOUND, "the transfer " + original + " does not exist", null)));
+    if (!stored.duplicates().isEmpty()) {
+      throw Fields.invalid("followed", "names several transfers: select one, and post its newReversal", original);
+    }
+    return writes.postChain(List.of(toReversal.apply(stored.transfer())), deadline).get(0);
+  }
+
+  /** Collects the settings of a client. */
+  public static final class Builder {
+    private static final Pattern ADDRESS = Pattern.compile("(?:[\\w.-]+|\\[[\\p{XDigit}:.]+]):([1-9][0-9]{0,4})");
+    private static final Duration TIMEOUT_MAX = Duration.ofDays(365);
+
+    private final List<String> addresses;
+    private Duration timeout = Duration.ofSeconds(10);
+    private ChannelCredentials credentials = InsecureChannelCredentials.create();
+    private Supplier<String> token;
+
+    private Builder(List<String> addresses) {
+      this.addresses = addresses;
+    }
+
+    /** Limits each call, including its retries. The default is 10 seconds. */
+    public Builder timeout(Duration limit) {
+      if (limit.compareTo(Duration.ofMillis(1)) < 0 || limit.compareTo(TIMEOUT_MAX) > 0) {
+        throw Fields.invalid("timeout", "must be from one millisecond to one year", limit);
+      }
+      timeout = limit;
+      return this;
+    }
+
+    /** Turns on TLS without a client certificate, for callers that present a token. The file is in PEM format. */
+    public Builder tls(Path ca) throws IOException {
+      return credentials(TlsChannelCredentials.newBuilder().trustManager(ca.toFile()).build());
+    }
+
+    /** Turns on TLS with a client certificate. The PEM files are read once. */
+    public Builder tls(Path ca, Path cert, Path key) throws IOException {
+      TlsChannelCredentials.Builder tls = TlsChannelCredentials.newBuilder().trustManager(ca.toFile());
+      return credentials(tls.keyManager(cert.toFile(), key.toFile()).build());
+    }
+
+    /** Uses your own gRPC credentials, for example with a key manager that reloads a renewed certificate. */
+    public Builder credentials(ChannelCredentials channelCredentials) {
+      credentials = Fields.required("credentials", channelCredentials);
+      return this;
+    }
+
+    /** Presents a bearer token, which requires TLS. The supplier is called for each attempt, so it should cache. */
+    public Builder token(Supplier<String> supplier) {
+      token = Fields.required("token", supplier);
+      return this;
+    }
+
+    /** Creates the client. It does not wait for a connection, so it succeeds even if the routers are down. */
+    public PostingClient build() {
+      if (addresses.isEmpty()) {
+        throw Fields.invalid("routers", "must list at least one host:port", addresses);
+      }
+      for (String address : addresses) {
+        Matcher parts = ADDRESS.matcher(address);
+        if (!parts.matches() || Integer.parseInt(parts.group(1)) > 65535) {
+          throw Fields.invalid("routers", "must each be host:port", address);
+        }
+      }
+      if (token != null && credentials instanceof InsecureChannelCredentials) {
+        throw Fields.invalid("token", "requires TLS, because it would be sent unencrypted", "no TLS");
+      }
+      return new PostingClient(new Routers(addresses, credentials, token, timeout));
+    }
+  }
+}

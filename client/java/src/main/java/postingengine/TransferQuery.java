@@ -1,0 +1,97 @@
+package postingengine;
+
+import java.math.BigDecimal;
+import java.time.Instant;
+import java.util.UUID;
+import postingengine.v1.ListTransfersRequest;
+import postingengine.v1.TransferKind;
+
+/**
+ * Selects transfers. It needs an account or a reference, and a transfer must pass every filter. Each method changes the
+ * query and returns it.
+ */
+public final class TransferQuery {
+  final ListTransfersRequest.Builder request = ListTransfersRequest.newBuilder();
+  String ledger;
+  BigDecimal amountMin;
+  BigDecimal amountMax;
+
+  /** Selects the transfers with this account on either side. */
+  public TransferQuery account(UUID account) {
+    request.setAccount(Fields.id("account", account));
+    return this;
+  }
+
+  /** Selects the transfers with this text reference. */
+  public TransferQuery reference(String text) {
+    request.setReferenceText(Fields.text("reference_text", text));
+    return this;
+  }
+
+  /** Selects the transfers with this reference. */
+  public TransferQuery reference(UUID key) {
+    request.setReference(Fields.id("reference", key));
+    return this;
+  }
+
+  /** Selects the transfers in the ledger with this code. */
+  public TransferQuery ledger(String code) {
+    ledger = Fields.required("ledger", code);
+    return this;
+  }
+
+  /** Adds a code that the transfers may have. */
+  public TransferQuery code(int code) {
+    request.addCodes(Fields.code(code));
+    return this;
+  }
+
+  /** Adds a kind that the transfers may have. */
+  public TransferQuery kind(TransferKind kind) {
+    request.addKinds(kind);
+    return this;
+  }
+
+  /** Sets the earliest booking time, inclusive. */
+  public TransferQuery from(Instant time) {
+    request.setFromTime(Fields.time("from_time", time));
+    return this;
+  }
+
+  /** Sets the latest booking time, exclusive. */
+  public TransferQuery to(Instant time) {
+    request.setToTime(Fields.time("to_time", time));
+    return this;
+  }
+
+  /** Sets inclusive bounds of the amount moved. Either may be null. The query must also name the ledger. */
+  public TransferQuery amountBetween(BigDecimal min, BigDecimal max) {
+    amountMin = min;
+    amountMax = max;
+    return this;
+  }
+
+  /** Includes refused transfers. */
+  public TransferQuery withRefusals() {
+    request.setWithRefusals(true);
+    return this;
+  }
+
+  /** Selects only the open reservations of the account. */
+  public TransferQuery openReservations() {
+    request.setOpenHolds(true);
+    return this;
+  }
+
+  /** Returns the newest transfers first. */
+  public TransferQuery newestFirst() {
+    request.setNewestFirst(true);
+    return this;
+  }
+
+  /** Sets the number of transfers per request. The default is 1000. */
+  public TransferQuery pageSize(int size) {
+    request.setPageSize(size);
+    return this;
+  }
+}

@@ -1,0 +1,108 @@
+package postingengine;
+
+import static postingengine.v1.TransferFlag.TRANSFER_FLAG_LINKED;
+
+import io.grpc.Deadline;
+import java.util.ArrayList;
+import java.util.Comparator;
+import java.util.List;
+import java.util.Objects;
+import postingengine.WriteCall.Response;
+import postingengine.v1.CreateAccountsRequest;
+import postingengine.v1.Outcome;
+import postingengine.v1.PostTransfersRequest;
+
+/** Implements the calls of PostingClient that create accounts and post transfers. */
+record Writes(Routers routers, LedgerCache ledgers) {
+  List<Result> createAccounts(List<Account> accounts, Deadline deadline) {
+    checkSize("accounts", accounts);
+    WriteCall<postingengine.v1.Account> call = new WriteCall<>((attempt, requests, number) -> {
+      CreateAccountsRequest request =
+          CreateAccountsRequest.newBuilder().addAllAccounts(requests).setAttempt(number).build();
+      return attempt.call(Methods.CREATE_ACCOUNTS, request).getResultsList().stream()
+          .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault()))
+          .toList();
+    });
+    int index = 0;
+    for (Account account : accounts) {
+      try {
+        call.add(account.id(), account.encode(ledgers.byCode(account.ledger(), deadline)), index);
+      } catch (InvalidRequestException error) {
+        throw error.atItem(index);
+      }
+      index++;
+    }
+    return call.run(routers, deadline);
+  }
+
+  List<Result> postBatch(List<Transfer> transfers, Deadline deadline) {
+    checkSize("transfers", transfers);
+    int last = transfers.size() - 1;
+    if (transfers.get(last).flags().contains(TRANSFER_FLAG_LINKED)) {
+      throw Fields.invalid("flags", "must not link the last transfer: pass all legs to postChain", "LINKED")
+          .atItem(last);
+    }
+    WriteCall<postingengine.v1.Transfer> call = new WriteCall<>((attempt, requests, number) -> {
+      PostTransfersRequest request =
+          PostTransfersRequest.newBuilder().addAllTransfers(requests).setAttempt(number).build();
+      return attempt.call(Methods.POST_TRANSFERS, request).getResultsList().stream()
+          .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault()))
+          .toList();
+    });
+    int index = 0;
+    int chain = 0;
+    for (Transfer transfer : transfers) {
+      try {
+        call.add(transfer.id(), transfer.encode(ledgers.byCode(transfer.ledger(), deadline)), chain);
+      } catch (InvalidRequestException error) {
+        throw error.atItem(index);
+      }
+      index++;
+      if (!transfer.flags().contains(TRANSFER_FLAG_LINKED)) {
+        chain = index;
+      }
+    }
+    return call.run(routers, deadline);
+  }
+
+  List<Result> postChain(List<Transfer> legs, Deadline deadline) {
+    List<Transfer> linked = new ArrayList<>(legs);
+    for (int index = 0; index < linked.size() - 1; index++) {
+      linked.set(index, linked.get(index).withFlag(TRANSFER_FLAG_LINKED));
+    }
+    return requireSuccess(postBatch(linked, deadline));
+  }
+
+  /** Returns the results of one request or chain if it took effect, and otherwise throws the cause of its failure. */
+  static List<Result> requireSuccess(List<Result> results) {
+    PostingException cause = results.stream()
+        .map(Result::error)
+        .filter(Objects::nonNull)
+        .max(Comparator.comparingInt(Writes::severity))
+        .orElse(null);
+    if (cause == null) {
+      return results;
+    } else if (cause instanceof OutcomeUnknownException unknown) {
+      throw new OutcomeUnknownException(unknown.fault, results.stream().map(Result::id).toList());
+    } else if (cause instanceof OutcomeException rejection) {
+      rejection.setResults(results);
+    }
+    throw cause;
+  }
+
+  /** Ranks the errors of a chain's legs, so that the chain reports the cause and not a consequence. */
+  private static int severity(PostingException error) {
+    if (error instanceof OutcomeException rejection && rejection.outcome() == Outcome.OUTCOME_CHAIN_FAILED) {
+      return 0;
+    } else if (error instanceof OutcomeUnknownException) {
+      return 3;
+    }
+    return error.field().isEmpty() ? 1 : 2;
+  }
+
+  private static void checkSize(String field, List<?> items) {
+    if (items.isEmpty() || items.size() > PostingClient.BATCH_ITEMS_MAX) {
+      throw Fields.invalid(field, "must have 1 to " + PostingClient.BATCH_ITEMS_MAX + " items", items.size());
+    }
+  }
+}
