@@ -1,0 +1,275 @@
+// Driver runs conformance commands with the Go client. tests/integration/client/go_and_java uses the further commands
+// and fields.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"log"
+	"os"
+	"strings"
+	"time"
+
+	pe "postingengine"
+)
+
+type object = map[string]any
+
+type transferFields struct {
+	ID, Debit, Credit                      pe.ID
+	Amount, Ledger, Reference, Description string
+	Code                                   uint16
+	Linked                                 bool
+	EffectiveAt                            time.Time `json:"effective_at"`
+	ExpiresAfterMs                         int64     `json:"expires_after_ms"`
+}
+
+type command struct {
+	Op, Ledger, Amount, Reference, Cursor, Name, Text string
+	CA, Cert, Key, Token                              string
+	ID, Account                                       pe.ID
+	Servers                                           []string
+	Transfer, Original                                transferFields
+	Transfers                                         []transferFields
+	Count                                             int
+	Refusals                                          bool
+	AmountMin                                         string `json:"amount_min"`
+	TimeoutMs                                         int64  `json:"timeout_ms"`
+	CancelAfterMs                                     int64  `json:"cancel_after_ms"`
+	NoOverdraft                                       bool   `json:"no_overdraft"`
+}
+
+var (
+	client          *pe.Client
+	errEnoughEvents = errors.New("enough events")
+)
+
+func main() {
+	commands, responses := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
+	for {
+		var next command
+		if err := commands.Decode(&next); err == io.EOF {
+			return
+		} else if err != nil {
+			log.Fatal(err)
+		}
+		response, err := next.run(context.Background())
+		if err != nil {
+			response = formatError(err)
+		}
+		if err := responses.Encode(response); err != nil {
+			log.Fatal(err)
+		}
+	}
+}
+
+func (c command) run(ctx context.Context) (object, error) {
+	if c.CancelAfterMs > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithCancel(ctx)
+		time.AfterFunc(time.Duration(c.CancelAfterMs)*time.Millisecond, cancel)
+	}
+	switch c.Op {
+	case "connect":
+		return object{}, c.connect()
+	case "close":
+		return object{}, client.Close()
+	case "parse_id":
+		id, err := pe.ParseID(c.Text)
+		return object{"id": id}, err
+	case "new_ids":
+		return object{"ids": convert(make([]int, c.Count), func(int) pe.ID { return pe.NewID() })}, nil
+	case "create_account":
+		account := pe.Account{ID: c.ID, Name: c.Name, Ledger: c.Ledger}
+		if c.NoOverdraft {
+			account.Flags = pe.DebitsMustNotExceedCredits
+		}
+		return formatCall(client.CreateAccount(ctx, account))
+	case "post":
+		return formatCall(client.Post(ctx, c.Transfer.parse()))
+	case "reserve":
+		return formatCall(client.Reserve(ctx, c.Transfer.parse()))
+	case "commit":
+		return formatCall(client.Commit(ctx, c.ID, c.Original.parse(), c.amountOrAll()))
+	case "release":
+		return formatCall(client.Release(ctx, c.ID, c.Original.parse()))
+	case "reverse":
+		return formatCall(client.Reverse(ctx, c.ID, c.Original.ID, c.amountOrAll()))
+	case "batch":
+		results, err := client.PostBatch(ctx, convert(c.Transfers, transferFields.parse))
+		return object{"results": convert(results, formatResult)}, err
+	case "chain":
+		results, err := client.PostChain(ctx, convert(c.Transfers, transferFields.parse)...)
+		response := object{"results": convert(results, formatResult)}
+		if hasOutcome(err) {
+			response["cause"], err = formatError(err), nil
+		}
+		return response, err
+	}
+	return c.read(ctx)
+}
+
+func (c command) read(ctx context.Context) (object, error) {
+	switch c.Op {
+	case "balance":
+		state, err := client.GetAccount(ctx, c.Account)
+		if err != nil {
+			return object{"balance": nil}, ignoreNotFound(err)
+		}
+		return object{"balance": object{"posted": state.Balance, "available": state.Available}}, nil
+	case "lookup":
+		stored, err := client.GetTransfer(ctx, c.ID)
+		if err != nil {
+			return object{"transfer": nil}, ignoreNotFound(err)
+		}
+		return object{"transfer": formatStored(stored)}, nil
+	case "search":
+		query := pe.TransferQuery{Account: c.Account, Reference: c.Reference, Ledger: c.Ledger, WithRefusals: c.Refusals}
+		if c.AmountMin != "" {
+			query.AmountMin = pe.Decimal(c.AmountMin)
+		}
+		transfers, err := client.FindTransfers(ctx, query).Collect()
+		return object{"transfers": convert(transfers, formatStored)}, err
+	case "find_accounts":
+		states, err := client.FindAccounts(ctx, pe.AccountQuery{Name: c.Name, Ledger: c.Ledger, PageSize: 1}).Collect()
+		return object{"accounts": convert(states, func(state *pe.AccountState) object {
+			return object{"id": state.ID, "name": state.Name, "ledger": state.Ledger, "posted": state.Balance}
+		})}, err
+	case "statement":
+		entries, err := client.Statement(ctx, pe.StatementQuery{Account: c.Account}).Collect()
+		return object{"entries": convert(entries, formatEntry)}, err
+	case "events":
+		return c.events(ctx)
+	}
+	return nil, errors.New("unknown command " + c.Op)
+}
+
+func (c command) connect() (err error) {
+	if client != nil {
+		client.Close()
+	}
+	config := pe.Config{Routers: c.Servers, Timeout: time.Duration(c.TimeoutMs) * time.Millisecond}
+	if c.CA != "" {
+		if config.TLS, err = pe.LoadTLS(c.CA, c.Cert, c.Key); err != nil {
+			return err
+		}
+	}
+	if c.Token != "" {
+		config.Token = func(context.Context) (string, error) { return c.Token, nil }
+	}
+	client, err = pe.NewClient(config)
+	return err
+}
+
+func (c command) events(ctx context.Context) (object, error) {
+	query := pe.EventQuery{Cursor: c.Cursor, From: time.Unix(0, 0), Accounts: []pe.ID{c.Account}, Kinds: []pe.Kind{pe.KindPost}}
+	var events []object
+	err := client.Events(ctx, query, func(event pe.Event) error {
+		events = append(events, object{
+			"id": event.ID, "kind": event.Kind.String(), "amount": event.Amount, "cursor": event.Cursor(),
+			"debit": event.Debit, "credit": event.Credit, "ledger": event.Ledger, "code": event.Code,
+			"reference": event.Reference, "description": event.Description, "effective_at": formatTime(event.EffectiveAt),
+		})
+		if len(events) == c.Count {
+			return errEnoughEvents
+		}
+		return nil
+	})
+	if err == errEnoughEvents {
+		err = nil
+	}
+	return object{"events": events}, err
+}
+
+func (c command) amountOrAll() pe.Amount {
+	if c.Amount == "" {
+		return pe.All
+	}
+	return pe.Decimal(c.Amount)
+}
+
+func (f transferFields) parse() pe.Transfer {
+	transfer := pe.Transfer{
+		ID: f.ID, Debit: f.Debit, Credit: f.Credit, Amount: pe.Decimal(f.Amount), Ledger: f.Ledger,
+		Reference: f.Reference, Description: f.Description, Code: f.Code, EffectiveAt: f.EffectiveAt,
+		ExpiresAfter: time.Duration(f.ExpiresAfterMs) * time.Millisecond,
+	}
+	if f.Linked {
+		transfer.Flags = pe.Linked
+	}
+	return transfer
+}
+
+func hasOutcome(err error) bool {
+	return errors.Is(err, pe.ErrRefused) || errors.Is(err, pe.ErrConflict)
+}
+
+func ignoreNotFound(err error) error {
+	if errors.Is(err, pe.ErrNotFound) {
+		return nil
+	}
+	return err
+}
+
+func formatCall(result pe.Result, err error) (object, error) {
+	if err != nil && !hasOutcome(err) {
+		return nil, err
+	}
+	result.Err = err // The response must show the error that the call returned.
+	return formatResult(result), nil
+}
+
+func formatResult(result pe.Result) object {
+	response := object{"class": "success"}
+	if result.Err != nil {
+		response = formatError(result.Err)
+	}
+	response["id"], response["outcome"], response["replayed"] = result.ID, result.Outcome, result.Replayed
+	return response
+}
+
+func formatError(err error) object {
+	response := object{"error": "failed", "message": err.Error()}
+	var details *pe.Error
+	if errors.As(err, &details) {
+		response["class"] = strings.ReplaceAll(details.Kind.Error(), " ", "_")
+		response["ids"], response["field"], response["item"] = details.IDs, details.Field, details.Item
+	}
+	switch {
+	case hasOutcome(err):
+		delete(response, "error")
+	case errors.Is(err, pe.ErrInvalidRequest):
+		response["error"] = "invalid"
+	case errors.Is(err, pe.ErrOutcomeUnknown):
+		response["error"] = "unknown_outcome"
+	}
+	return response
+}
+
+func formatStored(stored *pe.StoredTransfer) object {
+	return object{
+		"id": stored.ID, "kind": stored.Kind.String(), "debit": stored.Debit, "credit": stored.Credit,
+		"moved": stored.Moved, "outcome": stored.Outcome, "state": stored.State, "committed": stored.Committed,
+		"remaining": stored.Remaining, "ledger": stored.Ledger, "code": stored.Code, "reference": stored.Reference,
+		"description": stored.Description, "expires_after_ms": stored.ExpiresAfter.Milliseconds(),
+	}
+}
+
+func formatEntry(entry pe.Entry) object {
+	return object{
+		"id": entry.TransferID, "side": entry.Side, "amount": entry.Amount, "balance": entry.RunningBalance,
+		"effective_at": formatTime(entry.EffectiveAt),
+	}
+}
+
+func formatTime(value time.Time) string { return value.Format(time.RFC3339) }
+
+func convert[From, To any](values []From, change func(From) To) []To {
+	converted := make([]To, len(values))
+	for index, value := range values {
+		converted[index] = change(value)
+	}
+	return converted
+}

@@ -1,0 +1,244 @@
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.google.gson.Gson;
+import com.google.gson.GsonBuilder;
+import com.google.gson.annotations.SerializedName;
+import java.io.BufferedReader;
+import java.io.IOException;
+import java.io.InputStreamReader;
+import java.io.PrintStream;
+import java.math.BigDecimal;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.time.Instant;
+import java.time.temporal.ChronoUnit;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
+import java.util.function.Supplier;
+import java.util.stream.Stream;
+import java.util.stream.StreamSupport;
+import postingengine.*;
+import postingengine.v1.AccountFlag;
+import postingengine.v1.EventKind;
+import postingengine.v1.TransferFlag;
+
+/**
+ * Runs conformance commands with the Java client. tests/integration/client/go_and_java uses the further commands and
+ * fields.
+ */
+public class Driver {
+  private static PostingClient client;
+
+  static class TransferFields {
+    String id, debit, credit, amount, ledger, reference = "", description = "";
+    int code;
+    boolean linked;
+    @SerializedName("effective_at") String effectiveAt;
+    @SerializedName("expires_after_ms") long expiresAfterMs;
+
+    Transfer parse() {
+      Transfer transfer = Transfer.of(Ids.parse(id), Ids.parse(debit), Ids.parse(credit), amount, ledger)
+          .withReference(reference).withDescription(description).withCode(code);
+      transfer = effectiveAt == null ? transfer : transfer.withEffectiveAt(Instant.parse(effectiveAt));
+      return linked ? transfer.withFlag(TransferFlag.TRANSFER_FLAG_LINKED) : transfer;
+    }
+  }
+
+  static class Command {
+    String op, id, account, ledger, reference, cursor, name, text, ca, cert, key, token;
+    String[] servers;
+    BigDecimal amount;
+    TransferFields transfer, original;
+    List<TransferFields> transfers;
+    int count;
+    boolean refusals;
+    @SerializedName("amount_min") BigDecimal amountMin;
+    @SerializedName("timeout_ms") long timeoutMs;
+    @SerializedName("cancel_after_ms") long cancelAfterMs;
+    @SerializedName("no_overdraft") boolean noOverdraft;
+
+    Map<String, Object> run() throws IOException {
+      if (cancelAfterMs > 0) {
+        Thread caller = Thread.currentThread();
+        CompletableFuture.delayedExecutor(cancelAfterMs, TimeUnit.MILLISECONDS).execute(caller::interrupt);
+      }
+      return switch (op) {
+        case "connect" -> connect();
+        case "close" -> {
+          client.close();
+          yield object();
+        }
+        case "parse_id" -> object("id", Ids.parse(text));
+        case "new_ids" -> object("ids", Stream.generate(Ids::newId).limit(count).toList());
+        case "create_account" -> formatCall(this::createAccount);
+        case "post" -> formatCall(() -> client.post(transfer.parse()));
+        case "reserve" -> formatCall(() -> client.reserve(transfer.parse(), Duration.ofMillis(transfer.expiresAfterMs)));
+        case "commit" -> formatCall(() -> amount == null
+            ? client.commit(Ids.parse(id), original.parse())
+            : client.commit(Ids.parse(id), original.parse(), amount));
+        case "release" -> formatCall(() -> client.release(Ids.parse(id), original.parse()));
+        case "reverse" -> formatCall(() -> amount == null
+            ? client.reverse(Ids.parse(id), Ids.parse(original.id))
+            : client.reverse(Ids.parse(id), Ids.parse(original.id), amount));
+        case "batch" -> object("results", formatResults(client.postBatch(parseTransfers())));
+        case "chain" -> postChain();
+        case "balance" -> object("balance", client.getAccount(Ids.parse(account))
+            .map(state -> object("posted", state.balance(), "available", state.available())).orElse(null));
+        case "lookup" -> object("transfer", client.getTransfer(Ids.parse(id)).map(Driver::formatStored).orElse(null));
+        case "search" -> object("transfers", search().map(Driver::formatStored).toList());
+        case "find_accounts" -> object("accounts", client
+            .findAccounts(new AccountQuery().name(name).ledger(ledger).pageSize(1)).map(Driver::formatAccount).toList());
+        case "statement" -> object("entries",
+            client.statement(new StatementQuery(Ids.parse(account))).map(Driver::formatEntry).toList());
+        case "events" -> events();
+        default -> throw new IllegalArgumentException("unknown command " + op);
+      };
+    }
+
+    Map<String, Object> connect() throws IOException {
+      if (client != null) {
+        client.close();
+      }
+      PostingClient.Builder builder = PostingClient.builder(servers).timeout(Duration.ofMillis(timeoutMs));
+      if (cert != null) {
+        builder.tls(Path.of(ca), Path.of(cert), Path.of(key));
+      } else if (ca != null) {
+        builder.tls(Path.of(ca));
+      }
+      client = (token == null ? builder : builder.token(() -> token)).build();
+      return object();
+    }
+
+    Result createAccount() {
+      Account settings = id == null ? Account.named(name, ledger) : Account.of(Ids.parse(id), ledger);
+      AccountFlag rule = AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS;
+      return client.createAccount(noOverdraft ? settings.withFlag(rule) : settings);
+    }
+
+    List<Transfer> parseTransfers() {
+      return transfers.stream().map(TransferFields::parse).toList();
+    }
+
+    Map<String, Object> postChain() {
+      try {
+        return object("results", formatResults(client.postChain(parseTransfers())));
+      } catch (OutcomeException rejection) {
+        return object("results", formatResults(rejection.results()), "cause", formatError(rejection));
+      }
+    }
+
+    Stream<StoredTransfer> search() {
+      TransferQuery query = new TransferQuery().amountBetween(amountMin, null);
+      query = account == null ? query.reference(reference) : query.account(Ids.parse(account));
+      query = ledger == null ? query : query.ledger(ledger);
+      return client.findTransfers(refusals ? query.withRefusals() : query);
+    }
+
+    Map<String, Object> events() {
+      EventQuery query = new EventQuery().account(Ids.parse(account)).kind(EventKind.EVENT_KIND_POST);
+      try (EventStream stream = client.events(cursor == null ? query.from(Instant.EPOCH) : query.after(cursor))) {
+        return object("events",
+            StreamSupport.stream(stream.spliterator(), false).limit(count).map(Driver::formatEvent).toList());
+      }
+    }
+  }
+
+  public static void main(String[] arguments) throws IOException {
+    Gson json = new GsonBuilder().serializeNulls().create();
+    BufferedReader commands = new BufferedReader(new InputStreamReader(System.in, UTF_8));
+    PrintStream responses = new PrintStream(System.out, true, UTF_8);
+    for (String line; (line = commands.readLine()) != null; ) {
+      Map<String, Object> response;
+      try {
+        response = json.fromJson(line, Command.class).run();
+      } catch (PostingException error) {
+        response = formatError(error);
+      }
+      Thread.interrupted(); // An interruption applies to one command.
+      responses.println(json.toJson(response));
+    }
+    if (client != null) {
+      client.close();
+    }
+  }
+
+  static Map<String, Object> formatCall(Supplier<Result> call) {
+    try {
+      Result result = call.get();
+      if (!result.tookEffect()) {
+        throw new AssertionError("the call returned instead of throwing: " + result);
+      }
+      return formatResult(result);
+    } catch (OutcomeException rejection) {
+      return formatResult(rejection.results().get(0));
+    }
+  }
+
+  static List<Map<String, Object>> formatResults(List<Result> results) {
+    return results.stream().map(Driver::formatResult).toList();
+  }
+
+  static Map<String, Object> formatResult(Result result) {
+    Map<String, Object> response = result.tookEffect() ? object("class", "success") : formatError(result.error());
+    response.putAll(object("id", result.id(), "outcome", result.outcome(), "replayed", result.replayed()));
+    return response;
+  }
+
+  static Map<String, Object> formatError(PostingException error) {
+    String name = error.getClass().getSimpleName().replace("Exception", "").replaceAll("(?<=.)([A-Z])", "_$1");
+    Map<String, Object> response = object("class", name.toLowerCase(Locale.ROOT), "message", error.getMessage(),
+        "field", error.field(), "item", error.item().orElse(-1));
+    if (error instanceof OutcomeUnknownException unknown) {
+      response.putAll(object("error", "unknown_outcome", "ids", unknown.ids()));
+    } else if (!(error instanceof OutcomeException)) {
+      response.put("error", error instanceof InvalidRequestException ? "invalid" : "failed");
+    }
+    return response;
+  }
+
+  static Map<String, Object> formatAccount(AccountState state) {
+    Account account = state.account();
+    return object("id", account.id(), "name", account.name(), "ledger", account.ledger(), "posted", state.balance());
+  }
+
+  static Map<String, Object> formatStored(StoredTransfer stored) {
+    Transfer transfer = stored.transfer();
+    return object("id", transfer.id(), "kind", transfer.kind(), "debit", transfer.debit(), "credit", transfer.credit(),
+        "moved", stored.moved(), "outcome", stored.outcome(), "state", stored.state(), "committed", stored.committed(),
+        "remaining", stored.remaining(), "ledger", transfer.ledger(), "code", transfer.code(),
+        "reference", transfer.reference(), "description", transfer.description(),
+        "expires_after_ms", transfer.expiresAfter().toMillis());
+  }
+
+  static Map<String, Object> formatEntry(Entry entry) {
+    return object("id", entry.transferId(), "side", entry.side(), "amount", entry.amount(),
+        "balance", entry.runningBalance(), "effective_at", entry.effectiveAt());
+  }
+
+  static Map<String, Object> formatEvent(Event event) {
+    return object("id", event.id(), "kind", event.kind(), "amount", event.amount(), "cursor", event.cursor(),
+        "debit", event.debit(), "credit", event.credit(), "ledger", event.ledger(), "code", event.code(),
+        "reference", event.reference(), "description", event.description(), "effective_at", event.effectiveAt());
+  }
+
+  /** Builds a JSON object from alternating names and values, with the values in the protocol's forms. */
+  static Map<String, Object> object(Object... namesAndValues) {
+    Map<String, Object> object = new HashMap<>();
+    for (int index = 0; index < namesAndValues.length; index += 2) {
+      Object value = namesAndValues[index + 1];
+      if (value instanceof BigDecimal amount) {
+        value = amount.toPlainString();
+      } else if (value instanceof Instant time) {
+        value = time.truncatedTo(ChronoUnit.SECONDS).toString();
+      } else if (value instanceof Enum<?> constant) {
+        value = constant.name().replaceFirst("^(OUTCOME|TRANSFER_KIND|EVENT_KIND|ENTRY_SIDE|RESERVATION_STATE)_", "");
+      }
+      object.put((String) namesAndValues[index], value);
+    }
+    return object;
+  }
+}

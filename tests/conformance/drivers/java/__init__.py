@@ -1,0 +1,10 @@
+"""The driver for the Java client."""
+
+from pathlib import Path
+
+from tests.support.client_builds import java_command
+
+
+def build(_folder: Path) -> list[str]:
+    """Return the driver's command line."""
+    return java_command("Driver")
