@@ -61,7 +61,10 @@ async def _serve(pipe: Connection, certificates: Certificates | None) -> None:
     async def respond(_request: bytes, _context: object) -> bytes:
         return _RESPONSE
 
-    server, handlers = grpc.aio.server(), {"PostTransfers": grpc.unary_unary_rpc_method_handler(respond)}
+    server = grpc.aio.server()
+    handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
+        "PostTransfers": grpc.unary_unary_rpc_method_handler(respond)
+    }
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("postingengine.v1.PostingService", handlers)])
     if certificates is None:
         port = server.add_insecure_port(f"{LOOPBACK}:0")

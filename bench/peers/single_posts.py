@@ -94,10 +94,10 @@ def compare_single_posts(options: SinglePostOptions, *, is_secure: bool) -> Comp
             for system in systems:
                 asyncio.run(system.servers.peer.create_accounts(ids))
             if groups == 1:
-                rows += _one_group_rows(*systems, options)
+                rows += _one_group_rows(systems[0], systems[1], options)
                 rows += _stub_rows(cluster, systems[0].books, options)
             else:
-                rows += _two_group_rows(*systems, options)
+                rows += _two_group_rows(systems[0], systems[1], options)
             differences += sum(system.books.count_wrong_balances(system.servers.peer) for system in systems)
     return Comparison(rows, differences)
 

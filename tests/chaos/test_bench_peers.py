@@ -114,3 +114,15 @@ def test_a_short_run_measures_both_systems_and_finds_every_cent(tmp_path: Path) 
         assert small[name]["transfers_per_s"] > 0
         assert small[name]["bytes_on_disk_per_transfer"] > 0
     assert "Every balance matches the posted transfers." in (tmp_path / "peers.html").read_text()
+
+
+def test_the_comparison_of_single_posts_measures_every_row_with_tls(tmp_path: Path) -> None:
+    short = ["--single-posts=tls", "--rounds", "1", "--seconds", "0.3", "--accounts", "30"]
+    command = [sys.executable, "-m", "bench.peers", *short, "--report", str(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 0, done.stderr
+    figures: Any = json.loads(done.stdout)
+    rows = figures["single_posts"]["tls"]
+    assert figures["differences"] == 0
+    assert [row["baseline_name"] for row in rows].count("PostgreSQL") == 5 and len(rows) == 7
+    assert all(row["ratio"] > 0 for row in rows)

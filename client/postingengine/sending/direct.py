@@ -202,11 +202,10 @@ class DirectSender:
         nothing could be sent.
         """
         if self._leaders.routes is not None and len(records) == 1:
-            attempt = self._post_to_leader(self._leaders.routes, records[0], timeout_s)
-            if isinstance(attempt, float):
-                timeout_s -= attempt
-            else:
-                return attempt
+            direct_attempt = self._post_to_leader(self._leaders.routes, records[0], timeout_s)
+            if not isinstance(direct_attempt, float):
+                return direct_attempt
+            timeout_s -= direct_attempt
         if self._traces is None or (parent_span := self._traces.current()) is None:
             return self._post(records, timeout_s)
         span = self._traces.begin(POST_TRANSFERS, [parent_span])

@@ -52,6 +52,14 @@ def test_everybody_pays_the_hot_account_and_it_pays_nobody() -> None:
     assert not (words[:, 2:4] == ACCOUNTS[HOT_ACCOUNT]).all(axis=1).any()
 
 
+@pytest.mark.parametrize("parity", [0, 1])
+def test_a_mix_can_stay_within_or_cross_between_alternating_groups(parity: int) -> None:
+    words = transfers(MIXES["alone"]._replace(index_parity=parity), 500)
+    index_of = {account.tobytes(): index for index, account in enumerate(ACCOUNTS)}
+    distances = [index_of[row[2:4].tobytes()] - index_of[row[4:6].tobytes()] for row in words]
+    assert all(distance and distance % 2 == parity for distance in distances)
+
+
 def test_a_step_of_holds_reserves_in_one_call_and_commits_the_same_in_the_next() -> None:
     mix = MIXES["holds"]._replace(rows=20)
     for reserves, commits in mix.steps(transfers(mix)):

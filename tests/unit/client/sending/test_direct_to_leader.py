@@ -12,7 +12,7 @@ from engine.rpc import faults
 from engine.rpc.faults import Reason
 from engine.rpc.server import wrap_stream_handler
 from engine.rpc.tcp_transport.caller_connections import LEADERS_KEY, ClientTransportServer, build_transport_metadata
-from postingengine import AsyncClient, Client, new_id
+from postingengine import AsyncClient, Client, Fault, new_id
 from postingengine.sending import direct, link
 from postingengine.sending.link import BinaryConnection, LeaderBackoff, parse_offer_headers
 from tests.support.client_fake_server import WAIT_S_MAX, Served, until
@@ -230,3 +230,33 @@ def test_leaders_are_read_however_many_there_are(count: int) -> None:
 
 def _varint(number: int) -> bytes:
     return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
+
+
+@pytest.mark.parametrize("way", ["stream", "leader"])
+async def test_a_single_post_needs_no_task_and_concurrent_posts_still_share_a_batch(
+    there: There, way: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postingengine.sending.stream.LEADER_RESPONSE_S_MAX", WAIT_S_MAX)
+    async with AsyncClient(there.served.address) as client:
+        while client._get_loop_state().endpoints.current.stream is None:
+            await post_at_once(client, 1)
+        await post_until_used(client, way)
+        coalescer = client._get_loop_state().coalescer
+        last_task, requests = coalescer._sender, len(there.fake.attempts)
+        hold = await client.reserve(A, B, 5, ledger=1, description="fuel")
+        assert (await client.commit(hold.id, A, B, ledger=1)).posted
+        assert coalescer._sender is last_task
+        await post_at_once(client, 50)
+        assert len(there.fake.attempts) == requests + 3
+
+
+async def test_a_single_post_on_the_short_path_ends_at_its_deadline(there: There) -> None:
+    async with AsyncClient(there.served.address) as client:
+        await post_until_used(client, "leader")
+        there.fake.gate = asyncio.Event().wait
+        payment = new_id()
+        with pytest.raises(Fault) as raised:
+            await client.post(A, B, 5, ledger=1, id=payment, timeout_s=0.1)
+        assert raised.value.outcome_unknown and list(raised.value.ids) == [payment]
+        there.fake.gate = None
+        await post_at_once(client, 1)
