@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from enum import Enum, IntEnum
 from typing import Final, NamedTuple, Protocol
 
+from engine.replication.wal import segmented_log
 from engine.replication.wal.segmented_log import LogEntry
 
 
@@ -56,6 +57,8 @@ class ReplicaHealth(NamedTuple):
         return self.severity >= HealthSeverity.FULL
 
 
+IMMEDIATE_RECORD_BYTES_MAX: Final = segmented_log.IMMEDIATE_RECORD_BYTES_MAX
+"""Largest record that the log may send and sync inside `ReplicatedLog.propose`."""
 NEVER_HEARD_S: Final = 1e9
 LIMITS_FORMAT_LEVEL: Final = 1
 RUNS_FORMAT_LEVEL: Final = 2
@@ -195,10 +198,13 @@ class ReplicatedLog(Protocol):
     async def stop(self) -> None:
         """Flush pending writes, transfer leadership if there are peers, and close the log. Idempotent."""
 
-    def propose(self, record: bytes, callback: ProposalCallback) -> tuple[int, int]:
+    def propose(self, record: bytes, callback: ProposalCallback, *, at_once: bool = False) -> tuple[int, int]:
         """Append an opaque record of at least two bytes. Raises `NotProposed` unless this replica is the leader.
 
         Returns the log index and term. If `apply` later receives the same index and term, it receives this record.
+
+        Set `at_once` if no other record is about to be proposed. The log may then send and sync the record inside this
+        call. It never delivers the record or calls `callback` inside this call.
         """
 
     def barrier(self, callback: ProposalCallback) -> None:

@@ -80,12 +80,12 @@ class NewGroupLog:
         """Stop the wrapped log."""
         await self._log.stop()
 
-    def propose(self, record: bytes, callback: ProposalCallback) -> tuple[int, int]:
+    def propose(self, record: bytes, callback: ProposalCallback, *, at_once: bool = False) -> tuple[int, int]:
         """Propose a record to the wrapped log.
 
         Return its log index, with the new group's offset added, and its term.
         """
-        log_index, term = self._log.propose(record, self._wrap_callback(callback))
+        log_index, term = self._log.propose(record, self._wrap_callback(callback), at_once=at_once)
         return log_index + self._index_offset, term
 
     def barrier(self, callback: ProposalCallback) -> None:

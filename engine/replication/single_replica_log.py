@@ -11,6 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from crc32c import crc32c
+
+from engine import short_path
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.interface import (
     ApplyRecord,
@@ -115,19 +118,23 @@ class SingleReplicaLog:
             self._stopping = asyncio.ensure_future(self._stop_once())
         await asyncio.shield(self._stopping)
 
-    def propose(self, record: bytes, callback: ProposalCallback) -> tuple[int, int]:
+    def propose(self, record: bytes, callback: ProposalCallback, *, at_once: bool = False) -> tuple[int, int]:
         """Append a log record, and call `callback` after it is synced and passed to the service.
 
         Raises `NotProposed`.
         """
         log = self._require_running_log()
         self._check_capacity(log, len(record))
-        index = log.append(log.term, record)
+        if at_once and log.can_append_now(len(record)) and short_path.is_taken():
+            index = log.append_now(log.term, record, crc32c(record))
+            self._loop.call_soon(self._commit)
+        else:
+            index = log.append(log.term, record)
+            if not self._flush_due:  # all proposals of this event loop iteration share one sync
+                self._flush_due = True
+                self._loop.call_soon(self._flush)
         self._in_flight.append(_Proposal(index, record, callback))
         self._in_flight_bytes += len(record)
-        if not self._flush_due:  # all proposals of this event loop iteration share one sync
-            self._flush_due = True
-            self._loop.call_soon(self._flush)
         return index, log.term
 
     def barrier(self, callback: ProposalCallback) -> None:

@@ -33,8 +33,8 @@ A medium-speed job takes between `FAST_JOB_S_MAX` and `SLOW_JOB_S_MIN`.
 DISK_IDLE_S_MIN: Final = 0.0005
 """Minimum idle time of the disk before a disk job may run on the event loop instead of the worker thread.
 
-A shorter gap indicates concurrent requests, which the event loop should serve instead of blocking. Requests from a
-single sequential caller arrive further apart.
+A shorter gap indicates concurrent requests, which the event loop should serve instead of blocking. The rule does not
+apply to `Worker.run_inline`, whose caller knows that no other request is waiting.
 """
 
 
@@ -43,6 +43,12 @@ class Worker(Protocol):
 
     def submit(self, job: DiskJob, on_done: JobCallback, *, brief: bool = False) -> None:
         """Run `job` off the event loop, then call `on_done` on the loop. If `brief` is set, both may run inline."""
+
+    def is_ready_for_inline_job(self) -> bool:
+        """Return whether no job is outstanding and the disk has been fast enough to block the event loop."""
+
+    def run_inline(self, job: DiskJob) -> EngineStopped | None:
+        """Run a job on the calling thread after `is_ready_for_inline_job`. Return its failure, or None."""
 
     def wait(self) -> None:
         """Block until every submitted job has finished, calling each `on_done` callback on this thread."""
@@ -63,32 +69,26 @@ class DiskSpeedTracker:
 
     def __init__(self) -> None:
         """Start by assuming that the disk is slow."""
-        self._fast_jobs_needed, self._ended_s = FAST_JOBS_AFTER_SLOW_JOB, 0.0
+        self.fast_jobs_needed, self._ended_s = FAST_JOBS_AFTER_SLOW_JOB, 0.0
 
     def can_run_inline(self) -> bool:
         """Return whether the next small disk job may run on the event loop: recent jobs were fast and the disk
         is idle.
         """
-        return not self._fast_jobs_needed and time.monotonic() - self._ended_s >= DISK_IDLE_S_MIN
+        return not self.fast_jobs_needed and time.monotonic() - self._ended_s >= DISK_IDLE_S_MIN
 
     def run(self, job: DiskJob) -> EngineStopped | None:
         """Run a job and record its duration. Return its failure, or None if it succeeded."""
         started_s = time.monotonic()
         failure = _run_catching_failure(job)
         self._ended_s = time.monotonic()
-        self._fast_jobs_needed = self._count_fast_jobs_needed(self._ended_s - started_s)
+        duration_s = self._ended_s - started_s
+        if duration_s > FAST_JOB_S_MAX:
+            needed_count = FAST_JOBS_AFTER_SLOW_JOB if duration_s >= SLOW_JOB_S_MIN else FAST_JOBS_AFTER_MEDIUM_JOB
+            self.fast_jobs_needed = max(self.fast_jobs_needed, needed_count)
+        elif self.fast_jobs_needed:
+            self.fast_jobs_needed -= 1
         return failure
-
-    def _count_fast_jobs_needed(self, duration_s: float) -> int:
-        """Return how many more disk jobs must be fast before one may run on the event loop, given the latest
-        duration.
-        """
-        if duration_s <= FAST_JOB_S_MAX:
-            return max(0, self._fast_jobs_needed - 1)
-        return max(
-            self._fast_jobs_needed,
-            FAST_JOBS_AFTER_SLOW_JOB if duration_s >= SLOW_JOB_S_MIN else FAST_JOBS_AFTER_MEDIUM_JOB,
-        )
 
 
 class ThreadWorker:
@@ -116,6 +116,14 @@ class ThreadWorker:
             return on_done(self._disk_speed.run(job))
         self._outstanding += 1
         return self._jobs.put((job, on_done))
+
+    def is_ready_for_inline_job(self) -> bool:
+        """Return whether no job is outstanding and the recent jobs were fast."""
+        return not (self._outstanding or self._disk_speed.fast_jobs_needed)
+
+    def run_inline(self, job: DiskJob) -> EngineStopped | None:
+        """Run a job on the calling thread and record its duration. Return its failure, or None."""
+        return self._disk_speed.run(job)
 
     def wait(self) -> None:
         """Block until all jobs have finished. Raises SYNC_FAILED if a job takes longer than `WAIT_S_MAX`."""
@@ -169,6 +177,14 @@ class ImmediateWorker:
     def submit(self, job: DiskJob, on_done: JobCallback, *, brief: bool = False) -> None:
         """Run the job and its `on_done` callback before returning."""
         on_done(_run_catching_failure(job))
+
+    def is_ready_for_inline_job(self) -> bool:
+        """Return True, because every job runs inline."""
+        return True
+
+    def run_inline(self, job: DiskJob) -> EngineStopped | None:
+        """Run the job. Return its failure, or None."""
+        return _run_catching_failure(job)
 
     def wait(self) -> None:
         """Return immediately, because no job is ever outstanding."""

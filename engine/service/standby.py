@@ -65,7 +65,7 @@ class ArchiveLog:
     async def stop(self) -> None:
         """Do nothing, because this log holds no resources."""
 
-    def propose(self, record: bytes, callback: ProposalCallback) -> tuple[int, int]:
+    def propose(self, record: bytes, callback: ProposalCallback, *, at_once: bool = False) -> tuple[int, int]:
         """Raise `NotProposed`, because a standby accepts no writes."""
         raise NotProposed(STANDBY_FAULT.message)
 

@@ -52,6 +52,8 @@ class SimulatedTransport:
                 self.network.keep_ack(self.replica, peer, message, frame, self.connected[peer])
             self.network.post(self.replica, peer, frame, self.connected[peer])
 
+    send_now = send
+
     def writable(self, peer: str) -> bool:
         return peer in self.connected and self.network.queued[self.replica, peer] < QUEUED_FRAMES_MAX
 

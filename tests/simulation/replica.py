@@ -11,7 +11,7 @@ from engine.replication.raft.boot import HostEnvironment, ReplicaPlacement
 from engine.replication.raft.identity import DiskFiles, make_replacement
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
-from tests.simulation.disk import SimulatedDisk
+from tests.simulation.disk import Crash, SimulatedDisk
 from tests.simulation.history import History, Violation
 from tests.simulation.network import Network, SimulatedTransport
 from tests.simulation.store import EMPTY, ID_BYTES, SimulatedStore
@@ -164,7 +164,7 @@ class Replica:
 
     # Clients.
 
-    def propose(self, identity: int, size: int) -> None:
+    def propose(self, identity: int, size: int, *, at_once: bool = False) -> None:
         if self.log is None:
             return
         record = identity.to_bytes(ID_BYTES, "little") + bytes(size)
@@ -179,11 +179,13 @@ class Replica:
                 history.acknowledge(identity, log_index)
 
         try:
-            self.log.propose(record, proposed)
+            self.log.propose(record, proposed, at_once=at_once)
             history.proposed += 1
             self._waiting += 1
         except NotProposed:
             history.refused += 1
+        except Crash as crash:  # The short path writes to the disk inside `propose`.
+            self.failed(self.name, crash)
 
     def read(self) -> None:
         """Start a linearizable read, which must see every record acknowledged before it began."""

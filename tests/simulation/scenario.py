@@ -5,6 +5,7 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
+from engine import short_path
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import MembershipChangeRefused, NotProposed
 from engine.replication.raft.log import RaftLog
@@ -395,7 +396,8 @@ class Scenario:
 
     def _propose(self, replica: Replica) -> None:
         self.identity += 1
-        replica.propose(self.identity, self.rng.choice((20, 60, 200)) * (20 if self.plan.large_records else 1))
+        size = self.rng.choice((20, 60, 200)) * (20 if self.plan.large_records else 1)
+        replica.propose(self.identity, size, at_once=True)
 
     def _compare_matches(self, leaders: list[Replica]) -> None:
         """Check that each follower in the leader's term durably holds the records that the leader believes it holds."""
@@ -498,7 +500,8 @@ def run_seed(seed: int, chaos_s: float = 4.0, focus: str | None = None) -> Histo
     asyncio.set_event_loop(loop)
     scenario = Scenario(seed, loop, chaos_s, focus)
     try:
-        loop.run_until_complete(scenario.run())
+        with short_path.using(short_path.RandomSwitch(seed)):
+            loop.run_until_complete(scenario.run())
     except Violation as violation:
         violation.history = scenario.history  # type: ignore[attr-defined]
         raise

@@ -31,6 +31,17 @@ class SimulatedWorker:
             self._run_one()
         self._wake()
 
+    def is_ready_for_inline_job(self) -> bool:
+        self._require_life()
+        return not self._jobs and self.delay_s <= BRIEF_DELAY_S_MAX
+
+    def run_inline(self, job: DiskJob) -> EngineStopped | None:
+        try:
+            job()
+        except EngineStopped as stopped:
+            return stopped
+        return None
+
     def wait(self) -> None:
         self._require_life()
         while self._jobs:
@@ -73,9 +84,4 @@ class SimulatedWorker:
 
     def _run_one(self) -> None:
         job, done = self._jobs.popleft()
-        failure = None
-        try:
-            job()
-        except EngineStopped as stopped:
-            failure = stopped
-        done(failure)
+        done(self.run_inline(job))

@@ -61,6 +61,8 @@ class RecordingTransport:
         if peer in self.connected:
             self.sent.append((peer, message, tuple(payload)))
 
+    send_now = send
+
     def writable(self, peer: str) -> bool:
         return not self.full
 

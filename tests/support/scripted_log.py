@@ -16,7 +16,7 @@ class ScriptedLog:
         self.refuse: NotProposed | None = None
         self.last_index = self.proposed_index = 0
 
-    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
+    def propose(self, record: bytes, proposed: ProposalCallback, *, at_once: bool = False) -> tuple[int, int]:
         if self.refuse is not None:
             raise self.refuse
         assert len(record) <= LOG_RECORD_BYTES_MAX  # A real log would raise here and end the process.

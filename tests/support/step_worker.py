@@ -17,6 +17,10 @@ class StepWorker(ImmediateWorker):
         """Queue a job without running it."""
         self.jobs.append((job, done))
 
+    def is_ready_for_inline_job(self) -> bool:
+        """Return whether no job is queued."""
+        return not self.jobs
+
     def step(self) -> None:
         """Run the oldest job, if any, and report its completion."""
         if self.jobs:

@@ -12,6 +12,7 @@ The package docstring lists the flaws that comments cite by number.
 import random
 from collections.abc import Callable, Collection
 from math import inf
+from operator import attrgetter
 from typing import Any, Final, Protocol
 
 import pysyncobj.syncobj as library
@@ -77,7 +78,7 @@ Read barriers use it too. The service's `apply` callback never receives it.
 UNREACHABLE_LIMIT: Final = 1 << 60
 ROLES: Final = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)
 """The Raft roles, indexed by PySyncObj's state numbers."""
-FOLLOWER: Final = ROLES.index(Role.FOLLOWER)
+FOLLOWER: Final = Role.FOLLOWER
 LEADER: Final = ROLES.index(Role.LEADER)
 
 
@@ -163,8 +164,30 @@ class _NoPoller:
         """Return immediately without polling."""
 
 
+def _stored_as(name: str) -> property:
+    """Return a property that keeps one of PySyncObj's private attributes in the plain attribute `name`."""
+    return property(attrgetter(name), lambda core, value: setattr(core, name, value))
+
+
 class RaftCore(SyncObj):  # type: ignore[misc]
     """One replica's Raft state machine, driven by `tick` and `deliver`. It is single-threaded."""
+
+    term: int
+    """The current Raft term."""
+    commit_index: int
+    """The highest log index known to be committed."""
+    applied_index: int
+    """The highest log index whose record has been passed to the service to be applied."""
+    role: Role
+    """This replica's current role: leader, follower or candidate."""
+    is_leader: bool
+    """Whether this replica believes that it is the leader."""
+
+    # The engine reads these values dozens of times per record, and PySyncObj only on ticks. The engine therefore gets
+    # plain attributes, and PySyncObj gets the slower properties.
+    _SyncObj__raftCurrentTerm = _stored_as("term")
+    _SyncObj__raftCommitIndex = _stored_as("commit_index")
+    _SyncObj__raftLastApplied = _stored_as("applied_index")
 
     def __init__(
         self,
@@ -199,43 +222,18 @@ class RaftCore(SyncObj):  # type: ignore[misc]
     # Accessors for PySyncObj's private state.
 
     @property
-    def term(self) -> int:
-        """The current Raft term."""
-        return int(self._SyncObj__raftCurrentTerm)
+    def _SyncObj__raftState(self) -> int:  # noqa: N802
+        return ROLES.index(self.role)
 
-    @property
-    def commit_index(self) -> int:
-        """The highest log index known to be committed."""
-        return int(self._SyncObj__raftCommitIndex)
-
-    @commit_index.setter
-    def commit_index(self, log_index: int) -> None:
-        self._SyncObj__raftCommitIndex = log_index
-
-    @property
-    def applied_index(self) -> int:
-        """The highest log index whose record has been passed to the service to be applied."""
-        return int(self._SyncObj__raftLastApplied)
-
-    @applied_index.setter
-    def applied_index(self, log_index: int) -> None:
-        self._SyncObj__raftLastApplied = log_index
-
-    @property
-    def role(self) -> Role:
-        """This replica's current role: leader, follower or candidate."""
-        return ROLES[self._SyncObj__raftState]
+    @_SyncObj__raftState.setter
+    def _SyncObj__raftState(self, state: int) -> None:  # noqa: N802
+        self.role, self.is_leader = ROLES[state], state == LEADER
 
     @property
     def leader(self) -> str | None:
         """The id of the current leader, or None if this replica knows of none."""
         node = self._SyncObj__raftLeader
         return None if node is None else str(node.id)
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this replica believes that it is the leader."""
-        return bool(self._SyncObj__raftState == LEADER)
 
     @property
     def is_taking_over(self) -> bool:
@@ -245,7 +243,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
     @property
     def campaign_due(self) -> bool:
         """Whether the election timer has expired, so that PySyncObj would campaign on its next tick."""
-        return self._SyncObj__raftState != LEADER and self._SyncObj__raftElectionDeadline < self._now()
+        return not self.is_leader and self._SyncObj__raftElectionDeadline < self._now()
 
     def forget_leader(self) -> None:
         """Clear the known leader after the election timer has expired.
@@ -336,15 +334,15 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         This is PySyncObj's commit rule without the cost of a full tick.
         """
         if quorum_index > self.commit_index and self.wal.term_at(quorum_index) == self.term:
-            self._SyncObj__raftCommitIndex = self._SyncObj__leaderCommitIndex = quorum_index
+            self.commit_index = self._SyncObj__leaderCommitIndex = quorum_index
 
     def is_following(self, peer: str, term: int) -> bool:
         """Return whether this replica follows `peer` as the leader of `term` and has not been asked to take over from
         it.
         """
         return bool(
-            term == self._SyncObj__raftCurrentTerm
-            and self._SyncObj__raftState == FOLLOWER
+            term == self.term
+            and self.role is FOLLOWER
             and self._SyncObj__raftLeader is self.nodes[peer]
             and not self._SyncObj__transferInProgress
         )
@@ -354,7 +352,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
         This fast path has the same effect as PySyncObj's append handler, but skips its conflict checks.
         """
-        self.wait_before_campaign(self.random_timeout_s())
+        self._SyncObj__raftElectionDeadline = self._now() + self.random_timeout_s()
         for data, log_index, term, checksum in records:
             self.wal.add(data, log_index, term, checksum)
         self._SyncObj__leaderCommitIndex = commit_index

@@ -7,18 +7,9 @@ An acknowledgement covers only durable records and carries its Raft term. PySync
 from collections import OrderedDict
 from collections.abc import Callable
 from math import inf
-from typing import NamedTuple
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.transport.messages import Ack
-
-
-class MatchedPrefix(NamedTuple):
-    """States that this follower's log is identical, up to `log_index`, to the log of `leader` in `term`."""
-
-    leader: str
-    term: int
-    log_index: int
 
 
 class AckTracker:
@@ -33,7 +24,8 @@ class AckTracker:
         A learner's acknowledgements count towards no quorum.
         """
         self._learner = learner
-        self._matched = MatchedPrefix("", 0, 0)
+        self._leader, self._term, self._matched_index = "", 0, 0
+        """This log is identical, up to the matched index, to the log of that leader in that term."""
         self._acknowledged_index = 0
         self._response_due = False
 
@@ -43,14 +35,11 @@ class AckTracker:
         New records are acknowledged only after they are durable. An earlier response would report no progress and cost
         the leader a pass of its Raft event loop. A heartbeat gets an immediate response, even if the disk is slow.
         """
-        if (leader, term) != self._matched[:2]:
-            self._matched, self._acknowledged_index, self._response_due = (
-                MatchedPrefix(leader, term, log_index),
-                0,
-                True,
-            )
-        elif log_index > self._matched.log_index:
-            self._matched = MatchedPrefix(leader, term, log_index)
+        if leader != self._leader or term != self._term:
+            self._leader, self._term, self._matched_index = leader, term, log_index
+            self._acknowledged_index, self._response_due = 0, True
+        elif log_index > self._matched_index:
+            self._matched_index = log_index
         else:
             self._response_due = True
 
@@ -59,12 +48,11 @@ class AckTracker:
 
         An acknowledgement is due if a response is owed, or if more of the leader's records have become durable here.
         """
-        matched_prefix = self._matched
-        log_index = min(matched_prefix.log_index, durable_index)
-        if matched_prefix.term != term or not (self._response_due or log_index > self._acknowledged_index):
+        log_index = min(self._matched_index, durable_index)
+        if self._term != term or not (self._response_due or log_index > self._acknowledged_index):
             return None
         self._response_due, self._acknowledged_index = False, log_index
-        return matched_prefix.leader, Ack(term, log_index + 1, reset=False, success=True, learner=self._learner())
+        return self._leader, Ack(term, log_index + 1, reset=False, success=True, learner=self._learner())
 
 
 # Staleness, which a stale read reports to its caller.

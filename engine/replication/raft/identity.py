@@ -21,6 +21,7 @@ installation from a log that lost its tail.
 
 import secrets
 from collections.abc import Awaitable, Callable, Collection
+from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
 from typing import Final, Protocol
@@ -190,7 +191,7 @@ class Membership:
 
     def supports_clocks(self, peer: str) -> bool:
         """Return whether the peer's last handshake advertised support for clock messages."""
-        return self._supports(peer, CLOCKS_FEATURE_TAG)
+        return _has_feature(self._peer_features.get(peer, b""), CLOCKS_FEATURE_TAG)
 
     def supports_voter_changes(self, peer: str) -> bool:
         """Return whether the peer supports membership changes."""
@@ -301,7 +302,7 @@ class Membership:
     # Private methods.
 
     def _supports(self, peer: str, feature_tag: bytes) -> bool:
-        return FEATURE_TAGS.index(feature_tag) < _count_features(self._peer_features.get(peer, b""))
+        return _has_feature(self._peer_features.get(peer, b""), feature_tag)
 
     def _find_mismatch(self, hello: Hello) -> str | None:
         identity = self._identity
@@ -345,6 +346,12 @@ class Membership:
     def _save(self, identity: ReplicaIdentity) -> None:
         self._storage.replace_file(IDENTITY_FILE, encode_identity(identity))
         self._identity = identity
+
+
+@lru_cache(256)
+def _has_feature(boot: bytes, feature_tag: bytes) -> bool:
+    """Return whether a handshake's `boot` field advertises a feature. It is cached, because every append asks."""
+    return FEATURE_TAGS.index(feature_tag) < _count_features(boot)
 
 
 def _count_features(boot: bytes) -> int:

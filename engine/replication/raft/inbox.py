@@ -7,6 +7,7 @@ from typing import Any, Final
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.components import RaftComponents
 from engine.replication.raft.follower_acks import StalenessTracker
+from engine.replication.raft.single_record import SingleRecordPath
 from engine.replication.transport.frames import ReceivedRecord, split_records
 from engine.replication.transport.messages import (
     Ack,
@@ -47,15 +48,15 @@ def _is_from_blank_replica(message: AnyMessage) -> bool:
 class MessageDispatcher:
     """Routes incoming peer messages to the Raft components, one message at a time."""
 
-    def __init__(self, components: RaftComponents, freshness: StalenessTracker) -> None:
+    def __init__(self, components: RaftComponents, freshness: StalenessTracker, single: SingleRecordPath) -> None:
         """Set up a handler per Raft message type. `freshness` receives the commit indexes that leaders report."""
-        self._components = components
+        self._components, self._single = components, single
         self.freshness = freshness
         self._followed_at_s: dict[str, float] = {}
         """Per voting peer, the latest time at which its Raft term is known to have been no higher than this
         replica's.
         """
-        self._handlers: dict[type, Callable[[str, Any, memoryview], None]] = {
+        self._handlers: dict[type, Callable[[str, Any, memoryview], bool | None]] = {
             Append: self._handle_append,
             Ack: self._handle_ack,
             StaleTerm: self._handle_stale_term,
@@ -74,16 +75,16 @@ class MessageDispatcher:
             ReplicaProgress: self._handle_progress,
         }
 
-    def dispatch(self, peer: str, message: AnyMessage, payload: memoryview) -> None:
+    def dispatch(self, peer: str, message: AnyMessage, payload: memoryview) -> bool | None:
         """Pass one message from a peer replica to the handler for its type.
 
-        Raises `FrameRefused` for a corrupt payload, or `EngineStopped` for a safety violation.
+        Returns True if the short path (`single_record`) has handled the message, so that it leaves nothing to write or
+        send. Raises `FrameRefused` for a corrupt payload, or `EngineStopped` for a safety violation.
         """
         if peer in self._components.membership.provisional_peers:
             self._check_provisional_peer(peer, message)
         handler = self._handlers.get(type(message))
-        if handler is not None:
-            handler(peer, message, payload)
+        return None if handler is None else handler(peer, message, payload)
 
     def reject_append(self, peer: str, next_index: int, *, reset: bool) -> None:
         """Report to the leader that its append was not accepted. With `reset`, it must resend from `next_index`."""
@@ -123,23 +124,30 @@ class MessageDispatcher:
         if self._components.core.leader is not None or not _is_from_blank_replica(message):
             self._components.membership.confirm_replacement(peer)
 
-    def _handle_append(self, peer: str, append: Append, payload: memoryview) -> None:
-        if append.term < self._components.core.term:
-            return self._components.transport.send(peer, StaleTerm(self._components.core.term))
+    def _handle_append(self, peer: str, append: Append, payload: memoryview) -> bool:
+        components = self._components
+        if append.term < components.core.term:
+            components.transport.send(peer, StaleTerm(components.core.term))
+            return False
         records = split_records(append, payload)
+        if components.installer.active:
+            self._record_leader_message(peer, append.term)
+            self.reject_append(peer, components.wal.last_index + 1, reset=False)
+            return False
+        extends_log = self._extends_log(peer, append)
+        is_acknowledged = extends_log and self._single.append(peer, append, records)
         self._record_leader_message(peer, append.term)
-        if self._components.installer.active:
-            return self.reject_append(peer, self._components.wal.last_index + 1, reset=False)
-        if self._extends_log(peer, append):
-            self._components.message_filter.forget(peer)
-            self._components.core.extend(records, append.commit_index)
-            self._components.acks.record_match(peer, append.term, self._components.wal.last_index)
+        if extends_log:
+            components.message_filter.forget(peer)
+            components.core.extend([] if is_acknowledged else records, append.commit_index)
+            if not is_acknowledged:
+                components.acks.record_match(peer, append.term, components.wal.last_index)
         else:
             self._filter_and_deliver(peer, append, records)
         if append.hashed_index:
-            self._components.hashes.record_from_leader(append.hashed_index, append.state_hash)
-        self._note_committed(append.commit_index, self._components.clocks.earliest_send_time_s(peer))
-        return None
+            components.hashes.record_from_leader(append.hashed_index, append.state_hash)
+        self._note_committed(append.commit_index, components.clocks.earliest_send_time_s(peer))
+        return is_acknowledged
 
     def _extends_log(self, peer: str, append: Append) -> bool:
         """Return whether an append comes from the current leader and starts at the end of this log, as most do."""
@@ -161,14 +169,17 @@ class MessageDispatcher:
         elif filtered_append.response is not None:
             self.reject_append(peer, filtered_append.response.next_index, reset=filtered_append.response.reset)
 
-    def _handle_ack(self, peer: str, ack: Ack, _: memoryview) -> None:
-        if self._components.message_filter.counts_ack(ack, self._components.core.term):
-            if self._components.core.is_leader:
-                self._components.sender.handle_ack(peer, ack)
-                if not ack.learner:
-                    self._followed_at_s[peer] = self._components.clocks.earliest_send_time_s(peer)
-        else:
-            self._components.core.adopt_term(ack.term)
+    def _handle_ack(self, peer: str, ack: Ack, _: memoryview) -> bool:
+        components = self._components
+        if not components.message_filter.counts_ack(ack, components.core.term):
+            components.core.adopt_term(ack.term)
+            return False
+        if not components.core.is_leader:
+            return False
+        components.sender.handle_ack(peer, ack)
+        if not ack.learner:
+            self._followed_at_s[peer] = components.clocks.earliest_send_time_s(peer)
+        return self._single.commit()
 
     def _handle_vote_request(self, peer: str, request: VoteRequest, _: memoryview) -> None:
         if self._may_vote and self._components.electorate.has_current_voters(peer):

@@ -8,6 +8,8 @@ immediately and schedules a turn. Each turn does the following:
    starts its write, sends any acknowledgement that is due and delivers committed records.
 3. The callbacks of finished proposals and role changes run.
 
+A single small record on an idle log skips the turns (`single_record`).
+
 A record is delivered to `apply` only after it is committed and also durable locally, so the store is never ahead of its
 own log. A fatal error is passed to `stop_process` as an `EngineStopped`, after which the log does nothing more.
 """
@@ -17,7 +19,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import pysyncobj.syncobj as library
 
@@ -46,6 +48,7 @@ from engine.replication.raft.message_filter import PySyncObjMessage
 from engine.replication.raft.pysyncobj_log import PySyncObjLog
 from engine.replication.raft.sender import AppendSender
 from engine.replication.raft.settings import TICK_S, RaftSettings
+from engine.replication.raft.single_record import SingleRecordPath
 from engine.replication.raft.snapshot import SnapshotStore
 from engine.replication.raft.voters import VoterRegistry
 from engine.replication.transport.frames import FrameRefused
@@ -57,13 +60,8 @@ from engine.replication.transport.transport import Transport
 # record took that index or this replica lost leadership.
 
 
-class PendingRecord(NamedTuple):
-    """An uncommitted log record, with the callback of its proposal or of the read barriers that wait for it."""
-
-    log_index: int
-    term: int
-    size: int
-    callbacks: tuple[ProposalCallback, ...]
+PendingRecord = tuple[int, int, int, tuple[ProposalCallback, ...]]
+"""An uncommitted log record as (log index, term, size, the callbacks of its proposal or of its read barriers)."""
 
 
 class PendingProposals:
@@ -99,7 +97,7 @@ class PendingProposals:
 
     def add(self, log_index: int, term: int, size: int, *callbacks: ProposalCallback) -> None:
         """Register callbacks for the record that was just appended at `log_index`."""
-        self._waiting.append(PendingRecord(log_index, term, size, callbacks))
+        self._waiting.append((log_index, term, size, callbacks))
         self._bytes += size
 
     def add_barrier(self, callback: ProposalCallback, last_index: int) -> None:
@@ -140,11 +138,11 @@ class PendingProposals:
         """Resolve the proposals up to `log_index`, after the record with this index and term was passed to the
         service.
         """
-        while self._waiting and self._waiting[0].log_index <= log_index:
-            pending_record = self._waiting.popleft()
-            self._bytes -= pending_record.size
-            is_same_record = pending_record.log_index == log_index and pending_record.term == term
-            for callback in pending_record.callbacks:
+        while self._waiting and self._waiting[0][0] <= log_index:
+            pending_index, pending_term, size, callbacks = self._waiting.popleft()
+            self._bytes -= size
+            is_same_record = pending_index == log_index and pending_term == term
+            for callback in callbacks:
                 self._settled.append((callback, log_index if is_same_record else None))
 
     def abandon_all(self) -> None:
@@ -152,8 +150,8 @@ class PendingProposals:
 
         Call this if this replica lost leadership or is stopping.
         """
-        for pending_record in self._waiting:
-            self._settled.extend((callback, None) for callback in pending_record.callbacks)
+        for *_, callbacks in self._waiting:
+            self._settled.extend((callback, None) for callback in callbacks)
         self._settled.extend((callback, None) for callback in self._barriers)
         self._waiting.clear()
         self._barriers.clear()
@@ -174,6 +172,12 @@ DELIVERED_PER_TURN_MAX: Final = 1024
 
 The limit lets a replica keep handling messages while it catches up.
 """
+
+
+_APPLY_FAILED: Final = (
+    "record {} is committed but could not be applied ({!r}): skipping it would fork the state, so report this, and "
+    "restart after it is fixed"
+)
 
 
 class RecordDelivery:
@@ -211,7 +215,12 @@ class RecordDelivery:
         while log_index < limit and not (self.paused or self._installer.active):
             log_index, term, record, _ = wal.entry_at(log_index + 1)
             if len(record) > len(NO_OP):
-                self._deliver(log_index, term, record)
+                try:
+                    self._apply(log_index, term, memoryview(record) if isinstance(record, bytearray) else record)
+                except EngineStopped:
+                    raise
+                except Exception as error:
+                    raise EngineStopped(ExitCode.APPLY_FAILED, _APPLY_FAILED.format(log_index, error)) from error
                 delivered_index = log_index
             core.applied_index = log_index
             self._pending.settle(log_index, term)
@@ -220,18 +229,6 @@ class RecordDelivery:
         self._freshness.record_applied(log_index)
         if log_index - start_index == DELIVERED_PER_TURN_MAX:
             self._turn_soon()
-
-    def _deliver(self, log_index: int, term: int, data: bytes | bytearray | memoryview) -> None:
-        try:
-            self._apply(log_index, term, data if not isinstance(data, bytearray) else memoryview(data))
-        except EngineStopped:
-            raise
-        except Exception as error:
-            raise EngineStopped(
-                ExitCode.APPLY_FAILED,
-                f"record {log_index} is committed but could not be applied ({error!r}): skipping it would "
-                "fork the state, so report this, and restart after it is fixed",
-            ) from error
 
 
 # Status reporting.
@@ -386,11 +383,22 @@ class TurnScheduler:
 class TransportListener:
     """Receives peer connection events and messages for the Raft log. Implements `transport.Receiver`.
 
-    Every event schedules a pass of the Raft event loop, except acknowledgements that change nothing.
+    Every event schedules a pass of the Raft event loop, except acknowledgements that change nothing and messages that
+    the short path has handled.
     """
 
-    def __init__(self, components: RaftComponents, inbox: MessageDispatcher, scheduler: TurnScheduler) -> None:
-        """Keep the components that transport events are forwarded to."""
+    def __init__(
+        self,
+        components: RaftComponents,
+        inbox: MessageDispatcher,
+        scheduler: TurnScheduler,
+        deliver: Callable[[], None],
+    ) -> None:
+        """Keep the components that transport events are forwarded to.
+
+        `deliver` is called after the short path has handled a message, to pass committed records to the service.
+        """
+        self._deliver = deliver
         self._components, self._inbox, self._scheduler = components, inbox, scheduler
         self._core, self._sender, self._leadership_transfer = (
             components.core,
@@ -441,7 +449,9 @@ class TransportListener:
             return
         self._last_message_at_s[peer] = self._now()
         try:
-            self._inbox.dispatch(peer, message, payload)
+            if self._inbox.dispatch(peer, message, payload):
+                self._deliver()
+                return
         except FrameRefused:
             raise
         except EngineStopped as fatal_error:
@@ -566,22 +576,27 @@ class RaftLog:
         self._electorate, self._changer = components.electorate, components.changer
         self._snapshots_out, self._snapshots_in = components.snapshots_out, components.snapshots_in
         self._catch_up_retention, self._backlog = components.catch_up_retention, components.backlog
-        self._inbox = MessageDispatcher(components, self._freshness)
-        self._transport_listener = TransportListener(components, self._inbox, self._scheduler)
+        self._single = SingleRecordPath(components)
+        self._inbox = MessageDispatcher(components, self._freshness, self._single)
+        self._transport_listener = TransportListener(components, self._inbox, self._scheduler, self._deliver_now)
         self._delivery = RecordDelivery(components, self._pending, self._freshness, apply, self._scheduler.request_turn)
 
     # The `ReplicatedLog` interface.
 
-    def propose(self, record: bytes, callback: ProposalCallback) -> tuple[int, int]:
+    def propose(self, record: bytes, callback: ProposalCallback, *, at_once: bool = False) -> tuple[int, int]:
         """Append a record on the leader, and return its log index and term. Raises `NotProposed`."""
         if not len(NO_OP) < len(record) <= LOG_RECORD_BYTES_MAX:
             raise ValueError(f"a record has 2 to {LOG_RECORD_BYTES_MAX} bytes, not {len(record)}")
         self._require_leading()
         self._pending.require_capacity(len(record))
         log_index, term = self._wal.last_index + 1, self._core.term
-        self._wal.add(record, log_index, term)
+        if at_once and self._single.propose(record, log_index):
+            if self._sender.is_only_voter:
+                self._became_durable()
+        else:
+            self._wal.add(record, log_index, term)
+            self._scheduler.request_turn()
         self._pending.add(log_index, term, len(record), callback)
-        self._scheduler.request_turn()
         return log_index, term
 
     def barrier(self, callback: ProposalCallback) -> None:
@@ -769,6 +784,13 @@ class RaftLog:
         self._transport.flush()
         if self._has_deliverable_records:
             self._delivery.advance()
+
+    def _deliver_now(self) -> None:
+        """Pass the committed records to the service and run their callbacks, after a step of the short path."""
+        self._delivery.advance()
+        self._pending.run_callbacks()
+        if self._read_index.is_busy:  # its reads may have waited for this delivery
+            self._scheduler.request_turn()
 
     def _run_callbacks(self) -> None:
         """Run role listeners and proposal callbacks. They run last because they may call back into the log."""

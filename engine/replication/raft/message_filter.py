@@ -124,10 +124,10 @@ class MessageFilter:
     def _trim(self, append: Append, previous: int, previous_term: int, records: list[ReceivedRecord]) -> FilteredAppend:
         log = self._log
         last_index, matching_count = log.last_index, 0
-        for record in records:
-            if record.log_index > last_index or log.term_at(record.log_index) != record.term:
+        for _, log_index, term, _ in records:
+            if log_index > last_index or log.term_at(log_index) != term:
                 break
-            previous, previous_term, matching_count = record.log_index, record.term, matching_count + 1
+            previous, previous_term, matching_count = log_index, term, matching_count + 1
         records = records[matching_count:] if matching_count else records
         if previous < last_index and not records:
             return self._reduce_to_heartbeat(

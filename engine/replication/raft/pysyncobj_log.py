@@ -6,13 +6,14 @@ those with `entry_at`. PySyncObj never rewrites, clears or trims the log (flaws 
 """
 
 from collections.abc import Callable
-from typing import Final
+from operator import attrgetter
+from typing import Final, cast
 
 from pysyncobj.journal import Journal
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.transport.frames import Buffer
-from engine.replication.wal.segmented_log import LogEntry, SegmentedLog
+from engine.replication.wal.segmented_log import SegmentedLog
 
 NO_COMMAND: Final = b""
 TRIM_STEP_BYTES_MIN: Final = 4 << 20
@@ -26,9 +27,24 @@ JournalRow = tuple[bytes, int, int]
 class PySyncObjLog(Journal):  # type: ignore[misc]
     """Adapts a `SegmentedLog` to PySyncObj's `Journal` interface. Use it only on the event loop."""
 
+    # These properties run no Python code, because each record reads them many times.
+    base_index = cast(int, property(attrgetter("_index.base_index")))
+    """The log index just before the oldest retained record. The Raft term at this index is still known."""
+    last_index = cast(int, property(attrgetter("_index.last_index")))
+    """The index of the newest record, which may not be durable yet."""
+    last_term = cast(int, property(attrgetter("_index.last_term")))
+    """The term of the newest record."""
+    durable_index = cast(int, property(attrgetter("_log.durable_index")))
+    """The highest index that is durable on the local disk."""
+
     def __init__(self, log: SegmentedLog, commit_index: Callable[[], int] = lambda: 0) -> None:
         """Wrap `log`. `commit_index` is used to protect committed records from truncation (see `set_commit_source`)."""
         self._log, self._index = log, log.index
+        self.segmented_log = log
+        self.term_at = log.index.term_at
+        """Returns the Raft term at a log index, which may be a retained record or the one just before the oldest."""
+        self.entry_at = log.entry_at
+        """Returns one record, from the cache or from disk."""
         self._commit_index = commit_index
 
     def set_commit_source(self, commit_index: Callable[[], int]) -> None:
@@ -41,37 +57,9 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         return self._commit_index()
 
     @property
-    def base_index(self) -> int:
-        """The log index just before the oldest retained record. The Raft term at this index is still known."""
-        return self._index.base_index
-
-    @property
-    def last_index(self) -> int:
-        """The index of the newest record, which may not be durable yet."""
-        return self._index.last_index
-
-    @property
-    def last_term(self) -> int:
-        """The term of the newest record."""
-        return self._index.last_term
-
-    @property
-    def durable_index(self) -> int:
-        """The highest index that is durable on the local disk."""
-        return self._log.durable_index
-
-    @property
     def log_bytes(self) -> int:
         """The total payload size of all retained records."""
         return self._index.payload_bytes
-
-    def term_at(self, log_index: int) -> int:
-        """Return the Raft term at `log_index`, which may be a retained record or the one just before the oldest."""
-        return self._index.term_at(log_index)
-
-    def entry_at(self, log_index: int) -> LogEntry:
-        """Return one record, from the cache or from disk."""
-        return self._log.entry_at(log_index)
 
     def length_at(self, log_index: int) -> int:
         """Return the size in bytes of a retained record."""
@@ -82,10 +70,11 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
 
         The count is at least 1.
         """
-        size, end = self._log.length_at(first), min(self._log.last_index + 1, first + count_max)
+        locate = self._index.locate
+        size, end = locate(first)[1], min(self._index.last_index + 1, first + count_max)
         next_index = first + 1
         while next_index < end:
-            length = self._log.length_at(next_index)
+            length = locate(next_index)[1]
             if size + length > bytes_max:
                 break
             size, next_index = size + length, next_index + 1

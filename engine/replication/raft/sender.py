@@ -109,6 +109,7 @@ class FastQuorum:
         self._deferred_bytes += size
         if self._deferred_bytes > DEFERRED_BYTES_MAX:
             self._deferred_bytes = 0
+            self._turn_soon()
             return
         self._deferred_index, self._sent_at_s = last_index, self._now()
         wait_s = min(max(DEFERRAL_MULTIPLIER * self._average_response_s, DEFERRAL_S_MIN), DEFERRAL_S_MAX)
@@ -124,13 +125,6 @@ class FastQuorum:
         if log_index > self._commit_index():
             self._deferred_index = 0
             self._turn_soon()
-
-
-class InFlightAppend(NamedTuple):
-    """An unacknowledged append, described by its last log index and its size in bytes."""
-
-    last_index: int
-    size: int
 
 
 class AppendBatch(NamedTuple):
@@ -158,7 +152,8 @@ class FollowerState:
         self.learner = False
         self.has_responded = False
         """Whether the follower has responded as a voting replica since PySyncObj last checked its timers."""
-        self.window: deque[InFlightAppend] = deque()
+        self.window: deque[tuple[int, int]] = deque()
+        """The unacknowledged appends, each as (last log index, size in bytes)."""
         self.window_bytes = 0
 
     def clear_window(self) -> None:
@@ -166,11 +161,17 @@ class FollowerState:
         self.window.clear()
         self.window_bytes = 0
 
+    def record_sent(self, last_index: int, size: int) -> None:
+        """Add an append of `size` bytes, which ends at `last_index`, to the send window."""
+        self.next_index = last_index + 1
+        self.window.append((last_index, size))
+        self.window_bytes += size
+
     def record_ack(self, log_index: int) -> None:
         """Note that the follower has synced all records up to `log_index`, and remove them from its send window."""
         self.match_index = max(self.match_index, log_index)
-        while self.window and self.window[0].last_index <= log_index:
-            self.window_bytes -= self.window.popleft().size
+        while self.window and self.window[0][0] <= log_index:
+            self.window_bytes -= self.window.popleft()[1]
 
 
 class AppendSender:
@@ -215,6 +216,7 @@ class AppendSender:
             if peer not in self.followers:
                 self.followers[peer] = FollowerState(self._wal.last_index + 1)
         self._voters = tuple(voters)
+        self.is_only_voter = not self._voters
         self._fast_quorum.set_voters(self._voters)
         self.update_quorum_index()
 
@@ -243,6 +245,25 @@ class AppendSender:
                 while self._send_next(peer, last_index):
                     pass
         self._announce_commit()
+
+    def is_idle(self) -> bool:
+        """Return whether every record is committed and the fastest followers have acknowledged all of them."""
+        last_index = self._wal.last_index
+        return last_index == self._core.commit_index and self._fastest_are_at(last_index)
+
+    def send_single(self, record: bytes, checksum: int) -> None:
+        """Send the record that the leader appends next to the fastest followers immediately. `is_idle` must be true."""
+        term, last_index, size = self._core.term, self._wal.last_index, len(record)
+        append = Append(term, last_index, last_index, self._wal.term_at(last_index), [term], [size], [checksum])
+        for peer in self._fast_quorum.fastest:
+            self._transport.send_now(peer, append, (record,))
+            follower = self.followers[peer]
+            follower.sent_commit_index = last_index
+            follower.record_sent(last_index + 1, size)
+
+    def defer_single(self, log_index: int, size: int) -> None:
+        """Send the record of `send_single` to the other followers too, unless it is committed soon."""
+        self._fast_quorum.defer(log_index, size)
 
     def send_heartbeats(self) -> None:
         """Send each follower the next log records that fit its send window, or an empty append as a heartbeat."""
@@ -289,9 +310,10 @@ class AppendSender:
 
     def update_quorum_index(self) -> None:
         """Recompute `quorum_index` from the durable index of each voter."""
-        followers = self.followers
-        durable_indexes = [0 if followers[peer].learner else followers[peer].match_index for peer in self._voters]
-        durable_indexes.append(self._wal.durable_index)
+        durable_indexes = [self._wal.durable_index]
+        for peer in self._voters:
+            follower = self.followers[peer]
+            durable_indexes.append(0 if follower.learner else follower.match_index)
         durable_indexes.sort(reverse=True)
         self.quorum_index = durable_indexes[len(durable_indexes) // 2]
 
@@ -349,9 +371,13 @@ class AppendSender:
         """Return whether exactly one small record is uncommitted and the fastest followers have all earlier ones."""
         if last_index != self._core.commit_index + 1 or self._wal.length_at(last_index) > SMALL_RECORD_BYTES_MAX:
             return False
+        return self._fastest_are_at(last_index - 1)
+
+    def _fastest_are_at(self, log_index: int) -> bool:
+        """Return whether the fastest followers have acknowledged exactly the records up to `log_index`, as voters."""
         for peer in self._fast_quorum.fastest:
             follower = self.followers[peer]
-            if follower.match_index != last_index - 1 or follower.learner or follower.window:
+            if follower.match_index != log_index or follower.learner or follower.window:
                 return False
         return True
 
@@ -384,9 +410,7 @@ class AppendSender:
             return False
         count, size = wal.measure_batch(first_index, APPEND_RECORDS_MAX, min(APPEND_BYTES_MAX, free_window_bytes))
         self._send_append(peer, count, state_hash)
-        follower.next_index = first_index + count
-        follower.window.append(InFlightAppend(first_index + count - 1, size))
-        follower.window_bytes += size
+        follower.record_sent(first_index + count - 1, size)
         return True
 
     def _send_append(self, peer: str, count: int, state_hash: tuple[int, bytes]) -> None:

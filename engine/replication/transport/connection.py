@@ -16,7 +16,7 @@ from engine.replication.transport.frames import (
     Buffer,
     FramePrefix,
     FrameRefused,
-    decode_header,
+    decode_body,
     encode_frame,
     parse_prefix,
 )
@@ -123,10 +123,12 @@ class PeerConnection(asyncio.BufferedProtocol):
 
     # Methods that the transport calls.
 
-    def send_now(self, message: AnyMessage) -> None:
-        """Send a handshake message or ping immediately."""
-        self.write(encode_frame(message), ())
-        self.flush()
+    def send_now(self, message: AnyMessage, payload: Sequence[Buffer] = ()) -> None:
+        """Send a small message immediately, after any frames that are queued."""
+        if self._outgoing:
+            self.flush()
+        if self._socket is not None and not self._closing:
+            self._socket.write(b"".join((encode_frame(message, payload), *payload)))
 
     def write(self, head: bytes, payload: Sequence[Buffer]) -> None:
         """Queue one frame until the next `flush`."""
@@ -184,20 +186,18 @@ class PeerConnection(asyncio.BufferedProtocol):
         while self._filled - start >= PREFIX.size and not self._closing:
             length_max = HELLO_BYTES_MAX if self.peer is None else FRAME_BYTES_MAX
             prefix = parse_prefix(self._receive_buffer, start, length_max)
-            end = start + PREFIX.size + prefix.length
+            end = start + PREFIX.size + prefix[0]
             if end > self._filled:
                 if end - start > LARGE_FRAME_BYTES:
                     return self._begin_large(start, end)
                 break
             self._handle(memoryview(bytes(self._receive_buffer[start:end])), prefix)
             start = end
-        return self._keep_partial_frame(start)
-
-    def _keep_partial_frame(self, start: int) -> None:
         remaining_bytes = self._filled - start
         if start and remaining_bytes:
             self._receive_buffer[:remaining_bytes] = bytes(self._receive_buffer[start : self._filled])
         self._filled = remaining_bytes
+        return None
 
     def _begin_large(self, start: int, end: int) -> None:
         self._large_frame = memoryview(bytearray(end - start))
@@ -212,12 +212,11 @@ class PeerConnection(asyncio.BufferedProtocol):
             self._handle(frame, parse_prefix(frame, 0, FRAME_BYTES_MAX))
 
     def _handle(self, frame: memoryview, prefix: FramePrefix) -> None:
-        header_end = PREFIX.size + prefix.header_length
-        message = decode_header(frame[PREFIX.size : header_end], prefix)
+        message, payload = decode_body(frame, prefix)
         if self.peer is None:
             self._owner.on_handshake(self, message)
         else:
-            self._owner.received(self, message, frame[header_end:])
+            self._owner.received(self, message, payload)
 
 
 def join_small_buffers(buffers: list[Buffer]) -> list[Buffer]:

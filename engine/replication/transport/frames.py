@@ -13,8 +13,8 @@ Invalid input raises `FrameRefused`. Frames are never pickled or compressed.
 """
 
 import struct
-from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 from crc32c import crc32c
@@ -43,21 +43,10 @@ _encode = msgspec.msgpack.Encoder().encode
 _decoder: msgspec.msgpack.Decoder[AnyMessage] = msgspec.msgpack.Decoder(AnyMessage)
 
 
-class ReceivedRecord(NamedTuple):
-    """A record received in an `Append`, whose checksum has been verified."""
-
-    data: Buffer
-    log_index: int
-    term: int
-    checksum: int
-
-
-class FramePrefix(NamedTuple):
-    """The fixed-size start of a frame: the length of the remainder, the header's checksum and the header's length."""
-
-    length: int
-    checksum: int
-    header_length: int
+ReceivedRecord = tuple[Buffer, int, int, int]
+"""A record from an `Append` whose checksum has been verified, as (data, log index, term, checksum)."""
+FramePrefix = tuple[int, int, int]
+"""The fixed-size start of a frame, as (length of the remainder, the header's checksum, the header's length)."""
 
 
 def encode_frame(message: AnyMessage, payload: Sequence[Buffer] = ()) -> bytes:
@@ -69,20 +58,26 @@ def encode_frame(message: AnyMessage, payload: Sequence[Buffer] = ()) -> bytes:
 
 def parse_prefix(view: Buffer, offset: int, length_max: int) -> FramePrefix:
     """Parse the frame prefix at `offset`. Raises `FrameRefused` if its lengths are invalid."""
-    prefix = FramePrefix(*PREFIX.unpack_from(view, offset))
-    if prefix.length > length_max:
-        raise FrameRefused(f"a frame of {prefix.length} bytes is over the limit of {length_max}")
-    if not 0 < prefix.header_length <= min(prefix.length, HEADER_BYTES_MAX):
-        raise FrameRefused(f"a frame of {prefix.length} bytes cannot have a header of {prefix.header_length}")
+    length, _, header_length = prefix = PREFIX.unpack_from(view, offset)
+    if length > length_max:
+        raise FrameRefused(f"a frame of {length} bytes is over the limit of {length_max}")
+    if not 0 < header_length <= length or header_length > HEADER_BYTES_MAX:
+        raise FrameRefused(f"a frame of {length} bytes cannot have a header of {header_length}")
     return prefix
 
 
-def decode_header(header: Buffer, prefix: FramePrefix) -> AnyMessage:
-    """Verify and decode a frame header. Raises `FrameRefused` unless it is a valid message."""
-    if crc32c(header, prefix.length) != prefix.checksum:
+def decode_body(frame: memoryview, prefix: FramePrefix) -> tuple[AnyMessage, memoryview]:
+    """Verify and decode the header of a complete frame, and return the message and a view of the payload.
+
+    Raises `FrameRefused` unless the header is a valid message.
+    """
+    length, checksum, header_length = prefix
+    header_end = PREFIX.size + header_length
+    header = frame[PREFIX.size : header_end]
+    if crc32c(header, length) != checksum:
         raise FrameRefused("a frame's checksum is wrong: it is not from a replica, or was damaged in transit")
     try:
-        return _decoder.decode(header)
+        return _decoder.decode(header), frame[header_end:]
     except msgspec.DecodeError as error:
         raise FrameRefused(f"a frame's header is not a message of this protocol: {error}") from error
 
@@ -93,10 +88,9 @@ def decode_frame(frame: Buffer, length_max: int = FRAME_BYTES_MAX) -> tuple[AnyM
     if len(view) < PREFIX.size:
         raise FrameRefused(f"a frame of {len(view)} bytes is shorter than its prefix")
     prefix = parse_prefix(view, 0, length_max)
-    if PREFIX.size + prefix.length != len(view):
-        raise FrameRefused(f"a frame of {len(view)} bytes should have {PREFIX.size + prefix.length}")
-    header_end = PREFIX.size + prefix.header_length
-    return decode_header(view[PREFIX.size : header_end], prefix), view[header_end:]
+    if PREFIX.size + prefix[0] != len(view):
+        raise FrameRefused(f"a frame of {len(view)} bytes should have {PREFIX.size + prefix[0]}")
+    return decode_body(view, prefix)
 
 
 def split_records(append: Append, payload: memoryview) -> list[ReceivedRecord]:
@@ -108,10 +102,7 @@ def split_records(append: Append, payload: memoryview) -> list[ReceivedRecord]:
         raise FrameRefused("an append does not describe its records")
     if sum(append.lengths) != len(payload):
         raise FrameRefused("an append's records do not fill its payload")
-    return list(_iter_verified_records(append, payload))
-
-
-def _iter_verified_records(append: Append, payload: memoryview) -> Iterator[ReceivedRecord]:
+    records: list[ReceivedRecord] = []
     start, index = 0, append.previous_index
     for term, length, checksum in zip(append.terms, append.lengths, append.checksums, strict=True):
         index += 1
@@ -119,4 +110,5 @@ def _iter_verified_records(append: Append, payload: memoryview) -> Iterator[Rece
         if crc32c(data) != checksum:
             raise FrameRefused(f"record {index} was damaged on the way: its checksum does not match")
         start += length
-        yield ReceivedRecord(data, index, term, checksum)
+        records.append((data, index, term, checksum))
+    return records

@@ -99,6 +99,9 @@ class Transport(Protocol):
     def send(self, peer: str, message: AnyMessage, payload: Sequence[Buffer] = ()) -> None:
         """Queue a message for a peer. The message is dropped if the peer is not connected."""
 
+    def send_now(self, peer: str, message: AnyMessage, payload: Sequence[Buffer] = ()) -> None:
+        """Send a small message without waiting for `flush`, after the messages that are queued for that peer."""
+
     def writable(self, peer: str) -> bool:
         """Return whether the peer is connected and its write buffer has room."""
 
@@ -163,6 +166,12 @@ class AsyncioTransport:
         connection = self._connections.get(peer)
         if connection is not None:
             connection.write(encode_frame(message, payload), payload)
+
+    def send_now(self, peer: str, message: AnyMessage, payload: Sequence[Buffer] = ()) -> None:
+        """Send a small message to a peer immediately, or drop it if the peer is not connected."""
+        connection = self._connections.get(peer)
+        if connection is not None:
+            connection.send_now(message, payload)
 
     def writable(self, peer: str) -> bool:
         """Return whether the peer is connected and its write buffer has room."""

@@ -177,8 +177,8 @@ def decode_segment_header(data: BytesLike) -> SegmentHeader | None:
     return SegmentHeader(version, LogOwner(cluster.hex(), group, name), segment_number, salt, segment_bytes)
 
 
-def encode_record_header(seed: int, header: RecordHeader) -> bytes:
-    """Encode the 48-byte header that precedes a record's payload."""
+def encode_record_header(seed: int, header: tuple[int, int, int, int, int, int]) -> bytes:
+    """Encode the 48-byte header that precedes a record's payload, from the fields of a `RecordHeader`."""
     payload_crc, length, kind, index, term, synced_to = header
     body = RECORD_BODY.pack(payload_crc, length, kind, 0, 0, index, term, synced_to)
     return RECORD_LEAD.pack(RECORD_MAGIC, crc32c(body, seed)) + body

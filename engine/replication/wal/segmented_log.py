@@ -2,10 +2,12 @@
 
 Call these methods on the event loop. They return immediately unless their docstring says that they block. `start_sync`
 passes all appended records to the worker as one write batch. If a batch is already in flight, the next one starts
-automatically when it finishes. A record may be acknowledged once `durable_index` has reached it.
+automatically when it finishes. `append_now` instead writes a single record on the calling thread. A record may
+be acknowledged once `durable_index` has reached it.
 """
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -32,11 +34,14 @@ from engine.replication.wal.segment_format import (
     unpack_position,
 )
 from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT, SegmentFiles, SegmentWrite, segment_capacity
-from engine.replication.worker import ImmediateWorker, Worker
+from engine.replication.worker import DiskJob, ImmediateWorker, Worker
 
 # The tail of the log, where the next write batch is assembled.
 
 _PADDING: Final = tuple(bytes(count) for count in range(8))
+_ENTRY: Final = RecordKind.ENTRY
+IMMEDIATE_RECORD_BYTES_MAX: Final = 4096
+"""Largest record that `SegmentedLog.append_now` writes. Larger records indicate load that should share syncs."""
 
 
 class SegmentStartState(NamedTuple):
@@ -86,13 +91,11 @@ class LogTail:
         Raises ValueError if the record is too large for a segment.
         """
         size = size_on_disk(len(payload))
-        if self.position + size > self._segment_end:
+        if self.position + size > self.segment_end:
             if size > self._record_bytes_max:
                 raise ValueError(f"a log record of {len(payload)} bytes does not fit into a segment")
             self.begin_segment(self.number + 1, self.position)
-        return self._add_to_batch(
-            RecordHeader(payload_crc, len(payload), kind, index, term, self.batch.start), payload, size
-        )
+        return self._add_to_batch((payload_crc, len(payload), kind, index, term, self.batch.start), payload, size)
 
     def begin_segment(self, number: int, previous: int) -> None:
         """Start segment file `number` by adding its first (START) record to the current write batch.
@@ -114,15 +117,27 @@ class LogTail:
         self.batch = WriteBatch(self.position, batch.serial + 1)
         return batch
 
+    def take_single_entry(self, index: int, term: int, payload: BytesLike, payload_crc: int) -> DiskJob:
+        """Make one entry a write batch of its own, and return the job that writes and syncs it.
+
+        The current batch must be empty, and the entry must fit in the current segment.
+        """
+        batch, position, length = self.batch, self.position, len(payload)
+        header = encode_record_header(self._seed, (payload_crc, length, _ENTRY, index, term, batch.start))
+        data = b"".join((header, payload, _PADDING[-length & 7]))
+        batch.start = self.position = position + len(data)
+        batch.serial += 1
+        return partial(self._files.write_bytes, *unpack_position(position), data)
+
     def _enter_segment(self, number: int) -> None:
         self.number, self._seed = number, self._files.crc_seed(number)
-        self._segment_end = pack_position(number, self._segment_size(number))
+        self.segment_end = pack_position(number, self._segment_size(number))
 
     def _segment_size(self, number: int) -> int:
         """Return a segment's size. An existing file may have been created with a different size setting."""
         return self._files.size(number) if number in self._files.descriptors else self._files.segment_bytes
 
-    def _add_to_batch(self, header: RecordHeader, payload: BytesLike, size: int) -> int:
+    def _add_to_batch(self, header: tuple[int, int, int, int, int, int], payload: BytesLike, size: int) -> int:
         writes = self.batch.writes
         if not writes or writes[-1].number != self.number:
             writes.append(SegmentWrite(self.number, unpack_position(self.position)[1], []))
@@ -148,10 +163,8 @@ class RecordCache:
         self.bytes = 0
         self._records: dict[int, tuple[BytesLike, int]] = {}
         self._oldest = 0
-
-    def get(self, index: int) -> tuple[BytesLike, int] | None:
-        """Return (record, CRC-32C), or None if the record is not cached."""
-        return self._records.get(index)
+        self.get = self._records.get
+        """Returns (record, CRC-32C) for a log index, or None if the record is not cached."""
 
     def put(self, index: int, record: BytesLike, crc: int) -> None:
         """Cache the record that was just appended."""
@@ -327,9 +340,8 @@ class SegmentedLog:
 
     def entry_at(self, index: int) -> LogEntry:
         """Return an entry. On a cache miss, this blocks to read it from disk and verifies its checksums."""
-        cached_record = self._cache.get(index)
-        record, crc = cached_record if cached_record is not None else self._read(index)
-        return LogEntry(index, self.index.term_at(index), record, crc)
+        record, crc = self._cache.get(index) or self._read(index)
+        return tuple.__new__(LogEntry, (index, self.index.term_at(index), record, crc))  # twice as fast as `LogEntry`
 
     # Changing the log.
 
@@ -341,9 +353,41 @@ class SegmentedLog:
         if crc is None:
             crc = crc32c(record)
         index = self.index.last_index + 1
-        position = self._write(RecordKind.ENTRY, index, term, record, crc)
+        position = self._write(_ENTRY, index, term, record, crc)
         self.index.append(term, position, len(record))
         self._cache.put(index, record, crc)
+        return index
+
+    def can_append_now(self, length: int) -> bool:
+        """Return whether `append_now` may write a record of `length` bytes.
+
+        The record must be small and fit in the current segment, all earlier records must be durable, and the disk must
+        be fast.
+        """
+        tail = self._tail
+        return (
+            length <= IMMEDIATE_RECORD_BYTES_MAX
+            and self._in_flight is None
+            and not tail.batch.writes
+            and self.failure is None
+            and tail.position + RECORD_HEADER_BYTES + IMMEDIATE_RECORD_BYTES_MAX <= tail.segment_end
+            and self._worker.is_ready_for_inline_job()
+        )
+
+    def append_now(self, term: int, record: BytesLike, crc: int) -> int:
+        """Append an entry, write and sync it on this thread, and return its index. `can_append_now` must allow it.
+
+        `on_durable` is not called. If the write fails, `durable_index` stays as it is and `on_failure` is called soon.
+        """
+        tail, index = self._tail, self.index.append(term, self._tail.position, len(record))
+        self._cache.put(index, record, crc)
+        failure = self._worker.run_inline(tail.take_single_entry(index, term, record, crc))
+        if failure is not None:
+            self._fail(failure)
+            return index
+        self.durable_index, self.durable_serial = index, tail.batch.serial - 1
+        if self._cache.bytes > self._cache.bytes_max:
+            self._cache.evict(index)
         return index
 
     def truncate_from(self, index: int) -> None:
@@ -488,7 +532,8 @@ class SegmentedLog:
         return SegmentStartState(base, base_term, self.index.last_index, self.term, self.voted_for)
 
     def _write(self, kind: RecordKind, index: int, term: int, payload: BytesLike = b"", payload_crc: int = 0) -> int:
-        self._check_failure()
+        if self.failure is not None:
+            raise self.failure
         return self._tail.put(kind, index, term, payload, payload_crc)
 
     def _read(self, index: int) -> tuple[bytes, int]:

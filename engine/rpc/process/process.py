@@ -16,7 +16,7 @@ from typing import Final, NoReturn
 
 import uvloop
 
-from engine import failpoints
+from engine import failpoints, short_path
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process import logs as log_file
 
@@ -111,6 +111,7 @@ def run_process(main: Coroutine[object, object, None]) -> NoReturn:
     raise_open_files_limit()
     try:
         failpoints.arm()
+        short_path.configure()
         try:
             uvloop.run(main)
         finally:

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
 
-from engine import failpoints
+from engine import failpoints, short_path
 from engine.core.records import AccountFlag
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, CreateAccountsResponse
@@ -126,7 +126,7 @@ def run_seed(seed: int, chaos_s: float = CHAOS_S, shape: Shape | None = None) ->
     with _folder(loop) as folder:
         shape = shape or shape_of(seed)
         world = World(seed, loop, folder, shape)
-        with _product(world):
+        with _product(world), short_path.using(short_path.RandomSwitch(seed)):
             try:
                 loop.run_until_complete(_bounded(Scenario(world, chaos_s, shape.focus)))
             except Violation as violation:

@@ -152,7 +152,7 @@ class ReplicaLog:
     async def stop(self) -> None:
         self.shared.leave(self)
 
-    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
+    def propose(self, record: bytes, proposed: ProposalCallback, *, at_once: bool = False) -> tuple[int, int]:
         self._require_leading()
         self.waiting.append(Waiting(bytes(record), proposed))
         self._commit_soon()

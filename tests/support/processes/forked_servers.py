@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from cli.cluster.fork_server.client import ForkRequest, ForkServer
+from engine.short_path import SHORT_PATH_VARIABLE
 
 STARTED_S_MAX: Final = 180.0
 _OUTPUT: Final = tempfile.TemporaryDirectory(prefix="posting-engine-forks-")
@@ -27,7 +28,9 @@ class Forked:
     ) -> None:
         """Start `posting-engine` with these arguments and extra environment variables, appending output to files."""
         paths = [str(one.absolute()) for one in (output, errors or output)]
-        self._channel = _SERVER.request_fork(ForkRequest(list(arguments), *paths, dict(environment)))
+        # The fork server keeps the environment with which it started, but test modules choose their own paths.
+        variables = {SHORT_PATH_VARIABLE: os.environ.get(SHORT_PATH_VARIABLE, ""), **environment}
+        self._channel = _SERVER.request_fork(ForkRequest(list(arguments), *paths, variables))
         self._lines = b""
         self.returncode: int | None = None
         self._hear(1, time.monotonic() + STARTED_S_MAX)

@@ -121,7 +121,7 @@ class Load:
                 tell(f"{index} {checksum} {time.monotonic_ns()}")
                 self.propose()
 
-        self.log.propose(record, proposed)
+        self.log.propose(record, proposed, at_once=self.source.random() < 0.5)
 
 
 def tell(line: str) -> None:
