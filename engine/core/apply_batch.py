@@ -50,11 +50,11 @@ from engine.core.settings_change import (
     update_pending_cutover,
 )
 from engine.core.velocity_limits import find_limit_commands
-from engine.exit_codes import ExitCode, require
+from engine.exit_codes import EngineStopped, ExitCode, require
 
 Scalar = TypeVar("Scalar", bound=np.generic)
 
-_TIMESTAMP_MAX: Final = 1 << 63
+TIMESTAMP_MAX: Final = 1 << 63
 _EXPIRY_CHUNK_ROWS: Final = 1024
 _WAIT_ROWS_PER_RECORD: Final = 5
 """The number of entries to allocate per batch record in the hash table of ids and accounts that deferred transfers use
@@ -141,14 +141,18 @@ def apply_staged_batch(
         work.batch[:stored_count] if not len(expiry_rows) else np.concatenate((expiry_rows, work.batch[:stored_count]))
     )
     advance_position(ledger_state, rows, time_ns, rules)
-    requested_index, requested_amount = collect_requested_amounts(work, stored_count, len(expiry_rows))
+    return build_batch_result(work, rows, stored_count, time_ns)
+
+
+def build_batch_result(work: WorkArrays, rows: Words, stored_count: int, time_ns: int) -> BatchResult:
+    """Describe an applied batch. `rows` holds the EXPIRE rows, followed by the `stored_count` rows of the batch."""
+    expired_count = len(rows) - stored_count
     return BatchResult(
         rows,
-        requested_index,
-        requested_amount,
+        *collect_requested_amounts(work, stored_count, expired_count),
         np.frombuffer(work.results, RESULT_DTYPE),
         time_ns,
-        collect_reversal_origins(work, stored_count, len(expiry_rows)),
+        collect_reversal_origins(work, stored_count, expired_count),
     )
 
 
@@ -261,10 +265,9 @@ MISSING_ROW_MESSAGE: Final = (
 
 def clamp_record_time(ledger_state: LedgerState, timestamp_ns: int) -> int:
     """Return a log record's timestamp, moved forward if necessary so that it is after the last journal row's."""
-    time_ns = max(timestamp_ns, int(ledger_state.tables.counters[LAST_TIMESTAMP]) + 1)
-    require(
-        time_ns < _TIMESTAMP_MAX, ExitCode.APPLY_FAILED, "the leader's clock is beyond the year 2262: correct the clock"
-    )
+    time_ns = max(timestamp_ns, int(ledger_state.tables.counters.item(LAST_TIMESTAMP)) + 1)
+    if time_ns >= TIMESTAMP_MAX:
+        raise EngineStopped(ExitCode.APPLY_FAILED, "the leader's clock is beyond the year 2262: correct the clock")
     return time_ns
 
 
@@ -336,7 +339,7 @@ def start_batch(ledger_state: LedgerState, work: WorkArrays, time_ns: int, expir
     """
     counts = work.counts
     counts[RECORD_TIME] = time_ns
-    counts[FIRST_POSITION] = int(ledger_state.tables.counters[NEXT_POSITION]) + expired_count
+    counts[FIRST_POSITION] = ledger_state.tables.counters.item(NEXT_POSITION) + expired_count
     counts[FIRST_TIMESTAMP] = time_ns + expired_count
     counts[RULES_VERSION] = rules
     ledger_state.set_time(time_ns)
@@ -377,8 +380,9 @@ def advance_position(ledger_state: LedgerState, rows: Words, time_ns: int, rules
     time.
     """
     if len(rows):
-        ledger_state.tables.counters[LAST_TIMESTAMP] = rows[-1, 13]
-        ledger_state.tables.counters[NEXT_POSITION] += np.uint64(len(rows))
+        counters = ledger_state.tables.counters
+        counters[LAST_TIMESTAMP] = rows.item(-1, 13)
+        counters[NEXT_POSITION] = counters.item(NEXT_POSITION) + len(rows)
     elif rules >= RULES_2:
         ledger_state.tables.counters[LAST_TIMESTAMP] = time_ns
 

@@ -131,6 +131,9 @@ class RecordKind(IntEnum):
     """Binds ids to the transfers that may use them (`engine.core.id_claims`). Older engines stop at this kind."""
 
 
+_EVENTS: Final = int(RecordKind.EVENTS)
+_SINGLE_CALLER_HEADER: Final = struct.Struct("<" + HEADER.format[2:] + CALLER.format[1:])
+"""The header without its checksum, followed by one entry of the caller table."""
 _KINDS: Final = {int(kind): kind for kind in RecordKind}
 _UNKNOWN_VERSION: Final = f"log record format {{}} is unknown to this engine, which reads up to {READABLE_VERSIONS[-1]}"
 _UNKNOWN_KIND: Final = "log records of kind {} are unknown to this engine: upgrade it"
@@ -213,7 +216,7 @@ def encode_log_record(
 
     `rows` may come in several pieces. `duplicates` is the count of retried transfers, packed with `DUPLICATES`.
     """
-    row_pieces = (rows,) if isinstance(rows, bytes | bytearray | memoryview) else rows
+    row_pieces = (rows,) if isinstance(rows, (bytes, bytearray, memoryview)) else rows
     table, names = bytearray(), bytearray()
     for first_row, count, identity, first_seen_ns, attempt, is_in_order, is_tentative in callers:
         name = identity.encode()
@@ -241,6 +244,32 @@ def encode_log_record(
         checksum.update(row_piece)
     checksum.update(extra)
     return b"".join((checksum.intdigest().to_bytes(8, "little"), preamble, *row_pieces, extra))
+
+
+def encode_single_transfer(row: bytes, identity: str, attempt: int, time_ns: int, duplicates: bytes) -> bytes:
+    """Return the same bytes as `encode_log_record`, for an EVENTS record of one transfer that is first seen now."""
+    name = identity.encode()
+    padding = -len(name) % 8
+    header = _SINGLE_CALLER_HEADER.pack(
+        *(FORMAT_VERSION, _EVENTS, 1, time_ns, 1, len(name), padding, 0, 0, duplicates),
+        *(0, 1, min(attempt, 0xFFFF), len(name), 0, time_ns),
+    )
+    body = b"".join((header, name, bytes(padding), row))
+    return xxhash.xxh3_64_intdigest(body).to_bytes(8, "little") + body
+
+
+def read_single_transfer_time(data: bytes | memoryview) -> int | None:
+    """Return the timestamp of an intact EVENTS record that has the default version and ends with its only row.
+
+    Returns None for any other bytes, which need `decode_log_record`.
+    """
+    if len(data) < HEADER_BYTES:
+        return None
+    checksum, version, kind, rows, time_ns, callers, names_bytes, padding, extra_bytes, _, _ = HEADER.unpack_from(data)
+    if rows != 1 or kind != _EVENTS or version != FORMAT_VERSION or extra_bytes:
+        return None
+    is_complete = len(data) == HEADER_BYTES + callers * CALLER.size + names_bytes + padding + RECORD_BYTES
+    return time_ns if is_complete and xxhash.xxh3_64_intdigest(data[8:]) == checksum else None
 
 
 def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:

@@ -1,15 +1,22 @@
 """Validates the records of a request before they are logged, without reading the ledger state."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.direct_calls import skip_type_checks
 from engine.core.kernel.check_request import find_faults
-from engine.core.records import Words
+from engine.core.records import CALLER_TRANSFER_KINDS, RECORD_BYTES, Flag, Words
 from engine.core.request_faults import FAULT_TEXTS, Fault
 
-__all__ = ["Fault", "FaultText", "fault_text", "faults_of"]
+__all__ = ["Fault", "FaultText", "SingleTransferValidator", "fault_text", "faults_of"]
+
+_KIND_BYTE: Final = 122
+_FLAGS_BYTE: Final = 123
+_LINKED: Final = int(Flag.LINKED)
+_NO_SEED: Final = np.uint64(0)
+_find_faults: Final = skip_type_checks(find_faults)
 
 
 class FaultText(NamedTuple):
@@ -35,6 +42,24 @@ def faults_of(batch: Words, hash_seed: int = 0) -> npt.NDArray[np.uint16]:
     slots = np.zeros(1 << (2 * row_count + 1).bit_length(), np.uint32)
     find_faults(batch, slots, np.uint64(hash_seed), faults)
     return faults
+
+
+class SingleTransferValidator:
+    """Validates single transfers in arrays that are allocated once. Use it on one thread at a time."""
+
+    def __init__(self) -> None:
+        self._row = bytearray(RECORD_BYTES)
+        self._batch = np.frombuffer(self._row, np.uint64).reshape(1, -1)
+        self._slots, self._faults = np.zeros(4, np.uint32), np.zeros(1, np.uint16)
+        self._fault_view = self._faults.data
+
+    def is_valid(self, row: bytes) -> bool:
+        """Return whether 128 bytes are a transfer that is not linked and for which `faults_of` finds no fault."""
+        if len(row) != RECORD_BYTES or row[_KIND_BYTE] not in CALLER_TRANSFER_KINDS or row[_FLAGS_BYTE] & _LINKED:
+            return False
+        self._row[:] = row
+        _find_faults(self._batch, self._slots, _NO_SEED, self._faults)  # Only chains write to the slots.
+        return not self._fault_view[0]
 
 
 def fault_text(fault: int) -> FaultText:

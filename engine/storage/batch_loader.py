@@ -19,6 +19,7 @@ from engine.core.batch_io import (
 )
 from engine.core.cross_group.states import State
 from engine.core.cross_group.step_record import StepRecord, step_words
+from engine.core.kernel.arrays import WorkArrays
 from engine.core.kernel.open_transactions import mark_verifiable_rows
 from engine.core.kernel.reservations import POSITION, RESERVED
 from engine.core.ledger_state import LedgerState
@@ -29,6 +30,7 @@ from engine.core.records import (
     KIND_SHIFT,
     LAST_WORD,
     OUTCOME_SHIFT,
+    RECORD_WORDS,
     STEP_SHIFT,
     TIMESTAMP,
     Kind,
@@ -111,6 +113,20 @@ class BatchLoader:
         if from_journal.reserved_ns is None:
             return preloaded_rows
         return preloaded_rows._replace(reserved_ns=np.pad(from_journal.reserved_ns, (0, len(rows))))
+
+    def load_open_reservation(self, work: WorkArrays) -> bool:
+        """Preload the reservation that a batch's only transfer refers to, if it is open and only in this group.
+
+        `work` must have been allocated with `build_reservation_preload`. Returns whether the reservation was found.
+        """
+        index = self._book.find_local_reservations(work.batch[:, 8:10]).item(0)
+        if index < 0:
+            return False
+        work.preloaded_rows[0] = self._book.tables.reservations[index]
+        work.preloaded_positions[0] = work.preloaded_rows.item(POSITION)
+        work.preloaded_requested[:] = _convert_reservations(work.preloaded_rows)
+        work.preloaded_sides[:] = work.preloaded_coordinator[:] = self._book.group
+        return True
 
     def _load_matches(self, batch: Words, lookup: BatchLookup, reservations: npt.NDArray[np.int64]) -> PreloadedRows:
         creates, created_positions = (
@@ -347,6 +363,19 @@ _NO_POSITIONS: Final = np.empty(0, np.uint64)
 _ORIGINAL_KINDS: Final = np.array([Kind.POST, Kind.RESERVE, Kind.COMMIT], np.uint64)
 
 
+def build_reservation_preload() -> PreloadedRows:
+    """Build preloaded rows for a batch of one new transfer whose original is an open reservation, still to be set."""
+    fields = _reservations_as_stored_rows(np.zeros((1, RECORD_WORDS), np.uint64), np.zeros(1, np.uint64), 0)
+    return PreloadedRows(np.full(1, -1, np.int64), np.zeros(1, np.int64), *fields)
+
+
+def _convert_reservations(reservations: Words) -> Words:
+    """Turn rows of the reservation table, shape (m, 16), into journal rows in place, and return their amounts."""
+    reserved_amounts = reservations[:, RESERVED : RESERVED + 2].copy()
+    reservations[:, AMOUNT : AMOUNT + 2], reservations[:, LAST_WORD] = reserved_amounts, _RESERVE_META
+    return reserved_amounts
+
+
 def _reservations_as_stored_rows(
     reservations: Words, positions: npt.NDArray[np.uint64], group: int
 ) -> "tuple[npt.NDArray[Any], ...]":
@@ -355,8 +384,7 @@ def _reservations_as_stored_rows(
     The array is modified in place. Only the fields that a commit or release reads are meaningful. The result holds the
     fields of `PreloadedRows` that follow `id_row` and `original_row`.
     """
-    count, reserved_amounts = len(reservations), reservations[:, RESERVED : RESERVED + 2].copy()
-    reservations[:, AMOUNT : AMOUNT + 2], reservations[:, LAST_WORD] = reserved_amounts, _RESERVE_META
+    count, reserved_amounts = len(reservations), _convert_reservations(reservations)
     end_states, reversed_sums = np.zeros(count, np.uint8), np.zeros((count, 2), np.uint64)
     return (
         reservations,

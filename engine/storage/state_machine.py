@@ -6,13 +6,15 @@ does that on another thread while more records are applied. A failure in applyin
 committed record must never be skipped and a half-applied record must never be built on.
 
 To cut the latency of a small record, `prepare` may load it before it is committed. `apply` may also be called in two
-halves: `begin_apply`, which returns the responses, and then `finish_apply`, which must be the next call.
+halves: `begin_apply`, which returns the responses, and then `finish_apply`, which must be the next call. For a record
+with a single new transfer, `begin_apply_single` and `finish_apply_single` do the same at a fraction of the cost.
 """
 
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Final, NamedTuple, TypeAlias
+from operator import attrgetter
+from typing import Final, NamedTuple, TypeAlias, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -47,7 +49,7 @@ from engine.core.log_record import (
     renumber_caller_rows,
 )
 from engine.core.outcomes import ResultFlag
-from engine.core.records import Words
+from engine.core.records import RECORD_BYTES, Words, as_words
 from engine.core.runs.apply import apply_run_record
 from engine.core.runs.request import is_run_payload
 from engine.core.runs.results import RunResults
@@ -79,10 +81,12 @@ from engine.storage.journal.block import (
     check_block,
     decode_block,
     encode_block,
+    encode_single_row_block,
 )
 from engine.storage.journal.journal import JournalHead, StoreOrigin, write_head
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.step_rows import FIRST_STEPS, LATER_STEPS
+from engine.storage.single_transfer import SingleTransferLoader
 from engine.storage.store import Store, StoreSpace
 
 # The contents of a save are chosen on the apply thread, between two records.
@@ -274,6 +278,8 @@ def replay_block(book: LedgerState, block: Block) -> None:
 UNSAVED_BYTES_MAX: Final = 16 << 20
 """If the unsaved journal blocks exceed this size, applying a log record waits until they are written to disk."""
 Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults
+UNREPORTED_BYTES_MAX: Final = 64 * RECORD_BYTES
+"""Size at which the rows of single transfers are passed to the `on_rows` callbacks, even if nobody reads."""
 _NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
 _OPENING_STEPS: Final = np.array([Step.RESERVE, Step.DECIDE], np.uint8)
@@ -315,7 +321,11 @@ class StateMachine:
     def __init__(self, state: StoredState) -> None:
         """Start from the store, ledger state and id index that startup recovered."""
         self.on_rows: list[Callable[[Words], None]] = []
-        """Callbacks that receive the journal rows of each applied record. They must not modify the rows or raise."""
+        """Callbacks that receive the journal rows of each applied record. They must not modify the rows or raise.
+
+        After `finish_apply_single`, they receive the rows of several records together (`report_rows`).
+        """
+        self._unreported_rows = bytearray()
         self.on_retries: list[Callable[[npt.NDArray[np.uint64], int], None]] = []
         """Callbacks that are called when a retried transfer is given its stored outcome.
 
@@ -342,6 +352,9 @@ class StateMachine:
         self._preloaded: PreloadedRecord | None = None
         self._pending_block: PendingBlock | None = None
         self.loader = BatchLoader(self.book, self._ids, self._store.journal)
+        self._single = SingleTransferLoader(self.book, self.loader)
+        self._single_head: JournalHead | None = None
+        """The end of the journal when `prepare` loaded a single transfer, which is stale after the journal advances."""
         self.responder = StoredStateResponder(self.loader.transaction_states, self._store.journal)
         self._open_transactions = OpenTransactionLister(self.book, self.loader.transaction_states)
         self._transactions_by_account = AccountTransactionFinder(self.book, self._store.journal)
@@ -356,18 +369,11 @@ class StateMachine:
         """The log index, next position and state hash after the last applied record, whether saved or not."""
         return self._head
 
-    @property
-    def state_hash(self) -> bytes:
-        """The hash of the journal up to the last applied record.
-
-        Replicas that differ at one log index have diverged.
-        """
-        return self._head.hash
-
-    @property
-    def applied_index(self) -> int:
-        """The log index of the last applied record."""
-        return self._head.log_index
+    # These two properties run no Python code, because every record reads them.
+    state_hash = cast(bytes, property(attrgetter("_head.hash")))
+    """The hash of the journal up to the last applied record. Replicas that differ at one log index have diverged."""
+    applied_index = cast(int, property(attrgetter("_head.log_index")))
+    """The log index of the last applied record."""
 
     @property
     def synced_log_index(self) -> int:
@@ -381,9 +387,65 @@ class StateMachine:
         record that was already applied, in this process or an earlier one, changes nothing and has no results. Raises
         `EngineStopped`, after which the state machine is unusable.
         """
+        if (packed_result := self.begin_apply_single(log_index, record)) is not None:
+            self.finish_apply_single(log_index, term)
+            self.report_rows()
+            return np.frombuffer(bytearray(packed_result), RESULT_DTYPE)
         results = self.begin_apply(log_index, term, record)
         self.finish_apply()
         return results
+
+    def begin_apply_single(self, log_index: int, record: bytes | memoryview) -> bytes | None:
+        """Apply a committed record with a single new transfer to the ledger state, and return its packed result.
+
+        Call `finish_apply_single` next. Returns None, having applied nothing, if the record needs `begin_apply`.
+        """
+        single = self._single
+        if log_index <= self._head.log_index or self._failed:
+            return None
+        if (single.record is not record or self._single_head is not self._head) and (
+            (self._preloaded is not None and self._preloaded.data is record) or not single.load(record)
+        ):
+            return None
+        self._failed, self._single_head = True, None
+        if single.is_reservation:
+            self.book.ensure_capacity(0, 1)
+        packed_result = single.batch.apply(single.timestamp_ns)
+        self._failed = packed_result is not None
+        return packed_result
+
+    def finish_apply_single(self, log_index: int, term: int) -> None:
+        """Append the journal block of the transfer that `begin_apply_single` has applied.
+
+        The `on_rows` callbacks receive its row later, at the latest in `report_rows`.
+        """
+        single, (_, _, position, previous_hash) = self._single, self._head
+        batch = single.batch
+        row = batch.finish()
+        if isinstance(row, bytes):
+            preamble = bytes(single.record[:-RECORD_BYTES])
+            data, digest = encode_single_row_block(
+                preamble, row, log_index, term, batch.time_ns, position, previous_hash
+            )
+            self._ids.add_single(batch.work.batch, position, single.keys, is_dependent=single.is_dependent)
+            self._recent.append(PackedBlock(position, log_index, data), 1)
+            self._unsaved_bytes += len(data)
+            self._head = JournalHead(log_index, term, position + 1, digest)
+            self._unreported_rows += row
+            if len(self._unreported_rows) >= UNREPORTED_BYTES_MAX:
+                self.report_rows()
+        else:
+            self.report_rows()
+            self._append_block(PendingBlock(log_index, term, self._decode(log_index, single.record), row))
+        self._failed = False
+        self._continue_upkeep()
+
+    def report_rows(self) -> None:
+        """Pass the rows of recent single transfers to the `on_rows` callbacks. Call this before reading their state."""
+        if self._unreported_rows:
+            rows, self._unreported_rows = as_words(self._unreported_rows), bytearray()
+            for callback in self.on_rows:
+                callback(rows)
 
     def set_origin(self, lineage: tuple[int, ...], *, is_live_copy: bool = True) -> None:
         """Declare that this empty journal will start with the journals of the groups from which resharding derived it.
@@ -416,6 +478,7 @@ class StateMachine:
         except BlockDamaged as error:
             message = f"the block after log index {self._head.log_index} does not follow it"
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message} ({error}): start again from another copy") from error
+        self.report_rows()
         self._failed = True
         block = decode_block(data)
         if read_record_kind(block.preamble) == RecordKind.TEXTS:
@@ -437,6 +500,9 @@ class StateMachine:
         The ledger state does not change. `begin_apply` uses the preloaded data only if it receives the same `record`
         object and nothing was applied in between. Raises `EngineStopped`.
         """
+        if not self._failed and self._single.load(record):
+            self._single_head = self._head
+            return
         self._require_not_failed()
         kind, log_index = read_record_kind(record), self._head.log_index + 1
         loaded_record: LoadedEvents | LoadedSteps | None = None
@@ -457,6 +523,7 @@ class StateMachine:
         if log_index <= self._head.log_index:
             return _NO_RESULTS
         self._require_not_failed()
+        self.report_rows()
         self._failed = True
         results = self._apply_record(log_index, term, record)
         self._failed = self._pending_block is not None
@@ -471,6 +538,10 @@ class StateMachine:
         if pending_block is not None:
             self._append_block(pending_block)
             self._failed = False
+        self._continue_upkeep()
+
+    def _continue_upkeep(self) -> None:
+        """Copy more of any checkpoint in progress, and wait for a save if too much is unsaved."""
         self._checkpoints.continue_copy(self.book, self._head)
         if self._unsaved_bytes > UNSAVED_BYTES_MAX:
             self.end_save(wait=True)

@@ -15,6 +15,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.direct_calls import skip_type_checks
 from engine.core.kernel.u128 import ONE
 from engine.storage.jit import SHIFT_32, entry
 
@@ -121,6 +122,10 @@ def _probe_and_insert(
     return inserted_count
 
 
+_probe_one: Final = skip_type_checks(_probe)
+_insert_one: Final = skip_type_checks(_insert)
+
+
 class IdFilter:
     """A growable Bloom filter of nonzero u64 keys. It has occasional false positives and no false negatives."""
 
@@ -132,6 +137,8 @@ class IdFilter:
         self._next_segment: npt.NDArray[np.uint64] | None = None
         self._prefaulted_blocks = 0
         """Number of 512-bit blocks of the Bloom filter's next segment that have already been paged into memory."""
+        self._single_result = np.zeros(1, np.bool_)
+        self._single_result_view = self._single_result.view(np.uint8).data
 
     @property
     def segment_count(self) -> int:
@@ -155,6 +162,21 @@ class IdFilter:
         for segment in self._segments:
             _probe(segment, keys, may_contain)
         return may_contain.nonzero()[0]
+
+    def may_contain_single(self, keys: npt.NDArray[np.uint64]) -> bool:
+        """Return whether the key in a uint64 array of shape (1,) may be in the filter. Not thread-safe."""
+        self._single_result_view[0] = 0
+        for segment in self._segments:
+            _probe_one(segment, keys, self._single_result)
+        return bool(self._single_result_view[0])
+
+    def insert_single(self, keys: npt.NDArray[np.uint64]) -> None:
+        """Add the key in a uint64 array of shape (1,) to the filter."""
+        if self._free_keys <= self._capacity // _PREFAULT_FREE_DIVISOR:
+            self.insert(keys)
+        else:
+            _insert_one(self._segments[-1], keys)
+            self._free_keys -= 1
 
     def find_and_insert(self, keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
         """Return the indexes of the keys that may already be in the filter, and insert the other keys in the

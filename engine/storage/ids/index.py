@@ -13,6 +13,7 @@ from engine.core.apply_batch import as_kernel_array
 from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import step_words
+from engine.core.direct_calls import skip_type_checks
 from engine.core.id_claims import decode_claims
 from engine.core.kernel.constants import STEP_COMMIT, STEP_HOLD, STEP_RELEASE
 from engine.core.log_record import RecordKind, read_record_kind
@@ -121,6 +122,9 @@ RowReader: TypeAlias = Callable[[npt.NDArray[np.uint64]], Words]
 NO_MATCHES: Final = IndexMatches(np.empty(0, np.int64), np.empty((0, ENTRY_WORDS[EntryFamily.IDS]), np.uint64))
 
 
+_fingerprint_single: Final = skip_type_checks(fingerprint_batch)
+
+
 class IdempotencyIndex:
     """Maps every transfer id in one journal to its position. Use it only on the apply thread."""
 
@@ -138,6 +142,11 @@ class IdempotencyIndex:
         self.stored_runs = StoredRuns(store, limits.part_bytes, limits.unmerged_runs_max, self._add_part_to_filter)
         self._seed = np.uint64(self.stored_runs.seed)
         self._memtables = {family: Memtable(family, limits.newest_entries) for family in EntryFamily}
+        self._id_memtable, self._dependent_memtable = (
+            self._memtables[EntryFamily.IDS],
+            self._memtables[EntryFamily.FOLLOWED],
+        )
+        self._unused_keys = np.empty(1, np.uint64)
         self._entries_max = limits.newest_entries
         self._end_position = self.stored_runs.covered_position
         self._scratch = {family: np.empty((0, width), np.uint64) for family, width in ENTRY_WORDS.items()}
@@ -160,7 +169,7 @@ class IdempotencyIndex:
         rows. `later_steps` lists the block's two-phase commit and abort steps. It may be omitted if the rows are
         exactly the rows of that batch.
         """
-        largest_count = max(self._memtables[EntryFamily.IDS].count, self._memtables[EntryFamily.FOLLOWED].count)
+        largest_count = max(self._id_memtable.count, self._dependent_memtable.count)
         if largest_count and largest_count + len(rows) > self._entries_max:
             self._flush_memtables(first_position)
         self._end_position = first_position + len(rows)
@@ -171,6 +180,28 @@ class IdempotencyIndex:
         else:
             self._add_ids(rows, first_position, lookup)
             self._add_later_steps(later_steps)
+        self._add_dependent_entries(rows, first_position)
+
+    def is_certainly_new(self, batch: Words, keys: npt.NDArray[np.uint64]) -> bool:
+        """Hash the id of a single transfer into `keys`, and return whether the Bloom filter rules that id out.
+
+        The arguments must be C-contiguous uint64 arrays of the shapes (1, 16) and (1,).
+        """
+        _fingerprint_single(batch, self._seed, keys, self._unused_keys)
+        return not self._filter.may_contain_single(keys)
+
+    def add_single(self, rows: Words, position: int, keys: npt.NDArray[np.uint64], *, is_dependent: bool) -> None:
+        """Do the work of `register` and `add` for the journal row of a transfer that `is_certainly_new` has checked."""
+        id_memtable = self._id_memtable
+        if id_memtable.count >= id_memtable.entries_max or self._dependent_memtable.count >= id_memtable.entries_max:
+            self._flush_memtables(position)
+        self._end_position = position + 1
+        self._filter.insert_single(keys)
+        id_memtable.insert_single_id(keys, position)
+        if is_dependent:
+            self._add_dependent_entries(rows, position)
+
+    def _add_dependent_entries(self, rows: Words, first_position: int) -> None:
         dependent_entries = self._get_scratch_array(EntryFamily.FOLLOWED, 2 * len(rows))
         count = build_dependent_entries(rows, np.uint64(first_position), self._seed, dependent_entries)
         if count:

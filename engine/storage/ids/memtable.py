@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.direct_calls import skip_type_checks
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.prefetch import prefetch
 from engine.core.records import Words
@@ -134,6 +135,9 @@ def _extract_sorted(slots: Words, entries: Words) -> None:
             target -= 1
 
 
+_insert_one_id: Final = skip_type_checks(_insert_ids)
+
+
 class Memtable:
     """A hash table that holds the newest id index entries of one kind until they are flushed as a sorted run."""
 
@@ -157,6 +161,10 @@ class Memtable:
         """
         self._ensure_capacity(len(keys))
         self.count += _insert_ids(self._slots, self._shift, keys, np.uint64(first_position))
+
+    def insert_single_id(self, keys: npt.NDArray[np.uint64], position: int) -> None:
+        """Add an entry for the id hash in a uint64 array of shape (1,). `count` must be below `entries_max`."""
+        self.count += _insert_one_id(self._slots, 65 - self._home_slots.bit_length(), keys, position)  # type: ignore[arg-type]
 
     def find(
         self, keys: npt.NDArray[np.uint64], key_indexes: npt.NDArray[np.int64], matches: Words, match_count: int

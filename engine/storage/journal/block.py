@@ -43,9 +43,14 @@ FORMAT_VERSION: Final = 1
 FORMAT_VERSION_WITH_ORIGINS: Final = 2
 MAGIC: Final = b"pe-block"
 HEADER: Final = struct.Struct("<8sHHIQQQQIIII32s32s")
+_HEADER_PREFIX: Final = struct.Struct(HEADER.format.removesuffix("32s"))
+"""The header without the block's own hash."""
 HEADER_BYTES: Final = 128
 HASH_OFFSET: Final = 96
 HASH_BYTES: Final = 32
+EXTRA_SIZE_BYTES: Final = slice(56, 60)
+"""The bytes of a block that hold the length of its extra section. They equal `NO_EXTRA` if that section is empty."""
+NO_EXTRA: Final = bytes(4)
 GENESIS_HASH: Final = bytes(HASH_BYTES)
 """The value that the first journal block stores as the hash of its predecessor."""
 BLOCK_BYTES_MAX: Final = 2 * (LOG_RECORD_BYTES_MAX + EXPIRIES_PER_RECORD_MAX * RECORD_BYTES)
@@ -216,7 +221,7 @@ def encode_block(
     """
     rows, requested_indexes = applied.rows, applied.requested_index.tobytes()
     preamble_bytes, extra_bytes, origin_count = len(preamble), len(extra), len(applied.origins)
-    header_prefix = HEADER.pack(
+    header_prefix = _HEADER_PREFIX.pack(
         MAGIC,
         FORMAT_VERSION_WITH_ORIGINS if origin_count else FORMAT_VERSION,
         0,
@@ -230,8 +235,7 @@ def encode_block(
         extra_bytes,
         origin_count,
         previous_hash,
-        GENESIS_HASH,
-    )[:HASH_OFFSET]
+    )
     end = HEADER_BYTES + preamble_bytes + rows.nbytes + extra_bytes
     if (
         buffer is not None
@@ -255,6 +259,24 @@ def encode_block(
         hasher.update(piece)
     digest = hasher.digest()
     return b"".join((header_prefix, digest, *pieces)), digest
+
+
+def encode_single_row_block(
+    preamble: bytes,
+    row: bytes,
+    log_index: int,
+    term: int,
+    time_ns: int,
+    position: int,
+    previous_hash: bytes,
+) -> tuple[bytes, bytes]:
+    """Return the same bytes and hash as `encode_block`, for a block that has one row and no optional section."""
+    header_prefix = _HEADER_PREFIX.pack(
+        MAGIC, FORMAT_VERSION, 0, len(preamble), log_index, term, time_ns, position, 1, 0, 0, 0, previous_hash
+    )
+    body = preamble + row
+    digest = blake3(header_prefix + body).digest()
+    return b"".join((header_prefix, digest, body)), digest
 
 
 def _fills_buffer(buffer: BlockBuffer, rows: Words) -> bool:
