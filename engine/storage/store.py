@@ -29,6 +29,7 @@ from engine.exit_codes import ExitCode, require
 from engine.storage.account_metadata import AccountMetadataStore
 from engine.storage.environment import disk_bytes_free, open_environment, translate_storage_errors, write_transaction
 from engine.storage.ids.run_store import IdRunStore
+from engine.storage.journal.block import EXTRA_SIZE_BYTES, NO_EXTRA
 from engine.storage.journal.journal import Journal, JournalHead, StoreOrigin, read_head, read_origin, write_origin
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.texts import StoredTexts
@@ -178,8 +179,9 @@ class Store:
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Append journal blocks, with their transfer descriptions and account metadata, in the caller's transaction."""
         self.journal.append(transaction, blocks)
-        self.texts.save(transaction, blocks)
-        self.account_metadata.save(transaction, blocks)
+        blocks_with_payload = [block for block in blocks if block.data[EXTRA_SIZE_BYTES] != NO_EXTRA]
+        self.texts.save(transaction, blocks_with_payload)
+        self.account_metadata.save(transaction, blocks_with_payload)
 
     def delete_unlisted_runs(self) -> None:
         """Delete the partly written sorted runs of the id index that a crash left behind and the manifest does not

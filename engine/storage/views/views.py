@@ -7,7 +7,7 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -16,13 +16,12 @@ import msgspec
 import numpy as np
 
 from engine import threads
-from engine.core.apply_batch import NO_REQUESTED_AMOUNTS
 from engine.core.cross_group.states import Step
 from engine.core.kernel.tables import find_rows
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import took_effect
 from engine.core.record_objects import Event, unpack
-from engine.core.records import RECORD_BYTES, Flag, Kind, Words, as_words
+from engine.core.records import RECORD_BYTES, Flag, Kind, Words
 from engine.core.reshard_history import POSITION_INFINITY
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.journal.block import Block
@@ -48,6 +47,7 @@ from engine.storage.views.run_store import (
     open_views,
 )
 from engine.storage.views.search_index import ACCOUNT_SALT, ORIGINAL_SALT, SearchEntries, SearchIndexTail
+from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, build_joined_block, join_small_blocks
 from engine.storage.views.statements import StatementReader
 from engine.storage.views.tail import RUN_ROWS, ViewsTail
 from engine.storage.views.transfer_search import (
@@ -135,8 +135,6 @@ Rows that are twice as old have left the in-memory cache and must be read from L
 """
 BLOCKS_PER_STEP: Final = 256
 """Number of blocks indexed per read transaction, because an open reader keeps LMDB from reusing pages."""
-SMALL_BLOCK_ROWS: Final = 64
-"""A journal block with fewer rows than this counts as small: the fixed cost per block dominates its indexing."""
 COMBINED_BLOCK_ROWS_MAX: Final = 256
 STATEMENT_LINES_MAX: Final = 8190
 """Maximum number of lines on one statement page."""
@@ -454,13 +452,9 @@ class Views:
     def _index_next_blocks(self) -> bool:
         """Index the next few blocks, and return whether any progress was made."""
         previous_progress = self._covered
-        with contextlib.closing(
-            self._journal.blocks_after(previous_progress.position, previous_progress.log_index)
-        ) as blocks:
-            paced_blocks = self._pace_blocks(islice(blocks, BLOCKS_PER_STEP))
-            for block in combine_small_blocks(
-                paced_blocks, min(COMBINED_BLOCK_ROWS_MAX, self._tail_rows_missing(self._run_rows))
-            ):
+        rows_max = min(COMBINED_BLOCK_ROWS_MAX, self._tail_rows_missing(self._run_rows))
+        with contextlib.closing(self._read_next_blocks(rows_max)) as blocks:
+            for block in blocks:
                 reshard_history = self._book.reshard_view
                 if reshard_history and reshard_history.has_cutover_between(
                     self._tail.first_position, block.header.first_position
@@ -477,6 +471,15 @@ class Views:
         if self._tail_has_rows(self._run_rows):
             self._make_run()
         return self._covered is not previous_progress
+
+    def _read_next_blocks(self, rows_max: int) -> Generator[Block, None, None]:
+        """Yield the next few saved blocks, with small ones joined into blocks of about `rows_max` rows."""
+        cached_blocks = self._journal.recent.saved_blocks_after(self._covered.log_index)
+        if cached_blocks is not None:
+            yield from self._pace_blocks(join_small_blocks(cached_blocks[:BLOCKS_PER_STEP], rows_max))
+            return
+        with contextlib.closing(self._journal.blocks_after(self._covered.position, self._covered.log_index)) as blocks:
+            yield from combine_small_blocks(self._pace_blocks(islice(blocks, BLOCKS_PER_STEP)), rows_max)
 
     def _tail_has_rows(self, rows: int) -> bool:
         """Return whether the in-memory part of the statement index covers at least `rows` journal rows."""
@@ -590,13 +593,6 @@ def combine_small_blocks(blocks: Iterable[Block], rows_max: int) -> Iterator[Blo
     except for the first position and the row count.
     """
     rows, last_block = bytearray(), None
-
-    def as_one(last: Block) -> Block:
-        words = as_words(bytes(rows))
-        rows.clear()
-        header = last.header._replace(first_position=last.header.end_position - len(words), row_count=len(words))
-        return Block(header, last.preamble, words, *NO_REQUESTED_AMOUNTS, b"")
-
     for block in blocks:
         is_small = block.header.row_count < SMALL_BLOCK_ROWS and not block.extra
         if is_small:
@@ -604,12 +600,12 @@ def combine_small_blocks(blocks: Iterable[Block], rows_max: int) -> Iterator[Blo
             rows += block.rows.tobytes()
             last_block = block
         if last_block is not None and (not is_small or len(rows) >= rows_max * RECORD_BYTES):
-            yield as_one(last_block)
-            last_block = None
+            yield build_joined_block(last_block, rows)
+            rows, last_block = bytearray(), None
         if not is_small:
             yield block
     if last_block is not None:
-        yield as_one(last_block)
+        yield build_joined_block(last_block, rows)
 
 
 def account_id_to_words(account_id: bytes) -> Words:
