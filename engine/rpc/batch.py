@@ -25,12 +25,12 @@ _SHARED_TAG: Final = 0x20
 _BATCH_TAGS: Final = frozenset({_PACKED_TAG, _ATTEMPT_TAG, _SHARED_TAG})
 _LENGTH_DELIMITED: Final = 2
 _VARINT_BITS_MAX: Final = 70
-_SINGLE_RECORD_PREFIX: Final = b"\x12\x80\x01"
+SINGLE_RECORD_PREFIX: Final = b"\x12\x80\x01"
 """The protobuf bytes that begin a PostTransfers request with exactly one packed 128-byte transfer record.
 
 Clients and routers encode such a request this way. The attempt number follows the record.
 """
-_SINGLE_RECORD_OFFSET: Final = len(_SINGLE_RECORD_PREFIX)
+_SINGLE_RECORD_OFFSET: Final = len(SINGLE_RECORD_PREFIX)
 _SINGLE_RECORD_REQUEST_BYTES: Final = _SINGLE_RECORD_OFFSET + RECORD_BYTES + 2
 _WORD: Final = np.dtype("<u8")
 ATTEMPT_MAX: Final = 65535
@@ -69,7 +69,7 @@ def read_batch(data: bytes) -> Batch:
     """Parse a serialized `PostTransfersRequest`. Raises `CallFailed` (INVALID_ARGUMENT)."""
     if (
         len(data) == _SINGLE_RECORD_REQUEST_BYTES
-        and data[:_SINGLE_RECORD_OFFSET] == _SINGLE_RECORD_PREFIX
+        and data[:_SINGLE_RECORD_OFFSET] == SINGLE_RECORD_PREFIX
         and data[-2] == _ATTEMPT_TAG
         and 0 < data[-1] < 0x80
     ):

@@ -1,6 +1,7 @@
 """Builds protobuf responses from the NumPy arrays (`RESULT_DTYPE`) and faults that hold a batch's results."""
 
 from collections.abc import Iterable, Sequence
+from functools import cache
 from typing import Final, cast
 
 import msgspec
@@ -23,6 +24,7 @@ Results = npt.NDArray[np.void]
 """An array with one result (`RESULT_DTYPE`) for each of the `n` transfers or commands in a batch, shape (n,)."""
 
 _PACKED_RESULTS_TAG: Final = b"\x12"
+_SINGLE_RESULT_PREFIX: Final = _PACKED_RESULTS_TAG + encode_varint(RESULT_DTYPE.itemsize)
 _LOG_INDEXES_TAG: Final = b"\x22"
 _EMPTY_RESULT: Final = bytearray(np.array([(NO_POSITION, 0, 0, 0, 0)], RESULT_DTYPE).tobytes())
 
@@ -63,13 +65,24 @@ def serialize_post_response(batch_result: BatchResponse, *, is_packed: bool) -> 
     return b"".join((_PACKED_RESULTS_TAG, encode_varint(len(packed_results)), packed_results, other_fields))
 
 
+def serialize_single_result(packed_result: bytes | bytearray, group: int, log_index: int) -> bytes:
+    """Serialize a `PostTransfersResponse` with one packed result, which `group` applied at `log_index`."""
+    return _SINGLE_RESULT_PREFIX + packed_result + _packed_log_index(group, log_index)
+
+
 def _packed_log_index(group: int, log_index: int) -> bytes:
     """Serialize one (group, log index) entry of a response's `log_indexes` field to protobuf by hand.
 
     Every response has such an entry, and building a message object is slower.
     """
-    body = b"\x08" + encode_varint(group) + b"\x10" + encode_varint(log_index)
-    return _LOG_INDEXES_TAG + encode_varint(len(body)) + body
+    body = _encode_group_field(group) + encode_varint(log_index)
+    return b"%b%c%b" % (_LOG_INDEXES_TAG, len(body), body)
+
+
+@cache
+def _encode_group_field(group: int) -> bytes:
+    """Return the `group` field of a `GroupLogIndex` message, followed by the tag of its `log_index` field."""
+    return b"\x08" + encode_varint(group) + b"\x10"
 
 
 def log_indexes(pairs: Iterable[tuple[int, int]]) -> list[GroupLogIndex]:

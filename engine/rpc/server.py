@@ -97,10 +97,16 @@ class CallLimiter:
 
     def enter(self) -> None:
         """Count a new call. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the limit is reached."""
-        if self.running >= self._calls_max:
+        if not self.try_enter():
             self.refused += 1
             raise CallFailed(overloaded(f"{self.running} calls are being served, the most allowed; slow down"))
+
+    def try_enter(self) -> bool:
+        """Count a new call unless the limit is reached, and return whether it was counted. No rejection is recorded."""
+        if self.running >= self._calls_max:
+            return False
         self.running += 1
+        return True
 
     def leave(self) -> None:
         """Record that a call has finished."""

@@ -6,11 +6,12 @@ Each batch is treated like a separate call: it counts against `calls_max`, and h
 
 import asyncio
 import logging
+import re
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import Final
+from functools import lru_cache, partial
+from typing import Final, Protocol, cast
 
 import msgspec
 from google.protobuf.message import DecodeError
@@ -26,11 +27,13 @@ from engine.rpc.faults import (
     deadline_passed,
     fault_to_status,
     overloaded,
+    time_to_answer_s,
     unavailable,
     unreadable,
 )
 from engine.rpc.message_parts import encode_varint
 from engine.rpc.server import CallLimiter, Context, RequestObserver
+from engine.rpc.short_calls import ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.posting_service_pb2 import StreamTransfersRequest, StreamTransfersResponse
 
@@ -46,6 +49,8 @@ STREAM_FEATURES: Final = (("postingengine-stream", "timeout_ms"),)
 TIMEOUT_MS_MAX: Final = 3_600_000
 TIMEOUT_GRACE_S: Final = 0.1
 """A batch that is still unanswered this long after its timeout is cancelled, as gRPC cancels an expired call."""
+SHORT_MESSAGE_BYTES_MAX: Final = 2048
+"""Largest request message that is offered to a short handler. It fits one transfer with its texts."""
 
 _NUMBER_TAG: Final = 0x08
 _BATCH_TAG: Final = 0x12
@@ -53,6 +58,11 @@ _TIMEOUT_MS_TAG: Final = 0x18
 _TRACEPARENT_TAG: Final = 0x22
 _IN_PARTS_TAG: Final = 0x28
 _TAGS: Final = frozenset({_NUMBER_TAG, _BATCH_TAG, _TIMEOUT_MS_TAG, _TRACEPARENT_TAG, _IN_PARTS_TAG})
+_match_single_transfer: Final = re.compile(
+    rb"(\x08[\x80-\xff]{0,8}[\x00-\x7f])\x12\x85\x01(.{133})(\x18[\x80-\xff]{0,4}[\x00-\x7f])", re.DOTALL
+).fullmatch
+"""Splits the usual message of a single transfer into its number field, its batch and its timeout field."""
+TIMEOUT_CACHE_SIZE: Final = 256
 _RESULTS_TAG: Final = b"\x12"
 _REST_FOLLOWS: Final = b"\x20\x01"
 
@@ -83,6 +93,16 @@ PostBatch = Callable[[NumberedBatch], Awaitable[bytes]]
 """A function that posts one batch and returns a serialized `PostTransfersResponse`. It may raise `CallFailed`."""
 
 
+class DirectStream(Protocol):
+    """The extra methods of a stream's context on the binary transport, which need no task to read or write."""
+
+    def set_receiver(self, receive: Callable[[bytes], bool]) -> None:
+        """Offer each message to `receive` while no earlier message is unread. It returns whether it took one."""
+
+    def write_now(self, message: bytes) -> None:
+        """Send the response to a message that the receiver took."""
+
+
 class Streams:
     """The open StreamTransfers calls of one server. Use it only on the event loop."""
 
@@ -103,16 +123,21 @@ class Streams:
         self._open: set[_Stream] = set()
         self._is_ending = False
 
-    async def serve(self, context: Context, post: PostBatch) -> None:
+    async def serve(self, context: Context, post: PostBatch, short_handler: ShortHandler | None = None) -> None:
         """Serve one stream until it ends. Raises `CallFailed`.
 
-        If a whole batch fails, its response carries the fault and the stream continues.
+        If a whole batch fails, its response carries the fault and the stream continues. On the binary transport, small
+        batches that have a timeout are offered to `short_handler` before `post`.
         """
         if self._is_ending:
             raise CallFailed(_STOPPING)
         if len(self._open) >= STREAMS_MAX:
             raise CallFailed(overloaded(f"{STREAMS_MAX} streams are open, the most allowed; use PostTransfers instead"))
         stream = _Stream(context, post, self._calls, self._in_flight_max, self._watch)
+        if short_handler is not None and hasattr(context, "set_receiver"):
+            cast(DirectStream, context).set_receiver(
+                partial(stream.offer, short_handler, cast(DirectStream, context).write_now)
+            )
         self._open.add(stream)
         try:
             await context.send_initial_metadata((*STREAM_FEATURES, *self._extra_metadata()))
@@ -147,6 +172,7 @@ class _Stream:
         """
         self._timed_out_tasks: set[asyncio.Task[None]] = set()
         """The tasks that were cancelled because their batch timed out."""
+        self._short_calls: dict[ShortCall, None] = {}
         self._in_flight = 0
         self._is_reading = self._is_input_finished = self._is_ending = self._is_finished = self._is_writing = False
         self._unwritten: deque[tuple[bytes, bool]] = deque()
@@ -164,6 +190,8 @@ class _Stream:
             self._is_finished = True
             for task in self._tasks:
                 task.cancel()
+            for call in list(self._short_calls):
+                call.cancel()
         if self._failure is not None:
             raise self._failure
 
@@ -171,6 +199,60 @@ class _Stream:
         """End the stream after the batches that were already read are answered."""
         self._is_ending = True
         self._finish_if_done()
+
+    def offer(self, handler: ShortHandler, write: Callable[[bytes], None], data: bytes) -> bool:
+        """Serve a request message without a task if `handler` accepts its batch, and return whether it did."""
+        if len(data) > SHORT_MESSAGE_BYTES_MAX or self._in_flight >= self._in_flight_max:
+            return False
+        if self._is_ending or self._is_input_finished or self._is_finished:
+            return False
+        started_s = time.perf_counter()
+        fields = _match_single_transfer(data)
+        if fields is not None:
+            number_field, batch, timeout_field = fields.groups()
+            timeout_s = _decode_timeout_s(timeout_field)
+        else:
+            try:
+                numbered_batch = read_numbered_batch(data)
+            except CallFailed:
+                return False
+            number_field, batch = _encode_number(numbered_batch.number), numbered_batch.batch
+            timeout_s = time_to_answer_s(numbered_batch.timeout_ms / 1000)
+        call = handler(batch, self._context) if timeout_s else None
+        if call is None or not self._calls.try_enter():
+            return False
+        self._in_flight += 1
+        self._short_calls[call] = None
+        call.start(self._loop.time() + timeout_s, partial(self._reply, write, call, number_field, batch, started_s))
+        return True
+
+    def _reply(
+        self,
+        write: Callable[[bytes], None],
+        call: ShortCall,
+        number_field: bytes,
+        batch: bytes,
+        started_s: float,
+        response: bytes | Fault,
+    ) -> None:
+        """Send the response of a batch that `offer` took."""
+        fault = None
+        try:
+            if self._is_finished:
+                return
+            if isinstance(response, bytes):
+                write(b"".join((number_field, _RESULTS_TAG, encode_varint(len(response)), response)))
+            else:
+                write(number_field + _encode_fault(0, fault := response))
+        finally:
+            self._calls.leave()
+            del self._short_calls[call]
+            self._in_flight -= 1
+        if self._watch is not None:
+            self._watch(started_s, fault, batch, self._context)
+        if self._is_ending or not self._is_reading:
+            self._start_next_read()
+            self._finish_if_done()
 
     def _start_next_read(self) -> None:
         if self._is_reading or self._is_input_finished or self._is_finished or self._in_flight >= self._in_flight_max:
@@ -282,9 +364,9 @@ class _Stream:
             if task not in self._timed_out_tasks or task.uncancel():
                 raise
             self._timed_out_tasks.remove(task)
-            return deadline_passed(_TIMED_OUT_MESSAGE, logged=Logged.UNKNOWN)
+            return TIMED_OUT
         except TimeoutError:
-            return deadline_passed(_TIMED_OUT_MESSAGE, logged=Logged.UNKNOWN)
+            return TIMED_OUT
         except Exception:
             LOG.exception("a batch of a stream failed")
             return INTERNAL_ERROR
@@ -330,14 +412,23 @@ def read_numbered_batch(data: bytes) -> NumberedBatch:
     )
 
 
+@lru_cache(TIMEOUT_CACHE_SIZE)
+def _decode_timeout_s(timeout_field: bytes) -> float:
+    """Return the seconds within which to respond to a message that has this encoded `timeout_ms` field."""
+    return time_to_answer_s(read_numbered_batch(timeout_field).timeout_ms / 1000)
+
+
+def _encode_number(number: int) -> bytes:
+    return b"\x08" + encode_varint(number) if number else b""
+
+
 def _encode_results(number: int, response: bytes) -> bytes:
-    number_field = b"\x08" + encode_varint(number) if number else b""
-    return number_field + _RESULTS_TAG + encode_varint(len(response)) + response
+    return _encode_number(number) + _RESULTS_TAG + encode_varint(len(response)) + response
 
 
 def _encode_fault(number: int, fault: Fault) -> bytes:
     return StreamTransfersResponse(batch_number=number, fault=fault_to_status(fault)).SerializeToString()
 
 
-_TIMED_OUT_MESSAGE: Final = "the batch timed out; retry with the same ids"
+TIMED_OUT: Final = deadline_passed("the batch timed out; retry with the same ids", logged=Logged.UNKNOWN)
 _STOPPING: Final = unavailable(Reason.STOPPING, "the server is stopping; retry on another server, or on this one later")

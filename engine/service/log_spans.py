@@ -12,8 +12,9 @@ from typing import Final, NamedTuple
 
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.replication.interface import LogStatus
-from engine.rpc.process.tracing import CURRENT_SPAN, Span, Tracing
+from engine.rpc.process.tracing import CURRENT_SPAN, Span, Tracing, get_traceparent
 from engine.rpc.server import Context, UnaryHandler
+from engine.rpc.short_calls import ShortHandler
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 
@@ -53,6 +54,12 @@ class NodeTracing:
         if self._tracing is None:
             return handler
         return self._tracing.wrap_unary(path, self._spans.wrap(path, handler))
+
+    def wrap_short(self, handler: ShortHandler) -> ShortHandler:
+        """Wrap a short handler so that it declines the requests that carry a trace, because `wrap` must see those."""
+        if self._tracing is None:
+            return handler
+        return lambda data, context: None if get_traceparent(context.invocation_metadata()) else handler(data, context)
 
     async def close(self) -> None:
         """Finish and export the outstanding spans."""

@@ -30,7 +30,6 @@ from engine.rpc.server import (
     LEADS,
     NEEDS_REPLICA_PREFIX,
     CallLimiter,
-    HandlerDecorator,
     Server,
     Service,
     build_bytes_handler,
@@ -46,6 +45,7 @@ from engine.service.api.callers import AT_LEADER, AT_LEADER_KEY, owns_all_slots,
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
+from engine.service.api.single_posts import SinglePostHandler
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.data_marker import has_data, require_data_present
 from engine.service.disk_monitor import DataFolderMonitor, DiskScrubber
@@ -367,7 +367,7 @@ async def _serve(
         lambda: machine.applied_index,
     )
     administration = admin, JournalServicer(replica, feed)
-    server, *_ = servers = _make_servers(replica, posting, administration, subscriptions, calls, rules, traces.wrap)
+    server, *_ = servers = _make_servers(replica, posting, administration, subscriptions, calls, rules, traces)
     groups = RpcGroupLookup(replica, statements, group_clients, folder.path)
     background_tasks: tuple[BackgroundTask, ...] = (
         *_make_reused_id_tasks(replica, groups, folder.path),
@@ -505,9 +505,9 @@ def _make_servers(
     subscriptions: Subscriptions,
     calls: CallLimiter,
     rules: CallerRules,
-    wrap: HandlerDecorator,
+    traces: NodeTracing,
 ) -> tuple[Server, ReplicaTransportServer, DirectPostListener]:
-    replica_identity = replica.identity
+    replica_identity, wrap = replica.identity, traces.wrap
     posting = Service(POSTING_SERVICE, posting_servicer, RAW_METHODS)
     admin, journal = (
         Service(ADMIN_SERVICE, admin_servicers[0]),
@@ -519,6 +519,7 @@ def _make_servers(
         STEP: wrap(STEP, build_bytes_handler(peer, "Step")),
         CLAIM_IDS: wrap(CLAIM_IDS, build_bytes_handler(peer, "ClaimIds")),
     }
+    short_handlers = {POST_TRANSFERS: traces.wrap_short(SinglePostHandler(replica, None).accept)}
     server_greeting = encode_greeting(replica_identity.config.cluster_id, replica_identity.group)
     wrap_with_check = with_placement_check(replica, wrap)
     binary_handlers |= {
@@ -534,7 +535,12 @@ def _make_servers(
     return (
         server,
         ReplicaTransportServer(
-            replica_identity.replica.link, server_greeting, binary_handlers, calls, replica_identity.security
+            replica_identity.replica.link,
+            server_greeting,
+            binary_handlers,
+            calls,
+            replica_identity.security,
+            short_handlers,
         ),
         DirectPostListener(replica, server.services[POSTING_SERVICE.full_name]["StreamTransfers"]),
     )

@@ -33,7 +33,12 @@ from engine.service.writing.clock import GroupClock
 from engine.service.writing.cross_group_pause import CrossGroupPause
 from engine.service.writing.in_doubt import InDoubtResolver, InDoubtStepCache
 from engine.service.writing.step_queue import SingleStep, StepSubmission
-from engine.service.writing.submission import RECORD_WAIT_S_MAX, Caller, Submission, count_duplicate_transfers
+from engine.service.writing.submission import (
+    RECORD_WAIT_S_MAX,
+    Caller,
+    Submission,
+    count_duplicate_transfers,
+)
 from engine.service.writing.transaction_waiters import TransactionWaiter
 from engine.storage.retry_log import RetryLog
 from engine.storage.state_machine import StateMachine
@@ -59,6 +64,7 @@ EX_LEADER_PROPOSAL_TIMEOUT_S: Final = 0.5
 
 It is short because the replica may have stopped applying.
 """
+_LEADER: Final = Role.LEADER
 _DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before this could be answered; retry with a longer one"
 _NO_SETTINGS_MESSAGE: Final = "this group has no settings yet; its first leader is about to log them"
 _COPYING_MESSAGE: Final = "this new group is still copying its accounts; send the request to the source group"
@@ -113,6 +119,7 @@ class Replica:
             failed=failed,
             group_records_max=place.config.limits.apply_group_records_max,
         )
+        self.applier.set_single_result_receiver(self.batcher.deliver_single_result)
         self.batcher.set_preloader(self.applier.prepare)
         self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
         self.deadlock_detector = DeadlockDetector(self.now_ns)
@@ -128,7 +135,7 @@ class Replica:
         machine.on_rows.append(self.hot_accounts.record_rows)
         self.repeats = RetryLog(machine.store.folder.parent)
         machine.on_retries.append(self.repeats.append)
-        self.batcher.placement_epoch = lambda: self.placement_epoch
+        self.batcher.placement_epoch = partial(getattr, self, "placement_epoch")
         self.cross_group_pause = CrossGroupPause(machine, self.applier, place.config)
         self.id_checker: IdChecker | None = None
         """Checks the ids that groups announce to this group. It is set by the process that owns the data folder."""
@@ -156,8 +163,7 @@ class Replica:
         self.disk_bytes_free: int | None = None
         """Free space on the store's disk, or None before the first measurement."""
         self._read_since_s: float | None = None
-        self._stopping = False
-        self._is_taking_over = False
+        self._stopping = self._is_taking_over = False
 
     async def start(self) -> None:
         """Start the apply thread, the log and periodic maintenance. Raises `EngineStopped`."""
@@ -243,9 +249,21 @@ class Replica:
             rows, caller, deadline_s, select_referenced_texts(rows, texts) if texts else texts
         )
         if not submission.has_no_flags:
-            await self._in_doubt.resolve(submission, rows, deadline_s)
-            self.note_duplicates(count_duplicate_transfers(rows, submission.results))
+            await self.resolve_flags(submission, rows, deadline_s)
         return submission
+
+    def can_post_single(self) -> bool:
+        """Return whether a single transfer may skip `post` and go straight to `Batcher.post_single`.
+
+        If its result has flags, the caller must continue with `resolve_flags`.
+        """
+        book = self.machine.book
+        return self._role is _LEADER and book.settings is not None and not book.is_source_copy
+
+    async def resolve_flags(self, submission: Submission, rows: Words, deadline_s: float) -> None:
+        """Retry the transfers of an applied submission that are in doubt, and count its duplicates."""
+        await self._in_doubt.resolve(submission, rows, deadline_s)
+        self.note_duplicates(count_duplicate_transfers(rows, submission.results))
 
     def note_duplicates(self, count: int) -> None:
         """Count `count` duplicate transfers that got their stored outcome, for reporting in the next log record."""

@@ -8,6 +8,7 @@ from the calls of anyone but nodes and routers, so that a client cannot imperson
 import asyncio
 import time
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 from urllib.parse import quote, unquote
 
@@ -18,10 +19,11 @@ from engine.core.roles import Policy
 from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fault, Reason, abort, unavailable
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.security.access import ROLE_REQUIREMENTS, RoleRequirement, ledger_of_account
-from engine.rpc.security.caller_limits import CallerRules
+from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.certificates import Security
 from engine.rpc.security.mixed_tls_port import PEER_ADDRESS_SEPARATOR
 from engine.rpc.server import Context, Handlers, Server
+from engine.rpc.short_calls import Reply, ShortCall, ShortHandler
 from engine.rpc.streams import NumberedBatch, PostBatch
 
 # Authentication by certificate, or by token for callers that cannot obtain a certificate.
@@ -238,6 +240,43 @@ def apply_caller_limits(context: object, post: PostBatch) -> PostBatch:
             limits.leave(name, size)
 
     return post_one
+
+
+def limit_short_calls(context: object, handler: ShortHandler) -> ShortHandler:
+    """Wrap a stream's short handler, so that each of its calls counts against the caller's limits."""
+    if not isinstance(context, _AuthenticatedContext) or context.identity.is_member:
+        return handler
+    name, limits = context.identity.name, context.limits
+
+    def accept(data: bytes, call_context: Context) -> ShortCall | None:
+        call = handler(data, call_context)
+        return None if call is None else _LimitedCall(call, limits, name, len(data))
+
+    return accept
+
+
+class _LimitedCall:
+    """A short call that counts against its caller's limits from its start until its reply."""
+
+    __slots__ = ("_call", "_limits", "_name", "_size")
+
+    def __init__(self, call: ShortCall, limits: CallerLimits, name: str, size: int) -> None:
+        self._call, self._limits, self._name, self._size = call, limits, name, size
+
+    def start(self, deadline_s: float, reply: Reply) -> None:
+        try:
+            self._limits.enter(self._name, self._size)
+        except CallFailed as error:
+            reply(error.fault)
+        else:
+            self._call.start(deadline_s, partial(self._reply, reply))
+
+    def cancel(self) -> None:
+        self._call.cancel()
+
+    def _reply(self, reply: Reply, response: bytes | Fault) -> None:
+        self._limits.leave(self._name, self._size)
+        reply(response)
 
 
 class _ProxiedContext:

@@ -178,12 +178,8 @@ class _ClientConnection(FrameProtocol):
             self._call.enqueue(b"")
 
     def on_frame(self, frame: memoryview) -> None:
-        """Queue a received message for the stream handler."""
-        self._call.enqueue(bytes(frame[_LENGTH.size :]))
-
-    def send(self, message: bytes, *, is_alone: bool) -> None:
-        """Send one stream message with its length prefix."""
-        self.write(_LENGTH.pack(len(message)), message, is_alone=is_alone)
+        """Pass a received message to the stream handler."""
+        self._call.receive(bytes(frame[_LENGTH.size :]))
 
     def resume_writing(self) -> None:
         """Wake the stream handler, because the write buffer has drained."""
@@ -226,6 +222,7 @@ class _StreamContext:
         )
         self._messages: deque[bytes] = deque()
         self._unanswered = 0
+        self._receiver: Callable[[bytes], bool] | None = None
         self._arrival: asyncio.Future[None] | None = None
         """The future on which the stream handler waits for the next message."""
         self.has_room = asyncio.Event()
@@ -240,6 +237,27 @@ class _StreamContext:
             self._link.transport.resume_reading()
         return self._messages.popleft() or grpc.aio.EOF
 
+    def set_receiver(self, receive: Callable[[bytes], bool]) -> None:
+        """Offer messages to `receive` before they are queued for `read` (`engine.rpc.streams.DirectStream`)."""
+        self._receiver = receive
+
+    def receive(self, message: bytes) -> None:
+        """Offer a message to the receiver, or queue it.
+
+        It is not offered if it would overtake a queued message, or if the client is not reading its responses.
+        """
+        if self._receiver is not None and not self._messages and not self._link.paused:
+            self._unanswered += 1
+            if self._receiver(message):
+                return
+            self._unanswered -= 1
+        self.enqueue(message)
+
+    def write_now(self, message: bytes) -> None:
+        """Send a message without waiting for the write buffer to drain."""
+        self._unanswered -= 1
+        self._link.write(_LENGTH.pack(len(message)), message, is_alone=not self._unanswered)
+
     def enqueue(self, message: bytes) -> None:
         """Queue a message for `read`, and pause the socket if the queue is full."""
         self._messages.append(message)
@@ -251,8 +269,7 @@ class _StreamContext:
 
     async def write(self, message: bytes) -> None:
         """Send a message, and wait for the write buffer to drain if it is full."""
-        self._unanswered -= 1
-        self._link.send(message, is_alone=not self._unanswered)
+        self.write_now(message)
         if self._link.paused:
             self.has_room.clear()
             await self.has_room.wait()

@@ -219,7 +219,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
         else:
             frame, size = (head + data,) if len(data) <= LARGE_FRAME_BYTES else (head, data), len(data)
         if is_alone and not self._unsent and size <= IMMEDIATE_SEND_BYTES_MAX:
-            self._transport.writelines(frame)
+            self._transport.write(b"".join(frame))
             return
         if not self._unsent:
             self._loop.call_soon(self._coalesce, len(frame), COALESCE_PASSES_MAX)

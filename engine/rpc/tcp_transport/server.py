@@ -3,13 +3,15 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
 from engine.config import split_address
 from engine.rpc import sockets
-from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, invalid, outcome_unknown
+from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, invalid, outcome_unknown, time_to_answer_s
 from engine.rpc.security.certificates import Security, certificate_uris
-from engine.rpc.server import CallLimiter, UnaryHandler
+from engine.rpc.server import CallLimiter, Context, UnaryHandler
+from engine.rpc.short_calls import ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import (
     ANNOUNCEMENT_CALL,
     CANCEL,
@@ -68,15 +70,18 @@ class ReplicaTransportServer:
         methods: Mapping[str, UnaryHandler],
         calls: CallLimiter,
         security: Security | None = None,
+        short_handlers: Mapping[str, ShortHandler] | None = None,
     ) -> None:
         """Create the server, which does not listen until `start`.
 
-        `methods` must report failures by raising `CallFailed`.
+        `methods` must report failures by raising `CallFailed`. A request is first offered to its method's entry in
+        `short_handlers`.
         """
         self._address, self.greets_with, self.calls, self.security = address, greets_with, calls, security
         # The cast is safe because the handlers accept a memoryview for bytes and use only what `TransportCallContext`
         # provides.
         self.methods = tuple(cast(_Method, methods[name]) for name in METHODS)
+        self.short_handlers = tuple((short_handlers or {}).get(name) for name in METHODS)
         self.links: set[_PeerConnection] = set()
         self._server: sockets.Listener | None = None
 
@@ -108,8 +113,11 @@ class _PeerConnection(FrameProtocol):
         super().__init__(server.greets_with)
         self._server = server
         self._calls: dict[int, asyncio.Task[None]] = {}
+        self._short_calls: dict[int, ShortCall] = {}
         self._peer = ""
         self._greeting_timer: asyncio.TimerHandle | None = None
+        self._unstarted_count = 0
+        """The number of tasks that have not run yet. A short call must not overtake their requests."""
         self._is_refused = False
         self._certificate: Mapping[str, Any] = {}
 
@@ -156,8 +164,8 @@ class _PeerConnection(FrameProtocol):
         if self._greeting_timer is not None:
             self._greeting_timer.cancel()
         self._server.links.discard(self)
-        for task in self.running:
-            task.cancel()
+        for call in (*self.running, *self._short_calls.values()):
+            call.cancel()
 
     def pause_writing(self) -> None:
         """Stop reading requests while the caller is not reading its responses."""
@@ -188,17 +196,54 @@ class _PeerConnection(FrameProtocol):
         request = decode_request(frame)
         if request.method == CANCEL:
             # Removed here, because a task that is cancelled before it starts never runs its own cleanup.
-            running_call = self._calls.pop(request.call, None)
+            running_call = self._calls.pop(request.call, None) or self._short_calls.pop(request.call, None)
             if running_call is not None:
                 running_call.cancel()
             return
-        if request.method >= len(self._server.methods) or request.call in self._calls:
+        if (
+            request.method >= len(self._server.methods)
+            or request.call in self._calls
+            or request.call in self._short_calls
+        ):
             raise TransportProtocolError(
                 f"call {request.call} is a duplicate or its method {request.method} is unknown: compare the releases"
             )
         context = TransportCallContext(request, self._loop, self._peer)
-        handler = self._server.methods[request.method]
-        self._calls[request.call] = self._loop.create_task(self._serve(request, handler, context))
+        if not self._try_short_call(request, context):
+            handler = self._server.methods[request.method]
+            self._unstarted_count += 1
+            self._calls[request.call] = self._loop.create_task(self._serve(request, handler, context))
+            self._loop.call_soon(self._count_started)
+
+    def _count_started(self) -> None:
+        self._unstarted_count -= 1
+
+    def _try_short_call(self, request: RequestFrame, context: TransportCallContext) -> bool:
+        """Serve a request without a task if its method's short handler accepts it, and return whether it did."""
+        handler = self._server.short_handlers[request.method]
+        if handler is None or self._unstarted_count:
+            return False
+        call = handler(cast(bytes, request.data), cast(Context, context))
+        if call is None or not self._server.calls.try_enter():
+            return False
+        self._short_calls[request.call] = call
+        call.start(
+            self._loop.time() + time_to_answer_s(request.left_ms / 1000), partial(self._reply, request.call, call)
+        )
+        return True
+
+    def _reply(self, number: int, call: ShortCall, response: bytes | Fault) -> None:
+        self._server.calls.leave()
+        if self._short_calls.get(number) is not call:  # The caller has cancelled it.
+            return
+        del self._short_calls[number]
+        if isinstance(response, bytes):
+            self._respond(number, ResponseKind.ANSWER, response)
+        else:
+            self._respond(number, ResponseKind.FAULT, fault_to_status(response).SerializeToString())
+
+    def _respond(self, number: int, kind: ResponseKind, data: bytes) -> None:
+        self.write(encode_response(number, kind, data), data, is_alone=not (self._calls or self._short_calls))
 
     async def _serve(self, request: RequestFrame, behaviour: _Method, context: TransportCallContext) -> None:
         kind = ResponseKind.FAULT
@@ -220,7 +265,7 @@ class _PeerConnection(FrameProtocol):
             ).SerializeToString()
         finally:
             self._calls.pop(request.call, None)
-        self.write(encode_response(request.call, kind, data), data, is_alone=not self._calls)
+        self._respond(request.call, kind, data)
 
 
 def _response_too_large_fault(size: int) -> Fault:

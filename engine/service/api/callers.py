@@ -117,7 +117,10 @@ def is_missing_claims(sender: RequestMetadata, replica: Replica) -> bool:
 
 def owns_all_slots(settings: Settings, group: int) -> bool:
     """Whether a group has every account of the cluster."""
-    return all(slot_range.group == group for slot_range in settings.slots)
+    for slot_range in settings.slots:  # noqa: SIM110 - a generator would cost more, and every direct post runs this
+        if slot_range.group != group:
+            return False
+    return True
 
 
 def require_epoch(epoch: int, replica: Replica) -> None:

@@ -2,44 +2,45 @@
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
-from typing import Final, TypeAlias
+from collections.abc import Awaitable
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_io import NO_POSITION
 from engine.core.outcomes import Outcome
 from engine.core.records import ACCOUNT_DTYPE, RECORD_DTYPE, AccountFlag, Words
-from engine.core.velocity_limits import find_exempt_rows, find_limit_commands, has_exempt_row
-from engine.rpc.batch import clamp_attempt, read_batch, require_count
-from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
+from engine.core.velocity_limits import find_limit_commands
+from engine.rpc.batch import clamp_attempt, require_count
 from engine.rpc.faults import NOT_FROZEN, CallFailed, Fault, Logged, outcome_unknown, time_to_answer_s, with_item_index
-from engine.rpc.group_client import BULK_CALLS, MERGED_CALLS, TENTATIVE_POST
 from engine.rpc.message_codec import accounts_to_rows, updates_to_rows
 from engine.rpc.near_ids import make_ids
 from engine.rpc.responses import (
     BatchResponse,
-    Results,
     account_results,
     empty_results,
     log_indexes,
-    serialize_post_response,
 )
-from engine.rpc.security.callers import apply_caller_limits, denied_transfers
+from engine.rpc.security.callers import apply_caller_limits, limit_short_calls
 from engine.rpc.server import Context, deadline_s
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.account_metadata import log_created_metadata, log_updated_names, require_upgraded
-from engine.service.api.buckets import defer_cross_group_retries, missing_buckets
 from engine.service.api.callers import (
     caller_identity,
-    check_routing_epoch,
     parse_request_metadata,
-    peer_address,
     require_placement,
 )
 from engine.service.api.ledgers import find_inactive_ledger_faults
+from engine.service.api.post_requests import (
+    CountResults,
+    fault_item_index,
+    index_faults_by_item,
+    post,
+    read_post_request,
+    serve_post,
+)
+from engine.service.api.single_posts import SinglePostHandler
 from engine.service.limit_days import ensure_day_ends_logged, ensure_default_zone_logged, resolve_zone_numbers
 from engine.service.reading import accounts, transfers
 from engine.service.reading.atomic_reads import find_undecided
@@ -50,8 +51,7 @@ from engine.service.reading.snapshot_reads import accounts_at
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.subscriptions.cursors import SubscriptionCursors
-from engine.service.upgrade import runs_upgrade_fault, upgrade_fault
-from engine.service.writing.submission import Caller, Priority, Submission, words_of_results
+from engine.service.writing.submission import Caller, Priority
 from engine.settings.ledgers import list_ledgers
 from engine.storage.cross_group.open_transactions import OpenReferences
 from postingengine.v1.account_pb2 import AccountResult
@@ -82,90 +82,6 @@ from postingengine.v1.posting_service_pb2 import (
     UpdateAccountsResponse,
 )
 from postingengine.v1.types_pb2 import Basis, GroupLogIndex
-
-# Posting a batch: validate the items, log the valid ones, and return outcomes and faults in request order.
-
-
-async def post(
-    replica: Replica, rows: Words, faults: list[Fault], caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS
-) -> BatchResponse:
-    """Validate and post a batch of transfers or account commands, given as 128-byte rows of shape (n, 16).
-
-    `faults` lists the items that failed decoding. `texts` holds the descriptions and text references that the rows
-    refer to. Raises `CallFailed` if the batch was not admitted or no item got a result.
-    """
-    all_faults = find_item_faults(rows, faults)
-    if has_exempt_row(rows) and (version_fault := upgrade_fault(replica, "LIMIT_EXEMPT")):
-        items = np.flatnonzero(spread_over_chains(rows, find_exempt_rows(rows))).tolist()
-        all_faults = sorted(
-            (
-                {item: with_item_index(version_fault, item) for item in items} | index_faults_by_item(all_faults)
-            ).values(),
-            key=fault_item_index,
-        )
-    if all_faults:
-        return await _post_valid(replica, rows, all_faults, caller, deadline_s, texts)
-    submission = await replica.post(rows, caller, deadline_s, texts)
-    if submission.missing:
-        _raise_if_all_missing(submission)
-        return _merge_results(replica, np.arange(len(rows)), len(rows), [], submission)
-    return BatchResponse(submission.results, all_faults, ((replica.identity.group, submission.log_index),))
-
-
-async def _post_valid(
-    replica: Replica, rows: Words, faults: list[Fault], caller: Caller, deadline_s: float, texts: Texts
-) -> BatchResponse:
-    """Post the batch items that passed validation, and merge their results with the faults of the invalid items."""
-    is_valid = np.ones(len(rows), np.bool_)
-    is_valid[[fault_item_index(fault) for fault in faults]] = False
-    items = np.flatnonzero(is_valid)
-    if not len(items):
-        return BatchResponse(empty_results(len(rows)), faults, ())
-    submission = await replica.post(np.ascontiguousarray(rows[items]), caller, deadline_s, texts)
-    return _merge_results(replica, items, len(rows), faults, submission)
-
-
-def _raise_if_all_missing(submission: Submission) -> None:
-    """Fail the whole call if every item of the batch has the same fault, instead of repeating that fault per item.
-
-    This does not apply to a batch that several callers share.
-    """
-    if (
-        submission.caller.is_shared
-        or sum(missing_range.rows for missing_range in submission.missing) < submission.count
-    ):
-        return
-    if len({missing_range.fault for missing_range in submission.missing}) == 1:
-        raise CallFailed(submission.missing[0].fault)
-
-
-def _merge_results(
-    replica: Replica, items: npt.NDArray[np.int64], count: int, validation_faults: list[Fault], submission: Submission
-) -> BatchResponse:
-    """Merge the outcomes of posted items and the validation faults into one response for a batch of `count` items.
-
-    `items`, shape (m,), gives the index in the batch of each posted item.
-    """
-    results, faults = empty_results(count), list(validation_faults)
-    words_of_results(results)[items] = words_of_results(submission.results)
-    for missing_range in submission.missing:
-        missing_items = items[missing_range.first : missing_range.first + missing_range.rows]
-        results["position"][missing_items] = NO_POSITION
-        faults += [with_item_index(missing_range.fault, int(item)) for item in missing_items]
-    return BatchResponse(
-        results, sorted(faults, key=fault_item_index), ((replica.identity.group, submission.log_index),)
-    )
-
-
-def fault_item_index(fault: Fault) -> int:
-    """Return the index of the batch item that a fault concerns."""
-    return fault.item or 0
-
-
-def index_faults_by_item(faults: list[Fault]) -> dict[int, Fault]:
-    """Map each batch item's index to its fault."""
-    return {fault_item_index(fault): fault for fault in faults}
-
 
 # A successful response to a freeze or close promises that nothing more is booked on the account.
 #
@@ -297,13 +213,6 @@ def _freeze_pending_fault(still_open: OpenReferences) -> Fault:
 
 RAW_METHODS: Final = frozenset({"PostTransfers"})
 
-CountResults: TypeAlias = Callable[[Results, list[Fault]], None]
-"""Callback that records a batch's results and faults in the metrics."""
-
-
-def _skip_counting(_: Results, __: list[Fault]) -> None:
-    """Record no metrics, because the router has already counted this batch."""
-
 
 class PostingServicer:
     """Serves PostingService for the accounts of one group."""
@@ -319,7 +228,7 @@ class PostingServicer:
 
     def PostTransfers(self, data: bytes, context: Context) -> Awaitable[bytes]:  # noqa: N802 - the contract's name
         """Post one batch of transfers. The request and response are serialized protobuf messages."""
-        return self._post_batch(data, context, deadline_s(context, self._post_timeout_s), None, _skip_counting)
+        return self._post_batch(data, context, deadline_s(context, self._post_timeout_s), None, None)
 
     async def StreamTransfers(self, context: Context) -> None:  # noqa: N802
         """Post a pipelined stream of batches.
@@ -336,7 +245,8 @@ class PostingServicer:
             deadline = asyncio.get_running_loop().time() + time_to_answer_s(numbered.timeout_ms / 1000)
             return await self._post_batch(numbered.batch, context, deadline, None, count)
 
-        await self._streams.serve(context, apply_caller_limits(context, post_one))
+        short_handler = limit_short_calls(context, SinglePostHandler(self._replica, count).accept)
+        await self._streams.serve(context, apply_caller_limits(context, post_one), short_handler)
 
     async def CreateAccounts(self, request: CreateAccountsRequest, context: Context) -> CreateAccountsResponse:  # noqa: N802
         """Create accounts through the log."""
@@ -424,37 +334,10 @@ class PostingServicer:
         )
 
     async def _post_batch(
-        self, data: bytes, context: Context, deadline: float, priority: Priority | None, count: CountResults
+        self, data: bytes, context: Context, deadline: float, priority: Priority | None, count: CountResults | None
     ) -> bytes:
-        sender = parse_request_metadata(context)
-        epoch = check_routing_epoch(sender, self._replica)
-        batch = read_batch(data)
-        refuse_commands(batch.words)
-        faults = batch.faults
-        book = self._replica.machine.book
-        bucket_faults = missing_buckets(book, batch.words, is_shared=batch.is_shared) if sender.uses_directory else []
-        if extra_faults := bucket_faults or denied_transfers(context, batch.words):
-            faults = sorted(
-                {**index_faults_by_item(extra_faults), **index_faults_by_item(faults)}.values(), key=fault_item_index
-            )
-        router_metadata = () if sender.epoch is None else context.invocation_metadata() or ()
-        is_merged = MERGED_CALLS in router_metadata
-        caller = Caller(
-            sender.identity or peer_address(context),
-            batch.attempt,
-            Priority.LIVE if is_merged and BULK_CALLS not in router_metadata else priority,
-            batch.is_shared,
-            epoch,
-            is_merged=is_merged,
-            resends_waiting=is_merged or sender.resends_waiting,
-            # Tentative records came with the same release as runs.
-            is_tentative=TENTATIVE_POST in router_metadata and runs_upgrade_fault(self._replica) is None,
-        )
-        response = await post(self._replica, batch.words, faults, caller, deadline, batch.texts)
-        if sender.uses_directory:
-            response = await defer_cross_group_retries(self._replica, batch.words, response, deadline)
-        count(response.results, response.faults)
-        return serialize_post_response(response, is_packed=batch.is_packed)
+        request = read_post_request(self._replica, data, context, priority)
+        return await serve_post(self._replica, request, deadline, count)
 
     async def _post_accounts(
         self, rows: Words, faults: list[Fault], attempt: int, context: Context, texts: Texts = NO_TEXTS

@@ -61,7 +61,7 @@ class ApplyCounters:
         self._buffered_meta.append(rows[:, 15].copy())
         self._buffered_rows += len(rows)
 
-    def add_results(self, seconds: float, results: Results) -> None:
+    def add_results(self, seconds: float, results: "Results | None") -> None:
         """Buffer one record's results for counting, and record how long it took to apply."""
         self.apply_times.observe(seconds)
         if isinstance(results, np.ndarray):

@@ -35,7 +35,7 @@ class ChangeNotifier:
         self.count = 0
         """The number of changes so far. Read it before reading the data that may change."""
 
-    def notify(self) -> None:
+    def notify(self, *_: object) -> None:
         """Count a change and wake the waiters, without blocking. Any thread may call this, but only one at a time."""
         self.count += 1
         if self._waiting:
@@ -83,7 +83,7 @@ class JournalFeed:
         self._threads = threads.create_thread_pool("events", READER_THREADS)
         self._subscriber_count, self._settings = 0, SettingsEventDescriber()
         self.applied, self.saved = ChangeNotifier(), ChangeNotifier()
-        replica.applier.on_apply.append(lambda *_: self.applied.notify())
+        replica.applier.on_apply.append(self.applied.notify)
         replica.applier.on_save.append(self.saved.notify)
 
     # Methods for the owner of the store.

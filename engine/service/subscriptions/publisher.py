@@ -88,7 +88,7 @@ class CpuThrottle:
         self._own_s = 0.0
         self._idle_shares, self._is_saturated = deque[float](maxlen=SATURATION_WINDOW_SAMPLES), False
 
-    def on_record_applied(self) -> None:
+    def on_record_applied(self, *_: object) -> None:
         """Note that a record was applied, and take a CPU sample if one is due.
 
         Any thread may call this, but only one at a time.
@@ -187,7 +187,7 @@ class EventPublisher:
         """Publish the events that `feed` reads."""
         self._replica, self._feed = replica, feed
         self._throttle = CpuThrottle(lambda: replica.machine.book.next_position)
-        replica.applier.on_apply.append(lambda *_: self._throttle.on_record_applied())
+        replica.applier.on_apply.append(self._throttle.on_record_applied)
 
     async def publish(self, request: SubscribeRequest, context: Context) -> None:
         """Serve one subscription until it is cancelled. Raises `CallFailed`."""

@@ -6,7 +6,7 @@ because a committed record is already durable in the log. Saves run one at a tim
 the process, because a record must never be skipped.
 
 While the apply thread is idle, the event loop runs small records and short reads itself (`InlineApplier`). A follower
-collects small records and applies them together (`DelayedRecords`).
+does so only for the records of single requests. It collects other records and applies them together (`DelayedRecords`).
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
-from engine import threads
+from engine import short_path, threads
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ReplicatedLog
 from engine.service.writing.submission import RecordResults, Results
@@ -66,7 +66,7 @@ class DelayedRecords(Generic[Record]):
     def __init__(self, loop: asyncio.AbstractEventLoop, release: Callable[[Record], None]) -> None:
         """Start empty. `release` is called with each record, in order, after its delay."""
         self._loop, self._release_one = loop, release
-        self._records: list[Record] = []
+        self.records: list[Record] = []
         self._bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -75,7 +75,7 @@ class DelayedRecords(Generic[Record]):
 
         `has_subscribers` shortens the delay.
         """
-        self._records.append(record)
+        self.records.append(record)
         previous_bytes, self._bytes = self._bytes, self._bytes + len(record.record)
         if self._bytes > (SUBSCRIBER_BYTES_MAX if has_subscribers else BULK_BYTES_MAX):
             self.release()
@@ -93,7 +93,7 @@ class DelayedRecords(Generic[Record]):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        records, self._records, self._bytes = self._records, [], 0
+        records, self.records, self._bytes = self.records, [], 0
         for record in records:
             self._release_one(record)
 
@@ -172,6 +172,15 @@ class AppliedStateMachine(Protocol):
     def finish_apply(self) -> None:
         """Run the second half of `apply`, which packs the record's rows for the journal."""
 
+    def begin_apply_single(self, log_index: int, record: bytes | memoryview) -> bytes | None:
+        """Do the work of `begin_apply` for a single new transfer and return its packed result, or else return None."""
+
+    def finish_apply_single(self, log_index: int, term: int) -> None:
+        """Do the work of `finish_apply` after `begin_apply_single` has returned a result."""
+
+    def report_rows(self) -> None:
+        """Bring the observers of journal rows up to date, because a job may read their state."""
+
     def save(self) -> None:
         """Save everything applied since the last call, in one synced transaction."""
 
@@ -189,7 +198,8 @@ class AppliedStateMachine(Protocol):
 #
 # Switching threads would take longer than the work itself. A record's data is preloaded during replication. The
 # previous record is packed at that time too, because a caller often posts again immediately and would otherwise wait
-# for the packing.
+# for the packing. A single transfer is packed straight after its response, because that takes less time than the round
+# trip.
 
 T = TypeVar("T")
 
@@ -204,6 +214,12 @@ Such work otherwise runs directly on the event loop.
 """
 PACK_DELAY_S_MAX: Final = 0.001
 """Longest delay between returning a log record's results and encoding its rows for the journal."""
+
+
+SINGLE_REQUEST_BYTES_MAX: Final = 640
+"""Largest log record that counts as holding a single transfer, step or description."""
+FOLLOWER_BURST_RECORDS_MAX: Final = 128
+"""Most records that a follower applies on the event loop in one iteration, as it does while it catches up."""
 
 
 class _UnpackedRecord(NamedTuple):
@@ -228,20 +244,22 @@ class InlineApplier:
         is_idle: Callable[[], bool],
         answered: Callable[[Iterable[RecordResults]], None],
         failed: Callable[[Exception], None],
-        count: Callable[[CommittedRecord, Results, float], None],
-        applied: Callable[[CommittedRecord], None],
+        count: Callable[[int, "Results | None", float], None],
+        applied: Callable[[int], None],
     ) -> None:
         """Set up the applying of small log records on the event loop.
 
         `turn_lock` guards the state machine, and is held until a record's rows are packed for the journal. `is_idle`
-        reports whether the apply thread has no work. `count` receives each record and its duration in seconds while the
-        lock is held. `applied` is called after the lock is released.
+        reports whether the apply thread has no work. `count` receives each record's size, results and duration in
+        seconds while the lock is held. `applied` receives the size after the lock is released.
         """
         self._machine, self._loop, self._turn_lock, self._is_idle = machine, loop, turn_lock, is_idle
         self._on_results, self._on_failure, self._count, self._on_applied = answered, failed, count, applied
         self._unpacked: _UnpackedRecord | None = None
         self._pack_timer: asyncio.TimerHandle | None = None
         self._backoff_records = self._disk_reads = 0
+        self.on_single_result: Callable[[int, int, bytes], None] = lambda *_: None
+        """Receives the log index, term and packed result of a single transfer. It must not propose a record."""
 
     def prepare(self, record: bytes) -> None:
         """Preload the stored data that a proposed log record needs while that record replicates.
@@ -263,6 +281,33 @@ class InlineApplier:
             self._turn_lock.release()
         self._note_slowness(time.perf_counter() - started_s)
 
+    def apply_single(self, log_index: int, term: int, record: bytes | memoryview) -> bool:
+        """Apply a record with a single new transfer, respond to its caller and pack it. Return whether it did."""
+        if self._unpacked is not None:
+            self.pack()
+        if self._backoff_records or not self._is_idle() or not self._turn_lock.acquire(blocking=False):
+            return False
+        started_s = time.perf_counter()
+        try:
+            packed_result = self._machine.begin_apply_single(log_index, record)
+            if packed_result is None:
+                return False
+            duration_s = time.perf_counter() - started_s
+            self.on_single_result(log_index, term, packed_result)
+            started_s = time.perf_counter()
+            self._machine.finish_apply_single(log_index, term)
+            duration_s += time.perf_counter() - started_s
+            self._count(len(record), None, duration_s)
+        except Exception as error:
+            self._loop.call_soon(self._on_failure, error)
+            return True
+        finally:
+            self._turn_lock.release()
+        if duration_s > INLINE_DURATION_S_MAX:
+            self._note_slowness(duration_s)
+        self._on_applied(len(record))
+        return True
+
     def apply(self, committed: CommittedRecord) -> bool:
         """Apply a small record immediately if the apply thread is idle and recent work was fast.
 
@@ -281,6 +326,7 @@ class InlineApplier:
             return None
         started_s = time.perf_counter()
         try:
+            self._machine.report_rows()
             return (job(),)
         finally:
             self._turn_lock.release()
@@ -336,14 +382,14 @@ class InlineApplier:
         try:
             self._machine.finish_apply()
             duration_s = judging_s + time.perf_counter() - started_s
-            self._count(committed_record, results, duration_s)
+            self._count(len(committed_record.record), results, duration_s)
         except Exception as error:
             self._loop.call_soon(self._on_failure, error)
             return
         finally:
             self._turn_lock.release()
         self._note_slowness(duration_s)
-        self._on_applied(committed_record)
+        self._on_applied(len(committed_record.record))
 
     def _note_slowness(self, duration_s: float) -> None:
         if duration_s > INLINE_DURATION_S_MAX:
@@ -452,6 +498,8 @@ class Applier:
         )
         self._delayed = DelayedRecords[CommittedRecord](loop, self._enqueue)
         self._is_leader = self._is_low_priority = False
+        self._burst_end_index, self._is_burst_ending = machine.applied_index, False
+        """The log index from which a follower's event loop must start another iteration soon, and whether it will."""
         self._queued_bytes = 0
         self._paused = False
         self._unsaved, self._unsaved_bytes, self._handled_bytes = 0, 0, 0
@@ -470,8 +518,11 @@ class Applier:
         """Whether a subscriber is waiting for applied records, in which case a follower delays them less."""
         self.on_save: list[Callable[[], None]] = []
         """Called on the apply thread after each save."""
-        self.on_apply: list[Callable[[float, Results], None]] = []
-        """Callbacks that receive each record's duration in seconds and its results, on the thread that applied it."""
+        self.on_apply: list[Callable[[float, Results | None], None]] = []
+        """Callbacks that receive each record's duration in seconds and its results, on the thread that applied it.
+
+        The results may be None for a single transfer with a new id.
+        """
 
     def start(self) -> None:
         """Start the apply thread."""
@@ -488,15 +539,52 @@ class Applier:
         if self._machine.applied_index >= self._delivery.log_index:
             self._applied_before = log_index - 1
         self._queued_bytes += len(record)
-        committed_record = CommittedRecord(log_index, term, record)
-        if not self._is_leader:
-            self._delayed.add(committed_record, has_subscribers=self.has_subscribers or self._saves_soon())
-        elif not self._inline.apply(committed_record):
-            self._enqueue(committed_record)
+        if len(record) > SINGLE_REQUEST_BYTES_MAX or self._delayed.records:
+            self._put_batch(CommittedRecord(log_index, term, record))
+        elif not (self._is_leader or self._has_burst_room(log_index)):
+            self._enqueue(CommittedRecord(log_index, term, record))
+        elif not self._inline.apply_single(log_index, term, record):
+            self._put_single_request(CommittedRecord(log_index, term, record))
         self._delivery.advance_to(log_index)
         if self._queued_bytes > QUEUE_BYTES_MAX and not self._paused:
             self._paused = True
             self._log.pause_applying()
+
+    def _put_batch(self, committed: CommittedRecord) -> None:
+        if not self._is_leader:
+            self._delayed.add(committed, has_subscribers=self.has_subscribers or self._saves_soon())
+        elif not self._inline.apply(committed):
+            self._enqueue(committed)
+
+    def _put_single_request(self, committed: CommittedRecord) -> None:
+        """Apply a small record that `InlineApplier.apply_single` has declined.
+
+        A follower does not delay it, because the records after it would have to wait too. Their release would occupy
+        the apply thread when the next record arrives, so the event loop would never take over again.
+        """
+        if self._is_leader or not short_path.is_taken():
+            self._put_batch(committed)
+        elif self._inline.apply(committed):
+            self._inline.pack()
+        else:
+            self._enqueue(committed)
+
+    def _has_burst_room(self, log_index: int) -> bool:
+        """Return whether a follower may apply one more record on the event loop without delaying its messages."""
+        if log_index < self._burst_end_index:
+            return True
+        if not self._is_burst_ending:
+            self._is_burst_ending = True
+            self._loop.call_soon(self._begin_burst)
+        return log_index < self._burst_end_index + FOLLOWER_BURST_RECORDS_MAX // 2
+
+    def _begin_burst(self) -> None:
+        self._burst_end_index = self._delivery.log_index + FOLLOWER_BURST_RECORDS_MAX // 2
+        self._is_burst_ending = False
+
+    def set_single_result_receiver(self, receive: Callable[[int, int, bytes], None]) -> None:
+        """Register the callback for the results of single transfers. See `InlineApplier.on_single_result`."""
+        self._inline.on_single_result = receive
 
     def prepare(self, record: bytes) -> None:
         """Preload the stored data that a proposed log record needs while it replicates. See `InlineApplier.prepare`."""
@@ -562,10 +650,10 @@ class Applier:
             self._urgent_through = self._queued
         self._queue.put(item)
 
-    def _note_small(self, committed: CommittedRecord) -> None:
+    def _note_small(self, size_bytes: int) -> None:
         """Update the bookkeeping after a small record was applied on the event loop."""
-        self._record_progress(((self._machine.applied_index, self._machine.state_hash),), len(committed.record))
-        if self._unsaved >= self._group_records_max:
+        self._record_progress(((self._machine.applied_index, self._machine.state_hash),), size_bytes)
+        if self._unsaved >= self._group_records_max or (self._unsaved == 1 and self._saves_soon()):
             self._enqueue(_no_op)
 
     # These methods run on the apply thread.
@@ -603,6 +691,7 @@ class Applier:
             handled_bytes, self._handled_bytes = self._handled_bytes, 0
             self._loop.call_soon_threadsafe(self._deliver, record_results, hashes, handled_bytes)
         if callable(item):  # after delivering results, because reads may keep arriving until then
+            self._machine.report_rows()
             item()
             done_count += 1
         if item is _WRITTEN:
@@ -669,17 +758,17 @@ class Applier:
     def _apply(self, committed: CommittedRecord) -> Results:
         started_s = time.perf_counter()
         results = self._machine.apply(*committed)
-        self._count(committed, results, time.perf_counter() - started_s)
+        self._count(len(committed.record), results, time.perf_counter() - started_s)
         self._handled_bytes += len(committed.record)
         return results
 
-    def _count(self, committed: CommittedRecord, results: Results, duration_s: float) -> None:
+    def _count(self, size_bytes: int, results: "Results | None", duration_s: float) -> None:
         """Count an applied record and schedule its save. Runs on the thread that holds the state machine."""
         if not self._unsaved:
             self._unsaved_since_s, self._unsaved_bytes = time.monotonic(), 0
             self._save_at_s = self._unsaved_since_s + (URGENT_SAVE_DELAY_S if self._saves_soon() else SAVE_DELAY_S_MAX)
         self._unsaved += 1
-        previous_bytes, self._unsaved_bytes = self._unsaved_bytes, self._unsaved_bytes + len(committed.record)
+        previous_bytes, self._unsaved_bytes = self._unsaved_bytes, self._unsaved_bytes + size_bytes
         if previous_bytes < SAVE_BYTES_MIN <= self._unsaved_bytes:
             self._save_at_s = min(self._save_at_s, self._unsaved_since_s + SAVE_EVERY_S)
         for callback in self.on_apply:

@@ -14,16 +14,19 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
 
+from engine import short_path
 from engine.config import LimitsConfig
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.log_record import Caller as LoggedCaller
 from engine.core.log_record import RecordKind, encode_log_record
-from engine.core.records import Words
+from engine.core.records import RECORD_BYTES, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import NotProposed, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, stale_placement, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.writing.claim_queue import ClaimQueue
 from engine.service.writing.clock import TimestampSource
+from engine.service.writing.deadlines import DeadlineWatch
 from engine.service.writing.map_budget import MapBudget
 from engine.service.writing.run_queue import RunQueue, RunSubmission
 from engine.service.writing.step_queue import StepQueue, StepSubmission
@@ -34,6 +37,7 @@ from engine.service.writing.submission import (
     Proposal,
     ProposalTracker,
     RecordResults,
+    SingleSubmission,
     Submission,
     ends_in_open_chain,
 )
@@ -44,6 +48,7 @@ LOG: Final = logging.getLogger(__name__)
 
 AnyStepSubmission = TypeVar("AnyStepSubmission", StepSubmission, RunSubmission)
 
+_RESULT_BYTES: Final = RESULT_DTYPE.itemsize
 APPLY_CHECK_RETRY_S: Final = 0.1
 """Delay before checking again whether a record with an unknown outcome has been applied."""
 
@@ -87,6 +92,7 @@ class Batcher:
             keeps_order=self._keeps_order,
             uses_bucket_rules=self._uses_bucket_rules,
         )
+        self._deadlines = DeadlineWatch(loop, self._transfers.expire)
         self.needs_ordered_record: Callable[[bool], bool] = lambda _: False
         """Callback that decides whether the next log record must process each call's transfers strictly in order.
 
@@ -102,6 +108,8 @@ class Batcher:
         be logged first.
         """
         self._pump_due = False
+        self._may_have_queued_work = False
+        """Whether the last attempt to propose records left any request waiting."""
         self.refusal: Fault | None = None
         """The fault with which new writes are refused, or None if writes are admitted."""
         self.placement_epoch: Callable[[], int] = lambda: 0
@@ -140,26 +148,57 @@ class Batcher:
         fault. Raises `CallFailed` if the rows were not admitted, or if some are logged but unanswered at `deadline_s`
         (event loop time).
         """
-        if self.refusal is not None:
-            raise CallFailed(self.refusal)
-        self._require_current_placement(caller)
         if ends_in_open_chain(rows):  # The log record would link the last row to the next caller's first row.
             raise CallFailed(_CHAIN_OPEN)
-        size_bytes = rows.nbytes + (_text_bytes(texts) if texts else 0)
-        self.map_budget.require_room(size_bytes)
-        if texts:
-            self._texts.put(texts)
+        size_bytes = self._admit_rows(rows.nbytes, caller, texts)
         submission = self._transfers.admit(rows, caller, deadline_s)
         self._pump_soon()
-        # `asyncio.timeout_at` would cost several times as much.
-        expiry = self._loop.call_at(deadline_s, self._transfers.expire, submission)
+        self._deadlines.add(submission)
         self.map_budget.begin(size_bytes)
         try:
             await submission.done
             return submission
         finally:
-            expiry.cancel()
+            self._deadlines.discard(submission)
             self.map_budget.finish(size_bytes)
+
+    def post_single(self, submission: SingleSubmission, texts: Texts) -> None:
+        """Do the work of `post` for a single transfer, without waiting. Raises `CallFailed` if it is not admitted.
+
+        If nothing else is queued or in flight, the transfer is proposed before this method returns.
+        """
+        submission.size_bytes = self._admit_rows(RECORD_BYTES, submission.caller, texts)
+        submission.first_seen_ns, submission.arrived_s = self._clock_ns(), self._loop.time()
+        submission.packed_results, submission.missing = bytearray(_RESULT_BYTES), []
+        is_idle = not (self._proposals.records or self._pump_due or self._ready_proposals or texts)
+        proposal = self._transfers.build_single_record(submission) if is_idle and short_path.is_taken() else None
+        if proposal is None:
+            self._transfers.enqueue(submission)
+            self._pump_soon()
+        else:
+            try:
+                self._try_propose(proposal, at_once=True)
+            except Exception as error:
+                self._stop_on_error(error)
+        if not submission.has_ended():
+            submission.on_release = self._release
+            self._deadlines.add(submission)
+            self.map_budget.begin(submission.size_bytes)
+
+    def _admit_rows(self, rows_bytes: int, caller: Caller, texts: Texts) -> int:
+        """Raise `CallFailed` unless this leader accepts the rows. Queue their texts, and return the size of both."""
+        if self.refusal is not None:
+            raise CallFailed(self.refusal)
+        self._require_current_placement(caller)
+        size_bytes = rows_bytes + (_text_bytes(texts) if texts else 0)
+        self.map_budget.require_room(size_bytes)
+        if texts:
+            self._texts.put(texts)
+        return size_bytes
+
+    def _release(self, submission: SingleSubmission) -> None:
+        self._deadlines.discard(submission)
+        self.map_budget.finish(submission.size_bytes)
 
     async def step(self, submission: AnyStepSubmission) -> AnyStepSubmission:
         """Log and apply two-phase commit steps, and return after each has a response. Raises `CallFailed` if any step
@@ -330,6 +369,14 @@ class Batcher:
             self._stop_on_error(error)
         self._pump()
 
+    def deliver_single_result(self, log_index: int, term: int, packed_result: bytes) -> None:
+        """Deliver the result of a single transfer to its caller, if this replica proposed it.
+
+        This proposes nothing itself, because the log is in the middle of delivering the record.
+        """
+        if self._proposals.deliver_single_result(log_index, term, packed_result) and self._may_have_queued_work:
+            self._pump_soon()
+
     def fail_queued(self, fault: Fault) -> None:
         """Fail every request that is not yet proposed with `fault`, on shutdown or loss of leadership."""
         held_proposals, self._ready_proposals = self._ready_proposals, deque()
@@ -348,15 +395,7 @@ class Batcher:
     async def wait_until_drained(self, within_s: float) -> bool:
         """Wait until no request is queued or in flight. Return False if that takes longer than `within_s` seconds."""
         deadline_s = self._loop.time() + within_s
-        while (
-            self.steps.has_pending
-            or self.runs.has_pending
-            or self._claims.has_pending
-            or self._transfers.has_pending
-            or self._texts.needs_flush
-            or self._ready_proposals
-            or self.in_flight
-        ):
+        while self._has_queued_work() or self.in_flight:
             if self._loop.time() > deadline_s:
                 return False
             await asyncio.sleep(0.005)
@@ -364,17 +403,32 @@ class Batcher:
 
     # Moving requests from the queues into the log.
 
+    def _has_queued_work(self) -> bool:
+        return bool(
+            self._ready_proposals
+            or self._transfers.has_pending
+            or self.steps.has_pending
+            or self.runs.has_pending
+            or self._claims.has_pending
+            or self._texts.needs_flush
+        )
+
     def _pump_soon(self) -> None:
         if not self._pump_due:
             self._pump_due = True
             self._loop.call_soon(self._pump)
 
     def _pump(self) -> None:
-        self._pump_due = False
+        self._pump_due, self._may_have_queued_work = False, True
         try:
             while self._proposals.records < self._limits.log_records_in_flight_max:
                 proposal = self._next_record()
-                if proposal is None or not self._try_propose(proposal):
+                self._may_have_queued_work = self._has_queued_work()
+                if proposal is None:
+                    return
+                is_last = not self._may_have_queued_work
+                if not self._try_propose(proposal, at_once=is_last and not self._proposals.records) or is_last:
+                    self._may_have_queued_work = bool(self._ready_proposals)
                     return
         except Exception as error:
             self._stop_on_error(error)
@@ -410,10 +464,10 @@ class Batcher:
     def _keeps_order(self) -> bool:
         return self.needs_ordered_record(self.steps.are_in_flight or self.runs.are_in_flight)
 
-    def _try_propose(self, proposal: Proposal) -> bool:
-        """Propose a record, and return whether the log accepted it."""
+    def _try_propose(self, proposal: Proposal, *, at_once: bool) -> bool:
+        """Propose a record, and return whether the log accepted it. Set `at_once` if it is the only record."""
         try:
-            self._proposals.propose(proposal)
+            self._proposals.propose(proposal, at_once=at_once)
         except NotProposed as error:
             if error.full and self.in_flight:
                 self._ready_proposals.appendleft(proposal)  # retried when the next record completes

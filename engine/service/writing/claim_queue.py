@@ -76,7 +76,7 @@ class ClaimQueue:
         self._waiting.clear()
         _fail(requests, fault)
 
-    def _on_applied(self, requests: list[_ClaimRequest], _: int, results: Results) -> None:
+    def _on_applied(self, requests: list[_ClaimRequest], _: int, results: "Results | bytes") -> None:
         self._records_in_flight -= 1
         conflicts, start = cast(ClaimResults, results).conflicts, 0
         for request in requests:

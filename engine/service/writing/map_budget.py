@@ -22,12 +22,13 @@ class MapBudget:
     """
 
     def __init__(self, map_bytes_max: int) -> None:
-        self._map_bytes_max = self._free_bytes = map_bytes_max
+        self._map_bytes_max = map_bytes_max
         self._reserve_bytes = min(map_bytes_max // RESERVE_DIVISOR, RESERVE_BYTES_MAX)
         """Free space in the store's memory map below which the replica refuses new writes.
 
         Writes that are already admitted may use half of it.
         """
+        self._set_free_bytes(map_bytes_max)
         self._unmeasured_bytes = 0
         self._finished_bytes = 0
         """Size of the finished writes that no measurement of the store includes yet, apart from those in
@@ -55,9 +56,9 @@ class MapBudget:
         """
         return self._unmeasured_bytes > max(self._budget_bytes // 4, 0)
 
-    @property
-    def _budget_bytes(self) -> int:
-        return (self._free_bytes - self._reserve_bytes // 2) // GROWTH_FACTOR
+    def _set_free_bytes(self, free_bytes: int) -> None:
+        self._free_bytes = free_bytes
+        self._budget_bytes = (free_bytes - self._reserve_bytes // 2) // GROWTH_FACTOR
 
     def require_room(self, size_bytes: int) -> None:
         """Raise `CallFailed` (RESOURCE_EXHAUSTED) if a new write might not fit into the store's memory map."""
@@ -83,7 +84,7 @@ class MapBudget:
 
         `saved_index` must be read before the size, and `applied_index` after it.
         """
-        self._free_bytes = self._map_bytes_max - used_bytes
+        self._set_free_bytes(self._map_bytes_max - used_bytes)
         if saved_index >= self._saving_index:
             self._unmeasured_bytes -= self._saving_bytes
             self._saving_bytes, self._saving_index, self._finished_bytes = self._finished_bytes, applied_index, 0

@@ -176,7 +176,7 @@ class RunQueue:
             duplicates=self._duplicates.take(),
         )
 
-    def _on_applied(self, submissions: list[RunSubmission], log_index: int, results: Results) -> None:
+    def _on_applied(self, submissions: list[RunSubmission], log_index: int, results: "Results | bytes") -> None:
         self._in_flight -= 1
         if isinstance(results, RunResults):
             _reach_failpoints(FAILPOINTS_AFTER_LOGGING, submissions)

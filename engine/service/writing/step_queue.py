@@ -518,7 +518,7 @@ class StepQueue:
 
     # Callbacks for applied and lost records.
 
-    def _on_applied(self, parts: list[_StepRun], log_index: int, results: Results) -> None:
+    def _on_applied(self, parts: list[_StepRun], log_index: int, results: "Results | bytes") -> None:
         self._in_flight -= 1
         if isinstance(results, StepResponses):
             _trigger_failpoints(FAILPOINTS_AFTER_LOGGING, parts)

@@ -3,6 +3,7 @@ transfers.
 """
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from enum import Enum
@@ -21,12 +22,15 @@ from engine.core.log_record import DUPLICATES, NO_DUPLICATES
 from engine.core.outcomes import ResultFlag
 from engine.core.records import LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.runs.results import RunResults
-from engine.replication.interface import ReplicatedLog
-from engine.rpc.faults import Fault, outcome_unknown
+from engine.replication.interface import IMMEDIATE_RECORD_BYTES_MAX, ReplicatedLog
+from engine.rpc.faults import CallFailed, Fault, outcome_unknown
 
-_RESULT_FLAGS_OFFSET: Final = 18
+LOG: Final = logging.getLogger(__name__)
+
+RESULT_FLAGS_OFFSET: Final = 18
 """Offset of the low byte of the flags in a packed result (`engine.core.batch_io.RESULT_DTYPE`)."""
 _KIND_MASK: Final = np.uint64(0xFF << 16)
+_LINKED: Final = int(LINKED_BIT)
 _ACCOUNT_KINDS: Final = np.uint64(Kind.CREATE_ACCOUNT << 16)
 """The lowest record kind that is an account command. Account commands are never linked into chains."""
 
@@ -147,9 +151,9 @@ class Submission:
     def has_no_flags(self) -> bool:
         """Whether no result is flagged as in doubt, duplicate or decided by another group. This is the common case."""
         if self.count == 1:
-            return not self.packed_results[_RESULT_FLAGS_OFFSET]
+            return not self.packed_results[RESULT_FLAGS_OFFSET]
         return (
-            self.packed_results[_RESULT_FLAGS_OFFSET :: RESULT_DTYPE.itemsize].count(0) == self.count
+            self.packed_results[RESULT_FLAGS_OFFSET :: RESULT_DTYPE.itemsize].count(0) == self.count
         )  # quicker than an array
 
     @property
@@ -191,6 +195,14 @@ class Submission:
             self.next_row = self.count
         self.complete_if_done()
         return rows
+
+    def has_ended(self) -> bool:
+        """Return whether the caller has received its results or a fault, or has stopped waiting."""
+        return self.done.done()
+
+    def abort(self, fault: Fault) -> None:
+        """Fail the whole call with `fault`. It must not have ended."""
+        self.done.set_exception(CallFailed(fault))
 
     def complete_if_done(self) -> None:
         """Resolve the `done` future if none of this call's transfers is queued or in flight."""
@@ -240,13 +252,63 @@ class Submission:
         return self._split_points
 
 
+class SingleSubmission(Submission):
+    """A submission of one valid transfer that is neither LINKED nor LIMIT_EXEMPT, which needs no array and no future.
+
+    A subclass sets `row`, `caller` and `deadline_s`, and receives the end of the submission in `on_end`.
+    """
+
+    row: bytes
+    """The transfer's 128 bytes."""
+    # The initial values are class attributes, because most of them never change.
+    count = 1
+    next_row = in_flight = log_index = size_bytes = 0
+    on_release: Callable[["SingleSubmission"], None] | None = None
+    """Called after `on_end` if the submission was admitted."""
+    _has_ended = False
+
+    def on_end(self, fault: Fault | None) -> None:
+        """Handle the end of the submission. Without a `fault`, the transfer has a result or is in `missing`."""
+        raise NotImplementedError
+
+    def rows_bytes(self, first: int, count: int) -> memoryview:
+        """Return the transfer's bytes."""
+        return memoryview(self.row)
+
+    def has_ended(self) -> bool:
+        """Return whether `on_end` has been called."""
+        return self._has_ended
+
+    def abort(self, fault: Fault | None) -> None:
+        """End the submission with `fault`, unless it has ended."""
+        if self._has_ended:
+            return
+        self._has_ended = True
+        try:
+            self.on_end(fault)
+        except Exception:  # A failure to respond to one caller must not affect the other callers of the record.
+            LOG.exception("the response to a post could not be sent")
+        if self.on_release is not None:
+            self.on_release(self)
+
+    def complete_if_done(self) -> None:
+        """End the submission if its transfer is neither queued nor in flight."""
+        if self.next_row and not self.in_flight:
+            self.abort(None)
+
+    def store_results(self, first: int, packed: bytes, log_index: int) -> None:
+        """Store the transfer's packed result, which was applied at `log_index`, and end the submission."""
+        self.packed_results[:], self.log_index, self.in_flight = packed, log_index, 0
+        self.abort(None)
+
+
 def ends_in_open_chain(rows: Words) -> bool:
     """Return whether the last of the rows, shape (n, 16), is a transfer with the LINKED flag."""
     meta = rows.item(-1, 15)
-    return bool(meta & int(LINKED_BIT)) and meta & int(_KIND_MASK) < int(_ACCOUNT_KINDS)
+    return bool(meta & _LINKED) and meta & int(_KIND_MASK) < int(_ACCOUNT_KINDS)
 
 
-if RESULT_DTYPE.fields is None or RESULT_DTYPE.fields["flags"][1] != _RESULT_FLAGS_OFFSET:
+if RESULT_DTYPE.fields is None or RESULT_DTYPE.fields["flags"][1] != RESULT_FLAGS_OFFSET:
     raise AssertionError("a result's flags have moved")
 
 
@@ -294,11 +356,12 @@ class Proposal:
     __slots__ = ("entry", "on_applied", "on_failure", "proposed_s", "record", "settled")
 
     def __init__(
-        self, record: bytes, answered: Callable[[int, Results], None], failed: Callable[[Fault], None]
+        self, record: bytes, answered: Callable[[int, "Results | bytes"], None], failed: Callable[[Fault], None]
     ) -> None:
         """Wrap a record.
 
-        `answered` receives its log index and results after it is applied, or `failed` receives a fault.
+        `answered` receives its log index and results after it is applied, or `failed` receives a fault. The result of a
+        record with a single transfer may come as packed bytes.
         """
         self.record = record
         """The encoded record. It is cleared after the log has accepted it."""
@@ -328,8 +391,8 @@ class ProposalTracker:
         It is called only if no other record is in flight, after the log has sent and written the record.
         """
 
-    def propose(self, proposal: Proposal) -> None:
-        """Hand a record to the log; raises `NotProposed`."""
+    def propose(self, proposal: Proposal, *, at_once: bool = False) -> None:
+        """Hand a record to the log; raises `NotProposed`. See `ReplicatedLog.propose` for `at_once`."""
 
         def proposed(log_index: int | None) -> None:
             if log_index is None and not proposal.settled:
@@ -338,15 +401,17 @@ class ProposalTracker:
                 self._on_capacity_freed()
 
         proposal.proposed_s = self._loop.time()
-        proposal.entry = self._log.propose(proposal.record, proposed)
+        proposal.entry = self._log.propose(proposal.record, proposed, at_once=at_once)
         self._by_entry[proposal.entry] = proposal
         self.records += 1
         self._proposals.append(proposal)
         while self._proposals[0].settled:
             self._proposals.popleft()
-        if self.records == 1:
-            self._loop.call_soon(self.preload, proposal.record)
-        proposal.record = b""  # the log has it
+        record, proposal.record = proposal.record, b""  # the log has it
+        if at_once and len(record) <= IMMEDIATE_RECORD_BYTES_MAX:
+            self.preload(record)
+        elif self.records == 1:
+            self._loop.call_soon(self.preload, record)
 
     def deliver_results(self, answers: Iterable[RecordResults]) -> None:
         """Pass the results of applied records to their proposals, ignoring records that other leaders proposed."""
@@ -355,6 +420,15 @@ class ProposalTracker:
             if proposal is not None:
                 self._settle(proposal)
                 proposal.on_applied(log_index, results)
+
+    def deliver_single_result(self, log_index: int, term: int, packed_result: bytes) -> bool:
+        """Pass the result of a single transfer to its proposal, and return whether this leader proposed it."""
+        proposal = self._by_entry.get((log_index, term))
+        if proposal is None:
+            return False
+        self._settle(proposal)
+        proposal.on_applied(log_index, packed_result)
+        return True
 
     def fail_overdue(self, wait_s: float) -> None:
         """Fail proposals that have had no result for `wait_s` seconds, with an unknown outcome."""

@@ -27,6 +27,7 @@ from engine.core.log_record import (
     VELOCITY_LIMITS_VERSION,
     RecordKind,
     encode_log_record,
+    encode_single_transfer,
 )
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import RECORD_BYTES, Words, as_words
@@ -39,6 +40,7 @@ from engine.service.writing.submission import (
     Priority,
     Proposal,
     Results,
+    SingleSubmission,
     Submission,
     should_propose_now,
 )
@@ -259,6 +261,8 @@ class TransferQueue:
         self._rows_in_flight_max = limits.log_records_in_flight_max * self._rows_target
         self._in_flight = self._rows_in_flight = 0
         self._returning = ReturningCallerPredictor(loop, wake)
+        self._had_one_caller = True
+        """Whether the last log record that was filled from the queue had only one caller."""
         self._alone_since_s = 0.0
         """The time at which a record was last filled while no other record was in flight."""
         self._is_in_order: bool | None = None
@@ -285,7 +289,7 @@ class TransferQueue:
     @property
     def has_pending(self) -> bool:
         """Whether any submission is waiting to be logged."""
-        return bool(self._queue)
+        return bool(self._queue.live or self._queue.bulk)
 
     def admit(self, rows: Words, caller: Caller, deadline_s: float) -> Submission:
         """Queue one call's transfers or account commands, and return the `Submission` that tracks them.
@@ -297,18 +301,41 @@ class TransferQueue:
         submission = Submission(
             rows, caller, result_future, first_seen_ns=self._clock_ns(), arrived_s=now_s, deadline_s=deadline_s
         )
-        self._queue.admit(submission, now_s)
-        self._returning.record_arrival(submission.count)
+        self.enqueue(submission)
         return submission
+
+    def enqueue(self, submission: Submission) -> None:
+        """Queue a submission. Raises `CallFailed` as `admit` does."""
+        self._queue.admit(submission, submission.arrived_s)
+        self._returning.record_arrival(submission.count)
+
+    def build_single_record(self, submission: SingleSubmission) -> Proposal | None:
+        """Build a log record for a single transfer without queuing it.
+
+        Returns None if other transfers are queued or likely to arrive, because they should share the record.
+        """
+        caller = submission.caller
+        if self._queue.waiting_rows or not self._had_one_caller or caller.is_tentative:
+            return None
+        if submission.arrived_s >= submission.deadline_s:
+            return None
+        submission.next_row = submission.in_flight = 1
+        self._in_flight += 1
+        self._rows_in_flight += 1
+        record = encode_single_transfer(
+            submission.row, caller.identity, caller.attempt, submission.first_seen_ns, self._duplicates.take()
+        )
+        on_lost = partial(self._on_lost, [SubmissionSlice(submission, 0, 0, 1, False)], 1)
+        return Proposal(record, partial(self._on_single_applied, submission), on_lost)
 
     def expire(self, submission: Submission) -> None:
         """Fail a queued call at its deadline. If none of its transfers is logged yet, none will be."""
-        if submission.done.done():
+        if submission.has_ended():
             return
         if submission.waiting_rows == submission.count:
             self._queue.waiting_rows -= submission.fail_unlogged_rows(deadline_passed(_DEADLINE_PASSED))
         else:
-            submission.done.set_exception(CallFailed(outcome_unknown(_NOT_ANSWERED)))
+            submission.abort(outcome_unknown(_NOT_ANSWERED))
 
     def next_record(self) -> Proposal | None:
         """Build the next log record from the queued transfers, or return None if no record is due."""
@@ -323,6 +350,7 @@ class TransferQueue:
                     self._alone_since_s = self._loop.time()
                 self._in_flight += 1
                 self._rows_in_flight += rows
+                self._had_one_caller = len(slices) == 1
                 return Proposal(
                     self._encode(slices), partial(self._on_applied, slices, rows), partial(self._on_lost, slices, rows)
                 )
@@ -358,8 +386,8 @@ class TransferQueue:
         now_s = self._loop.time()
         while submissions and rows < target and len(parts) < LOG_RECORD_CALLERS_MAX:
             submission = submissions[0]
-            if now_s >= submission.deadline_s or submission.done.done():
-                # Expired work is not logged. Check `done` too, because the expiry timer may fire slightly before the
+            if now_s >= submission.deadline_s or submission.has_ended():
+                # Expired work is not logged. Check both, because the expiry timer may fire slightly before the
                 # deadline.
                 self._queue.waiting_rows -= submission.fail_unlogged_rows(deadline_passed(_DEADLINE_PASSED))
                 submissions.popleft()
@@ -434,14 +462,24 @@ class TransferQueue:
 
     # Callbacks for applied and lost records.
 
-    def _on_applied(self, parts: list[SubmissionSlice], rows: int, log_index: int, results: Results) -> None:
+    def _on_applied(self, parts: list[SubmissionSlice], rows: int, log_index: int, results: "Results | bytes") -> None:
         self._release_capacity(rows)
         if not self._in_flight:
             self._returning.record_answered(rows, self._loop.time() - self._alone_since_s)
-        if isinstance(results, np.ndarray):
+        if isinstance(results, bytes):
+            parts[0].submission.store_results(parts[0].first_row, results, log_index)
+        elif isinstance(results, np.ndarray):
             for call_slice in parts:
                 packed_results = results[call_slice.record_row : call_slice.record_row + call_slice.rows].tobytes()
                 call_slice.submission.store_results(call_slice.first_row, packed_results, log_index)
+
+    def _on_single_applied(self, submission: Submission, log_index: int, results: "Results | bytes") -> None:
+        self._in_flight -= 1
+        self._rows_in_flight -= 1
+        if isinstance(results, bytes):
+            submission.store_results(0, results, log_index)
+        elif isinstance(results, np.ndarray):
+            submission.store_results(0, results.tobytes(), log_index)
 
     def _on_lost(self, parts: list[SubmissionSlice], rows: int, fault: Fault) -> None:
         self._release_capacity(rows)

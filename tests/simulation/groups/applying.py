@@ -76,6 +76,9 @@ class SimulatedApplier:
         self._delivery.advance_to(log_index)
         self._turn_soon()
 
+    def set_single_result_receiver(self, receive: Callable[[int, int, bytes], None]) -> None:
+        """Ignore the callback, because all results are delivered after a virtual delay."""
+
     def set_leading(self, hurries: bool) -> None:
         """Ignore the urgency hint, because the simulation chooses all delays at random."""
 

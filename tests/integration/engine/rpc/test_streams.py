@@ -15,7 +15,7 @@ from engine.core.outcomes import Outcome
 from engine.rpc.faults import CallFailed, Reason, fault_from_rpc_error, fault_from_status, overloaded
 from engine.rpc.server import CallLimiter, Context, wrap_stream_handler
 from engine.rpc.streams import STREAM_FEATURES, NumberedBatch, Streams
-from engine.service.api import posting
+from engine.service.api import post_requests
 from engine.service.writing.submission import Priority
 from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,
@@ -306,13 +306,13 @@ async def test_at_a_node_a_batch_with_a_time_takes_the_lane_of_its_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[tuple[Priority | None, float]] = []
-    post: Callable[..., Awaitable[Any]] = posting.post
+    post: Callable[..., Awaitable[Any]] = post_requests.post
 
     async def watched(replica: Any, words: Any, found: Any, caller: Any, until_s: float, *texts: Any) -> Any:
         seen.append((caller.priority, until_s - asyncio.get_running_loop().time()))
         return await post(replica, words, found, caller, until_s, *texts)
 
-    monkeypatch.setattr(posting, "post", watched)
+    monkeypatch.setattr(post_requests, "post", watched)
     async with running_node(cluster(tmp_path)) as node:
         await node.make_accounts(ALICE, BOB)
         seen.clear()

@@ -48,7 +48,7 @@ async def test_a_payer_in_doubt_keeps_its_order_and_delays_no_other_call(
 
     monkeypatch.setattr(RecoveryWorker, "drive_now", lambda *_: None)
     if ignores_mark:
-        monkeypatch.setattr("engine.service.api.posting.MERGED_CALLS", ("unknown-key", "yes"))
+        monkeypatch.setattr("engine.service.api.post_requests.MERGED_CALLS", ("unknown-key", "yes"))
     async with running(two_groups(tmp_path, courier_grace_ms=NEVER_MS)) as cluster:
         (bank, payer, shop), (missing,) = cluster.accounts(0, 3), cluster.accounts(1)
         await cluster.node.make_accounts(bank, shop)

@@ -10,6 +10,7 @@ import grpc
 import numpy as np
 import pytest
 
+from engine import short_path
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
@@ -196,6 +197,7 @@ async def test_batches_of_many_callers_share_log_records(node: Node, monkeypatch
     monkeypatch.setattr(
         DiskSpeedTracker, "can_run_inline", lambda _: False
     )  # else the loop itself might wait for the disk
+    monkeypatch.setattr(short_path, "is_taken", short_path.NEVER)  # for the same reason
     monkeypatch.setattr(Disk, "sync", held)
     monkeypatch.setattr(Replica, "post", counted)
     calls = [node.post(transfer(1000 + number, ALICE, BOB, 1), timeout=WAIT_S_MAX) for number in range(CALLERS)]

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from engine import threads
+from engine import short_path, threads
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.writing import applier as applier_module
 from engine.service.writing import applier as delayed
@@ -21,7 +21,8 @@ from engine.service.writing.submission import RecordResults
 from tests.support.scripted_log import ScriptedLog
 
 HANDED = 5
-SMALL, LARGE = b"record", bytes(small_records.INLINE_RECORD_BYTES_MAX + 1)
+SINGLE = b"single"
+SMALL, LARGE = bytes(applier_module.SINGLE_REQUEST_BYTES_MAX + 1), bytes(small_records.INLINE_RECORD_BYTES_MAX + 1)
 WAIT_S_MAX = 30.0
 SLOW_S = 0.01
 
@@ -52,7 +53,7 @@ async def test_no_ops_that_the_log_kept_to_itself_are_no_lag():
 async def test_a_record_that_waits_is_lag():
     machine = Machine()
     waiting = applier(machine)
-    waiting.put(4, 1, b"record")
+    waiting.put(4, 1, SMALL)
     assert waiting.applied_through(HANDED) == 3
     machine.applied_index = 4
     assert waiting.applied_through(HANDED) == HANDED
@@ -63,9 +64,9 @@ async def test_a_record_that_waits_takes_nothing_back_that_was_told():
     machine = Machine()
     waiting = applier(machine)
     assert waiting.applied_through(82) == 82
-    waiting.put(83, 1, b"record")
+    waiting.put(83, 1, SMALL)
     assert waiting.applied_through(83) == 82
-    waiting.put(84, 1, b"record")
+    waiting.put(84, 1, SMALL)
     assert waiting.applied_through(84) == 82
     machine.applied_index = 83
     assert waiting.applied_through(84) == 83
@@ -86,7 +87,7 @@ class Noting:
 
     def __init__(self) -> None:
         self.applied_index, self.threads = 0, list[int]()
-        self.saved_index = 0
+        self.saved_index = self.reported_index = 0
         self.judged: tuple[int, bytes] | None = None
         self.prepared = list[bytes]()
         self.saving, self.saves_slowly = list[tuple[int, Callable[[], None]]](), False
@@ -116,6 +117,18 @@ class Noting:
             if self.judged[1] == b"cannot be packed":
                 raise EngineStopped(ExitCode.APPLY_FAILED, "not packed")
             self.applied_index, self.judged = self.judged[0], None
+
+    def begin_apply_single(self, log_index: int, record: bytes) -> bytes | None:
+        if not record.startswith(SINGLE):
+            return None
+        self.begin_apply(log_index, 1, record.removeprefix(SINGLE))
+        return b"result"
+
+    def finish_apply_single(self, log_index: int, term: int) -> None:
+        self.finish_apply()
+
+    def report_rows(self) -> None:
+        self.reported_index = self.applied_index
 
     def save(self) -> None:
         assert self.judged is None
@@ -468,11 +481,12 @@ async def test_a_follower_rests_between_lone_posts_unless_anything_waits_or_it_f
     monkeypatch: pytest.MonkeyPatch, leads: bool, lone: int, behind: bytes | str | None, rests_behind: list[int]
 ):
     monkeypatch.setattr(applier_module, "SINGLE_POST_BACKLOG_MAX", 4)
+    monkeypatch.setattr(short_path, "is_taken", short_path.NEVER)
     rests = list[int]()
     monkeypatch.setattr(threads.TimeSlicer, "pause_if_due", lambda _: rests.append(bench.machine.applied_index))
     async with running(leads=leads) as bench:
         with bench.applier._turn_lock:  # until all is queued
-            bench.put(*[SMALL] * lone, *[behind] * isinstance(behind, bytes))
+            bench.put(*[SINGLE] * lone, *[behind] * isinstance(behind, bytes))
             bench.applier.set_leading(leads)
             read = asyncio.ensure_future(bench.applier.run(list) if behind == "a read" else asyncio.sleep(0))
             await asyncio.sleep(0)

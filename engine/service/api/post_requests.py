@@ -1,0 +1,202 @@
+"""Posts a batch: reads the request, validates its items, logs the valid ones, and returns the results in order."""
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.batch_io import NO_POSITION
+from engine.core.records import Words
+from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
+from engine.rpc.batch import Batch, read_batch
+from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
+from engine.rpc.faults import CallFailed, Fault, with_item_index
+from engine.rpc.group_client import BULK_CALLS, MERGED_CALLS, TENTATIVE_POST
+from engine.rpc.responses import (
+    BatchResponse,
+    Results,
+    empty_results,
+    serialize_post_response,
+)
+from engine.rpc.security.callers import denied_transfers
+from engine.rpc.server import Context
+from engine.rpc.texts import NO_TEXTS, Texts
+from engine.service.api.buckets import defer_cross_group_retries, missing_buckets
+from engine.service.api.callers import (
+    RequestMetadata,
+    check_routing_epoch,
+    parse_request_metadata,
+    peer_address,
+)
+from engine.service.replica import Replica
+from engine.service.upgrade import runs_upgrade_fault, upgrade_fault
+from engine.service.writing.submission import Caller, Priority, Submission, words_of_results
+
+CountResults: TypeAlias = Callable[[Results, list[Fault]], None]
+"""Callback that records a batch's results and faults in the metrics."""
+
+
+class PostRequest(msgspec.Struct, frozen=True):
+    """A parsed and authorized PostTransfers request."""
+
+    batch: Batch
+    faults: list[Fault]
+    """The transfers that could not be decoded, that the caller may not post, or that need a missing bucket."""
+    caller: Caller
+    sender: RequestMetadata
+
+
+def read_post_request(replica: Replica, data: bytes, context: Context, priority: Priority | None) -> PostRequest:
+    """Parse a serialized `PostTransfersRequest`, and check its routing and the caller's roles. Raises `CallFailed`."""
+    sender = parse_request_metadata(context)
+    epoch = check_routing_epoch(sender, replica)
+    batch = read_batch(data)
+    refuse_commands(batch.words)
+    faults = batch.faults
+    book = replica.machine.book
+    bucket_faults = missing_buckets(book, batch.words, is_shared=batch.is_shared) if sender.uses_directory else []
+    if extra_faults := bucket_faults or denied_transfers(context, batch.words):
+        faults = sorted(
+            {**index_faults_by_item(extra_faults), **index_faults_by_item(faults)}.values(), key=fault_item_index
+        )
+    caller = build_caller(replica, context, sender, epoch, batch.attempt, priority, is_shared=batch.is_shared)
+    return PostRequest(batch, faults, caller, sender)
+
+
+def build_caller(
+    replica: Replica,
+    context: Context,
+    sender: RequestMetadata,
+    epoch: int | None,
+    attempt: int,
+    priority: Priority | None = None,
+    *,
+    is_shared: bool = False,
+) -> Caller:
+    """Describe the caller of a batch that was routed by the placement `epoch`."""
+    router_metadata = () if sender.epoch is None else context.invocation_metadata() or ()
+    is_merged = MERGED_CALLS in router_metadata
+    return Caller(
+        sender.identity or peer_address(context),
+        attempt,
+        Priority.LIVE if is_merged and BULK_CALLS not in router_metadata else priority,
+        is_shared,
+        epoch,
+        is_merged=is_merged,
+        resends_waiting=is_merged or sender.resends_waiting,
+        # Tentative records came with the same release as runs.
+        is_tentative=TENTATIVE_POST in router_metadata and runs_upgrade_fault(replica) is None,
+    )
+
+
+async def serve_post(replica: Replica, request: PostRequest, deadline_s: float, count: CountResults | None) -> bytes:
+    """Post a request's transfers, and return the serialized `PostTransfersResponse`. Raises `CallFailed`."""
+    batch = request.batch
+    response = await post(replica, batch.words, request.faults, request.caller, deadline_s, batch.texts)
+    return await _serialize_response(replica, request, response, deadline_s, count)
+
+
+async def finish_post(
+    replica: Replica, request: PostRequest, submission: Submission, deadline_s: float, count: CountResults | None
+) -> bytes:
+    """Do the rest of `serve_post` for a request of valid transfers whose submission has ended. Raises `CallFailed`."""
+    if not submission.has_no_flags:
+        await replica.resolve_flags(submission, request.batch.words, deadline_s)
+    return await _serialize_response(replica, request, _build_response(replica, submission), deadline_s, count)
+
+
+async def _serialize_response(
+    replica: Replica, request: PostRequest, response: BatchResponse, deadline_s: float, count: CountResults | None
+) -> bytes:
+    if request.sender.uses_directory:
+        response = await defer_cross_group_retries(replica, request.batch.words, response, deadline_s)
+    if count is not None:
+        count(response.results, response.faults)
+    return serialize_post_response(response, is_packed=request.batch.is_packed)
+
+
+async def post(
+    replica: Replica, rows: Words, faults: list[Fault], caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS
+) -> BatchResponse:
+    """Validate and post a batch of transfers or account commands, given as 128-byte rows of shape (n, 16).
+
+    `faults` lists the items that failed decoding. `texts` holds the descriptions and text references that the rows
+    refer to. Raises `CallFailed` if the batch was not admitted or no item got a result.
+    """
+    all_faults = find_item_faults(rows, faults)
+    if has_exempt_row(rows) and (version_fault := upgrade_fault(replica, "LIMIT_EXEMPT")):
+        items = np.flatnonzero(spread_over_chains(rows, find_exempt_rows(rows))).tolist()
+        all_faults = sorted(
+            (
+                {item: with_item_index(version_fault, item) for item in items} | index_faults_by_item(all_faults)
+            ).values(),
+            key=fault_item_index,
+        )
+    if all_faults:
+        return await _post_valid(replica, rows, all_faults, caller, deadline_s, texts)
+    return _build_response(replica, await replica.post(rows, caller, deadline_s, texts))
+
+
+def _build_response(replica: Replica, submission: Submission) -> BatchResponse:
+    """Return the response to a batch whose items were all submitted. Raises `CallFailed` if none got a result."""
+    if submission.missing:
+        _raise_if_all_missing(submission)
+        return _merge_results(replica, np.arange(submission.count), submission.count, [], submission)
+    return BatchResponse(submission.results, [], ((replica.identity.group, submission.log_index),))
+
+
+async def _post_valid(
+    replica: Replica, rows: Words, faults: list[Fault], caller: Caller, deadline_s: float, texts: Texts
+) -> BatchResponse:
+    """Post the batch items that passed validation, and merge their results with the faults of the invalid items."""
+    is_valid = np.ones(len(rows), np.bool_)
+    is_valid[[fault_item_index(fault) for fault in faults]] = False
+    items = np.flatnonzero(is_valid)
+    if not len(items):
+        return BatchResponse(empty_results(len(rows)), faults, ())
+    submission = await replica.post(np.ascontiguousarray(rows[items]), caller, deadline_s, texts)
+    return _merge_results(replica, items, len(rows), faults, submission)
+
+
+def _raise_if_all_missing(submission: Submission) -> None:
+    """Fail the whole call if every item of the batch has the same fault, instead of repeating that fault per item.
+
+    This does not apply to a batch that several callers share.
+    """
+    if (
+        submission.caller.is_shared
+        or sum(missing_range.rows for missing_range in submission.missing) < submission.count
+    ):
+        return
+    if len({missing_range.fault for missing_range in submission.missing}) == 1:
+        raise CallFailed(submission.missing[0].fault)
+
+
+def _merge_results(
+    replica: Replica, items: npt.NDArray[np.int64], count: int, validation_faults: list[Fault], submission: Submission
+) -> BatchResponse:
+    """Merge the outcomes of posted items and the validation faults into one response for a batch of `count` items.
+
+    `items`, shape (m,), gives the index in the batch of each posted item.
+    """
+    results, faults = empty_results(count), list(validation_faults)
+    words_of_results(results)[items] = words_of_results(submission.results)
+    for missing_range in submission.missing:
+        missing_items = items[missing_range.first : missing_range.first + missing_range.rows]
+        results["position"][missing_items] = NO_POSITION
+        faults += [with_item_index(missing_range.fault, int(item)) for item in missing_items]
+    return BatchResponse(
+        results, sorted(faults, key=fault_item_index), ((replica.identity.group, submission.log_index),)
+    )
+
+
+def fault_item_index(fault: Fault) -> int:
+    """Return the index of the batch item that a fault concerns."""
+    return fault.item or 0
+
+
+def index_faults_by_item(faults: list[Fault]) -> dict[int, Fault]:
+    """Map each batch item's index to its fault."""
+    return {fault_item_index(fault): fault for fault in faults}

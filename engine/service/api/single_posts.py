@@ -1,0 +1,188 @@
+"""Serves a PostTransfers request with one packed transfer through callbacks (`engine.rpc.short_calls`).
+
+The request is checked and admitted by the same functions as any batch. If the transfer gets a plain outcome, the
+response is sent from inside the callback that delivers it. In every other case, such as an invalid transfer, a retry or
+a transfer in doubt, a task continues with the ordinary code from the point that was reached.
+"""
+
+import asyncio
+import logging
+from collections.abc import Coroutine
+from typing import Final
+
+import numpy as np
+
+from engine import short_path
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.records import RECORD_BYTES, Flag, as_words
+from engine.core.validation import SingleTransferValidator
+from engine.core.velocity_limits import has_exempt_row
+from engine.rpc.batch import SINGLE_RECORD_PREFIX, Batch
+from engine.rpc.checks import find_item_faults
+from engine.rpc.faults import CALLER_CANCELLED, DEADLINE_MARGIN_S_MAX, INTERNAL_ERROR, CallFailed, Fault
+from engine.rpc.group_client import TENTATIVE_POST
+from engine.rpc.responses import serialize_single_result
+from engine.rpc.security.callers import may_post_anything
+from engine.rpc.server import Context
+from engine.rpc.short_calls import Reply
+from engine.rpc.streams import TIMED_OUT, TIMEOUT_GRACE_S
+from engine.rpc.texts import NO_TEXTS, select_referenced_texts
+from engine.service.api.callers import RequestMetadata, check_routing_epoch, parse_request_metadata
+from engine.service.api.post_requests import (
+    CountResults,
+    PostRequest,
+    build_caller,
+    finish_post,
+    read_post_request,
+    serve_post,
+)
+from engine.service.replica import Replica
+from engine.service.writing.submission import RESULT_FLAGS_OFFSET, Caller, SingleSubmission
+
+LOG: Final = logging.getLogger(__name__)
+
+SENDERS_MAX: Final = 1024
+"""Number of cached senders at which the cache is cleared."""
+_ROW_START: Final = len(SINGLE_RECORD_PREFIX)
+_ROW_END: Final = _ROW_START + RECORD_BYTES
+_FIRST_ATTEMPT: Final = b"\x18\x01"
+"""The rest of a request that has no texts and is not a retry."""
+_FLAGS_OFFSET: Final = _ROW_START + 123
+_DECLINED_FLAGS: Final = int(Flag.LIMIT_EXEMPT | Flag.LINKED)
+_TASK_GRACE_S: Final = DEADLINE_MARGIN_S_MAX + TIMEOUT_GRACE_S
+"""How long after its deadline a task is cancelled. Its caller has stopped waiting by then."""
+
+
+class SinglePostHandler:
+    """Accepts the single posts of one stream, or of all routers. Use it only on the event loop."""
+
+    def __init__(self, replica: Replica, count: CountResults | None) -> None:
+        """`count` records the results in the metrics. It is None if a router has already counted them."""
+        self.replica, self.count, self.validator = replica, count, SingleTransferValidator()
+        self._senders: dict[object, tuple[RequestMetadata, Caller]] = {}
+        self._last_context: Context | None = None
+
+    def accept(self, data: bytes, context: Context) -> "SinglePost | None":
+        """Accept a serialized `PostTransfersRequest` that starts with one packed transfer. Implements `ShortHandler`.
+
+        A LIMIT_EXEMPT transfer is declined, because it needs a check of the other replicas' releases.
+        """
+        if (
+            len(data) >= _ROW_END
+            and data[:_ROW_START] == SINGLE_RECORD_PREFIX
+            and not data[_FLAGS_OFFSET] & _DECLINED_FLAGS
+            and self.replica.can_post_single()
+            and short_path.is_taken()
+        ):
+            return SinglePost(self, data, context)
+        return None
+
+    def check_sender(self, context: Context) -> tuple[RequestMetadata, Caller]:
+        """Check the routing of a call, and return its metadata and the caller of a first attempt.
+
+        Both are cached, because a sender repeats its metadata with every post. Raises `CallFailed`.
+        """
+        if context is not self._last_context:
+            self._last_context, self._last_key = context, (context.invocation_metadata(), context.peer())
+            self._last_sender = self._senders.get(self._last_key)
+        sender = self._last_sender
+        metadata = parse_request_metadata(context) if sender is None else sender[0]
+        epoch = check_routing_epoch(metadata, self.replica)
+        if sender is None or sender[1].epoch != epoch:
+            sender = metadata, build_caller(self.replica, context, metadata, epoch, 1)
+            if len(self._senders) >= SENDERS_MAX:
+                self._senders.clear()
+            if TENTATIVE_POST not in (self._last_key[0] or ()):  # That caller depends on the other replicas' releases.
+                self._last_sender = self._senders[self._last_key] = sender
+        return sender
+
+
+class SinglePost(SingleSubmission):
+    """One accepted request. Implements `ShortCall`. Use it only on the event loop."""
+
+    _task: "asyncio.Task[bytes] | None" = None
+
+    def __init__(self, handler: SinglePostHandler, data: bytes, context: Context) -> None:
+        self._handler, self._data, self._context = handler, data, context
+
+    def start(self, deadline_s: float, reply: Reply) -> None:
+        """Check the request and submit its transfer to the log."""
+        self.deadline_s, self._reply = deadline_s, reply
+        handler, data = self._handler, self._data
+        try:
+            self._metadata, self.caller = handler.check_sender(self._context)
+            self.row = bytes(data[_ROW_START:_ROW_END])
+            if (
+                data[_ROW_END:] == _FIRST_ATTEMPT
+                and not self._metadata.uses_directory
+                and may_post_anything(self._context)
+                and handler.validator.is_valid(self.row)
+            ):
+                handler.replica.batcher.post_single(self, NO_TEXTS)
+            else:
+                self._start_after_parsing()
+        except CallFailed as error:
+            self.abort(error.fault)
+        except Exception:
+            LOG.exception("a single post failed")
+            self.abort(INTERNAL_ERROR)
+
+    def cancel(self) -> None:
+        """End the call. Its transfer is not logged if it is still queued."""
+        if self._task is not None:
+            self._task.cancel()
+        else:
+            self.abort(CALLER_CANCELLED)
+
+    def on_end(self, fault: Fault | None) -> None:
+        """Respond, or continue in a task if the transfer has no plain outcome."""
+        handler = self._handler
+        if fault is None and (self.missing or self.packed_results[RESULT_FLAGS_OFFSET]):
+            batch = Batch(as_words(bytearray(self.row)), True, self.caller.attempt, [])
+            request = PostRequest(batch, [], self.caller, self._metadata)
+            self._continue_in_task(finish_post(handler.replica, request, self, self.deadline_s, handler.count))
+            return
+        reply = self._reply
+        del self._reply  # It refers to this object, and a reference cycle per post would need garbage collections.
+        if fault is not None:
+            reply(fault)
+            return
+        reply(serialize_single_result(self.packed_results, handler.replica.identity.group, self.log_index))
+        if handler.count is not None:
+            handler.count(np.frombuffer(self.packed_results, RESULT_DTYPE), [])
+
+    def _start_after_parsing(self) -> None:
+        """Parse and check the whole request, for example because it has a description or its caller has few roles."""
+        replica = self._handler.replica
+        request = read_post_request(replica, self._data, self._context, None)
+        rows, texts = request.batch.words, request.batch.texts
+        # A later field of the message can replace the packed transfer with which it starts.
+        if len(rows) != 1 or request.faults or has_exempt_row(rows) or find_item_faults(rows, []):
+            self._continue_in_task(serve_post(replica, request, self.deadline_s, self._handler.count))
+        else:
+            self.row, self.caller = rows.tobytes(), request.caller
+            replica.batcher.post_single(self, select_referenced_texts(rows, texts) if texts else texts)
+
+    def _continue_in_task(self, rest: Coroutine[object, object, bytes]) -> None:
+        loop, reply = asyncio.get_running_loop(), self._reply
+        del self._reply
+        self._task = loop.create_task(rest)
+        timeout_timer = loop.call_at(self.deadline_s + _TASK_GRACE_S, self._task.cancel)
+
+        def respond(task: "asyncio.Task[bytes]") -> None:
+            timeout_timer.cancel()
+            reply(_read_response(task))
+
+        self._task.add_done_callback(respond)
+
+
+def _read_response(task: "asyncio.Task[bytes]") -> bytes | Fault:
+    try:
+        return task.result()
+    except CallFailed as error:
+        return error.fault
+    except (asyncio.CancelledError, TimeoutError):
+        return TIMED_OUT
+    except Exception:
+        LOG.exception("a single post failed")
+        return INTERNAL_ERROR

@@ -1,0 +1,45 @@
+"""Enforces the deadlines of many submissions with one timer, because setting a timer for each costs too much."""
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+
+from engine.service.writing.submission import Submission
+
+
+class DeadlineWatch:
+    """Calls `expire` for each watched submission at its deadline. Use it only on the event loop.
+
+    The timer is set for the earliest deadline, and stays set after that submission has ended. Later submissions usually
+    have later deadlines, so they leave the timer alone.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, expire: Callable[[Submission], None]) -> None:
+        self._loop, self._expire = loop, expire
+        self._watched: dict[Submission, None] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due_s = inf
+
+    def add(self, submission: Submission) -> None:
+        """Start watching a submission's deadline."""
+        self._watched[submission] = None
+        if submission.deadline_s < self._timer_due_s:
+            self._set_timer(submission.deadline_s)
+
+    def discard(self, submission: Submission) -> None:
+        """Stop watching a submission."""
+        self._watched.pop(submission, None)
+
+    def _set_timer(self, due_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_due_s = self._loop.call_at(due_s, self._expire_due), due_s
+
+    def _expire_due(self) -> None:
+        now_s = max(self._loop.time(), self._timer_due_s)  # A timer may fire slightly early.
+        self._timer, self._timer_due_s = None, inf
+        for submission in [submission for submission in self._watched if submission.deadline_s <= now_s]:
+            self.discard(submission)
+            self._expire(submission)
+        if self._watched:
+            self._set_timer(min(submission.deadline_s for submission in self._watched))
