@@ -108,7 +108,8 @@ class TransferInput(Input, kw_only=True):
     effective_at: Time | None = None
     """The value date. The default is the booking time."""
     flags: list[FlagName] = []
-    """Options. `force` and `limit_exempt` skip limits and need the `force` role. `late` allows a closed day."""
+    """`balancing_debit` and `balancing_credit` move as much as that account allows, up to the amount. `force` and
+    `limit_exempt` skip limits and need the `force` role. `late` allows a value date in a closed day."""
 
 
 class TransferWithAccounts(TransferInput, kw_only=True):

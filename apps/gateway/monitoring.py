@@ -49,8 +49,11 @@ class GatewayMetrics:
 class Readiness:
     """Checks whether any router serves, with the standard gRPC health check. Use it only on the event loop."""
 
-    def __init__(self, addresses: Sequence[str], credentials: grpc.ChannelCredentials | None) -> None:
-        self._addresses, self._credentials = addresses, credentials
+    def __init__(
+        self, addresses: Sequence[str], load_credentials: Callable[[], grpc.ChannelCredentials | None]
+    ) -> None:
+        """Prepare the check. `load_credentials` is called for each check, because the CA can be replaced."""
+        self._addresses, self._load_credentials = addresses, load_credentials
         self._check: asyncio.Task[bool] | None = None
         self._expires_s = 0.0
 
@@ -61,7 +64,8 @@ class Readiness:
         return await asyncio.shield(self._check)
 
     async def _check_routers(self) -> bool:
-        checks = [asyncio.create_task(check_health(address, self._credentials, "")) for address in self._addresses]
+        credentials = self._load_credentials()
+        checks = [asyncio.create_task(check_health(address, credentials, "")) for address in self._addresses]
         try:
             for check in asyncio.as_completed(checks):
                 if await check:

@@ -290,7 +290,7 @@ class HistoryStep(Struct):
     amount: Amount | None
     """The amount moved, reserved or released. For a refusal, the requested amount."""
     caller: str | None
-    """The authenticated name of the caller."""
+    """The caller's authenticated name, or a network address if the cluster is not secure."""
     group: int
     """The group that performed the step."""
     booked_at: Time
@@ -312,7 +312,7 @@ class Event(Struct):
     """One change in the ledger, such as a transfer or a new account."""
 
     id: Uuid
-    """The id of the request. For `expire`, the id of the hold."""
+    """The id of the request. For `expire`, the id of the hold. For `settings`, all zeros."""
     kind: str
     """A transfer's operation, or `expire`, `create_account`, `update_account` or `settings`."""
     outcome: str
@@ -336,7 +336,7 @@ class Event(Struct):
     original: Uuid | None
     """The hold or transfer that was committed, released or reversed."""
     caller: str | None
-    """The authenticated name of the caller."""
+    """The caller's authenticated name, or a network address if the cluster is not secure."""
     booked_at: Time
     """The booking time."""
     effective_at: Time

@@ -53,6 +53,7 @@ _FIELD_BY_ENGINE_FIELD: Final = {
     "reference_text": "reference",
     "page_token": "cursor",
     "begin": "after",
+    "groups": "after",
     "from_time": "from",
     "to_time": "to",
 }

@@ -14,6 +14,8 @@ from apps.gateway.problems import MEDIA_TYPE, build_problem
 CONNECTIONS_MAX: Final = 2048
 HEADER_BYTES_MAX: Final = 64 << 10
 """Most bytes of a request outside its body: the URL, the headers, and the framing and trailers of a chunked body."""
+PIPELINED_REQUESTS_MAX: Final = 128
+"""Most requests that a caller may send ahead on one connection while an earlier request is running."""
 STALL_S_MAX: Final = 30.0
 """Longest time that a caller may take to send one request, or may leave a response unread."""
 
@@ -48,6 +50,9 @@ class LimitedProtocol(HttpToolsProtocol):
                 return
         if self._header_bytes > HEADER_BYTES_MAX:
             self._reject(431, "HEADERS_TOO_LARGE", f"the URL and headers must have at most {HEADER_BYTES_MAX} bytes")
+        elif len(self.pipeline) > PIPELINED_REQUESTS_MAX:
+            self.pipeline.clear()
+            self.transport.abort()
 
     def on_body(self, body: bytes) -> None:
         """Pass a part of the body on. `decoding` limits its size."""

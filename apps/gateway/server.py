@@ -101,7 +101,7 @@ async def serve(
 ) -> None:
     """Serve until `wait_for_shutdown` returns. Then stop accepting, end the event streams and finish all requests."""
     sessions = SessionPool(engine.connect, needs_tokens=engine.needs_tokens, sessions_max=sessions_max)
-    gateway = Gateway(sessions, Readiness(engine.routers, engine.anonymous_credentials()), listener.host_names)
+    gateway = Gateway(sessions, Readiness(engine.routers, engine.anonymous_credentials), listener.host_names)
     certificate = listener.certificate
     config = uvicorn.Config(
         gateway,

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+import httpx
 import pytest
 
 from tests.install.environments import INSTALL_S_MAX, LOOK_S, ROOT, START_S_MAX, STOP_S_MAX
@@ -87,7 +88,8 @@ def test_a_transfer_is_posted_in_a_container(images: Images, tmp_path: Path) -> 
     images.run("build", "--file", containerfile, "--build-arg", f"BASE={BASE}", "--tag", ENGINE, str(wheels))
 
     container, port = images.run("from", ENGINE), str(free_port())  # a container without a network of its own
-    up = (ENGINE, "up", "--groups", "1", "--replicas", "1", "--port", port)
+    http_port = str(free_port())
+    up = (ENGINE, "up", "--groups", "1", "--replicas", "1", "--port", port, "--http", http_port)
     running = images.start(tmp_path / "up.txt", "run", container, *up)
     try:
         until_served(running, tmp_path / "up.txt")
@@ -99,6 +101,8 @@ def test_a_transfer_is_posted_in_a_container(images: Images, tmp_path: Path) -> 
             ask("accounts", "create", name, "--ledger", "EUR")
         ask("post", "name:a", "name:b", "12.50")
         assert "12.50" in ask("balance", "name:b")
+        account = httpx.get(f"http://127.0.0.1:{http_port}/v1/accounts/name:b", timeout=START_S_MAX, trust_env=False)
+        assert account.json()["balance"] == "12.50"
         assert images.run("run", container, "id", "-u") != "0"
         images.run("run", container, "python", "-c", f"import {', '.join(MODULES_OF_EXTRAS)}")
     finally:

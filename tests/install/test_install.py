@@ -87,5 +87,5 @@ def test_the_lowest_versions_that_are_allowed_do(tmp_path: Path) -> None:
     subprocess.run(
         [*lowest, *target[:2], f"{ROOT}[console,relay,nats,kafka,parquet]"], check=True, timeout=INSTALL_S_MAX
     )
-    looks = "import cli.console, apps.relay.postgres, apps.relay.webhook, apps.relay.parquet, prometheus_client"
+    looks = "import cli.console, apps.gateway.server, apps.relay.postgres, apps.relay.webhook, apps.relay.parquet"
     environment.run("python", "-c", f"import sys; sys.path.insert(0, {str(ROOT)!r}); {looks}", cwd=tmp_path)

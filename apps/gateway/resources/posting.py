@@ -86,9 +86,9 @@ class Posting(NamedTuple):
 
 
 async def create_transfer(call: Call, body: inputs.NewTransfer) -> outputs.Receipt:
-    """Move money from one account to another.
+    """Create a transfer.
 
-    The response is sent after a majority of replicas has synced the transfer to disk.
+    The money moves immediately. The response is sent after a majority of replicas has synced the transfer to disk.
     """
     id, parties = call.choose_id(body.id), await _parse_parties(call, body)
     posting = _prepare(id, Kind.POST, parties, body, body.amount)
@@ -109,7 +109,7 @@ async def create_transfer(call: Call, body: inputs.NewTransfer) -> outputs.Recei
 
 
 async def create_hold(call: Call, body: inputs.NewHold) -> outputs.Receipt:
-    """Reserve money for a later transfer.
+    """Create a hold.
 
     The hold reduces the debit account's available balance until it is committed, released or expires.
     """
@@ -118,9 +118,10 @@ async def create_hold(call: Call, body: inputs.NewHold) -> outputs.Receipt:
 
 
 async def commit_hold(call: Call, body: inputs.NewCommit) -> outputs.Receipt:
-    """Move all or part of the money of a hold.
+    """Commit a hold.
 
-    The commit is a transfer with an id of its own. Use that id, not the hold's, to reverse the payment.
+    The commit moves all or part of the reserved money. It is a transfer with an id of its own: use that id, not the
+    hold's, to reverse the payment.
     """
     id, parties = call.choose_id(body.id), await _find_parties(call, body, "hold")
     posting = _prepare(id, Kind.COMMIT, parties, body, body.amount, original=call.path_id, keep_rest=body.keep_rest)
@@ -128,7 +129,7 @@ async def commit_hold(call: Call, body: inputs.NewCommit) -> outputs.Receipt:
 
 
 async def release_hold(call: Call, body: inputs.NewRelease) -> outputs.Receipt:
-    """Cancel a hold.
+    """Release a hold.
 
     The remaining amount becomes available again.
     """
@@ -137,9 +138,9 @@ async def release_hold(call: Call, body: inputs.NewRelease) -> outputs.Receipt:
 
 
 async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Receipt:
-    """Move all or part of a transfer back.
+    """Reverse a transfer.
 
-    Several partial reversals may add up to the original amount.
+    All or part of the money moves back. Several partial reversals may add up to the original amount.
     """
     id, parties = call.choose_id(body.id), await _find_parties(call, body, "transfer")
     return await _post(call, _prepare(id, Kind.REVERSE, parties, body, body.amount, original=call.path_id))

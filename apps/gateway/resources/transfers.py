@@ -84,7 +84,7 @@ async def get_transfer_history(call: Call, _: inputs.Input) -> outputs.History:
 
 
 async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.TransferList:
-    """Search for the transfers of an account or with a reference."""
+    """Search for transfers."""
     if query.account is None and not query.reference:
         raise invalid_field("account", "or reference is required", "FIELD_MISSING")
     search: Search = {

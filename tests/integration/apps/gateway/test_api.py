@@ -323,10 +323,13 @@ def test_schemathesis_finds_no_server_error_and_no_departure_from_the_document(t
             http.post("/v1/accounts", json={"id": f"name:{name}", "ledger": "EUR"}).raise_for_status()
         http.post("/v1/transfers", json={"id": "name:order-1", **payment}).raise_for_status()
         http.post("/v1/holds", json={"id": "name:hold-1", **payment, "expires_after_s": 3600}).raise_for_status()
+        shutil.copy(HERE / "schemathesis_hooks.py", tmp_path)
         configuration = ("--config-file", str(HERE / "schemathesis.toml"), "--no-color")
         url, seed = f"{cluster.url}/openapi.json", str(SCHEMATHESIS_SEED)
         output = run_tool("schemathesis", *configuration, "run", url, "--seed", seed, folder=tmp_path)
-    assert "Tested: 20" in output, output
+        assert "Tested: 20" in output, output
+        stored = http.get("/v1/transfers", params={"account": "name:alice", "refusals": True}).json()["data"]
+        assert len(stored) > 20, "too few generated requests reached the engine"
 
 
 def test_the_reference_page_loads_nothing_else_and_fits_on_a_phone(cluster: GatewayCluster, http: httpx.Client) -> None:

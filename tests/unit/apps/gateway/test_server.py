@@ -140,6 +140,13 @@ async def test_connections_beyond_the_limit_are_told_to_retry(
     assert (await gateway.exchange(b"")).startswith(b"HTTP/1.1 429")
 
 
+async def test_a_connection_that_pipelines_too_many_requests_is_dropped(gateway: RunningGateway) -> None:
+    request = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    last_request = request.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
+    assert (await gateway.exchange(request * 3 + last_request)).count(b"200 OK") == 4
+    assert await gateway.exchange(request * (protocol.PIPELINED_REQUESTS_MAX + 1) + last_request) == b""
+
+
 async def test_a_request_that_offers_http2_keeps_its_body_and_posts_once(gateway: RunningGateway) -> None:
     status, _ = await gateway.post(
         Connection="Upgrade, HTTP2-Settings, close", Upgrade="h2c", HTTP2_Settings="AAMAAABk"
