@@ -154,3 +154,16 @@ def test_a_full_refund_needs_only_the_amount_that_was_not_refunded_before(split:
     refund = "reverse user fees all id=refund of=fee"
     homes = {"user": 0, "fees": 1, "shop": 2, "payer": 2}
     assert run_scenario(homes, history, lambda cluster: cluster.send(refund)) == outcome
+
+
+def test_the_journal_verifies_after_a_coordinator_refuses_a_full_reversal_for_its_own_credit_limit() -> None:
+    history = """
+    account loan limit=credits
+    account user
+    account shop
+    post loan shop 6 id=lent + post shop user 1 id=pay
+    post user loan 5 id=repaid
+    """
+    reversal = "reverse loan shop all id=undo of=lent"
+    outcome = run_scenario({"loan": 0, "user": 0, "shop": 1}, history, lambda cluster: cluster.send(reversal))
+    assert outcome == "CREDIT_LIMIT_EXCEEDED"

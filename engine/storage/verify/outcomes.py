@@ -257,8 +257,18 @@ def _restore_logged_amounts(steps: StepRecord, rows: Words, outcomes: npt.NDArra
         row
         for row in underfunded_rows.tolist()
         if _is_measured_elsewhere(rows[row], steps.sides[row].tolist(), coordinators[row])
+        and not _is_own_credit_limit(rows[row], int(outcomes[row]), steps.sides[row, 1] == coordinators[row])
     ]
     return _add_amounts(steps.amounts, dict.fromkeys(zeroed_rows, 0))
+
+
+def _is_own_credit_limit(row: Words, outcome: int, is_debited_here: bool) -> bool:
+    """Return whether a coordinator refused a reversal for the limit of the account that it credits itself.
+
+    Too small an amount from the debited group would have given INSUFFICIENT_FUNDS instead.
+    """
+    (event,) = unpack(row.tobytes())
+    return event.kind == Kind.REVERSE and outcome == Outcome.CREDIT_LIMIT_EXCEEDED and not is_debited_here
 
 
 def _add_amounts(amounts: npt.NDArray[np.void], amount_by_row: Mapping[int, int]) -> npt.NDArray[np.void]:
