@@ -1,6 +1,7 @@
 """Runs one scenario on a new simulated cluster, audits the cluster afterwards, and returns the history."""
 
 import asyncio
+import math
 import random
 import sys
 import time
@@ -102,6 +103,7 @@ class _Run:
         sprung.cancel()
         if trap.sprung.is_set():
             request.interrupted_call = str(trap)
+            request.calm_s = math.inf  # The caller keeps retrying for as long as the interruption lasts.
             await self._scheduler.strike(trap)
         else:
             await self._scheduler.release(trap)
