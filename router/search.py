@@ -1,6 +1,6 @@
 """Serves ListTransfers, ListAccounts and GetTransferHistory by combining the groups' results.
 
-An account's transfers are listed by its home group. A search by reference, or for a split account, goes to all groups,
+An account's transfers are listed by its home group. Any other search, or one for a split account, goes to all groups,
 and their pages are merged by time. A transfer that another group coordinated is then reported with that coordinator's
 outcome.
 """
@@ -277,7 +277,7 @@ class SearchHandlers:
         coordinator_response = await self._reading.read_transfers(
             request, self._bind_caller(query, context), partial=partial
         )
-        if snapshot_ns and _is_search_by_account(query):
+        if snapshot_ns:
             await _rewind_to_snapshot(
                 [transfers[index] for index in remote_indexes],
                 coordinator_response,
@@ -670,13 +670,13 @@ async def _rewind_to_snapshot(
         {point.group: point.as_of for point in coordinator_response.read_at},
         dict[bytes, transfer_pb2.StoredTransfer](),
     )
-    groups = set[int]()
+    sides = set[tuple[int, bytes]]()
     for listed_transfer, current_record in zip(
         listed, (response.stored for response in coordinator_response.transfers), strict=True
     ):
         if unsigned(current_record.reversed):
             reversed_by_id[current_record.transfer.id] = current_record
-            groups.add(listed_transfer.group)
+            sides.add((listed_transfer.group, _listing_account(listed_transfer, query)))
         if listed_transfer.reservation_state == _OPEN and current_record.reservation_state not in (
             0,
             transfer_pb2.RESERVATION_STATE_EXPIRED,
@@ -686,22 +686,31 @@ async def _rewind_to_snapshot(
             current_record.committed.CopyFrom(listed_transfer.committed)
             current_record.ClearField("given_back")
     kinds, response_type = [transfer_pb2.TRANSFER_KIND_REVERSE], finding_pb2.ListTransfersResponse
-    build_reversals_request = partial(
-        finding_pb2.ListTransfersRequest, account=query.account, kinds=kinds, from_time=snapshot_ns + 1
-    )
-    tokens = dict.fromkeys(groups, "")
-    while tokens:
-        requests = {
-            group: call_group("ListTransfers", group, build_reversals_request(page_token=token), response_type)
-            for group, token in tokens.items()
-        }
-        pages = require_all(await gather_responses(requests))
-        tokens = {group: page.next_page_token for group, page in pages.items() if page.next_page_token}
-        for transfer in (transfer for page in pages.values() for transfer in page.transfers):
-            if (original := reversed_by_id.get(transfer.transfer.followed)) and transfer.timestamp <= read_ns.get(
-                original.group, 0
-            ):
-                original.reversed.CopyFrom(uint128(max(0, unsigned(original.reversed) - unsigned(transfer.moved))))
+    build_reversals_request = partial(finding_pb2.ListTransfersRequest, kinds=kinds, from_time=snapshot_ns + 1)
+    for account in {account for _, account in sides}:
+        tokens = {group: "" for group, side_account in sides if side_account == account}
+        while tokens:
+            requests = {
+                group: call_group(
+                    "ListTransfers", group, build_reversals_request(account=account, page_token=token), response_type
+                )
+                for group, token in tokens.items()
+            }
+            pages = require_all(await gather_responses(requests))
+            tokens = {group: page.next_page_token for group, page in pages.items() if page.next_page_token}
+            for transfer in (transfer for page in pages.values() for transfer in page.transfers):
+                original = reversed_by_id.get(transfer.transfer.followed)
+                if (
+                    original
+                    and _listing_account(transfer, query) == account
+                    and transfer.timestamp <= read_ns.get(original.group, 0)
+                ):
+                    original.reversed.CopyFrom(uint128(max(0, unsigned(original.reversed) - unsigned(transfer.moved))))
+
+
+def _listing_account(transfer: transfer_pb2.StoredTransfer, query: finding_pb2.ListTransfersRequest) -> bytes:
+    """Return the account whose group lists a transfer that another group coordinated."""
+    return query.account if _is_search_by_account(query) else transfer.transfer.credit_account
 
 
 def _was_returned(

@@ -116,11 +116,21 @@ def to_entry_page(entries: Iterable[Entry]) -> EntryPage:
         [entry.amount if entry.side == Side.CREDIT else -entry.amount for entry in entry_list],
         [entry.effective_at // NS_PER_DAY for entry in entry_list],
         [entry.code for entry in entry_list],
-        [entry.reference.text or (b"" if entry.reference == NO_ID else bytes(entry.reference)) for entry in entry_list],
+        [_own_reference_key(entry) for entry in entry_list],
         {index: entry.description for index, entry in enumerate(entry_list) if entry.description},
         {index: bytes(entry.followed) for index, entry in enumerate(entry_list) if entry.followed != NO_ID},
         max((entry.timestamp for entry in entry_list), default=0),
     )
+
+
+def _own_reference_key(entry: Entry) -> ReferenceKey:
+    """Return an entry's own reference, as a packed page has it.
+
+    An inherited reference is ignored, because the reversal of a repair would otherwise count as another repair.
+    """
+    if entry.reference_inherited or entry.reference == NO_ID:
+        return b""
+    return entry.reference.text or bytes(entry.reference)
 
 
 def _unpack_page(account: bytes, page: ListEntriesResponse) -> EntryPage:

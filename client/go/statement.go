@@ -27,7 +27,8 @@ type StatementQuery struct {
 	PageSize int32
 }
 
-// Entry is the effect of one posted transfer on an account.
+// Entry is the effect of one posted transfer on an account. A commit or reversal without a reference shows that of its
+// original transfer.
 type Entry struct {
 	TransferID ID
 	Kind       Kind

@@ -22,6 +22,7 @@ class Search(TypedDict, total=False):
     account: Id
     """Only transfers with this account on either side."""
     reference: Reference
+    """Only transfers with this reference, and their commits, releases and reversals that have none of their own."""
     ledger: LedgerName
     side: Side
     """Only transfers that debit, or only transfers that credit, `account`."""

@@ -227,6 +227,8 @@ def entry_of(entry: statement_pb2.Entry, scale: int) -> Entry:
         scale,
     )
     decoded_entry.description = entry.description
+    if entry.reference_inherited:
+        decoded_entry.reference_inherited = True
     return decoded_entry
 
 

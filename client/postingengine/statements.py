@@ -105,6 +105,8 @@ class Entry(Extended, _Entry):
 
     description: str = ""
     """The transfer's description. Not a tuple field, because programs unpack the tuple."""
+    reference_inherited: bool = False
+    """Whether `reference` comes from the original transfer, because this commit or reversal has none of its own."""
 
     @property
     def booked_at(self) -> datetime:

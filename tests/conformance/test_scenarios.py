@@ -213,6 +213,20 @@ def test_a_search_finds_transfers_by_reference_or_account(driver: Driver, accoun
     check(driver.call("search", account=accounts.alice), {"transfers": [{"id": other["id"]}, {"id": last["id"]}]})
 
 
+def test_a_commit_and_its_refund_inherit_the_reference_of_the_order(driver: Driver, accounts: Accounts) -> None:
+    reference = f"order {accounts.bank}"
+    hold = transfer(accounts.bank, accounts.shop, "5.00", reference=reference)
+    check(driver.call("reserve", transfer=hold), result(hold))
+    capture = dependent(hold, amount="3.00")
+    check(driver.call("commit", **capture), result(capture))
+    refund = dependent(transfer(accounts.bank, accounts.shop, "3.00", id=capture["id"]), amount="1.00")
+    check(driver.call("reverse", **refund), result(refund))
+    expected = [{"id": request["id"]} for request in (hold, capture, refund)]
+    check(driver.call("search", reference=reference), {"transfers": expected})
+    entries = [entry | {"reference": reference} for entry in expected[1:]]
+    check(driver.call("statement", account=accounts.shop), {"entries": entries})
+
+
 def test_searches_and_statements_continue_on_the_next_page(driver: Driver, accounts: Accounts) -> None:
     payments = [transfer(accounts.bank, accounts.alice, "0.01") for _ in range(MORE_THAN_A_PAGE)]
     for batch in (payments[:500], payments[500:]):

@@ -373,6 +373,8 @@ class Player:
         told = f"{name} {sign}{number(entry.amount)} {name_of(entry.counter_account)} = {signed(entry.running_balance)}"
         if entry.timestamp != self._moments.get(name):
             told += " at another time"
+        if entry.reference_inherited:
+            told += f" for {name_of(entry.reference)}"
         return told
 
     async def _balance(self, act: Balance) -> str:

@@ -27,7 +27,8 @@ type ListTransfersRequest struct {
 
 	// Only transfers with this account on either side. 16 bytes. It may be empty if a reference is set.
 	Account []byte `protobuf:"bytes,1,opt,name=account,proto3" json:"account,omitempty"`
-	// Only transfers with this reference. 16 bytes, or empty.
+	// Only transfers with this reference. 16 bytes, or empty. A COMMIT, RELEASE or REVERSE without a reference matches
+	// the reference of its original transfer, but is returned with the fields that its caller sent.
 	Reference []byte `protobuf:"bytes,2,opt,name=reference,proto3" json:"reference,omitempty"`
 	// Only transfers in this ledger; 0 means all ledgers.
 	Ledger uint32 `protobuf:"varint,3,opt,name=ledger,proto3" json:"ledger,omitempty"`

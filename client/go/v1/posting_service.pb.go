@@ -959,7 +959,7 @@ type ListEntriesRequest struct {
 	// How up to date the read must be. The default is linearizable.
 	Consistency *Consistency `protobuf:"bytes,7,opt,name=consistency,proto3" json:"consistency,omitempty"`
 	// Whether to return `packed` instead of `entries`, for long statements. It is ignored for split accounts and for any
-	// basis other than BOOKED.
+	// basis other than BOOKED. Packed records have no inherited references.
 	Packed bool `protobuf:"varint,8,opt,name=packed,proto3" json:"packed,omitempty"`
 }
 

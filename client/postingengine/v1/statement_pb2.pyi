@@ -18,7 +18,7 @@ ENTRY_SIDE_DEBIT: EntrySide
 ENTRY_SIDE_CREDIT: EntrySide
 
 class Entry(_message.Message):
-    __slots__ = ("transfer_id", "kind", "side", "amount", "running_balance", "counter_account", "ledger", "code", "reference", "followed", "timestamp", "effective_at", "group", "position", "reference_text", "description")
+    __slots__ = ("transfer_id", "kind", "side", "amount", "running_balance", "counter_account", "ledger", "code", "reference", "followed", "timestamp", "effective_at", "group", "position", "reference_text", "description", "reference_inherited")
     TRANSFER_ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     SIDE_FIELD_NUMBER: _ClassVar[int]
@@ -35,6 +35,7 @@ class Entry(_message.Message):
     POSITION_FIELD_NUMBER: _ClassVar[int]
     REFERENCE_TEXT_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    REFERENCE_INHERITED_FIELD_NUMBER: _ClassVar[int]
     transfer_id: bytes
     kind: _transfer_pb2.TransferKind
     side: EntrySide
@@ -51,7 +52,8 @@ class Entry(_message.Message):
     position: int
     reference_text: str
     description: str
-    def __init__(self, transfer_id: _Optional[bytes] = ..., kind: _Optional[_Union[_transfer_pb2.TransferKind, str]] = ..., side: _Optional[_Union[EntrySide, str]] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., running_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., counter_account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[bytes] = ..., followed: _Optional[bytes] = ..., timestamp: _Optional[int] = ..., effective_at: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ...) -> None: ...
+    reference_inherited: bool
+    def __init__(self, transfer_id: _Optional[bytes] = ..., kind: _Optional[_Union[_transfer_pb2.TransferKind, str]] = ..., side: _Optional[_Union[EntrySide, str]] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., running_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., counter_account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[bytes] = ..., followed: _Optional[bytes] = ..., timestamp: _Optional[int] = ..., effective_at: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., reference_inherited: _Optional[bool] = ...) -> None: ...
 
 class PostedBalance(_message.Message):
     __slots__ = ("debits_posted", "credits_posted", "balance", "debits_reserved", "credits_reserved")

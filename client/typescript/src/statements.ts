@@ -36,6 +36,7 @@ export interface Entry extends Texts {
   counterAccount: string;
   ledger: number;
   code: number;
+  /** The transfer's reference. A commit or reversal without one shows that of its original transfer. */
   reference?: string;
   /** The id of the original transfer that this entry commits or reverses. */
   followed?: string;

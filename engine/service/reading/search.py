@@ -31,11 +31,13 @@ from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, 
 from engine.rpc.texts import resolve_search_reference
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, get_accounts
 from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.inherited_references import find_chains_with_own_originals, read_inherited_references
 from engine.service.reading.snapshot_reads import accounts_at, advance_log_time, transfers_at
 from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfers import RELEASE, PreloadedTransfers, read_transfers
 from engine.service.replica import Replica
 from engine.storage.journal.step_rows import read_row_steps
+from engine.storage.state_machine import StateMachine
 from engine.storage.views.query_types import TIME_MAX
 from engine.storage.views.transfer_search import (
     AMOUNT_MAX,
@@ -74,7 +76,7 @@ async def list_transfers(
     that time. A transfer therefore never shows the effect of a dependent transfer that is missing from the list.
     """
     reference_forms = resolve_search_reference(request)
-    criteria = parse_transfer_criteria(request)._replace(reference_forms=reference_forms)
+    criteria = parse_transfer_criteria(request)._replace(reference_forms=reference_forms, with_dependents=True)
     # Exclude this field from the page token, because other groups may be unavailable when the next page is requested.
     del request.in_place_of[:]
     arguments = token_arguments(request)
@@ -84,9 +86,16 @@ async def list_transfers(
         page_range = page_range._replace(cursor=(time_ns, position))
     account = None if criteria.is_by_reference else criteria.account
     find_page = partial(_find_transfer_page, criteria=criteria, page_range=page_range)
+    find_awaited = find_chains_with_own_originals if criteria.is_by_reference else None
     matches, until_ns = await statements.read_views(
-        account, criteria.to_ns - 1, request.consistency, deadline_s, find_page
+        account, criteria.to_ns - 1, request.consistency, deadline_s, find_page, find_awaited=find_awaited
     )
+    if matches.may_miss_undecided and request.consistency.WhichOneof("level") != "stale":
+        # The coordinator may have booked and acknowledged such a transfer. One wait is enough, because a transaction
+        # that is prepared after `until_ns` is also booked after it.
+        matches, _ = await statements.read_views(
+            account, until_ns, CURRENT_STATE, deadline_s, find_page, find_awaited=StateMachine.find_waiting
+        )
     views_progress = matches.covered
     point = ReadPoint(
         group=replica.identity.group, log_index=views_progress.log_index, as_of=views_progress.timestamp_ns
@@ -186,6 +195,24 @@ def _find_transfer_page(
         raise still_indexing_error(error) from error
 
 
+async def _confirm_inherited_references(
+    replica: Replica, matches: TransferSearchPage, criteria: TransferSearchQuery, deadline_s: float
+) -> tuple[TransferSearchPage, npt.NDArray[np.bool_]]:
+    """Drop the dependent transfers that do not inherit the reference, and return which remaining ones do inherit it."""
+    if not criteria.is_by_reference:
+        return matches, np.zeros(len(matches.rows), np.bool_)
+    has_reference = field_matches_any(matches.rows, REFERENCE, criteria.references)
+    indexes, is_match = np.flatnonzero(~has_reference), has_reference.copy()
+    inherited = await read_inherited_references(replica, matches.rows[indexes], matches.positions[indexes], deadline_s)
+    is_match[indexes[[index for index, reference in inherited.items() if reference in criteria.references]]] = True
+    confirmed_matches = matches._replace(
+        rows=matches.rows[is_match],
+        stored=matches.stored.select(np.flatnonzero(is_match)),
+        positions=matches.positions[is_match],
+    )
+    return confirmed_matches, ~has_reference[is_match]
+
+
 async def _load_matching_transfers(
     replica: Replica, matches: TransferSearchPage, criteria: TransferSearchQuery, moment_ns: int, deadline_s: float
 ) -> list[StoredTransfer]:
@@ -194,6 +221,7 @@ async def _load_matching_transfers(
     A refused transfer is omitted if it only repeats an id that was already on record, as part of another chain of
     linked transfers.
     """
+    matches, is_inherited = await _confirm_inherited_references(replica, matches, criteria, deadline_s)
     rows = matches.rows
     if not len(rows):
         return []
@@ -213,8 +241,8 @@ async def _load_matching_transfers(
     refusal_positions = np.where(
         (extract_outcomes(rows[:, LAST_WORD]) > EFFECTIVE_OUTCOME_MAX) & (steps != Step.RELEASE), matches.positions, 0
     )
-    for transfer, booked_ns, position in zip(
-        transfers, rows[:, TIMESTAMP].tolist(), refusal_positions.tolist(), strict=True
+    for transfer, booked_ns, position, inherits in zip(
+        transfers, rows[:, TIMESTAMP].tolist(), refusal_positions.tolist(), is_inherited.tolist(), strict=True
     ):
         if transfer is None or position > transfer.position:
             continue
@@ -226,7 +254,7 @@ async def _load_matching_transfers(
         ):
             continue
         transfer.timestamp = booked_ns
-        if not criteria.substituted_groups or transfer.coordinator in reported_groups:
+        if inherits or not criteria.substituted_groups or transfer.coordinator in reported_groups:
             results.append(transfer)
     return results
 

@@ -39,11 +39,13 @@ from engine.rpc.message_codec import ID_BYTES, id_or_empty, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size
 from engine.service.reading.accounts import placed_elsewhere_fault
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts
+from engine.service.reading.inherited_references import fill_in_inherited_references
 from engine.service.reading.snapshot_reads import advance_log_time, find_changes_after, subtract_later_changes
 from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences
 from engine.storage.journal.block import decode_header
+from engine.storage.state_machine import StateMachine
 from engine.storage.store import Store
 from engine.storage.views.statements import (
     TIME_MAX,
@@ -66,6 +68,8 @@ from postingengine.v1.transfer_pb2 import TransferKind
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 T = TypeVar("T")
+FindAwaited = Callable[[StateMachine, int], OpenReferences]
+"""A function that selects among the open transactions that were prepared up to a time. It runs on the apply thread."""
 
 THREADS: Final = 4
 """Number of threads that read statements. Each thread may block on the disk or wait for the read models."""
@@ -93,6 +97,8 @@ class _ReadScope(NamedTuple):
     """The inclusive end of the time range. It may be in the future."""
     reserved_ns: int = TIME_MAX - 1
     """For reads by value date: transactions prepared after this time are not waited for."""
+    find_awaited: FindAwaited | None = None
+    """Selects the open transactions to wait for, in place of those on the account."""
 
 
 class _FinalPoint(NamedTuple):
@@ -188,13 +194,14 @@ class StatementReader:
 
         scope = _ReadScope(account, basis, (request.to_time or TIME_MAX) - 1)
 
-        def read(views: Views, final_ns: int) -> ListEntriesResponse | None:
+        def read(views: Views, final_ns: int) -> tuple[StatementPage, ListEntriesResponse] | None:
             page = views.list_entries(account, basis, request.from_time, final_ns + 1, size, resume)
-            return None if page is None else self._build_page(account, page, arguments)
+            return None if page is None else (page, self._build_page(account, page, arguments))
 
-        response = await self._read_when_final(scope, request.consistency, deadline_s, read)
+        page, response = await self._read_when_final(scope, request.consistency, deadline_s, read)
         self.set_staleness(response.read_at, request.consistency)
         await fill_in_texts(self._replica, response.entries, deadline_s)
+        await fill_in_inherited_references(self._replica, response, page.rows, page.positions, deadline_s)
         return response
 
     async def balance_at(
@@ -231,6 +238,8 @@ class StatementReader:
         consistency: Consistency,
         deadline_s: float,
         read: Callable[[Views, int], T | None],
+        *,
+        find_awaited: FindAwaited | None = None,
     ) -> T:
         """Call `read` on a reader thread after no more transfers can be booked on `account` up to `until_ns`.
 
@@ -238,7 +247,7 @@ class StatementReader:
         present, whichever is earlier. Raises `CallFailed`, for example if `read` returns None because the account does
         not exist.
         """
-        scope = _ReadScope(account, StatementBasis.BOOKED, until_ns)
+        scope = _ReadScope(account, StatementBasis.BOOKED, until_ns, find_awaited=find_awaited)
         return await self._read_when_final(scope, consistency, deadline_s, read)
 
     def set_staleness(self, point: ReadPoint, consistency: Consistency) -> None:
@@ -338,7 +347,11 @@ class StatementReader:
         if scope.basis is StatementBasis.BOOKED:
             final_ns = reserved_ns = min(scope.until_ns, now_ns)
         accounts = [] if scope.account is None else [scope.account]
-        open_transactions = machine.find_transactions_on(machine.book.find_accounts(ids_to_words(accounts)))
+        open_transactions = (
+            machine.find_transactions_on(machine.book.find_accounts(ids_to_words(accounts)))
+            if scope.find_awaited is None
+            else scope.find_awaited(machine, reserved_ns)
+        )
         open_transactions = open_transactions[open_transactions[:, RESERVED_NS_COLUMN] <= reserved_ns]
         if not len(open_transactions) and machine.synced_log_index < machine.applied_index:
             # Save only if records are unsaved. Otherwise the caller would wait for merges and checkpoints for nothing.

@@ -3,10 +3,12 @@
 Each segment of the index, on disk or in memory, lists its transfers in that order. The other filters are applied to the
 journal rows, and a page reads a bounded number of rows. A page may therefore be short and still return a cursor.
 Transfers that are booked between two requests sort after all earlier ones, so they do not shift the pages.
+
+A search by reference also returns the dependent transfers that may inherit it (`engine.storage.views.dependents`).
 """
 
-from collections.abc import Iterable, Sequence
-from functools import cache
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import cache, partial
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
@@ -22,6 +24,7 @@ from engine.core.records import (
     AMOUNT,
     CREDIT,
     DEBIT,
+    DEPENDENT_KINDS,
     ID,
     LAST_WORD,
     LEDGER,
@@ -40,6 +43,7 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows, allocate_stored_rows
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.read_ahead import preload_if_small
+from engine.storage.views.dependents import NO_DEPENDENTS, DependentFinder, Dependents
 from engine.storage.views.query_types import TIME_MAX, ViewsProgress, ViewsSnapshot
 from engine.storage.views.run import BOOKED_ORDER, JOURNAL_ORDER, RunSection, U64Array, find_account_entries
 from engine.storage.views.run_store import SEARCH_INDEX_VERSION, ViewRunInfo, ViewRunReader
@@ -56,11 +60,16 @@ from engine.storage.views.search_index import (
 
 EXAMINED_ROWS_MAX: Final = 8192
 """Approximate limit on the journal rows examined for one page."""
+INDEX_ENTRIES_PER_EXAMINED_ROW: Final = 256
+"""Number of index entries whose scan counts as much toward that limit as reading one journal row."""
 AMOUNT_MAX: Final = (1 << 128) - 1
 TRANSFER_KINDS: Final = frozenset((Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kind.REVERSE))
 
 SearchSortKey: TypeAlias = tuple[int, int]
 """The sort key of search results: (booking time, position)."""
+
+_RowSelector: TypeAlias = Callable[[Words, U64Array], npt.NDArray[np.bool_]]
+"""A function that selects among journal rows, shape (n, 16), given the rows and their positions."""
 
 _MASK_64: Final = (1 << 64) - 1
 _SEARCH_INDEX_SECTION: Final = RunSection.MENTIONS
@@ -107,6 +116,16 @@ class TransferSearchQuery(NamedTuple):
 
     reference_forms: tuple[bytes, ...] = ()
     """Other 16-byte values that the search treats as equivalent to the transfer reference `reference`."""
+    with_dependents: bool = False
+    """Whether a search by reference also returns dependent transfers that have no reference and may inherit this one.
+
+    The caller must check their originals.
+    """
+
+    @property
+    def references(self) -> tuple[bytes, ...]:
+        """All 16-byte values that match the reference filter, or none if there is no such filter."""
+        return () if self.reference is None else (self.reference, *self.reference_forms)
 
     @property
     def is_by_reference(self) -> bool:
@@ -140,6 +159,8 @@ class TransferSearchPage(NamedTuple):
     next_cursor: SearchSortKey | None
     """The cursor for the next page, or None if this is the last page."""
     covered: ViewsProgress
+    may_miss_undecided: bool = False
+    """Whether the page may be missing a dependent transfer that this group has prepared and another group decides."""
 
 
 class _CandidateList(NamedTuple):
@@ -183,6 +204,7 @@ class TransferSearcher:
         """
         self._snapshot, self._reader, self._journal, self._book = snapshot, reader, journal, book
         self._texts = texts
+        self._dependent_finder = DependentFinder(snapshot, reader, journal, book)
         self._position_cache: dict[int, int] = {}
 
     def search_page(
@@ -197,22 +219,20 @@ class TransferSearcher:
             end = min(end, page_request.cursor)
         elif page_request.cursor is not None:
             start_key = max(start_key, (page_request.cursor[0], page_request.cursor[1] + 1))
-        terms, salt = [query.account], ACCOUNT_SALT
-        if query.is_by_reference:
-            terms, salt = [query.reference, *query.reference_forms], REFERENCE_SALT
+        terms, salt = (query.references, REFERENCE_SALT) if query.is_by_reference else ((query.account,), ACCOUNT_SALT)
         term_hashes = dict.fromkeys(hash_search_term(term or NO_ID, salt, self._book.hash_seed) for term in terms)
         page = _PageCollector(
             self._journal, self._texts, query, page_request, end if page_request.newest_first else start_key
         )
         if query.only_open_reservations:
             reservations = list_open_reservations(self._book, account_row, self._snapshot.covered.position)
-            page.scan(
-                reservations.sublist(
-                    self._count_before(reservations, start_key), self._count_before(reservations, end)
-                ),
-                page_request.limit + 1,
-            )
+            page.scan(self._clip(reservations, start_key, end), page_request.limit + 1)
             return page.build_page(self._snapshot.covered)
+        dependents = self._walk_to_dependents(query, term_hashes)
+        select_dependents = partial(self._select_dependents, query)
+        if dependents.rows is not None and len(dependents.rows.positions):
+            candidates = self._clip(_CandidateList(*dependents.rows), start_key, end)
+            page.scan(candidates, page_request.limit + 1, select_dependents)
         for segment in self._list_segments(newest_first=page_request.newest_first):
             if segment.last_ns < start_key[0] or segment.first_ns > end[0]:
                 continue
@@ -224,16 +244,33 @@ class TransferSearcher:
                 for candidates in self._list_candidates(segment, query, account_row, term_hash)
             ]
             candidate_lists = [candidates for candidates in candidate_lists if len(candidates.positions)]
-            if candidate_lists:
-                count = page_request.limit + 1 - page.count_before(segment)
-                for candidates in candidate_lists:
-                    page.scan(
-                        candidates.sublist(
-                            self._count_before(candidates, start_key), self._count_before(candidates, end)
-                        ),
-                        count,
-                    )
-        return page.build_page(self._snapshot.covered)
+            if not candidate_lists and dependents.rows is not None:
+                continue
+            count = page_request.limit + 1 - page.count_before(segment)
+            for candidates in candidate_lists:
+                page.scan(self._clip(candidates, start_key, end), count)
+            if dependents.rows is None:
+                rows, entry_count = self._dependent_finder.list_possible_dependents(segment.run, start_key[0], end[0])
+                page.add_examined_rows(entry_count // INDEX_ENTRIES_PER_EXAMINED_ROW)
+                page.scan(self._clip(_CandidateList(*rows), start_key, end), count, select_dependents)
+        return page.build_page(self._snapshot.covered)._replace(may_miss_undecided=dependents.may_have_undecided)
+
+    def _walk_to_dependents(self, query: TransferSearchQuery, term_hashes: Collection[np.uint64]) -> Dependents:
+        """Return the dependent transfers that may inherit the query's reference, if the query can match any."""
+        is_wanted = (
+            query.with_dependents
+            and query.is_by_reference
+            and not DEPENDENT_KINDS.isdisjoint(query.kinds or TRANSFER_KINDS)
+        )
+        return self._dependent_finder.walk(term_hashes) if is_wanted else NO_DEPENDENTS
+
+    def _select_dependents(self, query: TransferSearchQuery, rows: Words, positions: U64Array) -> npt.NDArray[np.bool_]:
+        """Return which rows are dependent transfers that would match the query if they inherited its reference."""
+        matches = match_rows(rows, query._replace(reference=None))
+        matches[matches] = self._dependent_finder.select_reported(
+            rows[matches], positions[matches], query.substituted_groups
+        )
+        return matches
 
     def find_accounts(
         self, references: Iterable[bytes], after_position: int, limit: int
@@ -358,6 +395,10 @@ class TransferSearcher:
             words, times = words[is_reported], times[is_reported]
         return _CandidateList(((words & LOW_32_MASK) >> ONE) + np.uint64(first_position), times)
 
+    def _clip(self, candidates: _CandidateList, start_key: SearchSortKey, end: SearchSortKey) -> _CandidateList:
+        """Return the candidate transfers that sort from `start_key` up to but excluding `end`."""
+        return candidates.sublist(self._count_before(candidates, start_key), self._count_before(candidates, end))
+
     def _count_before(self, candidates: _CandidateList, key: SearchSortKey) -> int:
         """Return how many of the candidate transfers sort before `key`, a (booking time, journal position) pair."""
         time_ns, position = key
@@ -431,10 +472,14 @@ class _PageCollector:
         times = self._rows[:, TIMESTAMP]
         return int((times > segment.last_ns if self._newest_first else times < segment.first_ns).sum())
 
-    def scan(self, candidates: _CandidateList, count: int) -> None:
+    def add_examined_rows(self, count: int) -> None:
+        """Count work that was done outside `scan` toward the page's limit on examined rows."""
+        self._examined_rows += count
+
+    def scan(self, candidates: _CandidateList, count: int, select: _RowSelector | None = None) -> None:
         """Read candidate transfers from the journal in search order, and collect those that match the filter.
 
-        Stops after `count` matches, or at the limit on examined rows.
+        Stops after `count` matches, or at the limit on examined rows. If `select` is given, it replaces the filter.
         """
         examined_count, size, total = 0, count, len(candidates.positions)
         matched_count = 0
@@ -451,7 +496,8 @@ class _PageCollector:
             if batch.times is not None:
                 stored_rows.rows[:, TIMESTAMP] = batch.times
             rows = self._texts.restore_references(stored_rows.rows)
-            selected_indexes = np.flatnonzero(_matches_query(rows, self._query))
+            matches = match_rows(rows, self._query) if select is None else select(rows, batch.positions)
+            selected_indexes = np.flatnonzero(matches)
             self._rows = np.concatenate((self._rows, rows[selected_indexes]))
             self._stored = self._stored.concatenate(stored_rows.select(selected_indexes))
             self._positions = np.concatenate((self._positions, batch.positions[selected_indexes]))
@@ -516,7 +562,7 @@ def _first_ns(run: ViewRunInfo) -> int:
     return min(run.first_booked_ns, run.first_mentioned_ns) if has_moves else run.first_mentioned_ns
 
 
-def _matches_query(rows: Words, query: TransferSearchQuery) -> npt.NDArray[np.bool_]:
+def match_rows(rows: Words, query: TransferSearchQuery) -> npt.NDArray[np.bool_]:
     """Return which journal rows, shape (n, 16), match the search filter. This also removes hash collisions."""
     last_words = rows[:, LAST_WORD]
     kinds = extract_kinds(last_words)
@@ -528,7 +574,7 @@ def _matches_query(rows: Words, query: TransferSearchQuery) -> npt.NDArray[np.bo
     if query.codes:
         matches &= np.isin(extract_codes(last_words), list(query.codes))
     if query.reference is not None:
-        matches &= field_matches_any(rows, REFERENCE, (query.reference, *query.reference_forms))
+        matches &= field_matches_any(rows, REFERENCE, query.references)
     if query.account is not None:
         debits, credits = _field_equals(rows, DEBIT, query.account), _field_equals(rows, CREDIT, query.account)
         matches &= debits | credits

@@ -260,7 +260,7 @@ func formatStored(stored *pe.StoredTransfer) object {
 func formatEntry(entry pe.Entry) object {
 	return object{
 		"id": entry.TransferID, "side": entry.Side, "amount": entry.Amount, "balance": entry.RunningBalance,
-		"effective_at": formatTime(entry.EffectiveAt),
+		"effective_at": formatTime(entry.EffectiveAt), "reference": entry.Reference,
 	}
 }
 

@@ -47,6 +47,7 @@ def format_entry(entry: Json) -> Json:
     return {
         "id": entry["transfer"],
         "side": entry["side"].upper(),
+        "reference": entry["reference"],
         "amount": entry["amount"],
         "balance": entry["running_balance"],
         "effective_at": f"{datetime.fromisoformat(entry['effective_at']):%Y-%m-%dT%H:%M:%SZ}",

@@ -216,7 +216,7 @@ public class Driver {
 
   static Map<String, Object> formatEntry(Entry entry) {
     return object("id", entry.transferId(), "side", entry.side(), "amount", entry.amount(),
-        "balance", entry.runningBalance(), "effective_at", entry.effectiveAt());
+        "balance", entry.runningBalance(), "effective_at", entry.effectiveAt(), "reference", entry.reference());
   }
 
   static Map<String, Object> formatEvent(Event event) {

@@ -122,6 +122,7 @@ class Commands:
             {
                 "id": str(entry.transfer_id),
                 "side": entry.side.name,
+                "reference": entry.reference.text,
                 "amount": format_amount(entry.amount),
                 "balance": format_amount(entry.running_balance),
                 "effective_at": f"{datetime.fromtimestamp(entry.effective_at // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}",

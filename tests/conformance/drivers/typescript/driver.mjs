@@ -34,9 +34,9 @@ function formatStored({ id, kind, debit, credit, moved, outcome, reservationStat
   return { id, kind, debit, credit, moved: format(moved), outcome, ...reservation };
 }
 
-function formatEntry({ id, side, amount, balance, effectiveAt }) {
+function formatEntry({ id, side, amount, balance, effectiveAt, referenceText }) {
   const effective_at = effectiveAt.toISOString().replace(/\.\d+/, "");
-  return { id, side, amount: format(amount), balance: format(balance), effective_at };
+  return { id, side, amount: format(amount), balance: format(balance), effective_at, reference: referenceText };
 }
 
 function formatError(error) {

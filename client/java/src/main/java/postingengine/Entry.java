@@ -7,7 +7,8 @@ import postingengine.v1.EntrySide;
 import postingengine.v1.TransferKind;
 
 /**
- * One entry of a statement: the effect of a posted transfer on an account.
+ * One entry of a statement: the effect of a posted transfer on an account. A commit or reversal without a reference
+ * shows that of its original transfer.
  *
  * @param runningBalance the account's balance after this entry
  * @param counterAccount the transfer's other account

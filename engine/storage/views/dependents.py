@@ -1,0 +1,240 @@
+"""Finds the commits, releases and reversals that may inherit a reference from their original transfers.
+
+A dependent transfer without a reference inherits that of its original, but its row and the search index do not record
+this. The index lists it under its original's id, so a search by reference walks down from the transfers that carry the
+reference:
+
+1. Read the ids of the transfers with the reference.
+2. Look up the dependent transfers of those ids.
+3. Look up the dependent transfers of the commits among them, because a commit can be reversed.
+
+The result is a superset. The caller confirms each transfer against its original
+(`engine.service.reading.inherited_references`).
+
+The walk is repeated for every page, so it gives up at a fixed budget. The search then examines every dependent transfer
+in the page's time range instead, which takes more pages but bounds the work of each.
+
+Every group of a cross-group transaction stores its rows, but only one may report a transfer. For an inherited reference
+that is the group that ran the credit side, because a dependent transfer runs in the groups of its original. The
+coordinator would not do, because the coordinator of a chain may never have seen a leg's original.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.cross_group.states import Step
+from engine.core.id_tables import hash_ids
+from engine.core.kernel.u128 import ONE
+from engine.core.ledger_state import LedgerState
+from engine.core.outcomes import Outcome
+from engine.core.records import (
+    DEPENDENT_KINDS,
+    ID,
+    LAST_WORD,
+    REFERENCE,
+    Kind,
+    Words,
+    copy_word_pairs,
+    extract_kinds,
+    extract_outcomes,
+)
+from engine.storage.jit import LOW_32_MASK
+from engine.storage.journal.journal import Journal
+from engine.storage.journal.step_rows import describe_local_rows, read_row_steps
+from engine.storage.views.query_types import ViewsSnapshot
+from engine.storage.views.run import RunSection, U64Array
+from engine.storage.views.run_store import ViewRunInfo, ViewRunReader
+from engine.storage.views.search_index import HASH_MASK, ORIGINAL_SALT, concatenate_ranges, find_term_slice
+
+WALKED_ROWS_MAX: Final = 1 << 15
+"""Maximum number of journal rows that one step of the walk reads."""
+WALKED_LOOKUPS_MAX: Final = 1 << 20
+"""Maximum number of index lookups in one step of the walk, which is its number of ids times its number of runs."""
+_INTERPOLATED_TERMS_MAX: Final = 8
+"""Up to this many terms are looked up one by one, which touches fewer pages of a run than a binary search."""
+_IS_DEPENDENT_KIND: Final = np.isin(np.arange(256), list(DEPENDENT_KINDS))
+
+Mask = npt.NDArray[np.bool_]
+
+
+class IndexedRows(NamedTuple):
+    """The journal positions and booking times of n rows that the search index lists. Both have shape (n,)."""
+
+    positions: U64Array
+    times: U64Array
+
+    def in_time_order(self) -> "IndexedRows":
+        """Return the rows without repeats, sorted by booking time and then by position."""
+        positions, first_indexes = np.unique(self.positions, return_index=True)
+        times = self.times[first_indexes]
+        order = np.argsort(times, kind="stable")
+        return IndexedRows(positions[order], times[order])
+
+
+_NO_ROWS: Final = IndexedRows(np.empty(0, np.uint64), np.empty(0, np.uint64))
+
+
+class Dependents(NamedTuple):
+    """The result of the walk from a reference down to its dependent transfers."""
+
+    rows: IndexedRows | None
+    """The dependent transfers in time order, or None if the walk exceeded its budget."""
+    may_have_undecided: bool = False
+    """Whether this group may have prepared a dependent transfer that it must report, and still awaits the decision."""
+
+
+NO_DEPENDENTS: Final = Dependents(_NO_ROWS)
+
+
+class DependentFinder:
+    """Finds dependent transfers in one snapshot of the search index. Create one per request, on any thread."""
+
+    def __init__(self, snapshot: ViewsSnapshot, reader: ViewRunReader, journal: Journal, book: LedgerState) -> None:
+        """Search in `snapshot`. The LMDB read transaction of `reader` must stay open."""
+        self._snapshot, self._reader, self._journal, self._book = snapshot, reader, journal, book
+
+    def walk(self, reference_hashes: Collection[np.uint64]) -> Dependents:
+        """Return the dependent transfers of the transfers that are indexed under these hashed references."""
+        over_budget = Dependents(None, may_have_undecided=True)
+        originals = self._look_up(np.array(sorted(reference_hashes), np.uint64), 0)
+        if originals is None:
+            return over_budget
+        original_rows, original_positions = self._journal.rows_at(originals.positions), originals.positions
+        found, may_have_undecided = [_NO_ROWS], False
+        for _ in range(2):
+            if not len(original_rows):
+                break
+            id_hashes = hash_ids(copy_word_pairs(original_rows, ID), self._book.hash_seed ^ ORIGINAL_SALT)
+            dependents = self._look_up(np.unique(id_hashes & HASH_MASK), int(original_positions.min()))
+            if dependents is None:
+                return over_budget
+            if not len(dependents.positions):
+                break
+            found.append(dependents)
+            rows = self._journal.rows_at(dependents.positions)
+            may_have_undecided |= self._has_undecided(rows, dependents.positions)
+            is_commit = extract_kinds(rows[:, LAST_WORD]) == Kind.COMMIT
+            original_rows, original_positions = rows[is_commit], dependents.positions[is_commit]
+        return Dependents(_concatenate(found).in_time_order(), may_have_undecided)
+
+    def list_possible_dependents(self, run: ViewRunInfo | None, from_ns: int, until_ns: int) -> tuple[IndexedRows, int]:
+        """Return a superset of the dependent transfers in a run, or in the tail, and the number of entries examined.
+
+        Both bounds on the booking time are inclusive. An entry does not name its kind of term, so this selects all
+        entries that are not marked as a reference that this group reports.
+        """
+        first_position, words, times = self._read_entries(run)
+        is_selected = (words & ONE == 0) & (times >= np.uint64(from_ns)) & (times <= np.uint64(until_ns))
+        return IndexedRows(_positions(words[is_selected], first_position), times[is_selected]).in_time_order(), len(
+            words
+        )
+
+    def select_reported(self, rows: Words, positions: U64Array, substituted_groups: Collection[int]) -> Mask:
+        """Return which rows, shape (n, 16), are decided dependent transfers without a reference, reported here.
+
+        The rows must have the references that their callers sent. The group also reports the transfers whose credit
+        side ran in one of the `substituted_groups`.
+        """
+        is_reported = lacks_reference(rows) & ~_is_prepared(rows)
+        is_reported[is_reported] = self._is_credited_in(rows[is_reported], positions[is_reported], substituted_groups)
+        return is_reported
+
+    def _has_undecided(self, rows: Words, positions: U64Array) -> bool:
+        """Return whether a transfer that this group must report has a prepared row among `rows`, but no later row."""
+        is_prepared = _is_prepared(rows)
+        if not is_prepared.any():
+            return False
+        ids = copy_word_pairs(rows, ID).view("V16").reshape(-1)
+        is_undecided = is_prepared & ~np.isin(ids, ids[~is_prepared])
+        return bool(self._is_credited_in(rows[is_undecided], positions[is_undecided], ()).any())
+
+    def _is_credited_in(self, rows: Words, positions: U64Array, other_groups: Collection[int]) -> Mask:
+        """Return which rows come from this group's own log, and ran their credit side here or in `other_groups`."""
+        book, step_rows = self._book, np.flatnonzero(read_row_steps(rows))
+        steps = describe_local_rows(rows, positions, book.group)
+        if len(step_rows):
+            step_rows = step_rows[np.argsort(positions[step_rows])]
+            self._journal.fill_steps(positions[step_rows], step_rows, steps)
+        is_own = (positions >= np.uint64(book.first_own_position)) & (not book.future_groups)
+        is_credited: Mask = is_own & np.isin(steps.sides[:, 1], [book.group, *other_groups])
+        return is_credited
+
+    def _look_up(self, term_hashes: U64Array, first_position: int) -> IndexedRows | None:
+        """Return the rows under the sorted `term_hashes`, or None if that exceeds the budget.
+
+        Runs that end before `first_position` are skipped.
+        """
+        runs = [run for run in self._snapshot.runs if run.end_position > first_position]
+        if len(term_hashes) * len(runs) > WALKED_LOOKUPS_MAX:
+            return None
+        found, count = [_NO_ROWS], 0
+        for run in (*runs, None):
+            run_position, words, times = self._read_entries(run)
+            indexes = _find_in_tail(words, term_hashes) if run is None else _find_in_run(words, term_hashes)
+            count += len(indexes)
+            if count > WALKED_ROWS_MAX:
+                return None
+            if len(indexes):
+                found.append(IndexedRows(_positions(words[indexes], run_position), times[indexes]))
+        return _concatenate(found)
+
+    def _read_entries(self, run: ViewRunInfo | None) -> tuple[int, U64Array, U64Array]:
+        """Return the first journal position of a run, or of the tail, with its index entries and their times."""
+        if run is None:
+            return self._snapshot.tail_position, *self._snapshot.search_entries
+        sections = self._reader.sections(run)
+        return run.first_position, sections[RunSection.MENTIONS], sections[RunSection.MENTION_TIMES]
+
+
+def is_dependent(rows: Words) -> Mask:
+    """Return which rows, shape (n, 16), are commits, releases or reversals."""
+    return _IS_DEPENDENT_KIND[extract_kinds(rows[:, LAST_WORD])]
+
+
+def lacks_reference(rows: Words) -> Mask:
+    """Return which rows, shape (n, 16), are dependent transfers without a reference of their own.
+
+    The rows must have the references that their callers sent (`StoredTexts.restore_references`).
+    """
+    is_lacking: Mask = is_dependent(rows) & (rows[:, REFERENCE] | rows[:, REFERENCE + 1] == 0)
+    return is_lacking
+
+
+def _is_prepared(rows: Words) -> Mask:
+    is_prepared: Mask = (read_row_steps(rows) == Step.RESERVE) & (
+        extract_outcomes(rows[:, LAST_WORD]) == Outcome.SECURED
+    )
+    return is_prepared
+
+
+def _find_in_run(words: U64Array, term_hashes: U64Array) -> npt.NDArray[np.int64]:
+    """Return the indexes of the entries of a run, which are sorted by hash, that match any of `term_hashes`."""
+    if len(term_hashes) > _INTERPOLATED_TERMS_MAX:
+        return concatenate_ranges(
+            words.searchsorted(term_hashes), words.searchsorted(term_hashes | LOW_32_MASK, "right")
+        )
+    slices = [find_term_slice(words, term_hash) for term_hash in term_hashes]
+    return np.concatenate([np.arange(term_slice.start, term_slice.stop) for term_slice in slices])
+
+
+def _find_in_tail(words: U64Array, term_hashes: U64Array) -> npt.NDArray[np.int64]:
+    """Return the indexes of the entries of the tail, which are in journal order, that match any of `term_hashes`."""
+    entry_hashes, wanted_hashes = words.view("<u4")[1::2], term_hashes.view("<u4")[1::2]
+    if len(wanted_hashes) <= _INTERPOLATED_TERMS_MAX:
+        return np.flatnonzero(np.isin(entry_hashes, wanted_hashes))
+    # `isin` would sort the whole tail, so a table of the low 20 bits first rules out most entries.
+    low_bits, is_possible = np.uint32((1 << 20) - 1), np.zeros(1 << 20, np.bool_)
+    is_possible[wanted_hashes & low_bits] = True
+    indexes = np.flatnonzero(is_possible[entry_hashes & low_bits])
+    return indexes[np.isin(entry_hashes[indexes], wanted_hashes)]
+
+
+def _positions(words: U64Array, first_position: int) -> U64Array:
+    return ((words & LOW_32_MASK) >> ONE) + np.uint64(first_position)
+
+
+def _concatenate(parts: Sequence[IndexedRows]) -> IndexedRows:
+    return IndexedRows._make(map(np.concatenate, zip(*parts, strict=True)))

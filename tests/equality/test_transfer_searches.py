@@ -1,0 +1,120 @@
+"""Tests searches that span groups: inherited references, under small budgets and while groups are slow."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from apps.matching.entries import to_entry_page
+from engine.storage.views import dependents, transfer_search
+from engine.storage.views.views import Views
+from postingengine.amounts import uint128
+from postingengine.messages import entry_of
+from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
+from postingengine.v1.posting_service_pb2 import (
+    ListEntriesRequest,
+    ListEntriesResponse,
+    PostTransfersRequest,
+    PostTransfersResponse,
+)
+from postingengine.v1.transfer_pb2 import Transfer
+from tests.equality.cluster import Layout
+from tests.equality.play import id_of, name_of
+from tests.equality.scripts import script, wrong_answers
+from tests.support.paging import TWO, Caller, lived
+
+THREE = Layout(3, (("h", 2), ("stays", 0), ("a", 0), ("b", 1)))
+STEP_DELAY_S = 0.3
+
+
+def list_names(*pages: ListTransfersResponse) -> list[str]:
+    return [name_of(stored.transfer.id) for page in pages for stored in page.transfers]
+
+
+def delay_steps(caller: Caller, group: int) -> None:
+    """Delay the two-phase commit steps that are sent to a group, but not the reads."""
+    call, slow_address = caller.cluster.wire.call, caller.cluster.nodes[group].address
+
+    async def call_late(sender: str, address: str, method: str, *arguments: Any) -> bytes:
+        if address == slow_address and method.endswith("/Step"):
+            await asyncio.sleep(STEP_DELAY_S)
+        return await call(sender, address, method, *arguments)
+
+    caller.cluster.wire.call = call_late  # type: ignore[assignment]
+
+
+@pytest.mark.parametrize("walked_rows_max", [0, 100], ids=["scan", "walk"])
+@pytest.mark.parametrize(
+    "name", ["a-reference-finds-what-depends-on-it", "a-reference-is-inherited-after-accounts-move-or-split"]
+)
+def test_inherited_references_are_found_in_stored_runs_under_small_budgets(
+    monkeypatch: pytest.MonkeyPatch, name: str, walked_rows_max: int
+) -> None:
+    monkeypatch.setitem(Views.__init__.__kwdefaults__, "run_rows", 3)
+    monkeypatch.setattr(dependents, "WALKED_ROWS_MAX", walked_rows_max)
+    monkeypatch.setattr(transfer_search, "EXAMINED_ROWS_MAX", 2)
+    assert [str(wrong) for wrong in wrong_answers(script(name))] == []
+
+
+@pytest.mark.parametrize("run_rows", [5, 1000], ids=["runs", "tail"])
+def test_a_reference_with_many_transfers_finds_only_their_reversals(
+    monkeypatch: pytest.MonkeyPatch, run_rows: int
+) -> None:
+    monkeypatch.setitem(Views.__init__.__kwdefaults__, "run_rows", run_rows)
+    payments = " ; ".join(f"post a h 2 id=p{number} ref={'rs'[number % 2]}" for number in range(24))
+    reversals = " ; ".join(f"reverse a h 1 id=r{number} of=p{number}" for number in range(24))
+    request = ListTransfersRequest(reference=id_of("r"), page_size=5)
+    pages = lived(TWO, f"{payments}\n{reversals}", lambda caller: caller.pages(request, ListTransfersResponse, ""))
+    assert list_names(*pages) == [f"{kind}{number}" for kind in "pr" for number in range(0, 24, 2)]
+
+
+@pytest.mark.parametrize(
+    ("before", "legs"),
+    [("post a b 5 id=p ref=r", "reverse a b 5 id=x of=p"), ("", "reserve a b 5 id=p ref=r + commit a b 5 id=x of=p")],
+    ids=["earlier original", "original in the chain"],
+)
+def test_a_search_waits_for_a_leg_whose_decision_is_still_on_its_way(before: str, legs: str) -> None:
+    async def search_while_posting(caller: Caller) -> set[tuple[str, ...]]:
+        await caller.say("post a h 9 id=other")
+        delay_steps(caller, 1)
+        chain = f"{legs} + reverse a h 1 id=last of=other ref=r"
+        posting, results = asyncio.create_task(caller.say(chain)), set[tuple[str, ...]]()
+        while not any("last" in names for names in results):
+            page = await caller.ask(ListTransfersRequest(reference=id_of("r")), ListTransfersResponse)
+            results.add(tuple(list_names(page)))
+            await asyncio.sleep(STEP_DELAY_S / 4)
+        await posting
+        return results
+
+    assert lived(THREE, before, search_while_posting) - {(), ("p",)} == {("p", "x", "last")}
+
+
+def test_the_debit_side_reports_a_commit_while_the_credit_side_is_unavailable() -> None:
+    request = ListTransfersRequest(reference=id_of("r"), return_partial_success=True)
+    history = "reserve a b 5 id=p ref=r\ncommit a b 5 id=x of=p\nwait 1\naway 1"
+    page = lived(TWO, history, lambda caller: caller.ask(request, ListTransfersResponse))
+    assert (list_names(page), page.missing) == (["p", "x"], [1])
+
+
+def test_a_text_reference_is_inherited_without_its_description_and_ignored_by_matching() -> None:
+    fields = {"debit_account": id_of("a"), "credit_account": id_of("b"), "amount": uint128(5), "ledger": 1}
+    transfers = [
+        Transfer(id=id_of("p"), kind="TRANSFER_KIND_RESERVE", reference_text="März", description="Order", **fields),
+        Transfer(id=id_of("x"), kind="TRANSFER_KIND_COMMIT", followed=id_of("p"), description="Shipped", **fields),
+        Transfer(id=id_of("y"), kind="TRANSFER_KIND_REVERSE", followed=id_of("x"), **fields),
+    ]
+
+    async def post_and_read(caller: Caller) -> None:
+        for transfer in transfers:
+            await caller.ask(PostTransfersRequest(transfers=[transfer]), PostTransfersResponse)
+        page = await caller.ask(ListTransfersRequest(reference_text="Ma\u0308rz"), ListTransfersResponse)
+        assert list_names(page) == ["p", "x", "y"]
+        assert [stored.transfer for stored in page.transfers[1:]] == transfers[1:]
+        for account in "ab":
+            statement = await caller.ask(ListEntriesRequest(account=id_of(account)), ListEntriesResponse)
+            lines = [(entry.reference, entry.reference_text, entry.description) for entry in statement.entries]
+            key = page.transfers[0].transfer.reference
+            assert lines == [(key, "März", "Shipped"), (key, "März", "")]
+            assert to_entry_page(entry_of(entry, 0) for entry in statement.entries).keys == [b"", b""]
+
+    lived(TWO, "", post_and_read)
