@@ -10,19 +10,24 @@ servers more than gRPC does. The router therefore batches such calls, as the Pyt
 4. A call whose transfer gets no outcome is posted again by itself. It therefore gets the error that it would have got
    alone, except that the error says so if the batch may have logged the transfer.
 
+Without TLS, a caller's identity is the address and port of its connection. In a cluster of one group, the connections
+of one host still share a batch, and the leader records each transfer's own caller. The steps of cross-group transfers
+cannot name several callers.
+
 A call that is cancelled before step 3 is not posted. A later cancellation does not affect the batch.
 """
 
 import asyncio
 import logging
 import math
+import re
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import compress
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias, cast
 
 import numpy as np
 from google.protobuf.message import DecodeError
@@ -33,14 +38,16 @@ from engine.core.validation import faults_of
 from engine.rpc.batch import batch_from_request
 from engine.rpc.checks import refuse_commands
 from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Logged, after_unknown, fault_from_status
+from engine.rpc.group_client import ROW_CALLERS_MAX
 from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.message_parts import encode_varint
 from engine.rpc.responses import BatchResponse, transfer_results
+from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.streams import SendPartialResponse
 from engine.rpc.texts import Texts, packed_texts, select_referenced_texts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from router.local_posts import mark_faults_in_doubt, next_attempt
-from router.request_context import ServerContext, caller_metadata
+from router.request_context import GatheredCallers, ServerContext, caller_metadata
 
 SEPARATE_CALLS_MAX: Final = 3
 """A caller's calls are posted separately while it has at most this many in progress."""
@@ -61,11 +68,12 @@ gRPC hands over one call every few passes, and hides the rest. A saturated route
 """
 RETURN_S_MAX: Final = 0.03
 """For this long after a batch, its caller is expected to make as many calls again."""
-BATCH_CALLS_MAX: Final = 128
+BATCH_CALLS_MAX: Final = ROW_CALLERS_MAX
 TIME_LEFT_S_MIN: Final = 0.05
 """A call with less time than this until its deadline neither waits for a batch nor is posted again after a batch."""
 REQUEST_BYTES_MAX: Final = 1024
 """A larger request cannot be a single transfer, so it is not parsed here."""
+_PEER_ADDRESS: Final = re.compile(r"(ipv[46]:\S{1,64}):[0-9]{1,5}")
 _KIND_WORD: Final = 15
 _RESULTS_TAG: Final = b"\x0a"
 _PACKED_RESULT_HEAD: Final = b"\x12" + encode_varint(RESULT_DTYPE.itemsize)
@@ -84,6 +92,7 @@ class _Call(NamedTuple):
     message: PostTransfersRequest
     deadline_s: float
     context: ServerContext
+    caller: str | bytes
     answer: "asyncio.Future[bytes | Fault | None]"
     """The call's serialized response, the reason why its transfer has no outcome, or None if it was left out."""
 
@@ -91,7 +100,14 @@ class _Call(NamedTuple):
 class CallGatherer:
     """Serves PostTransfers calls, and combines those with a single transfer. Use it only on the event loop."""
 
-    def __init__(self, post: PostRequest, batch_calls_max: int = BATCH_CALLS_MAX) -> None:
+    def __init__(
+        self,
+        post: PostRequest,
+        batch_calls_max: int = BATCH_CALLS_MAX,
+        joins_connections: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """`joins_connections` returns whether the unauthenticated connections of one host may share a batch."""
+        self._joins_connections = joins_connections
         self._post, self._batch_calls_max = post, min(batch_calls_max, BATCH_CALLS_MAX)
         self._calls_in_progress = Counter[str | bytes]()
         self._latest_batches: dict[str | bytes, list[_Call]] = {}
@@ -101,16 +117,19 @@ class CallGatherer:
 
     async def post(self, request: bytes, deadline_s: float, context: ServerContext) -> bytes:
         """Post a serialized request by a monotonic deadline, and return its response. Raises `CallFailed`."""
-        (_, identity), *trace = caller_metadata(context)
+        (_, caller), *trace = caller_metadata(context)
         left_s = deadline_s - time.monotonic()
         if trace or len(request) > REQUEST_BYTES_MAX or left_s < TIME_LEFT_S_MIN:
             return await self._post(request, deadline_s, context, None)
+        address = _PEER_ADDRESS.fullmatch(caller) if isinstance(caller, str) else None
+        is_joined = address is not None and get_caller_identity(context) is None and self._joins_connections()
+        identity = address[1] if address is not None and is_joined else caller
         self._calls_in_progress[identity] += 1
         try:
             message = _parse_single_transfer(request) if self._concurrency(identity) > SEPARATE_CALLS_MAX else None
             if message is None:
                 return await self._post(request, deadline_s, context, None)
-            call = _Call(message, deadline_s, context, asyncio.get_running_loop().create_future())
+            call = _Call(message, deadline_s, context, caller, asyncio.get_running_loop().create_future())
             self._join((identity, math.frexp(left_s)[1]), call)
             answer = await call.answer
             return answer if isinstance(answer, bytes) else await self._post_again(request, call, answer)
@@ -178,7 +197,7 @@ class CallGatherer:
                 _answer_rest([call for call in calls if call.answer not in batched_answers], None)
             if batched_calls:
                 deadline_s, answer = min(call.deadline_s for call in batched_calls), partial(_answer, batched_calls)
-                answer(await self._post(request, deadline_s, batched_calls[0].context, answer))
+                answer(await self._post(request, deadline_s, _batch_context(key[0], batched_calls), answer))
         except CallFailed as error:
             fault = error.fault._replace(item=None)
         except Exception:
@@ -196,6 +215,13 @@ def _parse_single_transfer(request: bytes) -> PostTransfersRequest | None:
         return None
     is_single = (len(message.transfers), len(message.packed)) in ((1, 0), (0, RECORD_BYTES))
     return message if is_single and message.attempt <= 1 and not message.shared else None
+
+
+def _batch_context(identity: str | bytes, calls: list[_Call]) -> ServerContext:
+    callers = [call.caller for call in calls]
+    if len(set(callers)) == 1:
+        return calls[0].context
+    return cast(ServerContext, GatheredCallers(str(identity), list(map(str, callers))))
 
 
 def _build_batch(calls: list[_Call]) -> tuple[list[_Call], bytes]:

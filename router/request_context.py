@@ -5,7 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import grpc
 from google.protobuf.message import DecodeError, Message
@@ -26,6 +26,7 @@ from engine.rpc.faults import (
     time_to_answer_s,
     unreadable,
 )
+from engine.rpc.group_client import ROW_CALLERS_KEY
 from engine.rpc.process.logs import LogRateLimiter
 from engine.rpc.process.metrics import PREFIX, Histogram, histogram_metric
 from engine.rpc.process.tracing import CURRENT_SPAN, TRACEPARENT
@@ -49,11 +50,21 @@ def request_deadline_s(context: ServerContext, default_ms: int) -> float:
     return time.monotonic() + (default_ms / 1000 if remaining_s is None else time_to_answer_s(min(remaining_s, 3600.0)))
 
 
+class GatheredCallers(NamedTuple):
+    """Takes the place of a call's context for a batch whose transfers come from several unauthenticated connections."""
+
+    host: str
+    addresses: Sequence[str]
+    """The peer address of each transfer's call."""
+
+
 def caller_metadata(context: ServerContext) -> Metadata:
     """Return the metadata that identifies the caller to a node, including the request's trace context if there is one.
 
     The identity is the one that an upstream router sent, or else the peer's address.
     """
+    if isinstance(context, GatheredCallers):
+        return (CALLER_KEY, context.host), (ROW_CALLERS_KEY, " ".join(context.addresses))
     caller: str | bytes = ""
     for key, value in context.invocation_metadata() or ():
         if key == CALLER_KEY:

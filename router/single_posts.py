@@ -26,7 +26,11 @@ class SinglePostHandlers(PostHandlers):
     @cached_property
     def _gatherer(self) -> CallGatherer:
         # A gathered batch must stay small enough to count as live traffic in its groups.
-        return CallGatherer(self._post, self._limits.live_batch_transfers_max)
+        return CallGatherer(
+            self._post,
+            self._limits.live_batch_transfers_max,
+            lambda: self._directory.placement.single_group is not None,
+        )
 
     async def post_transfers(self, request: bytes, context: ServerContext) -> bytes:
         """Serve one PostTransfers call, taking and returning serialized messages."""

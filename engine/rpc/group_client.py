@@ -674,6 +674,12 @@ no bucket for a transfer, it rejects the transfer with FAILED_PRECONDITION and B
 """
 IDS_CLAIMED: Final = ("ids-claimed", "yes")
 """The metadata entry by which a router states that it has claimed a request's ids (`engine.core.id_claims`)."""
+ROW_CALLERS_KEY: Final = "postingengine-row-callers"
+"""The metadata key with which a router names the caller of each transfer of a shared batch, separated by spaces.
+
+A leader of an earlier release ignores it, and records the request's caller for every transfer.
+"""
+ROW_CALLERS_MAX: Final = 128
 MERGED_CALLS: Final = ("merged-calls", "yes")
 """The gRPC metadata entry that marks a post in which a router has merged the transfers of several small calls.
 

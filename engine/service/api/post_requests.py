@@ -13,7 +13,7 @@ from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
 from engine.rpc.batch import Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
 from engine.rpc.faults import CallFailed, Fault, with_item_index
-from engine.rpc.group_client import BULK_CALLS, MERGED_CALLS, TENTATIVE_POST
+from engine.rpc.group_client import BULK_CALLS, MERGED_CALLS, ROW_CALLERS_KEY, ROW_CALLERS_MAX, TENTATIVE_POST
 from engine.rpc.responses import (
     BatchResponse,
     Results,
@@ -29,6 +29,7 @@ from engine.service.api.callers import (
     check_routing_epoch,
     parse_request_metadata,
     peer_address,
+    truncate_identity,
 )
 from engine.service.replica import Replica
 from engine.service.upgrade import runs_upgrade_fault, upgrade_fault
@@ -62,6 +63,10 @@ def read_post_request(replica: Replica, data: bytes, context: Context, priority:
             {**index_faults_by_item(extra_faults), **index_faults_by_item(faults)}.values(), key=fault_item_index
         )
     caller = build_caller(replica, context, sender, epoch, batch.attempt, priority, is_shared=batch.is_shared)
+    if batch.is_shared and 1 < len(batch.words) <= ROW_CALLERS_MAX:
+        row_callers = dict(context.invocation_metadata() or ()).get(ROW_CALLERS_KEY)
+        if isinstance(row_callers, str) and len(identities := row_callers.split()) == len(batch.words):
+            caller = msgspec.structs.replace(caller, row_identities=tuple(map(truncate_identity, identities)))
     return PostRequest(batch, faults, caller, sender)
 
 

@@ -73,6 +73,8 @@ class Caller(msgspec.Struct, frozen=True):
     """Whether the router will itself retry the transfers that wait behind an underfunded bucket of a split account."""
     is_tentative: bool = False
     """Whether a transfer that would be refused is reported as in doubt, so that the router can send it again later."""
+    row_identities: tuple[str, ...] = ()
+    """The identity to record for each transfer of a shared batch. It is ignored if only some of them are submitted."""
 
 
 class MissingRows(NamedTuple):
@@ -133,6 +135,11 @@ class Submission:
         self.next_row = 0
         self.in_flight = 0
         self.log_index = 0
+
+    @property
+    def caller_entries(self) -> int:
+        """The most entries that this call needs in the caller table of a log record."""
+        return self.count if len(self.caller.row_identities) == self.count else 1
 
     @property
     def waiting_rows(self) -> int:

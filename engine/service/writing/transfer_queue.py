@@ -384,7 +384,8 @@ class TransferQueue:
         Returns the number of transfers in the record, or `target` if no more can be added.
         """
         now_s = self._loop.time()
-        while submissions and rows < target and len(parts) < LOG_RECORD_CALLERS_MAX:
+        callers = sum(call_slice.submission.caller_entries for call_slice in parts)
+        while submissions and rows < target:
             submission = submissions[0]
             if now_s >= submission.deadline_s or submission.has_ended():
                 # Expired work is not logged. Check both, because the expiry timer may fire slightly before the
@@ -392,8 +393,9 @@ class TransferQueue:
                 self._queue.waiting_rows -= submission.fail_unlogged_rows(deadline_passed(_DEADLINE_PASSED))
                 submissions.popleft()
                 continue
-            rows_max = _rows_max(len(parts) + 1)
-            if rows >= rows_max:
+            callers += submission.caller_entries
+            rows_max = _rows_max(callers)
+            if rows >= rows_max or callers > LOG_RECORD_CALLERS_MAX:
                 return target
             room, is_in_order = min(target, rows_max) - rows, self._must_keep_order(submission)
             if is_in_order and (room := submission.waiting_rows) > min(target, rows_max - rows) and rows:
@@ -422,18 +424,7 @@ class TransferQueue:
 
     def _encode(self, parts: list[SubmissionSlice]) -> bytes:
         pieces = [call_slice.submission.rows_bytes(call_slice.first_row, call_slice.rows) for call_slice in parts]
-        callers = [
-            RecordCaller(
-                call_slice.record_row,
-                call_slice.rows,
-                call_slice.submission.caller.identity,
-                call_slice.submission.first_seen_ns,
-                call_slice.submission.caller.attempt,
-                call_slice.is_in_order,
-                call_slice.submission.caller.is_tentative,
-            )
-            for call_slice in parts
-        ]
+        callers = [entry for call_slice in parts for entry in _caller_entries(call_slice)]
         rows = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         duplicate_summary = self._duplicates.take()
         version = (
@@ -492,6 +483,19 @@ class TransferQueue:
     def _release_capacity(self, rows: int) -> None:
         self._in_flight -= 1
         self._rows_in_flight -= rows
+
+
+def _caller_entries(call_slice: SubmissionSlice) -> list[RecordCaller]:
+    """Return the entries of a log record's caller table for one call's transfers."""
+    submission, first_row, record_row = call_slice.submission, call_slice.first_row, call_slice.record_row
+    caller, seen_ns = submission.caller, submission.first_seen_ns
+    if submission.caller_entries == 1 or call_slice.is_in_order:
+        options = caller.attempt, call_slice.is_in_order, caller.is_tentative
+        return [RecordCaller(record_row, call_slice.rows, caller.identity, seen_ns, *options)]
+    identities = caller.row_identities[first_row : first_row + call_slice.rows]
+    return [
+        RecordCaller(row, 1, identity, seen_ns, caller.attempt) for row, identity in enumerate(identities, record_row)
+    ]
 
 
 def _rows_max(callers: int) -> int:

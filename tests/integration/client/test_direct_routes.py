@@ -162,9 +162,10 @@ async def test_a_post_under_an_outdated_placement_is_posted_once_through_the_rou
     async with session(tmp_path, client_type) as current:
         await current.reach_leaders()
         (bank, _, card), _ = current.accounts
-        parse = callers._parse_metadata
-        with monkeypatch.context() as outdated:
-            outdated.setattr(callers, "_parse_metadata", lambda metadata: parse(metadata)._replace(client_epoch=0))
+        require_epoch = callers.require_epoch
+        with monkeypatch.context() as outdated:  # The leader is one epoch ahead of the client, but not of the router.
+            outdated.setattr(callers, "require_epoch", lambda epoch, replica: require_epoch(epoch - 1, replica))
+            outdated.setattr(callers, "require_placement", lambda *_: None)
             result, is_direct = await current.post(bank, card, 5, id=new_id())
         assert result.posted and not result.replayed and not is_direct
         assert (await current.call("balance", card)).posted == 5
