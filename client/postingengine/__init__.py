@@ -46,6 +46,7 @@ from postingengine.results import BatchResults, Result
 from postingengine.shares import Share, leg_id, split_by_percentages, split_by_shares
 from postingengine.statements import Basis, ChainState, Entry, PostedBalance, ReservationState, Side, StoredTransfer
 from postingengine.sync import Client
+from postingengine.totals import AccountTotal, Total, Totals
 from postingengine.transfers import Flag, Kind, Time, Transfer
 from postingengine.v1.outcomes import Outcome
 
@@ -55,6 +56,7 @@ __all__ = [
     "Account",
     "AccountFlag",
     "AccountState",
+    "AccountTotal",
     "AccountUpdate",
     "Allowance",
     "Amount",
@@ -93,6 +95,8 @@ __all__ = [
     "Step",
     "StoredTransfer",
     "Time",
+    "Total",
+    "Totals",
     "Transfer",
     "TransferEvent",
     "TransferHistory",

@@ -49,6 +49,7 @@ from postingengine.sending.routes import RecentPosts
 from postingengine.shared import flatten_pages
 from postingengine.statements import Basis, Entry, Listed, PostedBalance, StoredTransfer
 from postingengine.texts import Reference, texts_of
+from postingengine.totals import ACCOUNTS_MAX, Totals, TotalsReader
 from postingengine.tracing import ClientTracing, Tracer
 from postingengine.transfers import Kind, Time, Transfer, follower, pack_transfer, time_ns
 from postingengine.v1 import posting_service_pb2 as api
@@ -368,6 +369,39 @@ class AsyncClient(Posting):
                 [account], {response.read_at.group: response.read_at.log_index}, deadline_s
             )
         return posted_balance(response, 0 if state is None else state.balance.scale)
+
+    async def totals(
+        self,
+        *,
+        name: str = "",
+        codes: Iterable[int] = (),
+        ledger: LedgerName = 0,
+        at: Time | None = None,
+        from_time: Time = 0,
+        basis: Basis = Basis.BOOKED,
+        accounts_max: int = ACCOUNTS_MAX,
+        timeout_s: float | None = None,
+    ) -> Totals:
+        """Add up the posted balances of the matching accounts per ledger, at one point in time.
+
+        Each transfer counts on both sides or on neither, even while payments run.
+
+        - `name`: an exact name, or a prefix that ends in an asterisk. Case and accents matter.
+        - `codes`, `ledger`: only accounts with these values.
+        - `at`: the time of the totals, inclusive. None or a future time means now.
+        - `from_time`: the start of a period, inclusive. Earlier entries form the opening balance.
+        - `basis`: whether the times refer to the booking time or to the value date.
+        - `accounts_max`: if the search finds more accounts, raise `InvalidRequest` with the reason TOO_MANY_ACCOUNTS.
+
+        The call makes several requests, each with its own `timeout_s`. Totals for a past time take one request per
+        account. If a group is unavailable, the call raises `Fault` instead of returning a partial total.
+        """
+        ledger_number = await self._resolve_ledger(ledger, timeout_s)
+        search = accounts_request({"name": name, "codes": codes, "with_kept": True}, ledger_number)
+        reader = TotalsReader(self._get_loop_state().reads, search, accounts_max, partial(self._deadline_s, timeout_s))
+        return await reader.read(
+            time_ns(from_time, "from_time"), None if at is None else time_ns(at, "at"), Basis(basis)
+        )
 
     async def statement_pages(
         self,

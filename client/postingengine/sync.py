@@ -19,7 +19,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Unpack
 import grpc
 
 from postingengine.accounts import Ledgers, by_name, measured, no_ledger
-from postingengine.aio import TIMEOUT_S, AsyncClient, limit_of
+from postingengine.aio import TIMEOUT_S, TIMEOUT_S_MAX, AsyncClient, limit_of
 from postingengine.amounts import Amount, LedgerName
 from postingengine.certificates import Pem, Shown, chosen
 from postingengine.events import Event, EventBatch
@@ -72,12 +72,17 @@ def _run_in_caller_thread(
 
 def _run_on_loop(
     method: Callable[Concatenate[AsyncClient, Arguments], Coroutine[Any, Any, Value]],
+    *,
+    timeout_is_per_request: bool = False,
 ) -> "Callable[Concatenate[Client, Arguments], Value]":
-    """Wrap an `AsyncClient` method as a `Client` method that runs on the background event loop."""
+    """Wrap an `AsyncClient` method as a `Client` method that runs on the background event loop.
+
+    Set `timeout_is_per_request` for a method that makes many requests, and may therefore take longer than `timeout_s`.
+    """
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
-        limit_s = self._limit_s(kwargs)
+        limit_s = TIMEOUT_S_MAX if timeout_is_per_request else self._limit_s(kwargs)
         return self._call(method(self._client, *args, **kwargs), limit_s)
 
     return call
@@ -319,6 +324,7 @@ class Client:
     balances = _run_on_loop(AsyncClient.balances)
     what_is_left = _run_on_loop(AsyncClient.what_is_left)
     balance_at = _run_on_loop(AsyncClient.balance_at)
+    totals = _run_on_loop(AsyncClient.totals, timeout_is_per_request=True)
     statement = _iterate_pages_on_loop(AsyncClient.statement_pages, AsyncClient.statement)
     transfers = _run_on_loop(AsyncClient.transfers)
     ledgers = _run_on_loop(AsyncClient.ledgers)
