@@ -29,6 +29,7 @@ COMMANDS_BY_TASK: Final = {
         "accounts": ("cli.ledger.accounts", "accounts"),
         "post": ("cli.ledger.post", "post"),
         "balance": ("cli.ledger.accounts", "balance"),
+        "totals": ("cli.ledger.totals", "totals"),
         "statement": ("cli.ledger.statement", "statement"),
         "transfer": ("cli.ledger.transfer", "transfer"),
         "transfers": ("cli.ledger.transfers", "transfers"),

@@ -182,6 +182,14 @@ basis_option = click.option(
     show_default=True,
     help="Use the time when the engine booked each transfer (booked), or its value date (value).",
 )
+chart_option = click.option(
+    "--chart",
+    "chart_path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    envvar="POSTING_ENGINE_CHART",
+    help="Chart of accounts, which gives codes a name and a normal side. Defaults to chart.toml in --folder. "
+    "[env: POSTING_ENGINE_CHART]",
+)
 stale_option = click.option(
     "--stale",
     "consistency",

@@ -1,0 +1,152 @@
+"""The `totals` command, which adds up the balances of many accounts at one point in time."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import get_args
+from unicodedata import normalize
+
+import click
+
+from apps.common.chart import CODE_MAX, load_chart
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.target import ClusterTarget, default_server_address
+from apps.common.totals_report import (
+    BALANCE_COLUMNS,
+    LABEL_COLUMNS,
+    PERIOD_COLUMNS,
+    Grouping,
+    LedgerReport,
+    ReportLine,
+    build_reports,
+    format_cells,
+    render_totals_csv,
+    reporting_faults,
+)
+from apps.common.values import format_timestamp, id_text
+from cli.options import TIME, basis_option, chart_option, server_options
+from postingengine import Basis, Client
+from postingengine.totals import ACCOUNTS_MAX, WILDCARD
+
+
+@click.command()
+@click.option("--name", default="", help="Only accounts with exactly this name, or this prefix if it ends in *.")
+@click.option(
+    "--code", "codes", type=click.IntRange(0, CODE_MAX), multiple=True, help="Only this account code. May be repeated."
+)
+@click.option("--ledger", help="Only this ledger, by code or number.")
+@click.option("--at", "at_ns", type=TIME, help="Time of the totals (inclusive), in UTC. A date means its start.")
+@click.option(
+    "--from",
+    "from_ns",
+    type=TIME,
+    default=0,
+    help="Also show the opening balance at this time, and the movements since.",
+)
+@basis_option
+@click.option(
+    "--by",
+    "grouping",
+    type=click.Choice(get_args(Grouping)),
+    default="ledger",
+    show_default=True,
+    help="Show one line per ledger, account code, next level of the names, or account.",
+)
+@click.option(
+    "--accounts-max",
+    type=click.IntRange(1),
+    default=ACCOUNTS_MAX,
+    show_default=True,
+    help="Fail without a total if the search finds more accounts.",
+)
+@chart_option
+@click.option("--csv", "as_csv", is_flag=True, help="Print CSV for spreadsheets, not a table.")
+@json_option
+@server_options
+def totals(
+    target: ClusterTarget,
+    name: str,
+    codes: tuple[int, ...],
+    ledger: str | None,
+    at_ns: int | None,
+    from_ns: int,
+    basis: str,
+    grouping: Grouping,
+    accounts_max: int,
+    chart_path: Path | None,
+    as_csv: bool,
+    as_json: bool,
+) -> None:
+    """Add up account balances at one point in time.
+
+    The totals count each posted transfer on both sides or on neither, even while payments run. Debit balances and
+    credit balances are shown separately. "Balance" is their difference, positive on the side that the last column
+    names. Without filters, `--by code` prints a trial balance.
+
+    If a group is unavailable, the command fails instead of printing a partial total.
+
+    Example: `posting-engine totals --name 'Sellers:*' --at 2026-12-01`
+    """
+    if as_csv and as_json:
+        raise click.UsageError("--csv and --json cannot be combined: choose one")
+    chart, address = load_chart(chart_path, target.folder), target.server or default_server_address(target.folder)
+    with target.connect() as server:
+        ledger_number = 0 if ledger is None else server.ledger(ledger).number
+    with (
+        reporting_faults("or raise --accounts-max"),
+        Client(address, credentials=target.load_identity(), timeout_s=target.deadline) as client,
+    ):
+        result = client.totals(
+            name=name,
+            codes=codes,
+            ledger=ledger_number,
+            at=at_ns,
+            from_time=from_ns,
+            basis=Basis[basis.upper()],
+            accounts_max=accounts_max,
+        )
+    reports = build_reports(result, grouping, chart, normalize("NFC", name).removesuffix(WILDCARD))
+    if not reports:
+        click.echo(
+            "no such account existed at that time; names must match exactly, and a prefix must end in *", err=True
+        )
+    if as_csv:
+        click.echo(render_totals_csv(reports, grouping, from_ns, result.at, basis), nl=False)
+    elif as_json:
+        period = {"from": format_timestamp(from_ns) if from_ns else None, "at": format_timestamp(result.at)}
+        print_json(period | {"basis": basis, "ledgers": [_report_to_json(report, grouping) for report in reports]})
+    elif reports:
+        _print_reports(reports, grouping, has_period=bool(from_ns))
+        print_line(f"{'value dates' if basis == 'value' else 'booked'} up to {format_timestamp(result.at)}")
+
+
+def _print_reports(reports: Sequence[LedgerReport], grouping: Grouping, *, has_period: bool) -> None:
+    numbers = ("accounts", *(PERIOD_COLUMNS if has_period else ()), *BALANCE_COLUMNS)
+    labels = LABEL_COLUMNS[grouping]
+    rows = []
+    for report in reports:
+        rows += [format_cells(line) for line in report.lines]
+        if labels:
+            rows.append(format_cells(report.summary) | {labels[0]: "total"})
+    # A column with the heading "account" would show the names a second time.
+    columns = ("ledger", *labels, *numbers, "side")
+    headings = ["id" if column == "account" else column for column in columns]
+    print_table(headings, [[row[column] for column in columns] for row in rows], numbers=numbers)
+
+
+def _report_to_json(report: LedgerReport, grouping: Grouping) -> dict[str, object]:
+    ledger = report.summary.total.ledger
+    fields = {"ledger": ledger.ledger, "ledger_code": ledger.code, "scale": ledger.scale} | _sums_to_json(
+        report.summary
+    )
+    return fields if grouping == "ledger" else fields | {"lines": [_line_to_json(line) for line in report.lines]}
+
+
+def _line_to_json(line: ReportLine) -> dict[str, object]:
+    name, account, code = line.label
+    return {"name": name, "account": id_text(account) if account else None, "code": code} | _sums_to_json(line)
+
+
+def _sums_to_json(line: ReportLine) -> dict[str, object]:
+    """Return a line's sums. As in every JSON output, a balance is credits minus debits, whatever the chart says."""
+    names = ("accounts", "opening", "debits", "credits", "debit_balance", "credit_balance", "balance")
+    return {name: getattr(line.total, name) for name in names} | {"normal_side": line.side}
