@@ -2,14 +2,16 @@
 
 import asyncio
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import click
 
+from apps.common.chart import load_chart
 from apps.common.extras import import_extra
 from apps.common.output import print_line
 from apps.common.target import ClusterTarget
-from cli.options import server_options
+from cli.options import chart_option, server_options
 from engine.config import split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process.process import ProcessLifetime
@@ -25,12 +27,20 @@ HEALTH: Final = "health"
 @click.option("--port", type=click.IntRange(1, 65535), help="Port to serve on, in place of the port in --listen.")
 @click.option("--host", "hosts", multiple=True, help="Additional host name that browsers may use. May be repeated.")
 @click.option("--only", type=click.Choice([HEALTH]), help="Show only cluster health, without accounts or amounts.")
+@chart_option
 @partial(server_options, waits=False)
-def console(target: ClusterTarget, listen: str, port: int | None, hosts: tuple[str, ...], only: str | None) -> None:
+def console(
+    target: ClusterTarget,
+    listen: str,
+    port: int | None,
+    hosts: tuple[str, ...],
+    only: str | None,
+    chart_path: Path | None,
+) -> None:
     """Serve a read-only web view of the cluster.
 
-    The console shows health, load, accounts and the history of each transfer. It queries each node directly, so it
-    keeps working while part of the cluster is down.
+    The console shows health, load, accounts, trial balances and the history of each transfer. It queries each node
+    directly, so it keeps working while part of the cluster is down.
 
     In a secure cluster, visitors present a certificate or token and see what their roles allow. The console's own
     certificate needs the read and audit roles. In any other cluster, the console listens only on loopback.
@@ -46,6 +56,7 @@ def console(target: ClusterTarget, listen: str, port: int | None, hosts: tuple[s
     import_extra("apps.console.server", "console")
     from apps.console import server as console_server
 
+    chart = load_chart(chart_path, target.folder)
     secure = console_server.secure_config(target)
     if secure is None and not is_loopback(host):
         message = (
@@ -62,6 +73,6 @@ def console(target: ClusterTarget, listen: str, port: int | None, hosts: tuple[s
         endpoint = console_server.ConsoleEndpoint(
             host, port, {*LOOPBACK_HOSTS, host.lower(), *(name.lower() for name in hosts)}
         )
-        await console_server.serve(target, endpoint, lifetime, print_address, only_health=only == HEALTH)
+        await console_server.serve(target, endpoint, lifetime, print_address, only_health=only == HEALTH, chart=chart)
 
     asyncio.run(serve())

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
@@ -23,9 +24,11 @@ from starlette.responses import (
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
+from apps.common.chart import ChartOfAccounts
 from apps.common.cluster_reader import ClusterReader
 from apps.common.connection import STALE
-from apps.common.values import NS_PER_S, TIME_NS_MAX, id_text, parse_id
+from apps.common.totals_report import render_totals_csv
+from apps.common.values import NS_PER_S, TIME_NS_MAX, format_timestamp, id_text, parse_id
 from apps.console.live import LiveFeed, PollResult, ServerPool
 from apps.console.queries import (
     SEARCH_RESULTS_MAX,
@@ -37,6 +40,15 @@ from apps.console.queries import (
     build_audit_report,
 )
 from apps.console.rendering import Renderer
+from apps.console.reports import (
+    ACCOUNT_BROWSER,
+    DISPLAYED_LINES_MAX,
+    TRIAL_BALANCE,
+    Report,
+    ReportPage,
+    ReportQuery,
+    ReportReader,
+)
 from apps.console.views import ACCOUNT_FRAGMENTS, HEALTH_FRAGMENTS, balance_curve, build_live_context, render_fragments
 from apps.console.visitors import UNRESTRICTED_VISITOR, VISITOR_SCOPE_KEY, Visitor
 from apps.statements.spreadsheet import render_entries_csv
@@ -54,10 +66,18 @@ PAGES: Final = (
     ("/load", "Load"),
     ("/open", "Open"),
     ("/books", "Books"),
+    ("/trial-balance", "Trial balance"),
+    ("/accounts", "Accounts"),
     ("/subscriptions", "Subscriptions"),
 )
-HTTP_STATUS_BY_EXIT_CODE: Final = {ExitCode.REFUSED: 403, ExitCode.UNREACHABLE: 503, ExitCode.INCOMPLETE: 503}
+HTTP_STATUS_BY_EXIT_CODE: Final = {
+    ExitCode.USAGE: 400,
+    ExitCode.REFUSED: 403,
+    ExitCode.UNREACHABLE: 503,
+    ExitCode.INCOMPLETE: 503,
+}
 """The HTTP status of the error page for each exit code."""
+ABSOLUTE_LINK: Final = re.compile(r'\b(href|src|action|data-root)="/')
 
 RequestHandler = Callable[[Request], Awaitable[Response]]
 
@@ -73,12 +93,19 @@ class Console:
         queries: PageQueries,
         *,
         only_health: bool,
+        chart: ChartOfAccounts,
     ) -> None:
         """Create the application. `reader` returns a new cluster reader for each audit."""
         self._live, self._reader, self._servers, self._only_health = live, reader, servers, only_health
-        self._queries = queries
+        self._queries, self._chart, self._reports = queries, chart, ReportReader(chart)
         pages = HEALTH_PAGES if only_health else PAGES
-        self._renderer = Renderer(only_health=only_health, pages=pages, found_max=SEARCH_RESULTS_MAX)
+        self._renderer = Renderer(
+            only_health=only_health,
+            pages=pages,
+            found_max=SEARCH_RESULTS_MAX,
+            lines_max=DISPLAYED_LINES_MAX,
+            chart=chart,
+        )
         self._fragment_names = HEALTH_FRAGMENTS if only_health else (*HEALTH_FRAGMENTS, *ACCOUNT_FRAGMENTS)
         self._audit_lock, self._cached_audit = asyncio.Lock(), cast(AuditReport | None, None)
         self._stream_count = 0
@@ -108,6 +135,9 @@ class Console:
                 self._route("/account/{id}", self._account_page),
                 self._route("/account/{id}/statement.csv", self._statement_download),
             ]
+            for page in (TRIAL_BALANCE, ACCOUNT_BROWSER):
+                routes.append(self._route(f"/{page.name}", partial(self._report_page, page)))
+                routes.append(self._route(f"/{page.name}.csv", partial(self._report_download, page)))
         not_found = self._with_error_pages(_raise_not_found)
 
         async def elsewhere(request: Request, _: Exception) -> Response:
@@ -212,6 +242,40 @@ class Console:
             request, "books", books=report if ledgers is None or not report else report.restrict_to_ledgers(ledgers)
         )
 
+    async def _report_page(self, page: ReportPage, request: Request) -> Response:
+        """Show a report. A failure appears below the form, so that the visitor can change the query."""
+        query = ReportQuery.from_parameters(page, request.query_params)
+        report, problem, status = None, "", 200
+        try:
+            report = await self._read_report(page, query, request)
+        except ValueError as error:
+            problem, status = str(error), 400
+        except EngineStopped as error:
+            problem, status = str(error), HTTP_STATUS_BY_EXIT_CODE.get(error.code, 500)
+        allowed = _visitor(request).ledgers(Role.READ, Role.AUDIT)
+        ledgers = self._renderer.ledgers.values()
+        choices = [(ledger.ledger, ledger.code) for ledger in ledgers if allowed is None or ledger.ledger in allowed]
+        return await self._render_page(
+            request, page.name, status, page=page, filters=query, report=report, problem=problem, ledger_choices=choices
+        )
+
+    async def _report_download(self, page: ReportPage, request: Request) -> Response:
+        query = ReportQuery.from_parameters(page, request.query_params)
+        report = await self._read_report(page, query, request)
+        text = await asyncio.to_thread(
+            render_totals_csv, report.ledgers, report.grouping, report.from_ns, report.at_ns, report.basis
+        )
+        name = f'attachment; filename="{page.name}-{format_timestamp(report.at_ns)[:10]}.csv"'
+        # The byte-order mark makes spreadsheets read the names as UTF-8.
+        return Response(text.encode("utf-8-sig"), headers={"Content-Disposition": name}, media_type="text/csv")
+
+    async def _read_report(self, page: ReportPage, query: ReportQuery, request: Request) -> Report:
+        result = await self._live.latest_result()
+        self._update_ledgers(result)
+        return await self._reports.read(
+            page, query, _visitor(request), self._servers.router(result and result.snapshot)
+        )
+
     async def _search_page(self, request: Request) -> Response:
         query = request.query_params.get("q", "").strip()
         search = SearchQuery.parse(query)
@@ -238,7 +302,7 @@ class Console:
     async def _account_page(self, request: Request) -> Response:
         at_ns = time.time_ns()
         requested_id, until_ns, details = await self._read_requested_account(request)
-        curve, query = balance_curve(details, self._renderer.ledgers), id_text(requested_id)
+        curve, query = balance_curve(details, self._renderer.ledgers, self._chart), id_text(requested_id)
         context: dict[str, Any] = {"found": details, "until_ns": until_ns, "curve": curve, "at_ns": at_ns}
         return await self._render_page(request, "account", wanted=requested_id, query=query, **context)
 
@@ -300,4 +364,4 @@ def make_links_relative(path: str, markup: str) -> str:
     `static/console.js` does the same for live updates.
     """
     root = "../" * (path.count("/") - 1) or "./"
-    return markup.replace('="/', f'="{root}')
+    return ABSOLUTE_LINK.sub(rf'\1="{root}', markup)

@@ -19,6 +19,7 @@ from apps.common.references import TEXT_PREFIX, Reference, candidate_references
 from apps.common.transfer_history import PayerFunds, funds_at_refusal
 from apps.common.values import NS_PER_S, NS_PER_US, id_text, parse_id
 from apps.console.visitors import UNRESTRICTED_VISITOR, Visitor
+from engine.core.name_pattern import WILDCARD
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.ids import NAME_PREFIX
@@ -130,6 +131,8 @@ def _has_enough_entries(response: ListEntriesResponse) -> bool:
 
 
 SEARCH_RESULTS_MAX: Final = 100
+WORD_SEARCH_PAGES_MAX: Final = 8
+"""The most pages that a search for a word of a name reads. A group examines up to 65,536 names per page."""
 DISPLAYED_ENTRIES: Final = 50
 RESERVATIONS_MAX: Final = 100
 NAME_LOOKUP_TIMEOUT_S: Final = 0.4
@@ -182,11 +185,15 @@ class SearchResults(NamedTuple):
     """The payers and payees of the transfers, by id."""
     is_partial: bool
     """Whether results may be missing because a group did not respond."""
+    word_matches: Sequence[AccountAnswer] = ()
+    """If nothing else matches, the accounts whose names have a word that starts with the search text."""
+    more_word_matches: bool = False
+    """Whether the search for a word stopped before it had examined all names."""
 
     @property
     def is_empty(self) -> bool:
         """Whether the search matched nothing."""
-        return not any(self[:4])
+        return not any(self[:4]) and not self.word_matches and not self.more_word_matches
 
     @property
     def single_result_path(self) -> str:
@@ -282,7 +289,14 @@ class PageQueries:
         transfers_shown = [record.transfer for record in (*stored_transfers, *by_reference[0])]
         sides = {side for transfer in transfers_shown for side in (transfer.debit_account, transfer.credit_account)}
         parties = readable_by(visitor, self.read_accounts(server, sides, is_partial=calls.is_partial))
-        return SearchResults(stored_transfers, list(accounts_by_id.values()), *by_reference, parties, calls.is_partial)
+        results = SearchResults(
+            stored_transfers, list(accounts_by_id.values()), *by_reference, parties, calls.is_partial
+        )
+        # A search for a word examines every name, so it runs only as a last resort.
+        if not results.is_empty or search.id or calls.is_partial or WILDCARD in search.name:
+            return results
+        word_matches, has_more = _find_by_word(calls, search.name, visitor.ledgers(Role.READ))
+        return results._replace(word_matches=word_matches, more_word_matches=has_more, is_partial=calls.is_partial)
 
     def read_accounts(self, server: Server, ids: Iterable[bytes], *, is_partial: bool) -> dict[bytes, AccountMessage]:
         """Return accounts by id, for their names. Pass the result through `readable_by` before showing it.
@@ -429,6 +443,27 @@ class _ConcurrentCalls:
         """Return the accounts in a response, and record any unavailable group."""
         self.is_partial |= any(is_group_unavailable(result.fault) for result in response.accounts)
         return [result for result in response.accounts if result.HasField("state")]
+
+
+def _find_by_word(
+    calls: _ConcurrentCalls, text: str, ledgers: Collection[int] | None
+) -> tuple[list[AccountAnswer], bool]:
+    """Return the accounts whose names have a word that starts with `text`, and whether there may be more.
+
+    `ledgers` are the ledgers that the visitor may read, or None for all.
+    """
+    matches, pages_left = list[AccountAnswer](), WORD_SEARCH_PAGES_MAX
+    for ledger in [0] if ledgers is None else sorted(ledgers):
+        request = ListAccountsRequest(name=f"{WILDCARD}{text}{WILDCARD}", ledger=ledger, page_size=SEARCH_RESULTS_MAX)
+        while True:
+            if not pages_left or len(matches) >= SEARCH_RESULTS_MAX:
+                return matches, True
+            page = calls("ListAccounts", request, ListAccountsResponse())()
+            matches += [account for account in calls.extract_accounts(page) if account.state.account.name]
+            pages_left, request.page_token = pages_left - 1, page.next_page_token
+            if not page.next_page_token:
+                break
+    return matches, False
 
 
 def _find_by_reference(

@@ -9,6 +9,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 
 from apps.common.account_display import flag_names, reserved_amounts, velocity_limits
+from apps.common.chart import on_side
 from apps.common.cluster_reader import DECISIONS
 from apps.common.connection import enum_value_name
 from apps.common.output import read_member_docstrings
@@ -28,6 +29,7 @@ from engine.core.records import AMOUNT_ALL
 from engine.formatting import escape_for_terminal
 from postingengine.amounts import signed, uint128, unsigned
 from postingengine.v1 import outcome_pb2, outcomes
+from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import TransferEvent, TransferStep
 from postingengine.v1.transfer_pb2 import StoredTransfer
@@ -65,6 +67,9 @@ STEP_DESCRIPTIONS: Final = {
     TransferStep.TRANSFER_STEP_REFUSAL_NOTED: "noted that the {} was refused",
     TransferStep.TRANSFER_STEP_EXPIRED: "ended the {} at its deadline",
 }
+BALANCE_LIMITS: Final = frozenset(
+    {AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS, AccountFlag.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS}
+)
 DURATION_UNITS: Final = ((86_400, "d"), (3600, "h"), (60, "min"))
 SIZE_UNITS: Final = ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 DECIMAL_PLACE_THRESHOLD: Final = 10
@@ -104,11 +109,7 @@ class Renderer:
         details = self.ledgers.get(ledger)
         if to_minor_units(value) == AMOUNT_ALL:
             return "all that is left"
-        integer_part, point, fraction = format_amount(to_minor_units(value), details.scale if details else 0).partition(
-            "."
-        )
-        sign, digits = integer_part[: integer_part.startswith("-")], integer_part.lstrip("-")
-        return f"{sign}{int(digits):,}{point}{fraction} {self._ledger_code(ledger)}"
+        return f"{format_number(to_minor_units(value), details.scale if details else 0)} {self._ledger_code(ledger)}"
 
     def _ledger_code(self, ledger: int) -> str:
         return self.ledgers[ledger].code if ledger in self.ledgers else f"ledger {ledger}"
@@ -119,6 +120,12 @@ def to_minor_units(value: int | Uint128 | Int128) -> int:
     if isinstance(value, int):
         return value
     return signed(value) if isinstance(value, Int128) else unsigned(value)
+
+
+def format_number(minor_units: int, scale: int) -> str:
+    """Format an amount in major units with thousands separators, such as "-1,250.00"."""
+    integer_part, point, fraction = format_amount(abs(minor_units), scale).partition(".")
+    return f"{'-' if minor_units < 0 else ''}{int(integer_part):,}{point}{fraction}"
 
 
 def format_duration(value: float) -> str:
@@ -189,11 +196,14 @@ FILTERS: Final = {
     "did": _describe_step,
     "ending": _describe_outcome,
     "flags": lambda flags: [name.replace("-", " ") for name in flag_names(flags)],
+    "has_balance_limit": lambda account: not BALANCE_LIMITS.isdisjoint(account.flags),
     "heard": lambda age: "Never heard by this console" if age is None else f"Last heard {format_duration(age)} ago",
     "id": lambda value: id_text(bytes(value)),
     "limits": lambda account: [(name, uint128(most)) for name, most in velocity_limits(account).items()],
     "moved": display_amount,
     "ms": lambda value: _format_measurement(value, " ms"),
+    "number": format_number,
+    "on_side": lambda balance, side: on_side(to_minor_units(balance), side),
     "outcome": _event_outcome_label,
     "peer": lambda name: name.removeprefix("ipv4:"),
     "percent": lambda value: _format_measurement(value, " %"),

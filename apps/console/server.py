@@ -14,6 +14,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from apps.cluster_watch.watch import open_poller
+from apps.common.chart import ChartOfAccounts
 from apps.common.cluster_file import FILE_NAME, load_folder_config
 from apps.common.target import ClusterTarget
 from apps.console.application import Console
@@ -148,6 +149,7 @@ async def serve(
     on_ready: Callable[[], None],
     *,
     only_health: bool,
+    chart: ChartOfAccounts,
 ) -> None:
     """Serve the console until `lifetime` ends. Raises `EngineStopped`.
 
@@ -163,7 +165,7 @@ async def serve(
     with open_poller(target) as poller:
         servers, queries = ServerPool(target.server, identity), PageQueries()
         live = LiveFeed(poller, only_health=only_health, read_accounts=partial(servers.read_accounts, queries))
-        console = Console(live, poller.reader, servers, queries, only_health=only_health)
+        console = Console(live, poller.reader, servers, queries, only_health=only_health, chart=chart)
         background: list[Coroutine[None, None, None]] = [live.run()]
         application: ASGIApp = console.application()
         if secure is not None and security is not None:

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from apps.cluster_watch.history import PLOT_LINES_MAX, MetricsHistory
 from apps.cluster_watch.snapshot import ClusterSnapshot, OpenList
+from apps.common.chart import ChartOfAccounts, on_side
 from apps.common.values import NS_PER_S
 from apps.console.live import LiveFeed, PollResult
 from apps.console.queries import AccountDetails, readable_by
@@ -51,18 +52,20 @@ def render_fragments(renderer: Renderer, context: dict[str, Any], names: Collect
     return {name: renderer.render(f"live/{name}", **context) for name in names}
 
 
-def balance_curve(details: AccountDetails, ledgers: Mapping[int, Ledger]) -> list[list[float]]:
-    """Return the balance plot's series: entry times in seconds, and running balances in major units.
+def balance_curve(details: AccountDetails, ledgers: Mapping[int, Ledger], chart: ChartOfAccounts) -> list[list[float]]:
+    """Return the balance plot's series: entry times in seconds, and running balances in major units on the account's
+    normal side.
 
     Returns an empty list if there are too few entries to plot.
     """
-    if len(details.lines) < CURVE_ENTRIES_MIN:
+    if details.answer is None or len(details.lines) < CURVE_ENTRIES_MIN:
         return []
     ledger = ledgers.get(details.lines[0].ledger)
+    side = chart.look_up(details.answer.state.account.code).normal
     unit = 10 ** (ledger.scale if ledger else 0)
     return [
         [entry.timestamp / NS_PER_S for entry in details.lines],
-        [signed(entry.running_balance) / unit for entry in details.lines],
+        [on_side(signed(entry.running_balance), side) / unit for entry in details.lines],
     ]
 
 

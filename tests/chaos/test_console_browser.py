@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +27,7 @@ pytestmark = [
 ]
 
 PAGES: Final = ("/", "/load", "/open", "/books", "/subscriptions")
+REPORTS: Final = ("/trial-balance", "/trial-balance?start=2020-01-01&by=account", "/accounts?start=2020-01-01")
 SCHEME: Final = "http"
 PHONE: Final = {"width": 360, "height": 740}
 SCREENSHOT: Final = "CONSOLE_SCREENSHOT"
@@ -61,6 +63,7 @@ def payments(cluster: Cluster) -> list[str]:
 
 @pytest.fixture(scope="module")
 def address(cluster: Cluster, payments: list[str]) -> str:
+    (cluster.folder / "chart.toml").write_text('100 = { name = "Cash", normal = "debit" }')
     port, output = free_port(), cluster.folder / "console.txt"
     output.touch()
     arguments = ["console", "--folder", str(cluster.folder), "--listen", f"{LOOPBACK}:{port}"]
@@ -110,7 +113,7 @@ class Window:
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_every_page_fits_on_a_phone(chromium: Any, address: str, payments: list[str], scheme: str) -> None:
     with Window(chromium, address, viewport=PHONE, color_scheme=scheme) as window:
-        for path in (*PAGES, f"/transfer/{payments[-1]}", f"/account/{ALICE}", f"/find?q={INVOICE}"):
+        for path in (*PAGES, f"/transfer/{payments[-1]}", f"/account/{ALICE}", f"/find?q={INVOICE}", *REPORTS):
             window.page.goto(path)
             assert window.page.locator("h1").count() == 1
             widths = window.page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
@@ -128,6 +131,37 @@ def test_a_payment_is_found_by_keyboard_alone(chromium: Any, address: str, payme
         assert "Posted" in page.locator(".outcome").inner_text()
         page.keyboard.press("Tab")
         assert page.evaluate("document.activeElement.textContent") == "Skip to the page"
+
+
+def test_an_accountant_goes_from_the_trial_balance_to_an_account(chromium: Any, cluster: Cluster, address: str) -> None:
+    cash, ann, bob = (id_of_name(name) for name in ("Assets:Bank:Main", "Sellers:EU:Ann", "Sellers:US:Bob"))
+    with Client(cluster.router, timeout_s=60) as client:
+        client.create_accounts([Account(cash, 1, code=100), Account(ann, 1, code=210), Account(bob, 1, code=210)])
+        for seller, amount, month in ((ann, 120_000, 1), (bob, 3_450, 2), (bob, 99, 3)):
+            assert client.post(cash, seller, amount, ledger=1, effective_at=datetime(2025, month, 5, tzinfo=UTC)).posted
+    with Window(chromium, address) as window:
+        page = window.page
+        page.goto("/")
+        page.get_by_role("link", name="Trial balance").click()
+        page.get_by_label("From").fill("2025-02-01")
+        page.get_by_label("To the end of").fill("2025-02-28")
+        page.get_by_label("Dates by").select_option("value")
+        page.get_by_role("button", name="Show").click()
+        page.wait_for_url("**/trial-balance?*")
+        cash_line = " ".join(page.get_by_role("row", name="100 Cash").inner_text().split())
+        assert cash_line == "100 Cash 1 1,200.00 Dr 34.50 0.00 1,234.50 1,234.50 Dr"
+        assert page.get_by_text("Debits equal credits").is_visible()
+        with page.expect_download() as download:
+            page.get_by_role("link", name="Download CSV").click()
+        assert download.value.suggested_filename == "trial-balance-2025-02-28.csv"
+        assert ",100,Cash,1,1200.00,34.50,0.00,1234.50,0.00,1234.50,debit," in Path(download.value.path()).read_text()
+
+        for link in ("100 Cash", "Assets", "Bank"):
+            page.get_by_role("link", name=link).click()
+        page.get_by_role("link", name="Main").wait_for()
+        assert "1,234.50 Dr" in page.locator("tfoot").inner_text(), "the links keep the dates"
+        page.get_by_role("link", name="Main").click()
+        assert page.locator(".sums").inner_text().split()[:3] == ["debit", "balance", "1,235.49"]
 
 
 def test_all_windows_of_a_browser_share_one_stream(chromium: Any, address: str) -> None:

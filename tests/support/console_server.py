@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from apps.common.chart import load_chart
 from apps.common.target import ClusterTarget
 from apps.console.server import ConsoleEndpoint, serve
 from engine.rpc.process.process import ProcessLifetime
@@ -64,7 +65,8 @@ async def console(folder: Path, *, only_health: bool = False) -> AsyncIterator[S
     lifetime, is_up, port = ProcessLifetime(), asyncio.Event(), free_port()
     place = ConsoleEndpoint(LOOPBACK, port, {LOOPBACK, "localhost"})
     target = ClusterTarget(None, folder, 1.0, None, None, None, None)
-    serving = asyncio.create_task(serve(target, place, lifetime, is_up.set, only_health=only_health))
+    chart = load_chart(None, folder)
+    serving = asyncio.create_task(serve(target, place, lifetime, is_up.set, only_health=only_health, chart=chart))
     waiting = asyncio.create_task(is_up.wait())
     await asyncio.wait({serving, waiting}, return_when=asyncio.FIRST_COMPLETED)
     try:

@@ -1,0 +1,165 @@
+"""The queries behind the trial balance and the account browser."""
+
+import asyncio
+from collections.abc import Collection, Mapping
+from datetime import date, timedelta
+from typing import Final, NamedTuple, cast
+from unicodedata import normalize
+from urllib.parse import urlencode
+
+from apps.common.chart import CODE_MAX, ChartOfAccounts
+from apps.common.connection import Server
+from apps.common.totals_report import LEVEL_SEPARATOR, Grouping, LedgerReport, build_reports, reporting_faults
+from apps.common.values import day_start_ns
+from apps.console.visitors import Visitor
+from engine.core.roles import Role
+from engine.exit_codes import EngineStopped, ExitCode
+from postingengine import AsyncClient, Basis
+from postingengine.totals import WILDCARD
+
+REPORT_ACCOUNTS_MAX: Final = 20_000
+"""The most accounts in one report. It is lower than the command's limit, because a visitor waits for the page."""
+REPORT_TIMEOUT_S: Final = 120.0
+"""Time limit for a report, including the wait for its turn."""
+REQUEST_TIMEOUT_S: Final = 5.0
+CONCURRENT_REPORTS_MAX: Final = 2
+"""Reports that are read at once, so that visitors cannot overload the cluster. Further reports wait."""
+DISPLAYED_LINES_MAX: Final = 500
+"""The most lines per ledger on a page. The totals and the CSV file always cover all lines."""
+DATE_MAX: Final = date(2261, 12, 31)
+
+
+class ReportPage(NamedTuple):
+    """A page that shows totals."""
+
+    name: str
+    """The page's path without the slash, and the name of its template."""
+    grouping: Grouping
+    """The lines that the page shows unless the visitor asks for single accounts."""
+
+
+TRIAL_BALANCE: Final = ReportPage("trial-balance", "code")
+ACCOUNT_BROWSER: Final = ReportPage("accounts", "level")
+
+
+class ReportQuery(NamedTuple):
+    """The parameters of a report, as a visitor's form sends them. An empty text selects the default."""
+
+    start: str = ""
+    """The first day of the period, in UTC."""
+    end: str = ""
+    """The last day of the period, inclusive."""
+    basis: str = ""
+    ledger: str = ""
+    by: str = ""
+    prefix: str = ""
+    """The start of the account names. Only the account browser uses it."""
+    code: str = ""
+    """The account code. Only the account browser uses it."""
+
+    @classmethod
+    def from_parameters(cls, page: ReportPage, parameters: Mapping[str, str]) -> "ReportQuery":
+        """Return the query of a URL, without validating it."""
+        query = cls(*(parameters.get(name, "") for name in cls._fields))
+        if page is TRIAL_BALANCE:  # A trial balance of some accounts would not balance.
+            return query._replace(prefix="", code="")
+        return query._replace(prefix=normalize("NFC", query.prefix))
+
+    def link(self, path: str, **changes: object) -> str:
+        """Return the URL of `path` with this query and the given changes."""
+        parameters = {name: value for name, value in (self._asdict() | changes).items() if value != ""}
+        return f"{path}?{urlencode(parameters)}" if parameters else path
+
+    @property
+    def branches(self) -> list[tuple[str, str]]:
+        """The complete levels of the prefix, each with the prefix that ends at that level."""
+        levels = self.prefix.split(LEVEL_SEPARATOR)[:-1]
+        return [(level, LEVEL_SEPARATOR.join([*levels[: index + 1], ""])) for index, level in enumerate(levels)]
+
+
+class Report(NamedTuple):
+    """The totals that a visitor may see, with the period that they cover."""
+
+    ledgers: list[LedgerReport]
+    grouping: Grouping
+    from_ns: int
+    at_ns: int
+    basis: str
+
+
+class ReportReader:
+    """Reads reports for visitors, a few at a time. Use it only on the event loop."""
+
+    def __init__(self, chart: ChartOfAccounts) -> None:
+        self._chart, self._turns = chart, asyncio.Semaphore(CONCURRENT_REPORTS_MAX)
+
+    async def read(self, page: ReportPage, query: ReportQuery, visitor: Visitor, server: Server) -> Report:
+        """Read a report. Raises ValueError for an invalid query, and `EngineStopped` for any other failure."""
+        grouping = cast(Grouping, _parse_choice(query.by, "grouping", (page.grouping, "account")))
+        basis = _parse_choice(query.basis, "basis", ("booked", "value"))
+        from_ns = day_start_ns(_parse_date(query.start)) if query.start else 0
+        at_ns = day_start_ns(_parse_date(query.end) + timedelta(days=1)) - 1 if query.end else None
+        codes = [_parse_number(query.code, "an account code", CODE_MAX)] if query.code else []
+        ledger = _parse_number(query.ledger, "a ledger's number", (1 << 32) - 1) if query.ledger else 0
+        allowed = _find_allowed_ledgers(visitor, grouping, ledger)
+        if allowed is not None and len(allowed) == 1:
+            (ledger,) = allowed
+        try:
+            with reporting_faults("or use `posting-engine totals` or `posting-engine day report DATE`"):
+                async with (
+                    asyncio.timeout(REPORT_TIMEOUT_S),
+                    self._turns,
+                    AsyncClient(server.address, credentials=server.identity, timeout_s=REQUEST_TIMEOUT_S) as client,
+                ):
+                    totals = await client.totals(
+                        name=query.prefix and query.prefix + WILDCARD,
+                        codes=codes,
+                        ledger=ledger,
+                        at=at_ns,
+                        from_time=from_ns,
+                        basis=Basis[basis.upper()],
+                        accounts_max=REPORT_ACCOUNTS_MAX,
+                    )
+        except TimeoutError:
+            message = f"the report took more than {REPORT_TIMEOUT_S:g} s: narrow it, or use `posting-engine totals`"
+            raise EngineStopped(ExitCode.UNREACHABLE, message) from None
+        reports = await asyncio.to_thread(build_reports, totals, grouping, self._chart, query.prefix)
+        visible = [report for report in reports if allowed is None or report.summary.total.ledger.ledger in allowed]
+        return Report(visible, grouping, from_ns, totals.at, basis)
+
+
+def _find_allowed_ledgers(visitor: Visitor, grouping: Grouping, requested: int) -> Collection[int] | None:
+    """Return the ledgers that a report may show, or None for all. Raises `EngineStopped` if it may show nothing.
+
+    The audit role is enough for sums per code, because the day report shows the same sums. Names need the read role.
+    """
+    roles = (Role.READ, Role.AUDIT) if grouping == "code" else (Role.READ,)
+    allowed = visitor.ledgers(*roles)
+    if allowed is not None and (not allowed or (requested and requested not in allowed)):
+        scope = f" in ledger {requested}" if requested else ""
+        message = f"this report needs the {' or '.join(roles)} role{scope}: ask an administrator to grant it"
+        raise EngineStopped(ExitCode.REFUSED, message)
+    return allowed
+
+
+def _parse_choice(text: str, name: str, choices: tuple[str, ...]) -> str:
+    """Return the chosen text, or the first choice if the text is empty."""
+    if text not in ("", *choices):
+        raise ValueError(f"the {name} must be {' or '.join(choices)}; got {text!r}")
+    return text or choices[0]
+
+
+def _parse_number(text: str, noun: str, largest: int) -> int:
+    if not text.isdecimal() or len(text) > len(str(largest)) or int(text) > largest:
+        raise ValueError(f"{text!r} is not {noun}: write a number up to {largest}")
+    return int(text)
+
+
+def _parse_date(text: str) -> date:
+    try:
+        day = date.fromisoformat(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is not a date: use the format 2026-12-17") from None
+    if day > DATE_MAX:
+        raise ValueError(f"the date {text} is after {DATE_MAX}: choose an earlier date")
+    return day
