@@ -22,14 +22,20 @@ from apps.gateway.openapi import REPLAYED_HEADER, build_document
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value, request_error
 from apps.gateway.reference_page import render_reference_page
-from apps.gateway.resources import accounts, events, posting, transfers
+from apps.gateway.resources import accounts, events, posting, totals, transfers
 from apps.gateway.sessions import SessionPool
 from apps.gateway.values import parse_id
 from postingengine import Fault
 
 LOG: Final = logging.getLogger(__name__)
 
-OPERATIONS: Final = (*posting.OPERATIONS, *transfers.OPERATIONS, *accounts.OPERATIONS, *events.OPERATIONS)
+OPERATIONS: Final = (
+    *posting.OPERATIONS,
+    *transfers.OPERATIONS,
+    *accounts.OPERATIONS,
+    *totals.OPERATIONS,
+    *events.OPERATIONS,
+)
 """All operations. Routes are tried in this order, so the most frequent request comes first."""
 RETRY_AFTER_S: Final = 1
 METRICS_MEDIA_TYPE: Final = "text/plain; version=0.0.4"

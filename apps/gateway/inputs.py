@@ -269,6 +269,23 @@ class BalanceQuery(Input):
     """Whether `at` refers to the booking time or the value date."""
 
 
+class TotalsQuery(Input):
+    """Selects the accounts and the time of totals."""
+
+    name: Text = ""
+    """Only accounts with this name, or with this prefix if it ends in an asterisk. Case and accents matter."""
+    code: list[Code] = []
+    """Only accounts with one of these codes."""
+    ledger: LedgerCode | None = None
+    """Only accounts of this ledger. Required if your `read` role is limited to some ledgers."""
+    at: Time | None = None
+    """The time of the totals, inclusive. The default is now."""
+    from_time: Time | None = field(default=None, name="from")
+    """Start of a period, inclusive. Earlier entries form the opening balance."""
+    basis: BasisName = "booked"
+    """Whether the times refer to the booking time or the value date."""
+
+
 class EventQuery(Input):
     """The start and the filters of an event stream."""
 

@@ -22,7 +22,7 @@ Json = dict[str, Any]
 
 REPLAYED_HEADER: Final = "Idempotent-Replayed"
 SCHEMA_PREFIX: Final = "#/components/schemas/"
-TAGS: Final = ("accounts", "transfers", "holds", "chains", "batches", "events", "ledgers")
+TAGS: Final = ("accounts", "transfers", "holds", "chains", "batches", "events", "totals", "ledgers")
 INTRODUCTION: Final = """\
 A double-entry ledger over HTTP. Requests and responses are JSON.
 

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from apps.gateway.schema_types import (
     Amount,
+    AmountSum,
     BalanceLimit,
     Code,
     KindName,
@@ -187,6 +188,36 @@ class PastBalance(Struct):
     """Total of all posted debits."""
     credits_posted: Amount
     """Total of all posted credits."""
+
+
+class LedgerTotal(Struct):
+    """The sums over the selected accounts of one ledger."""
+
+    ledger: LedgerCode
+    """The ledger."""
+    accounts: int
+    """The number of accounts."""
+    debit_balance: AmountSum
+    """Sum of the balances of the accounts with more debits than credits, without a sign."""
+    credit_balance: AmountSum
+    """Sum of the balances of the accounts with more credits than debits."""
+    balance: AmountSum
+    """`credit_balance` minus `debit_balance`."""
+    opening: AmountSum
+    """Credits minus debits before `from`."""
+    debits: AmountSum
+    """Sum of the debits posted in the period."""
+    credits: AmountSum
+    """Sum of the credits posted in the period."""
+
+
+class Totals(Struct):
+    """The posted amounts of the selected accounts at one point in time."""
+
+    at: Time
+    """The time up to which entries are included."""
+    ledgers: list[LedgerTotal]
+    """One total for each ledger that has selected accounts."""
 
 
 class Entry(Struct):

@@ -20,6 +20,8 @@ Id: TypeAlias = Annotated[str, _string(f"({UUID_PATTERN}|name:.+)", "name:alice"
 Uuid: TypeAlias = Annotated[str, _string(UUID_PATTERN, "a6d7c987-4b9c-8022-8912-50fd349ace59")]
 Amount: TypeAlias = Annotated[str, _string(AMOUNT_PATTERN, "12.50")]
 SignedAmount: TypeAlias = Annotated[str, _string(f"-?{AMOUNT_PATTERN}", "-12.50")]
+AmountSum: TypeAlias = Annotated[str, _string(r"-?[0-9]+(\.[0-9]+)?", "12.50")]
+"""A sum over accounts, which can have more digits than any one amount."""
 Time: TypeAlias = Annotated[str, Meta(extra_json_schema={"format": "date-time"}, examples=["2026-01-31T12:00:00Z"])]
 LedgerCode: TypeAlias = Annotated[str, Meta(min_length=1, max_length=32, examples=["EUR"])]
 Code: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF)]

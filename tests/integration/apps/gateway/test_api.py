@@ -268,6 +268,18 @@ def test_an_account_is_limited_frozen_and_found_by_any_name(books: Books) -> Non
     assert (account["debit_limits"]["payment_max"], account["debit_limits"]["left_today"]) == (None, "500")
 
 
+def test_totals_add_up_the_accounts_of_a_prefix_now_and_at_a_past_time(books: Books) -> None:
+    before = books.get("/v1/totals", name=f"{books.prefix}.*")
+    sums = {"debit_balance": "100.00", "credit_balance": "100.00", "balance": "0.00", "opening": "0.00"}
+    assert before["ledgers"] == [{"ledger": "EUR", "accounts": 3, **sums, "debits": "100.00", "credits": "100.00"}]
+    receipt = books.post("/v1/transfers", books.payment("sale", "12.50"))
+    assert books.get("/v1/totals", name=f"{books.prefix}.*", at=before["at"]) == before
+    period = {"name": f"{books.prefix}.c*", "ledger": "EUR", "from": receipt["booked_at"]}
+    (customer,) = books.get("/v1/totals", **period)["ledgers"]
+    assert (customer["opening"], customer["debits"], customer["balance"]) == ("100.00", "12.50", "87.50")
+    assert books.get("/v1/totals", 400, **period, at=before["at"])["field"] == "from"
+
+
 def test_events_resume_after_the_last_event_id(books: Books) -> None:
     filters = {"account": books.id("shop"), "kind": "post"}
     with books.http.stream("GET", "/v1/events", params=filters) as response:

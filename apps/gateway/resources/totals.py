@@ -1,0 +1,55 @@
+"""The operation that adds up the balances of many accounts."""
+
+import asyncio
+from typing import Final
+
+from apps.gateway import inputs, outputs
+from apps.gateway.operations import Call, Operation
+from apps.gateway.problems import request_error
+from apps.gateway.values import format_amount, format_time, parse_time
+from postingengine import Basis, Total
+
+ACCOUNTS_MAX: Final = 20_000
+TIMEOUT_S: Final = 120.0
+CONCURRENT_TOTALS_MAX: Final = 4
+"""Totals that one gateway computes at once, because they share its event loop with payments."""
+
+_turns: Final = asyncio.Semaphore(CONCURRENT_TOTALS_MAX)
+
+
+async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
+    """Add up account balances at one point in time.
+
+    Each transfer counts on both sides or on neither, even while payments run. If the filters select more than 20,000
+    accounts, the request fails with the code `TOO_MANY_ACCOUNTS`.
+    """
+    from_ns = parse_time(query.from_time, "from", is_lower_bound=True)
+    at_ns = None if query.at is None else parse_time(query.at, "at")
+    ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
+    if _turns.locked():
+        raise request_error(429, "OVERLOADED", f"{CONCURRENT_TOTALS_MAX} totals are being computed: retry later")
+    try:
+        async with _turns, asyncio.timeout(TIMEOUT_S):
+            totals = await call.session.client.totals(
+                name=query.name,
+                codes=query.code,
+                ledger=ledger,
+                at=at_ns,
+                from_time=from_ns,
+                basis=Basis[query.basis.upper()],
+                accounts_max=ACCOUNTS_MAX,
+            )
+    except TimeoutError:
+        message = f"the totals took more than {TIMEOUT_S:g} s: select fewer accounts"
+        raise request_error(504, "DEADLINE_EXCEEDED", message) from None
+    return outputs.Totals(format_time(totals.at), [_render_total(total) for total in totals.ledgers.values()])
+
+
+def _render_total(total: Total) -> outputs.LedgerTotal:
+    amounts = (total.debit_balance, total.credit_balance, total.balance, total.opening, total.debits, total.credits)
+    return outputs.LedgerTotal(
+        total.ledger.code, total.accounts, *(format_amount(amount, total.ledger.scale) for amount in amounts)
+    )
+
+
+OPERATIONS: Final = (Operation("GET", "/v1/totals", get_totals, inputs.TotalsQuery, outputs.Totals),)
