@@ -17,6 +17,7 @@ from engine.core.outcomes import took_effect
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
+from engine.rpc.search_filter import require_search_filter
 from engine.rpc.texts import resolve_search_reference
 from postingengine.amounts import uint128, unsigned
 from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, transfer_pb2
@@ -143,6 +144,7 @@ class SearchHandlers:
         query = parse_request(finding_pb2.ListTransfersRequest, request)
         text = query.reference_text
         resolve_search_reference(query)
+        require_search_filter(query)  # The groups cannot check this, because their requests end at the snapshot time.
         del query.in_place_of[:]  # The router sets this field for unavailable groups.
         size, arguments = resolve_page_size(query.page_size), token_arguments(query)
         query.reference_text = text  # Groups also search for the text's other Unicode forms.
@@ -562,7 +564,7 @@ async def _fetch_pages(
         *(_fetch_page_or_partial(group, cursor, query, size, call_group, has_leader) for group, cursor in open_cursors)
     )
     missing_groups = {*missed, *(group for page in pages for group in page.missing)}
-    if not missing_groups or _is_search_by_account(query):
+    if not missing_groups or _is_search_by_account(query) or not query.reference:
         return pages
     stand_in_query = finding_pb2.ListTransfersRequest()
     stand_in_query.CopyFrom(query)
@@ -842,5 +844,5 @@ def _pack_cursors(cursors: Mapping[int, _TransferCursor]) -> tuple[object, ...]:
 
 
 def _is_search_by_account(query: finding_pb2.ListTransfersRequest) -> bool:
-    """Return whether the request searches by account instead of by reference."""
+    """Return whether the request searches by account, and not by reference or only by code and time."""
     return bool(query.account) and (not query.reference or query.open_holds)

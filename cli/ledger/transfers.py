@@ -249,10 +249,7 @@ KINDS = ("post", "reserve", "commit", "release", "reverse")
 SIDES = {"debit": EntrySide.ENTRY_SIDE_DEBIT, "credit": EntrySide.ENTRY_SIDE_CREDIT}
 COLUMNS = ("booked", "kind", "debit", "credit", "amount", "ledger", "outcome", "transfer", "reference", "code")
 
-MISSING_FILTER_MESSAGE = (
-    "name a --reference or an --account whose transfers to show; by day or amount alone SQL finds them, in the tables"
-    " that `posting-engine relay postgres URL` keeps"
-)
+MISSING_FILTER_MESSAGE = "name a --reference or an --account whose transfers to show, or give --code, --from or --to"
 
 
 @click.command()
@@ -304,16 +301,17 @@ def transfers(
     consistency: Consistency | None,
     as_json: bool,
 ) -> None:
-    """Find transfers by reference or account.
+    """Find transfers by reference, account, code or time.
 
     Transfers are listed oldest first. A reversal shows the accounts of the original transfer, but --side matches the
-    direction in which its money moved.
+    direction in which its money moved. --reference also finds the commits, releases and reversals that have no
+    reference of their own.
 
     Example: `posting-engine transfers --account name:alice --newest`
     """
     if account is None and side is not None:
         raise click.UsageError("--side requires --account")
-    if account is None and not any(references[0]):
+    if account is None and not (any(references[0]) or codes or from_ns or to_ns):
         raise click.UsageError(MISSING_FILTER_MESSAGE)
     ledger_number = server.ledger(ledger).number if ledger else 0
     if (least or most) and not ledger_number:

@@ -7,7 +7,8 @@ import (
 	pb "postingengine/v1"
 )
 
-// TransferQuery selects transfers. It needs an account or a reference, and a transfer must pass every filter.
+// TransferQuery selects transfers. It needs an account, a reference, codes or a time range, and a transfer must pass
+// every filter. A commit, release or reversal without a reference matches that of its original transfer.
 type TransferQuery struct {
 	// Account selects the transfers with this account on either side.
 	Account     ID

@@ -479,8 +479,11 @@ class AsyncClient(Posting):
     find_transfers = flatten_pages(
         transfer_pages,
         "find_transfers",
-        """Iterate over the transfers of an `account` or with a `reference`, in booking order, with their current state.
+        """Iterate over transfers in booking order, with their current state. A search needs `account`, `reference`,
+        `codes` or a time range.
 
+        - `account`: only transfers with this account on either side.
+        - `reference`: only transfers that have this reference, or inherit it from their original transfer.
         - `ledger`, `kinds`, `codes`: only transfers with these values.
         - `side`: only debits or only credits of `account`.
         - `from_time`, `to_time`: the booking time, inclusive and exclusive.

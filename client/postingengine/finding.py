@@ -17,7 +17,10 @@ PAGE_ITEMS: Final = 1000
 
 
 class Search(TypedDict, total=False):
-    """Keyword arguments of `find_transfers`. All given filters apply, and `account` or `reference` is required."""
+    """Keyword arguments of `find_transfers`. All given filters apply.
+
+    One of `account`, `reference`, `codes`, `from_time` and `to_time` is required.
+    """
 
     account: Id
     """Only transfers with this account on either side."""
@@ -100,6 +103,8 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
         newest_first=search.get("newest_first", False),
         page_size=search.get("page_transfers", PAGE_ITEMS),
     )
+    if search.get("reference") == "" and not request.account:  # Otherwise it would list other orders' transfers.
+        raise invalid("reference is empty: name an account or a reference, or leave it out", "reference")
     if "side" in search:
         request.side = Side(search["side"])  # type: ignore[assignment]
     return request

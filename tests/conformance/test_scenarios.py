@@ -1,5 +1,6 @@
 """Scenarios that every client must pass. docs/internals/conformance.md describes the commands."""
 
+import itertools
 import math
 import uuid
 from typing import Any, Final
@@ -18,6 +19,7 @@ pytestmark = pytest.mark.long
 ID_OF_ALICE: Final = "a6d7c987-4b9c-8022-8912-50fd349ace59"
 MORE_THAN_A_PAGE: Final = 1001
 SHORT_TIMEOUT_MS: Final = 3000
+UNUSED_CODES: Final = itertools.count(1000)
 
 
 def transfer(debit: str, credit: str, amount: str, **fields: str) -> Json:
@@ -225,6 +227,19 @@ def test_a_commit_and_its_refund_inherit_the_reference_of_the_order(driver: Driv
     check(driver.call("search", reference=reference), {"transfers": expected})
     entries = [entry | {"reference": reference} for entry in expected[1:]]
     check(driver.call("statement", account=accounts.shop), {"entries": entries})
+
+
+def test_a_search_finds_transfers_by_code_and_time(driver: Driver, accounts: Accounts, observer: Client) -> None:
+    code = next(UNUSED_CODES)
+    pairs = [(accounts.bank, accounts.shop), (accounts.bank, accounts.alice), (accounts.shop, accounts.bank)]
+    results = [
+        observer.post(uuid.UUID(debit), uuid.UUID(credit), 1, ledger=1, id=new_id(), code=code)
+        for debit, credit in pairs
+    ]
+    post(driver, accounts.bank, accounts.shop, "1.00")
+    expected = [{"id": str(posted.uuid)} for posted in results]
+    check(driver.call("search", code=code, since="2020-01-01T00:00:00Z"), {"transfers": expected})
+    check(driver.call("search", code=code, since="2200-01-01T00:00:00Z"), {"transfers": []})
 
 
 def test_searches_and_statements_continue_on_the_next_page(driver: Driver, accounts: Accounts) -> None:

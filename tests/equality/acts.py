@@ -172,7 +172,7 @@ class Grow:
 
 @dataclass(frozen=True)
 class List:
-    """Lists an account's transfers or, if the name is "-", the transfers with a given reference."""
+    """Lists an account's transfers or, if the name is "-", the transfers with a given reference, code or time."""
 
     name: str
     ref: str = ""
@@ -182,6 +182,9 @@ class List:
     """The change after the first page: "grow" to add a group, or the name of an account to split."""
     refusals: bool = False
     newest: bool = False
+    code: int = 0
+    since: str = ""
+    """The id of the transfer at whose booking time the list starts."""
 
 
 @dataclass(frozen=True)

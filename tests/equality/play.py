@@ -300,6 +300,8 @@ class Player:
         account = b"" if act.name == "-" else id_of(act.name)
         request = finding_pb2.ListTransfersRequest(account=account, with_refusals=act.refusals, newest_first=act.newest)
         request.reference = id_of(act.ref) if act.ref else b""
+        request.codes.extend([act.code] if act.code else [])
+        request.from_time = self._moment(act.since) if act.since else 0
         pages = self._pages(act, wire.LIST_TRANSFERS, request, finding_pb2.ListTransfersResponse)
         found = [one async for page in pages for one in page.transfers]
         told = [f"{name_of(one.transfer.id)} {self._stored(one, is_listed=True)}" for one in found]

@@ -76,7 +76,9 @@ class SeenWriter(Writer):
             Statement(name, rng.choice(("booked", "booked", "value")), page, then),
             List(name, page=page, then=then, refusals=refusals, newest=newest),
             List(name, page=page, then=then, refusals=refusals, newest=newest),
-            List("-", ref="r", page=page, then=then, refusals=refusals, newest=newest),
+            List("-", ref="r", page=page, then=then, refusals=refusals, newest=newest)
+            if len(self._legs) % 2
+            else List("-", since="never", page=page, then=then, newest=newest),
             History(identity),
             Transfer(identity),
             Open(page, then),

@@ -1,4 +1,4 @@
-"""Tests searches that span groups: inherited references, under small budgets and while groups are slow."""
+"""Tests searches by inherited reference and by code, under small budgets and while groups are slow."""
 
 import asyncio
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from apps.matching.entries import to_entry_page
-from engine.storage.views import dependents, transfer_search
+from engine.storage.views import dependents, journal_scan, transfer_search
 from engine.storage.views.views import Views
 from postingengine.amounts import uint128
 from postingengine.messages import entry_of
@@ -54,6 +54,16 @@ def test_inherited_references_are_found_in_stored_runs_under_small_budgets(
     monkeypatch.setattr(dependents, "WALKED_ROWS_MAX", walked_rows_max)
     monkeypatch.setattr(transfer_search, "EXAMINED_ROWS_MAX", 2)
     assert [str(wrong) for wrong in wrong_answers(script(name))] == []
+
+
+def test_a_search_by_code_continues_after_pages_that_end_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal_scan, "SCANNED_ROWS_MAX", 1)
+    assert [str(wrong) for wrong in wrong_answers(script("transfers-are-listed-by-code-and-time"))] == []
+    request = ListTransfersRequest(codes=[7])
+    history = "post a h 1 id=first code=7\npost a h 1 id=other\npost a h 1 id=last code=7"
+    pages = lived(TWO, history, lambda caller: caller.pages(request, ListTransfersResponse, ""))
+    assert list_names(*pages) == ["first", "last"]
+    assert not pages[0].transfers
 
 
 @pytest.mark.parametrize("run_rows", [5, 1000], ids=["runs", "tail"])

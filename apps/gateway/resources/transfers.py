@@ -85,8 +85,9 @@ async def get_transfer_history(call: Call, _: inputs.Input) -> outputs.History:
 
 async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.TransferList:
     """Search for transfers."""
-    if query.account is None and not query.reference:
-        raise invalid_field("account", "or reference is required", "FIELD_MISSING")
+    has_code_or_time = query.reference is None and (query.code or query.from_time or query.to_time)
+    if query.account is None and not query.reference and not has_code_or_time:
+        raise invalid_field("account", "or reference, code, from or to is required", "FIELD_MISSING")
     search: Search = {
         "kinds": [Kind[kind.upper()] for kind in query.kind],
         "codes": query.code,

@@ -19,13 +19,14 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// A search for the transfers of an account or with a reference. A transfer must pass every filter that is set.
+// A search for transfers. A transfer must pass every filter that is set. An account, a reference, codes or a time range
+// is required. Without an account or a reference, the search scans the journal, so many pages may be empty.
 type ListTransfersRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// Only transfers with this account on either side. 16 bytes. It may be empty if a reference is set.
+	// Only transfers with this account on either side. 16 bytes, or empty.
 	Account []byte `protobuf:"bytes,1,opt,name=account,proto3" json:"account,omitempty"`
 	// Only transfers with this reference. 16 bytes, or empty. A COMMIT, RELEASE or REVERSE without a reference matches
 	// the reference of its original transfer, but is returned with the fields that its caller sent.

@@ -42,7 +42,7 @@ type PostingServiceClient interface {
 	ListEntries(ctx context.Context, in *ListEntriesRequest, opts ...grpc.CallOption) (*ListEntriesResponse, error)
 	// Reads an account's posted balance as of a past time.
 	GetBalanceAt(ctx context.Context, in *GetBalanceAtRequest, opts ...grpc.CallOption) (*GetBalanceAtResponse, error)
-	// Finds the transfers of an account, or those with a reference.
+	// Finds transfers by account, by reference, or by code and time.
 	ListTransfers(ctx context.Context, in *ListTransfersRequest, opts ...grpc.CallOption) (*ListTransfersResponse, error)
 	// Finds accounts by ledger, code, reference or name.
 	ListAccounts(ctx context.Context, in *ListAccountsRequest, opts ...grpc.CallOption) (*ListAccountsResponse, error)
@@ -279,7 +279,7 @@ type PostingServiceServer interface {
 	ListEntries(context.Context, *ListEntriesRequest) (*ListEntriesResponse, error)
 	// Reads an account's posted balance as of a past time.
 	GetBalanceAt(context.Context, *GetBalanceAtRequest) (*GetBalanceAtResponse, error)
-	// Finds the transfers of an account, or those with a reference.
+	// Finds transfers by account, by reference, or by code and time.
 	ListTransfers(context.Context, *ListTransfersRequest) (*ListTransfersResponse, error)
 	// Finds accounts by ledger, code, reference or name.
 	ListAccounts(context.Context, *ListAccountsRequest) (*ListAccountsResponse, error)

@@ -210,7 +210,7 @@ class PostingServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListTransfers(self, request, context):
-        """Finds the transfers of an account, or those with a reference.
+        """Finds transfers by account, by reference, or by code and time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -267,7 +267,7 @@ export class PostingClient {
     return (await this.#connection.read<{ ids: Uint8Array[] }>("MakeIds", request)).ids.map(idOf);
   }
 
-  /** Iterates over the transfers of an account or with a reference, in booking order. Pages are fetched on demand. */
+  /** Iterates over the transfers that match a search, in booking order. Pages are fetched on demand. */
   async *findTransfers(search: Search): AsyncGenerator<Found, void, undefined> {
     for await (const page of this.#connection.pages<TransfersPage>("ListTransfers", searchMessage(search))) {
       yield* page.transfers.map(foundOf);

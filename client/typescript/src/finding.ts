@@ -6,10 +6,11 @@ import { memberOf, tookEffect } from "./contract.js";
 import { bytesOf, idOf, referenceBytes } from "./ids.js";
 import { dateOf, nanoseconds } from "./times.js";
 
-/** The criteria of `findTransfers`. All given filters apply, and an account or a reference is required. */
+/** The criteria of `findTransfers`. All filters apply, and an account, a reference, codes or a time is required. */
 export interface Search {
   /** Only transfers with this account on either side. */
   account?: string;
+  /** Only transfers that have this reference, or inherit it from their original transfer. */
   reference?: string;
   /** Only transfers with this reference text. Use it instead of `reference`. */
   referenceText?: string;

@@ -28,6 +28,7 @@ from engine.core.records import (
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
+from engine.rpc.search_filter import require_search_filter
 from engine.rpc.texts import resolve_search_reference
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, get_accounts
 from engine.service.reading.atomic_reads import CURRENT_STATE
@@ -62,7 +63,6 @@ from postingengine.v1.types_pb2 import ReadPoint
 
 CODES_MAX: Final = 1024
 CODE_MAX: Final = 0xFFFF
-NO_SEARCH_KEY_MESSAGE: Final = "name an account or a reference to search for"
 _SIDES: Final = frozenset(EntrySide.values())
 NO_ACCOUNT_MESSAGE: Final = "side and open_holds require an account: name one"
 
@@ -114,6 +114,7 @@ async def list_transfers(
 
 def parse_transfer_criteria(request: ListTransfersRequest) -> TransferSearchQuery:
     """Validate a ListTransfers request and return its search criteria. Raises `CallFailed` (INVALID_ARGUMENT)."""
+    require_search_filter(request)
     fault = _find_request_fault(request)
     if fault is not None:
         raise CallFailed(fault)
@@ -166,8 +167,6 @@ def still_indexing_error(error: SearchIndexNotReady) -> CallFailed:
 
 
 def _find_request_fault(request: ListTransfersRequest) -> Fault | None:
-    if not request.account and not request.reference:
-        return invalid(Reason.REQUEST_INVALID, NO_SEARCH_KEY_MESSAGE, field="account")
     if not request.account and (request.side or request.open_holds):
         return invalid(Reason.REQUEST_INVALID, NO_ACCOUNT_MESSAGE, field="account")
     if request.side not in _SIDES:

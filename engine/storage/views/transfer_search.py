@@ -76,7 +76,7 @@ _SEARCH_INDEX_SECTION: Final = RunSection.MENTIONS
 
 
 class TransferSearchQuery(NamedTuple):
-    """The filter of a transfer search. An account or a reference is required, and an empty set matches everything."""
+    """The filter of a transfer search. An empty set matches everything."""
 
     account: bytes | None = None
     reference: bytes | None = None

@@ -27,6 +27,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import read_block_sides, read_booking_times
 from engine.storage.store import MAP_BYTES_MAX, Store
+from engine.storage.views.journal_scan import scan_journal
 from engine.storage.views.query_types import (
     SideTotals,
     StatementBasis,
@@ -301,10 +302,13 @@ class Views:
             )
 
     def find_transfers(self, query: TransferSearchQuery, page_request: SearchPageRequest) -> TransferSearchPage | None:
-        """Return one page of the transfers of an account or with a reference, or None if the account does not exist.
+        """Return one page of the transfers that match `query`, or None if the query's account does not exist.
 
         Raises `SearchIndexNotReady`.
         """
+        if query.account is None and query.reference is None:
+            self._raise_if_failed()
+            return scan_journal(self._journal, self._texts, self._book, self._covered, query, page_request)
         account = self._find_account_row(query.account) if query.account and not query.is_by_reference else 0
         if account is None:
             return None

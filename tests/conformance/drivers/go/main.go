@@ -34,6 +34,8 @@ type command struct {
 	Transfer, Original                                transferFields
 	Transfers                                         []transferFields
 	Count                                             int
+	Code                                              uint16
+	Since                                             time.Time
 	Refusals                                          bool
 	AmountMin                                         string `json:"amount_min"`
 	TimeoutMs                                         int64  `json:"timeout_ms"`
@@ -127,6 +129,9 @@ func (c command) read(ctx context.Context) (object, error) {
 		return object{"transfer": formatStored(stored)}, nil
 	case "search":
 		query := pe.TransferQuery{Account: c.Account, Reference: c.Reference, Ledger: c.Ledger, WithRefusals: c.Refusals}
+		if c.Code != 0 {
+			query.Codes, query.From = []uint16{c.Code}, c.Since
+		}
 		if c.AmountMin != "" {
 			query.AmountMin = pe.Decimal(c.AmountMin)
 		}

@@ -133,7 +133,8 @@ class Commands:
         found = self._find(f"/v1/transfers/{quote(id, safe='')}")
         return {"transfer": found and format_stored(found)}
 
-    def search(self, **criteria: str) -> Json:
+    def search(self, since: str = "", **criteria: str) -> Json:
+        criteria |= {"from": since} if since else {}
         return {"transfers": [format_stored(item) for item in self._list("/v1/transfers", criteria)]}
 
     def statement(self, account: str) -> Json:

@@ -49,12 +49,12 @@ public class Driver {
   }
 
   static class Command {
-    String op, id, account, ledger, reference, cursor, name, text, ca, cert, key, token;
+    String op, id, account, ledger, reference, since, cursor, name, text, ca, cert, key, token;
     String[] servers;
     BigDecimal amount;
     TransferFields transfer, original;
     List<TransferFields> transfers;
-    int count;
+    int count, code;
     boolean refusals;
     @SerializedName("amount_min") BigDecimal amountMin;
     @SerializedName("timeout_ms") long timeoutMs;
@@ -133,7 +133,9 @@ public class Driver {
 
     Stream<StoredTransfer> search() {
       TransferQuery query = new TransferQuery().amountBetween(amountMin, null);
-      query = account == null ? query.reference(reference) : query.account(Ids.parse(account));
+      query = account == null ? query : query.account(Ids.parse(account));
+      query = reference == null ? query : query.reference(reference);
+      query = code == 0 ? query : query.code(code).from(Instant.parse(since));
       query = ledger == null ? query : query.ledger(ledger);
       return client.findTransfers(refusals ? query.withRefusals() : query);
     }

@@ -113,8 +113,10 @@ class Commands:
         (stored,) = self.client.transfers([parse_id(id)])
         return {"transfer": stored and format_stored(stored)}
 
-    def search(self, account: str | None = None, reference: str | None = None) -> Json:
+    def search(self, account: str | None = None, reference: str | None = None, code: int = 0, since: str = "") -> Json:
         criteria = {"account": parse_id(account)} if account else {"reference": reference}
+        if code:
+            criteria = {"codes": [code], "from_time": datetime.fromisoformat(since)}
         return {"transfers": [format_stored(stored) for stored in self.client.find_transfers(**criteria)]}
 
     def statement(self, account: str) -> Json:

@@ -85,8 +85,9 @@ const commands = {
     const [found] = await client.transfers([parseId(id)]);
     return { transfer: found ? formatStored(found) : null };
   },
-  async search({ account, reference }) {
-    const criteria = account ? { account: parseId(account) } : { referenceText: reference };
+  async search({ account, reference, code, since }) {
+    const byKey = account ? { account: parseId(account) } : { referenceText: reference };
+    const criteria = code ? { codes: [code], from: new Date(since) } : byKey;
     return { transfers: await collect(client.findTransfers(criteria), formatStored) };
   },
   statement: async ({ account }) => ({ entries: await collect(client.statement(parseId(account)), formatEntry) }),

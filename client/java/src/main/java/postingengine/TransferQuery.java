@@ -7,8 +7,9 @@ import postingengine.v1.ListTransfersRequest;
 import postingengine.v1.TransferKind;
 
 /**
- * Selects transfers. It needs an account or a reference, and a transfer must pass every filter. Each method changes the
- * query and returns it.
+ * Selects transfers. It needs an account, a reference, a code or a time range, and a transfer must pass every filter. A
+ * commit, release or reversal without a reference matches that of its original transfer. Each method changes the query
+ * and returns it.
  */
 public final class TransferQuery {
   final ListTransfersRequest.Builder request = ListTransfersRequest.newBuilder();
