@@ -33,6 +33,7 @@ COMMANDS_BY_TASK: Final = {
         "statement": ("cli.ledger.statement", "statement"),
         "transfer": ("cli.ledger.transfer", "transfer"),
         "transfers": ("cli.ledger.transfers", "transfers"),
+        "chain": ("cli.ledger.chain", "chain"),
         "holds": ("cli.ledger.open", "holds"),
         "open": ("cli.ledger.open", "open_reservations"),
     },

@@ -17,12 +17,13 @@ from engine.core.outcomes import took_effect
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
-from engine.rpc.search_filter import require_search_filter
+from engine.rpc.read_checks import require_search_filter
 from engine.rpc.texts import resolve_search_reference
 from postingengine.amounts import uint128, unsigned
 from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, transfer_pb2
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.types_pb2 import Consistency
+from router.chains import get_chain
 from router.directory import ClusterDirectory
 from router.fan_out import (
     ALLOW_PARTIAL,
@@ -131,6 +132,7 @@ class SearchHandlers:
             "ListTransfers": self.list_transfers,
             "ListAccounts": self.list_accounts,
             "GetTransferHistory": self.get_history,
+            "GetChain": partial(get_chain, self._reading),
         }
         return {name: self._reading.with_placement(handler) for name, handler in by_name.items()}
 

@@ -339,6 +339,13 @@ class History(Struct):
     """Groups that did not respond, so that their steps are missing."""
 
 
+class Chain(Struct):
+    """All legs of a chain."""
+
+    transfers: list[Transfer]
+    """The legs in the order in which they were sent, or one transfer if it is unlinked."""
+
+
 class Event(Struct):
     """One change in the ledger, such as a transfer or a new account."""
 

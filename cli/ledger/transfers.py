@@ -348,12 +348,7 @@ def transfers(
             )
         )
     elif matches:
-        table = add_description_column(
-            COLUMNS,
-            [_format_transfer_row(server, stored_transfer) for stored_transfer in matches],
-            [stored_transfer.transfer for stored_transfer in matches],
-        )
-        print_table(*table, numbers=["amount"])
+        print_transfers(server, matches)
     elif missing_groups:
         print_line("No transfer was found in the groups that answered.")
     else:
@@ -365,6 +360,16 @@ def transfers(
     if in_transit_error:
         click.echo(f"open cross-group transfers are not shown: {in_transit_error}", err=True)
     require_complete([UnreachableGroup(group=group) for group in missing_groups], read_at)
+
+
+def print_transfers(server: Server, stored_transfers: Sequence[StoredTransfer]) -> None:
+    """Print a table with one row per transfer."""
+    table = add_description_column(
+        COLUMNS,
+        [_format_transfer_row(server, stored_transfer) for stored_transfer in stored_transfers],
+        [stored_transfer.transfer for stored_transfer in stored_transfers],
+    )
+    print_table(*table, numbers=["amount"])
 
 
 def _parse_amount_bound(server: Server, ledger: int, text: str | None, option: str) -> Uint128 | None:

@@ -71,6 +71,27 @@ func (c *Client) GetTransfers(ctx context.Context, ids []ID) ([]*StoredTransfer,
 	return decodeAll(ctx, response.Transfers, c.decodeTransferLookup)
 }
 
+// GetChain reads all legs of a chain in order, given the id of any leg. An unlinked transfer is returned alone. It
+// returns ErrNotFound for an unused id.
+func (c *Client) GetChain(ctx context.Context, id ID) ([]*StoredTransfer, error) {
+	var e encoder
+	request := &pb.GetChainRequest{Id: e.requiredID("id", id)}
+	if e.err != nil {
+		return nil, e.err
+	}
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	var response *pb.GetChainResponse
+	err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+		response, err = service.GetChain(ctx, request)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return decodeAll(ctx, response.Legs, c.decodeStoredTransfer)
+}
+
 func (c *Client) decodeTransferLookup(ctx context.Context, lookup *pb.TransferAnswer) (*StoredTransfer, error) {
 	if lookup.GetStored() == nil {
 		return nil, nil

@@ -545,6 +545,18 @@ class AsyncClient(Posting):
         )
         return history_of(response)
 
+    async def chain(
+        self, transfer: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
+    ) -> Listed[StoredTransfer]:
+        """Read all legs of a chain in order, given the id of any leg. An unlinked transfer is returned alone.
+
+        Raises `NotFound` if no transfer has this id.
+        """
+        reads = self._get_loop_state().reads
+        request = api.GetChainRequest(id=as_id(transfer), consistency=reads.consistency(consistency))
+        response = await reads.read(wire.GET_CHAIN, request, api.GetChainResponse, self._deadline_s(timeout_s))
+        return Listed(map(stored_transfer, response.legs), tuple(map(read_point, response.read_at)))
+
     async def ids_near(self, account: Id, count: int = 1, *, timeout_s: float | None = None) -> list[IdBytes]:
         """Generate `count` ids, at most 1000, for new accounts that will always be in the same group as `account`.
 

@@ -334,6 +334,7 @@ class Client:
     transfer_pages = _iterate_on_loop(AsyncClient.transfer_pages)
     holds = _iterate_pages_on_loop(AsyncClient.hold_pages, AsyncClient.holds)
     history = _run_on_loop(AsyncClient.history)
+    chain = _run_on_loop(AsyncClient.chain)
     ids_near = _run_on_loop(AsyncClient.ids_near)
 
     @documented_as(AsyncClient.events)

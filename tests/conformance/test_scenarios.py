@@ -242,6 +242,15 @@ def test_a_search_finds_transfers_by_code_and_time(driver: Driver, accounts: Acc
     check(driver.call("search", code=code, since="2200-01-01T00:00:00Z"), {"transfers": []})
 
 
+def test_any_leg_leads_to_its_chain(driver: Driver, accounts: Accounts) -> None:
+    legs = [transfer(accounts.bank, accounts.alice, "2.00"), transfer(accounts.alice, accounts.shop, "1.50")]
+    check(driver.call("chain", transfers=legs), {"results": [result(leg) for leg in legs]})
+    expected = [{"id": leg["id"], "moved": leg["amount"], "outcome": "POSTED"} for leg in legs]
+    for leg in legs:
+        check(driver.call("lookup_chain", id=leg["id"]), {"transfers": expected})
+    assert driver.call("lookup_chain", id=str(new_id())) == {"transfers": None}
+
+
 def test_searches_and_statements_continue_on_the_next_page(driver: Driver, accounts: Accounts) -> None:
     payments = [transfer(accounts.bank, accounts.alice, "0.01") for _ in range(MORE_THAN_A_PAGE)]
     for batch in (payments[:500], payments[500:]):

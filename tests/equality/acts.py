@@ -204,6 +204,13 @@ class Accounts:
 
 
 @dataclass(frozen=True)
+class Legs:
+    """Reads all legs of a transfer's chain."""
+
+    id: str
+
+
+@dataclass(frozen=True)
 class History:
     """Reads a transfer's history."""
 
@@ -253,7 +260,7 @@ class Back:
     of: int
 
 
-Reading: TypeAlias = Read | Statement | Balance | Transfer | List | Open | Accounts | History | Sums | Day
+Reading: TypeAlias = Read | Statement | Balance | Transfer | List | Open | Accounts | Legs | History | Sums | Day
 Act: TypeAlias = Opening | Batch | Update | Wait | Mark | Reading | Split | Grow | Close | Slow | Away | Back
 WORDS: dict[str, type[Any]] = {
     "account": Opening,
@@ -269,6 +276,7 @@ WORDS: dict[str, type[Any]] = {
     "list": List,
     "open": Open,
     "accounts": Accounts,
+    "chain": Legs,
     "history": History,
     "close": Close,
     "sums": Sums,

@@ -41,6 +41,7 @@ from tests.equality.acts import (
     Day,
     Grow,
     History,
+    Legs,
     Line,
     List,
     Mark,
@@ -170,6 +171,7 @@ class Player:
             List: self._list,
             Open: self._open_holds,
             Accounts: self._accounts,
+            Legs: self._legs,
             History: self._history,
             Close: self._close,
             Sums: self._sums,
@@ -321,6 +323,11 @@ class Player:
         found = [one async for page in pages for one in page.accounts]
         told = sorted(f"{name_of(one.state.account.id)} {account_answer(one)}" for one in found)
         return next(filter(None, map(self._fault, found)), "; ".join(told))
+
+    async def _legs(self, act: Legs) -> str:
+        request, kind = posting_service_pb2.GetChainRequest(id=id_of(act.id)), posting_service_pb2.GetChainResponse
+        response = await self.cluster.call(wire.GET_CHAIN, request, kind, self._patience_s, ASKED.get())
+        return "; ".join(f"{name_of(leg.transfer.id)} {self._stored(leg)}" for leg in response.legs)
 
     async def _history(self, act: History) -> str:
         request = history_pb2.GetTransferHistoryRequest(id=id_of(act.id))

@@ -83,6 +83,15 @@ async def get_transfer_history(call: Call, _: inputs.Input) -> outputs.History:
     return outputs.History(await _render_transfer(call.session, history.transfer), steps, list(history.missing))
 
 
+async def get_chain(call: Call, _: inputs.Input) -> outputs.Chain:
+    """Read the chain of a transfer.
+
+    The id can be that of any leg. A refused chain is found too.
+    """
+    legs = await call.session.client.chain(call.path_id)
+    return outputs.Chain([await _render_transfer(call.session, leg) for leg in legs])
+
+
 async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.TransferList:
     """Search for transfers."""
     has_code_or_time = query.reference is None and (query.code or query.from_time or query.to_time)
@@ -186,6 +195,7 @@ OPERATIONS: Final = (
     Operation("GET", "/v1/transfers", list_transfers, inputs.TransferQuery, outputs.TransferList),
     Operation("GET", "/v1/transfers/{transfer}", get_transfer, inputs.Input, outputs.Transfer),
     Operation("GET", "/v1/transfers/{transfer}/history", get_transfer_history, inputs.Input, outputs.History),
+    Operation("GET", "/v1/transfers/{transfer}/chain", get_chain, inputs.Input, outputs.Chain),
     Operation("GET", "/v1/holds", list_holds, inputs.HoldQuery, outputs.TransferList),
     Operation("GET", "/v1/holds/{hold}", get_hold, inputs.Input, outputs.Transfer),
 )

@@ -38,6 +38,8 @@ type PostingServiceClient interface {
 	GetTransfers(ctx context.Context, in *GetTransfersRequest, opts ...grpc.CallOption) (*GetTransfersResponse, error)
 	// Reads the audit trail of a transfer: each group's steps, the callers, and its commits, releases and reversals.
 	GetTransferHistory(ctx context.Context, in *GetTransferHistoryRequest, opts ...grpc.CallOption) (*GetTransferHistoryResponse, error)
+	// Reads all legs of the chain that a transfer belongs to. Fails with NOT_FOUND if no transfer has the id.
+	GetChain(ctx context.Context, in *GetChainRequest, opts ...grpc.CallOption) (*GetChainResponse, error)
 	// Reads a page of an account's statement, with the running balance after each entry.
 	ListEntries(ctx context.Context, in *ListEntriesRequest, opts ...grpc.CallOption) (*ListEntriesResponse, error)
 	// Reads an account's posted balance as of a past time.
@@ -149,6 +151,15 @@ func (c *postingServiceClient) GetTransfers(ctx context.Context, in *GetTransfer
 func (c *postingServiceClient) GetTransferHistory(ctx context.Context, in *GetTransferHistoryRequest, opts ...grpc.CallOption) (*GetTransferHistoryResponse, error) {
 	out := new(GetTransferHistoryResponse)
 	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/GetTransferHistory", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *postingServiceClient) GetChain(ctx context.Context, in *GetChainRequest, opts ...grpc.CallOption) (*GetChainResponse, error) {
+	out := new(GetChainResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/GetChain", in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -275,6 +286,8 @@ type PostingServiceServer interface {
 	GetTransfers(context.Context, *GetTransfersRequest) (*GetTransfersResponse, error)
 	// Reads the audit trail of a transfer: each group's steps, the callers, and its commits, releases and reversals.
 	GetTransferHistory(context.Context, *GetTransferHistoryRequest) (*GetTransferHistoryResponse, error)
+	// Reads all legs of the chain that a transfer belongs to. Fails with NOT_FOUND if no transfer has the id.
+	GetChain(context.Context, *GetChainRequest) (*GetChainResponse, error)
 	// Reads a page of an account's statement, with the running balance after each entry.
 	ListEntries(context.Context, *ListEntriesRequest) (*ListEntriesResponse, error)
 	// Reads an account's posted balance as of a past time.
@@ -324,6 +337,9 @@ func (UnimplementedPostingServiceServer) GetTransfers(context.Context, *GetTrans
 }
 func (UnimplementedPostingServiceServer) GetTransferHistory(context.Context, *GetTransferHistoryRequest) (*GetTransferHistoryResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method GetTransferHistory not implemented")
+}
+func (UnimplementedPostingServiceServer) GetChain(context.Context, *GetChainRequest) (*GetChainResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method GetChain not implemented")
 }
 func (UnimplementedPostingServiceServer) ListEntries(context.Context, *ListEntriesRequest) (*ListEntriesResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ListEntries not implemented")
@@ -492,6 +508,24 @@ func _PostingService_GetTransferHistory_Handler(srv interface{}, ctx context.Con
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PostingServiceServer).GetTransferHistory(ctx, req.(*GetTransferHistoryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PostingService_GetChain_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetChainRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PostingServiceServer).GetChain(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.PostingService/GetChain",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PostingServiceServer).GetChain(ctx, req.(*GetChainRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -670,6 +704,10 @@ var _PostingService_serviceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetTransferHistory",
 			Handler:    _PostingService_GetTransferHistory_Handler,
+		},
+		{
+			MethodName: "GetChain",
+			Handler:    _PostingService_GetChain_Handler,
 		},
 		{
 			MethodName: "ListEntries",

@@ -141,6 +141,22 @@ class GetTransfersResponse(_message.Message):
     read_at: _containers.RepeatedCompositeFieldContainer[_types_pb2.ReadPoint]
     def __init__(self, transfers: _Optional[_Iterable[_Union[TransferAnswer, _Mapping]]] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ...) -> None: ...
 
+class GetChainRequest(_message.Message):
+    __slots__ = ("id", "consistency")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    consistency: _types_pb2.Consistency
+    def __init__(self, id: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ...) -> None: ...
+
+class GetChainResponse(_message.Message):
+    __slots__ = ("legs", "read_at")
+    LEGS_FIELD_NUMBER: _ClassVar[int]
+    READ_AT_FIELD_NUMBER: _ClassVar[int]
+    legs: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.StoredTransfer]
+    read_at: _containers.RepeatedCompositeFieldContainer[_types_pb2.ReadPoint]
+    def __init__(self, legs: _Optional[_Iterable[_Union[_transfer_pb2.StoredTransfer, _Mapping]]] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ...) -> None: ...
+
 class ListEntriesRequest(_message.Message):
     __slots__ = ("account", "basis", "from_time", "to_time", "page_size", "page_token", "consistency", "packed")
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]

@@ -83,6 +83,11 @@ class PostingServiceStub:
                 request_serializer=postingengine_dot_v1_dot_history__pb2.GetTransferHistoryRequest.SerializeToString,
                 response_deserializer=postingengine_dot_v1_dot_history__pb2.GetTransferHistoryResponse.FromString,
                 _registered_method=True)
+        self.GetChain = channel.unary_unary(
+                '/postingengine.v1.PostingService/GetChain',
+                request_serializer=postingengine_dot_v1_dot_posting__service__pb2.GetChainRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_posting__service__pb2.GetChainResponse.FromString,
+                _registered_method=True)
         self.ListEntries = channel.unary_unary(
                 '/postingengine.v1.PostingService/ListEntries',
                 request_serializer=postingengine_dot_v1_dot_posting__service__pb2.ListEntriesRequest.SerializeToString,
@@ -195,6 +200,13 @@ class PostingServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetChain(self, request, context):
+        """Reads all legs of the chain that a transfer belongs to. Fails with NOT_FOUND if no transfer has the id.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListEntries(self, request, context):
         """Reads a page of an account's statement, with the running balance after each entry.
         """
@@ -294,6 +306,11 @@ def add_PostingServiceServicer_to_server(servicer, server):
                     servicer.GetTransferHistory,
                     request_deserializer=postingengine_dot_v1_dot_history__pb2.GetTransferHistoryRequest.FromString,
                     response_serializer=postingengine_dot_v1_dot_history__pb2.GetTransferHistoryResponse.SerializeToString,
+            ),
+            'GetChain': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetChain,
+                    request_deserializer=postingengine_dot_v1_dot_posting__service__pb2.GetChainRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_posting__service__pb2.GetChainResponse.SerializeToString,
             ),
             'ListEntries': grpc.unary_unary_rpc_method_handler(
                     servicer.ListEntries,
@@ -536,6 +553,33 @@ class PostingService:
             '/postingengine.v1.PostingService/GetTransferHistory',
             postingengine_dot_v1_dot_history__pb2.GetTransferHistoryRequest.SerializeToString,
             postingengine_dot_v1_dot_history__pb2.GetTransferHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetChain(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.PostingService/GetChain',
+            postingengine_dot_v1_dot_posting__service__pb2.GetChainRequest.SerializeToString,
+            postingengine_dot_v1_dot_posting__service__pb2.GetChainResponse.FromString,
             options,
             channel_credentials,
             insecure,

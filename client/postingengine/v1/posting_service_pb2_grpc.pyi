@@ -19,6 +19,7 @@ class PostingServiceStub:
     GetAccounts: grpc.UnaryUnaryMultiCallable[messages.GetAccountsRequest, messages.GetAccountsResponse]
     GetTransfers: grpc.UnaryUnaryMultiCallable[messages.GetTransfersRequest, messages.GetTransfersResponse]
     GetTransferHistory: grpc.UnaryUnaryMultiCallable[messages.GetTransferHistoryRequest, messages.GetTransferHistoryResponse]
+    GetChain: grpc.UnaryUnaryMultiCallable[messages.GetChainRequest, messages.GetChainResponse]
     ListEntries: grpc.UnaryUnaryMultiCallable[messages.ListEntriesRequest, messages.ListEntriesResponse]
     GetBalanceAt: grpc.UnaryUnaryMultiCallable[messages.GetBalanceAtRequest, messages.GetBalanceAtResponse]
     ListTransfers: grpc.UnaryUnaryMultiCallable[messages.ListTransfersRequest, messages.ListTransfersResponse]
@@ -37,6 +38,7 @@ class PostingServiceAsyncStub:
     GetAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.GetAccountsRequest, messages.GetAccountsResponse]
     GetTransfers: grpc.aio.UnaryUnaryMultiCallable[messages.GetTransfersRequest, messages.GetTransfersResponse]
     GetTransferHistory: grpc.aio.UnaryUnaryMultiCallable[messages.GetTransferHistoryRequest, messages.GetTransferHistoryResponse]
+    GetChain: grpc.aio.UnaryUnaryMultiCallable[messages.GetChainRequest, messages.GetChainResponse]
     ListEntries: grpc.aio.UnaryUnaryMultiCallable[messages.ListEntriesRequest, messages.ListEntriesResponse]
     GetBalanceAt: grpc.aio.UnaryUnaryMultiCallable[messages.GetBalanceAtRequest, messages.GetBalanceAtResponse]
     ListTransfers: grpc.aio.UnaryUnaryMultiCallable[messages.ListTransfersRequest, messages.ListTransfersResponse]
@@ -68,6 +70,9 @@ class PostingServiceServicer:
     def GetTransferHistory(
         self, request: messages.GetTransferHistoryRequest, context: grpc.aio.ServicerContext[messages.GetTransferHistoryRequest, messages.GetTransferHistoryResponse]
     ) -> Awaitable[messages.GetTransferHistoryResponse]: ...
+    def GetChain(
+        self, request: messages.GetChainRequest, context: grpc.aio.ServicerContext[messages.GetChainRequest, messages.GetChainResponse]
+    ) -> Awaitable[messages.GetChainResponse]: ...
     def ListEntries(
         self, request: messages.ListEntriesRequest, context: grpc.aio.ServicerContext[messages.ListEntriesRequest, messages.ListEntriesResponse]
     ) -> Awaitable[messages.ListEntriesResponse]: ...

@@ -26,7 +26,16 @@ import { whole } from "./checks.js";
 import { Connection, type Page } from "./connection.js";
 import type { Event, Following } from "./events.js";
 import { Fault, type StatusMessage, type Told, toldBy } from "./faults.js";
-import { type AccountSearch, accountSearchMessage, type Found, type FoundMessage, foundOf, type Search, searchMessage } from "./finding.js";
+import {
+  type AccountSearch,
+  accountSearchMessage,
+  consistencyMessage,
+  type Found,
+  type FoundMessage,
+  foundOf,
+  type Search,
+  searchMessage,
+} from "./finding.js";
 import { follow } from "./following.js";
 import { type History, type HistoryMessage, historyMessage, historyOf } from "./history.js";
 import { bytesOf, idOf, newId } from "./ids.js";
@@ -265,6 +274,15 @@ export class PostingClient {
   async idsNear(account: string, count = 1): Promise<string[]> {
     const request = { near: bytesOf(account, "account"), count: whole(count, "count", 1000) };
     return (await this.#connection.read<{ ids: Uint8Array[] }>("MakeIds", request)).ids.map(idOf);
+  }
+
+  /**
+   * Reads all legs of a chain in order, given the id of any leg. An unlinked transfer is returned alone. Throws a
+   * `Fault` if no transfer has this id.
+   */
+  async chain(id: string, { stale }: { stale?: boolean } = {}): Promise<Found[]> {
+    const request = { id: bytesOf(id, "id"), consistency: consistencyMessage(stale) };
+    return (await this.#connection.read<{ legs: FoundMessage[] }>("GetChain", request)).legs.map(foundOf);
   }
 
   /** Iterates over the transfers that match a search, in booking order. Pages are fetched on demand. */

@@ -317,6 +317,10 @@ def _history_ledgers(response: bytes) -> Iterable[int]:
     return (_parse_or_empty(GetTransferHistoryResponse, response).transfer.transfer.ledger,)
 
 
+def _chain_ledgers(response: bytes) -> Iterator[int]:
+    return (leg.transfer.ledger for leg in _parse_or_empty(posting.GetChainResponse, response).legs)
+
+
 def _subscribe_ledgers(request: bytes) -> Iterable[int]:
     return _parse_or_empty(SubscribeRequest, request).ledgers or (ALL_LEDGERS,)
 
@@ -402,6 +406,7 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
     _POSTING + "GetAccounts": RoleRequirement((Role.READ,), response_ledgers=_get_accounts_ledgers),
     _POSTING + "GetTransfers": RoleRequirement((Role.READ,), response_ledgers=_get_transfers_ledgers),
     _POSTING + "GetTransferHistory": RoleRequirement((Role.READ,), response_ledgers=_history_ledgers),
+    _POSTING + "GetChain": RoleRequirement((Role.READ,), response_ledgers=_chain_ledgers),
     _POSTING + "ListEntries": RoleRequirement(
         (Role.READ,), build_account_lookup=_make_account_lookup(posting.ListEntriesRequest)
     ),

@@ -44,6 +44,7 @@ from engine.service.api.single_posts import SinglePostHandler
 from engine.service.limit_days import ensure_day_ends_logged, ensure_default_zone_logged, resolve_zone_numbers
 from engine.service.reading import accounts, transfers
 from engine.service.reading.atomic_reads import find_undecided
+from engine.service.reading.chains import get_chain
 from engine.service.reading.history import get_history
 from engine.service.reading.packed_entries import list_packed
 from engine.service.reading.search import list_accounts, list_transfers
@@ -70,6 +71,8 @@ from postingengine.v1.posting_service_pb2 import (
     GetAccountsResponse,
     GetBalanceAtRequest,
     GetBalanceAtResponse,
+    GetChainRequest,
+    GetChainResponse,
     GetTransfersRequest,
     GetTransfersResponse,
     ListEntriesRequest,
@@ -295,6 +298,10 @@ class PostingServicer:
     ) -> GetTransferHistoryResponse:
         """Return the history of a transfer as this group recorded it."""
         return await get_history(self._replica, self._statements, request, deadline_s(context, self._read_timeout_s))
+
+    async def GetChain(self, request: GetChainRequest, context: Context) -> GetChainResponse:  # noqa: N802
+        """Read the legs of a transfer's chain as this group stores them."""
+        return await get_chain(self._replica, request, deadline_s(context, self._read_timeout_s))
 
     async def ListEntries(self, request: ListEntriesRequest, context: Context) -> ListEntriesResponse:  # noqa: N802
         """List the entries of an account statement from the read models."""

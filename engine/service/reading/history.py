@@ -15,10 +15,11 @@ import numpy as np
 from engine.core.cross_group.states import Step
 from engine.core.log_record import read_callers
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.record_objects import NO_ID, Event, unpack
+from engine.core.record_objects import Event, unpack
 from engine.core.records import ID, LAST_WORD, LEG_SHIFT, TIMESTAMP, Kind, extract_outcomes
-from engine.rpc.faults import CallFailed, Reason, fault_from_status, invalid
+from engine.rpc.faults import CallFailed, fault_from_status
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
+from engine.rpc.read_checks import require_transfer_id
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.search import still_indexing_error
 from engine.service.reading.statements import StatementReader
@@ -97,9 +98,7 @@ async def get_history(
 
     Raises `CallFailed`, for example if this group does not store the transfer.
     """
-    if len(request.id) != ID_BYTES or request.id == NO_ID:
-        message = f"id must be {ID_BYTES} bytes and not all zeros; got {len(request.id)} bytes"
-        raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="id"))
+    require_transfer_id(request.id)
     lookup = GetTransfersRequest(ids=[request.id], consistency=request.consistency)
     lookup_response = await get_transfers(replica, lookup, deadline_s)
     fault = (

@@ -28,7 +28,7 @@ from engine.core.records import (
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
-from engine.rpc.search_filter import require_search_filter
+from engine.rpc.read_checks import require_search_filter
 from engine.rpc.texts import resolve_search_reference
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, get_accounts
 from engine.service.reading.atomic_reads import CURRENT_STATE

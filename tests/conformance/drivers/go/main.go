@@ -127,6 +127,12 @@ func (c command) read(ctx context.Context) (object, error) {
 			return object{"transfer": nil}, ignoreNotFound(err)
 		}
 		return object{"transfer": formatStored(stored)}, nil
+	case "lookup_chain":
+		legs, err := client.GetChain(ctx, c.ID)
+		if err != nil {
+			return object{"transfers": nil}, ignoreNotFound(err)
+		}
+		return object{"transfers": convert(legs, formatStored)}, nil
 	case "search":
 		query := pe.TransferQuery{Account: c.Account, Reference: c.Reference, Ledger: c.Ledger, WithRefusals: c.Refusals}
 		if c.Code != 0 {

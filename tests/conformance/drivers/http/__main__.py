@@ -133,6 +133,10 @@ class Commands:
         found = self._find(f"/v1/transfers/{quote(id, safe='')}")
         return {"transfer": found and format_stored(found)}
 
+    def lookup_chain(self, id: str) -> Json:
+        found = self._find(f"/v1/transfers/{quote(id, safe='')}/chain")
+        return {"transfers": found and [format_stored(leg) for leg in found["transfers"]]}
+
     def search(self, since: str = "", **criteria: str) -> Json:
         criteria |= {"from": since} if since else {}
         return {"transfers": [format_stored(item) for item in self._list("/v1/transfers", criteria)]}

@@ -89,6 +89,7 @@ public class Driver {
         case "balance" -> object("balance", client.getAccount(Ids.parse(account))
             .map(state -> object("posted", state.balance(), "available", state.available())).orElse(null));
         case "lookup" -> object("transfer", client.getTransfer(Ids.parse(id)).map(Driver::formatStored).orElse(null));
+        case "lookup_chain" -> lookUpChain();
         case "search" -> object("transfers", search().map(Driver::formatStored).toList());
         case "find_accounts" -> object("accounts", client
             .findAccounts(new AccountQuery().name(name).ledger(ledger).pageSize(1)).map(Driver::formatAccount).toList());
@@ -128,6 +129,14 @@ public class Driver {
         return object("results", formatResults(client.postChain(parseTransfers())));
       } catch (OutcomeException rejection) {
         return object("results", formatResults(rejection.results()), "cause", formatError(rejection));
+      }
+    }
+
+    Map<String, Object> lookUpChain() {
+      try {
+        return object("transfers", client.getChain(Ids.parse(id)).stream().map(Driver::formatStored).toList());
+      } catch (NotFoundException unknown) {
+        return object("transfers", null);
       }
     }
 

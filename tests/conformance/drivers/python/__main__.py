@@ -18,6 +18,7 @@ from postingengine import (
     Fault,
     InvalidRequest,
     Kind,
+    NotFound,
     Result,
     StoredTransfer,
     Transfer,
@@ -112,6 +113,12 @@ class Commands:
     def lookup(self, id: str) -> Json:
         (stored,) = self.client.transfers([parse_id(id)])
         return {"transfer": stored and format_stored(stored)}
+
+    def lookup_chain(self, id: str) -> Json:
+        try:
+            return {"transfers": [format_stored(leg) for leg in self.client.chain(parse_id(id))]}
+        except NotFound:
+            return {"transfers": None}
 
     def search(self, account: str | None = None, reference: str | None = None, code: int = 0, since: str = "") -> Json:
         criteria = {"account": parse_id(account)} if account else {"reference": reference}

@@ -85,6 +85,10 @@ const commands = {
     const [found] = await client.transfers([parseId(id)]);
     return { transfer: found ? formatStored(found) : null };
   },
+  async lookup_chain({ id }) {
+    const legs = await client.chain(parseId(id)).catch((error) => (error.code === status.NOT_FOUND ? null : Promise.reject(error)));
+    return { transfers: legs && legs.map(formatStored) };
+  },
   async search({ account, reference, code, since }) {
     const byKey = account ? { account: parseId(account) } : { referenceText: reference };
     const criteria = code ? { codes: [code], from: new Date(since) } : byKey;

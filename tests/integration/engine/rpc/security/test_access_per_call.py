@@ -61,6 +61,7 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
     "PostingService/GetAccounts": (posting.GetAccountsRequest(ids=[ALICE]), {Role.READ}),
     "PostingService/GetTransfers": (posting.GetTransfersRequest(ids=[identity(99)]), {Role.READ}),
     "PostingService/GetTransferHistory": (history_pb2.GetTransferHistoryRequest(id=identity(99)), {Role.READ}),
+    "PostingService/GetChain": (posting.GetChainRequest(id=identity(99)), {Role.READ}),
     "PostingService/ListEntries": (posting.ListEntriesRequest(account=ALICE, basis=1), {Role.READ}),
     "PostingService/GetBalanceAt": (posting.GetBalanceAtRequest(account=ALICE, basis=1, time=1), {Role.READ}),
     "PostingService/ListTransfers": (finding_pb2.ListTransfersRequest(account=ALICE), {Role.READ}),

@@ -9,6 +9,8 @@ import postingengine.v1.CreateAccountsRequest;
 import postingengine.v1.CreateAccountsResponse;
 import postingengine.v1.GetAccountsRequest;
 import postingengine.v1.GetAccountsResponse;
+import postingengine.v1.GetChainRequest;
+import postingengine.v1.GetChainResponse;
 import postingengine.v1.GetTransfersRequest;
 import postingengine.v1.GetTransfersResponse;
 import postingengine.v1.ListAccountsRequest;
@@ -35,6 +37,8 @@ final class Methods {
       describe("GetAccounts", GetAccountsRequest.getDefaultInstance(), GetAccountsResponse.getDefaultInstance());
   static final MethodDescriptor<GetTransfersRequest, GetTransfersResponse> GET_TRANSFERS =
       describe("GetTransfers", GetTransfersRequest.getDefaultInstance(), GetTransfersResponse.getDefaultInstance());
+  static final MethodDescriptor<GetChainRequest, GetChainResponse> GET_CHAIN =
+      describe("GetChain", GetChainRequest.getDefaultInstance(), GetChainResponse.getDefaultInstance());
   static final MethodDescriptor<ListEntriesRequest, ListEntriesResponse> LIST_ENTRIES =
       describe("ListEntries", ListEntriesRequest.getDefaultInstance(), ListEntriesResponse.getDefaultInstance());
   static final MethodDescriptor<ListTransfersRequest, ListTransfersResponse> LIST_TRANSFERS =

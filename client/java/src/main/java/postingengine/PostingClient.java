@@ -139,6 +139,15 @@ public final class PostingClient implements AutoCloseable {
     return reads.getTransfers(ids, routers.newDeadline());
   }
 
+  /**
+   * Reads all legs of a chain in order, given the id of any leg. An unlinked transfer is returned alone.
+   *
+   * @throws NotFoundException if no transfer has this id
+   */
+  public List<StoredTransfer> getChain(UUID id) {
+    return reads.getChain(id, routers.newDeadline());
+  }
+
   /** Reads an account's entries, oldest first. The stream fetches pages as needed, each with its own timeout. */
   public Stream<Entry> statement(StatementQuery query) {
     return reads.statement(query);

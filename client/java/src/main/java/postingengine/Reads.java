@@ -9,6 +9,7 @@ import java.util.stream.Stream;
 import postingengine.Pages.Page;
 import postingengine.v1.AccountAnswer;
 import postingengine.v1.GetAccountsRequest;
+import postingengine.v1.GetChainRequest;
 import postingengine.v1.GetTransfersRequest;
 import postingengine.v1.ListAccountsRequest;
 import postingengine.v1.ListAccountsResponse;
@@ -45,6 +46,11 @@ record Reads(Routers routers, LedgerCache ledgers) {
         .map(lookup -> Optional.of(lookup).filter(TransferAnswer::hasStored).map(stored ->
             decode(stored.getStored(), decodeAll(stored.getDuplicatesList(), deadline), deadline)))
         .toList();
+  }
+
+  List<StoredTransfer> getChain(UUID id, Deadline deadline) {
+    GetChainRequest request = GetChainRequest.newBuilder().setId(Fields.id("id", id)).build();
+    return decodeAll(routers.read(deadline, attempt -> attempt.call(Methods.GET_CHAIN, request)).getLegsList(), deadline);
   }
 
   Stream<Entry> statement(StatementQuery query) {

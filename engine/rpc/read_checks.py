@@ -1,6 +1,7 @@
-"""The check of ListTransfers that routers and replicas share."""
+"""The checks of read requests that routers and replicas share."""
 
 from engine.rpc.faults import CallFailed, Reason, invalid
+from engine.rpc.message_codec import ID_BYTES
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 
 
@@ -9,3 +10,10 @@ def require_search_filter(request: ListTransfersRequest) -> None:
     if not (request.account or request.reference or request.codes or request.from_time or request.to_time):
         message = "name an account or a reference to search for, or give codes or a time range"
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="account"))
+
+
+def require_transfer_id(transfer_id: bytes) -> None:
+    """Raise `CallFailed` (INVALID_ARGUMENT) unless the `id` field of a request is a valid id."""
+    if len(transfer_id) != ID_BYTES or not any(transfer_id):
+        message = f"id must be {ID_BYTES} bytes and not all zeros; got {len(transfer_id)} bytes"
+        raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="id"))
