@@ -339,7 +339,7 @@ def test_schemathesis_finds_no_server_error_and_no_departure_from_the_document(t
         configuration = ("--config-file", str(HERE / "schemathesis.toml"), "--no-color")
         url, seed = f"{cluster.url}/openapi.json", str(SCHEMATHESIS_SEED)
         output = run_tool("schemathesis", *configuration, "run", url, "--seed", seed, folder=tmp_path)
-        assert "Tested: 20" in output, output
+        assert "Tested: 21" in output, output
         stored = http.get("/v1/transfers", params={"account": "name:alice", "refusals": True}).json()["data"]
         assert len(stored) > 20, "too few generated requests reached the engine"
 
