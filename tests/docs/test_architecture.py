@@ -12,6 +12,7 @@ TEST: Final = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
 ASKS: Final = re.compile(r"client(?:_of)?(?:\([^()]*\))?\.(?:call|request)\(")
 WHO_ASK: Final = {
     "router/administration.py": "has replicas change",
+    "router/cross_group/immediate_steps.py": "sends the steps of a single transfer",
     "router/fan_out.py": "reads",
     "router/id_claims.py": "claims ids",
     "router/local_posts.py": "posts",
@@ -19,7 +20,7 @@ WHO_ASK: Final = {
     "router/split/buckets.py": "moves money between buckets",
     "router/split/rebalancing.py": "moves money between buckets",
 }
-"""The files of the router that send to a group's client, but for steps."""
+"""The files of the router that send to a group's client other than through `engine/rpc/steps.py`."""
 
 
 def test_the_invariants_are_numbered_without_gaps() -> None:
