@@ -234,7 +234,7 @@ class PostHandlers:
         if len(rows) == len(transfers):
             return await self._route_and_post(transfers, batch, deadline_s, caller, send_partial)
         if len(rows):
-            results.merge_subset(rows, await self._route_and_post(transfers[rows], batch, deadline_s, caller, None))
+            results.merge_resent(rows, await self._route_and_post(transfers[rows], batch, deadline_s, caller, None))
         return results
 
     async def _route_and_post(
