@@ -248,6 +248,9 @@ def _restore_logged_amounts(steps: StepRecord, rows: Words, outcomes: npt.NDArra
 
     If a transfer was refused because another group had prepared too little, the journal does not keep that amount. Zero
     is substituted, because it produces the same refusal. A resolved leg keeps its amount, which is part of its plan.
+
+    The journal also omits the returned amount that a participant expected from a reservation if the coordinator aborted
+    the chain because less was left. An amount above every valid one is substituted.
     """
     is_decide_row = np.repeat(steps.steps["step"] == Step.DECIDE, steps.steps["rows"])
     is_decide_row[steps.amounts["row"][steps.amounts["original_coordinator"] != 0]] = False
@@ -259,7 +262,12 @@ def _restore_logged_amounts(steps: StepRecord, rows: Words, outcomes: npt.NDArra
         if _is_measured_elsewhere(rows[row], steps.sides[row].tolist(), coordinators[row])
         and not _is_own_credit_limit(rows[row], int(outcomes[row]), steps.sides[row, 1] == coordinators[row])
     ]
-    return _add_amounts(steps.amounts, dict.fromkeys(zeroed_rows, 0))
+    aborted_rows = np.flatnonzero(is_decide_row & (outcomes == Outcome.CHAIN_ABORTED))
+    requested_amounts = {row: next(unpack(rows[row].tobytes())).amount for row in aborted_rows.tolist()}
+    amounts = _add_amounts(steps.amounts, dict.fromkeys(zeroed_rows, 0) | requested_amounts)
+    if len(aborted_rows):
+        amounts["given_back_high"][np.isin(amounts["row"], aborted_rows)] = _LOW_WORD_MASK
+    return amounts
 
 
 def _is_own_credit_limit(row: Words, outcome: int, is_debited_here: bool) -> bool:
