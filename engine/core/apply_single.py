@@ -5,6 +5,7 @@ work out their types takes many times as long as the kernel itself, so this modu
 writes counters through memory views, which are several times faster than NumPy for single values.
 """
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -35,11 +36,37 @@ from engine.core.kernel.arrays import (
 )
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import FORMAT_VERSION
-from engine.core.records import RECORD_WORDS, TIMESTAMP
+from engine.core.records import RECORD_BYTES, RECORD_WORDS, TIMESTAMP
 from engine.exit_codes import EngineStopped, ExitCode
 
 _ALIGNMENT: Final = 8
 _apply_batch: Final = skip_type_checks(apply_batch)
+
+
+def share_one_buffer(templates: Sequence[npt.NDArray[Any]]) -> tuple[bytearray, list[npt.NDArray[Any]]]:
+    """Copy arrays into one new buffer, in order and aligned, and return the buffer and the copies."""
+    sizes = [-(-template.nbytes // _ALIGNMENT) * _ALIGNMENT for template in templates]
+    memory, arrays = bytearray(sum(sizes)), list[npt.NDArray[Any]]()
+    for index, template in enumerate(templates):
+        arrays.append(np.ndarray(template.shape, template.dtype, memory, sum(sizes[:index])))
+        arrays[-1][...] = template
+    return memory, arrays
+
+
+def start_single_record(ledger_state: LedgerState, counts: memoryview, timestamp_ns: int) -> bool:
+    """Do the work of `start_batch` on a view of `WorkArrays.counts`, except for setting the rules version.
+
+    Returns False, having changed nothing, if reservations must expire first or the time is invalid.
+    """
+    tables = ledger_state.tables
+    counters = tables.counters.data
+    time_ns = max(timestamp_ns, counters[LAST_TIMESTAMP] + 1)
+    if time_ns >= TIMESTAMP_MAX or (counters[DEADLINE_COUNT] and tables.deadlines.item(0) <= time_ns):
+        return False
+    counts[RECORD_TIME] = counts[FIRST_TIMESTAMP] = time_ns
+    counts[FIRST_POSITION] = counters[NEXT_POSITION]
+    ledger_state.set_time(time_ns)
+    return True
 
 
 class SingleTransferBatch:
@@ -53,18 +80,12 @@ class SingleTransferBatch:
         """Allocate the arrays. `preloaded_rows` gives the shapes and initial values of the preloaded arrays."""
         template = allocate_work_arrays(np.zeros((1, RECORD_WORDS), np.uint64), preloaded_rows, 1)
         template.counts[RULES_VERSION] = FORMAT_VERSION
-        sizes = [-(-array.nbytes // _ALIGNMENT) * _ALIGNMENT for array in template]
-        self._memory = bytearray(sum(sizes))
-        arrays: list[npt.NDArray[Any]] = []
-        for index, array in enumerate(template):
-            arrays.append(np.ndarray(array.shape, array.dtype, self._memory, sum(sizes[:index])))
-            arrays[-1][...] = array
+        self._memory, arrays = share_one_buffer(template)
         self.work = WorkArrays._make(arrays)
-        self._initial_bytes = bytes(self._memory[sizes[0] :])
+        self._initial_bytes = bytes(self._memory[RECORD_BYTES:])
         self._row, self._result = self.work.batch[0].data, self.work.results[0].data
         self._counts = self.work.counts.data
-        self._ledger_state, self._tables = ledger_state, ledger_state.tables
-        self._counters = self._tables.counters.data
+        self._ledger_state = ledger_state
         self._stored_count = 0
         self.time_ns = 0
         """The time at which the transfer was applied."""
@@ -80,17 +101,10 @@ class SingleTransferBatch:
         first or the time is invalid.
         """
         ledger_state, counts = self._ledger_state, self._counts
-        tables = ledger_state.tables
-        if tables is not self._tables:
-            self._tables, self._counters = tables, tables.counters.data
-        counters = self._counters
-        time_ns = max(timestamp_ns, counters[LAST_TIMESTAMP] + 1)
-        if time_ns >= TIMESTAMP_MAX or (counters[DEADLINE_COUNT] and tables.deadlines.item(0) <= time_ns):
+        if not start_single_record(ledger_state, counts, timestamp_ns):
             return None
-        counts[RECORD_TIME] = counts[FIRST_TIMESTAMP] = self.time_ns = time_ns
-        counts[FIRST_POSITION] = counters[NEXT_POSITION]
-        ledger_state.set_time(time_ns)
-        self._stored_count = _apply_batch(tables, self.work)
+        self.time_ns = counts[RECORD_TIME]
+        self._stored_count = _apply_batch(ledger_state.tables, self.work)
         if counts[INCONSISTENT]:
             raise EngineStopped(ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
         return self._result.tobytes()
@@ -100,7 +114,7 @@ class SingleTransferBatch:
 
         Returns the complete result instead if the transfer left no row, or needs more than its row in the journal.
         """
-        counts, counters = self._counts, self._counters
+        counts, counters = self._counts, self._ledger_state.tables.counters.data
         if self._stored_count and not (counts[HAS_AMOUNT_DIFFERENCES] or counts[HAS_ORIGINS]):
             counters[LAST_TIMESTAMP] = self._row[TIMESTAMP]
             counters[NEXT_POSITION] += 1

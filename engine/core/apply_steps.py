@@ -43,6 +43,8 @@ from engine.core.kernel.arrays import (
     FIRST_POSITION,
     HAS_AMOUNT_DIFFERENCES,
     INCONSISTENT,
+    RECORD_TIME,
+    RULES_VERSION,
     StepArrays,
     WorkArrays,
 )
@@ -111,7 +113,7 @@ def apply_staged_steps(
 
     `apply_steps` describes the behavior.
     """
-    steps, work, arrays, payload = staged_steps
+    _, work, arrays, _ = staged_steps
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     expiry_rows = expire_reservations(ledger_state, time_ns)
     start_batch(ledger_state, work, time_ns, len(expiry_rows), rules)
@@ -119,6 +121,15 @@ def apply_staged_steps(
     ledger_state.ensure_capacity(transits_max, reservations_max, transactions_max)
     stored_count = apply_step_batch(ledger_state.tables, work, arrays)
     require(work.counts[INCONSISTENT] == 0, ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
+    return build_step_result(ledger_state, staged_steps, stored_count, expiry_rows)
+
+
+def build_step_result(
+    ledger_state: LedgerState, staged_steps: StagedSteps, stored_count: int, expiry_rows: Words
+) -> StepBatchResult:
+    """Advance the journal position after the kernel has produced `stored_count` rows, and collect its results."""
+    steps, work, arrays, payload = staged_steps
+    time_ns, rules = work.counts.item(RECORD_TIME), work.counts.item(RULES_VERSION)
     rows = (
         steps.rows[:stored_count] if not len(expiry_rows) else np.concatenate((expiry_rows, steps.rows[:stored_count]))
     )

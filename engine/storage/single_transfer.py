@@ -1,7 +1,8 @@
 """Loads a log record with a single new transfer into reusable work arrays (`engine.core.apply_single`).
 
 This covers a transfer whose id is certainly new and that refers to nothing, such as a post or a reservation, or only to
-an open reservation of this group, such as a commit. The state machine loads every other record as a batch.
+an open reservation of this group, such as a commit. The state machine loads every other record as a batch,
+except for the first step of a single cross-group transfer (`SingleStepLoader`).
 """
 
 from typing import Final
@@ -10,6 +11,7 @@ import numpy as np
 
 from engine import short_path
 from engine.core.apply_single import SingleTransferBatch
+from engine.core.apply_single_step import SingleStepBatch, read_single_step_header
 from engine.core.batch_io import build_empty_preload
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import read_single_transfer_time
@@ -52,4 +54,30 @@ class SingleTransferLoader:
         if self.is_dependent and not self._loader.load_open_reservation(batch.work):
             return False
         self.record, self.timestamp_ns = record, timestamp_ns
+        return True
+
+
+class SingleStepLoader:
+    """Holds the step of a single cross-group transfer that was loaded last. Use it on one thread at a time."""
+
+    def __init__(self, book: LedgerState, loader: BatchLoader) -> None:
+        self._ids = loader.ids
+        self.batch = SingleStepBatch(book)
+        self.record: bytes | memoryview = b""
+        """The log record that is loaded, or empty bytes if there is none."""
+        self.keys = np.zeros(1, np.uint64)
+        """The key of the transfer's id, which is not in the id index yet."""
+        self.timestamp_ns = 0
+
+    def load(self, record: bytes | memoryview) -> bool:
+        """Load a log record without changing any state, or return False if it must be loaded as a batch."""
+        self.record = b""
+        header = read_single_step_header(record)
+        if header is None or not short_path.is_taken():
+            return False
+        self.timestamp_ns, version = header
+        self.batch.load(record, version)
+        if not self._ids.is_certainly_new(self.batch.work.batch, self.keys):
+            return False
+        self.record = record
         return True

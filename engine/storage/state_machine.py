@@ -30,11 +30,12 @@ from engine.core.apply_batch import (
     replay_rows,
     stage_batch,
 )
-from engine.core.apply_steps import StagedSteps, apply_staged_steps, replay_steps, stage_steps
+from engine.core.apply_single_step import PAYLOAD_BYTES, TAIL_BYTES
+from engine.core.apply_steps import StagedSteps, apply_staged_steps, build_step_result, replay_steps, stage_steps
 from engine.core.batch_io import RESULT_DTYPE, BatchResult, StepBatchResult
 from engine.core.cross_group.states import State, Step
-from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
-from engine.core.cross_group.step_responses import ON_RECORD, StepResponses
+from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, StepsDecodeError, decode_steps
+from engine.core.cross_group.step_responses import ON_RECORD, STEP_RESERVATION, STEP_RESPONSE, StepResponses
 from engine.core.cross_group.step_summary import StepSummary, summarize_steps
 from engine.core.id_claims import ClaimResults, decode_claims
 from engine.core.ledger_state import LedgerState
@@ -86,7 +87,7 @@ from engine.storage.journal.block import (
 from engine.storage.journal.journal import JournalHead, StoreOrigin, write_head
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.step_rows import FIRST_STEPS, LATER_STEPS
-from engine.storage.single_transfer import SingleTransferLoader
+from engine.storage.single_transfer import SingleStepLoader, SingleTransferLoader
 from engine.storage.store import Store, StoreSpace
 
 # The contents of a save are chosen on the apply thread, between two records.
@@ -281,6 +282,7 @@ Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults | ClaimRe
 UNREPORTED_BYTES_MAX: Final = 64 * RECORD_BYTES
 """Size at which the rows of single transfers are passed to the `on_rows` callbacks, even if nobody reads."""
 _NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
+_NO_STEP_DETAILS: Final = np.empty(0, STEP_AMOUNT), np.empty(0, STEP_RESERVATION), b""
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
 _OPENING_STEPS: Final = np.array([Step.RESERVE, Step.DECIDE], np.uint8)
 
@@ -353,8 +355,11 @@ class StateMachine:
         self._pending_block: PendingBlock | None = None
         self.loader = BatchLoader(self.book, self._ids, self._store.journal)
         self._single = SingleTransferLoader(self.book, self.loader)
+        self._single_step = SingleStepLoader(self.book, self.loader)
+        self._pending_step: tuple[int, int, bytes] | None = None
+        """The log index, term and journal row of a single step that has no journal block yet."""
         self._single_head: JournalHead | None = None
-        """The end of the journal when `prepare` loaded a single transfer, which is stale after the journal advances."""
+        """The end of the journal when `prepare` loaded a single record, which is stale after the journal advances."""
         self.responder = StoredStateResponder(self.loader.transaction_states, self._store.journal)
         self._open_transactions = OpenTransactionLister(self.book, self.loader.transaction_states)
         self._transactions_by_account = AccountTransactionFinder(self.book, self._store.journal)
@@ -393,6 +398,7 @@ class StateMachine:
             return np.frombuffer(bytearray(packed_result), RESULT_DTYPE)
         results = self.begin_apply(log_index, term, record)
         self.finish_apply()
+        self.report_rows()
         return results
 
     def begin_apply_single(self, log_index: int, record: bytes | memoryview) -> bytes | None:
@@ -419,26 +425,57 @@ class StateMachine:
 
         The `on_rows` callbacks receive its row later, at the latest in `report_rows`.
         """
-        single, (_, _, position, previous_hash) = self._single, self._head
-        batch = single.batch
-        row = batch.finish()
+        single = self._single
+        row = single.batch.finish()
         if isinstance(row, bytes):
-            preamble = bytes(single.record[:-RECORD_BYTES])
-            data, digest = encode_single_row_block(
-                preamble, row, log_index, term, batch.time_ns, position, previous_hash
-            )
-            self._ids.add_single(batch.work.batch, position, single.keys, is_dependent=single.is_dependent)
-            self._recent.append(PackedBlock(position, log_index, data), 1)
-            self._unsaved_bytes += len(data)
-            self._head = JournalHead(log_index, term, position + 1, digest)
-            self._unreported_rows += row
-            if len(self._unreported_rows) >= UNREPORTED_BYTES_MAX:
-                self.report_rows()
+            position = self._head.next_position
+            self._ids.add_single(single.batch.work.batch, position, single.keys, is_dependent=single.is_dependent)
+            self._append_single_row(log_index, term, single.batch.time_ns, bytes(single.record[:-RECORD_BYTES]), row)
         else:
             self.report_rows()
             self._append_block(PendingBlock(log_index, term, self._decode(log_index, single.record), row))
         self._failed = False
         self._continue_upkeep()
+
+    def _append_single_row(
+        self, log_index: int, term: int, time_ns: int, preamble: bytes, row: bytes, extra: bytes = b""
+    ) -> None:
+        """Do the work of `_append_block` for one row whose id is already indexed."""
+        _, _, position, previous_hash = self._head
+        data, digest = encode_single_row_block(preamble, row, log_index, term, time_ns, position, previous_hash, extra)
+        self._recent.append(PackedBlock(position, log_index, data), 1)
+        self._unsaved_bytes += len(data)
+        self._head = JournalHead(log_index, term, position + 1, digest)
+        self._unreported_rows += row
+        if len(self._unreported_rows) >= UNREPORTED_BYTES_MAX:
+            self.report_rows()
+
+    def _apply_single_step(self, log_index: int, term: int, data: bytes | memoryview) -> StepResponses | None:
+        """Apply the first step of a single cross-group transfer, or return None if the record must go as a batch."""
+        single = self._single_step
+        if (single.record is not data or self._single_head is not self._head) and (
+            (self._preloaded is not None and self._preloaded.data is data) or not single.load(data)
+        ):
+            return None
+        self._single_head = None
+        if not single.batch.apply(single.timestamp_ns):
+            return None
+        if (finished := single.batch.finish()) is not None:
+            self._pending_step = log_index, term, finished[0]
+            return StepResponses(np.frombuffer(finished[1], STEP_RESPONSE), *_NO_STEP_DETAILS)
+        self.report_rows()
+        self._single_step = SingleStepLoader(self.book, self.loader)  # The results below keep the old arrays.
+        record = self._decode(log_index, data)
+        staged = single.batch.to_staged_steps(record.extra)
+        result = build_step_result(self.book, staged, single.batch.stored_count, staged.steps.rows[:0])
+        pending_block = PendingBlock(log_index, term, record._replace(extra=result.extra), result)
+        return self._respond_to_steps(pending_block, result, staged.steps.steps, FIRST_STEPS)
+
+    def _append_single_step(self, log_index: int, term: int, row: bytes) -> None:
+        single = self._single_step
+        self._ids.add_single(single.batch.work.batch, self._head.next_position, single.keys, is_dependent=False)
+        preamble, payload = bytes(single.record[:-TAIL_BYTES]), bytes(single.record[-PAYLOAD_BYTES:])
+        self._append_single_row(log_index, term, single.batch.time_ns, preamble, row, payload)
 
     def report_rows(self) -> None:
         """Pass the rows of recent single transfers to the `on_rows` callbacks. Call this before reading their state."""
@@ -500,7 +537,8 @@ class StateMachine:
         The ledger state does not change. `begin_apply` uses the preloaded data only if it receives the same `record`
         object and nothing was applied in between. Raises `EngineStopped`.
         """
-        if not self._failed and self._single.load(record):
+        self._single_step.record = b""
+        if not self._failed and (self._single.load(record) or self._single_step.load(record)):
             self._single_head = self._head
             return
         self._require_not_failed()
@@ -523,10 +561,12 @@ class StateMachine:
         if log_index <= self._head.log_index:
             return _NO_RESULTS
         self._require_not_failed()
-        self.report_rows()
         self._failed = True
-        results = self._apply_record(log_index, term, record)
-        self._failed = self._pending_block is not None
+        results: Results | None = self._apply_single_step(log_index, term, record)
+        if results is None:
+            self.report_rows()
+            results = self._apply_record(log_index, term, record)
+        self._failed = self._pending_block is not None or self._pending_step is not None
         return results
 
     def finish_apply(self) -> None:
@@ -537,6 +577,10 @@ class StateMachine:
         pending_block, self._pending_block = self._pending_block, None
         if pending_block is not None:
             self._append_block(pending_block)
+            self._failed = False
+        elif self._pending_step is not None:
+            pending_step, self._pending_step = self._pending_step, None
+            self._append_single_step(*pending_step)
             self._failed = False
         self._continue_upkeep()
 
@@ -756,14 +800,18 @@ class StateMachine:
             later_steps = select_later_steps(steps[result.changed], self.book.next_position)
         record = record._replace(extra=result.extra)
         pending_block = PendingBlock(log_index, term, record, result, buffer, later_steps, lookup, was_preloaded)
+        return self._respond_to_steps(pending_block, result, steps, kinds)
+
+    def _respond_to_steps(
+        self, pending_block: PendingBlock, result: StepBatchResult, steps: npt.NDArray[np.void], kinds: frozenset[int]
+    ) -> StepResponses:
         if are_responses_complete(result.changed, kinds):
             self._pending_block = pending_block
             return result.responses
-        self._append_block(
-            pending_block
-        )  # Some responses are read from the journal, so it must have this record first.
+        # Some responses are read from the journal, so it must have this record first.
+        self._append_block(pending_block)
         responses = self.responder.complete_responses(steps, result.responses, result.changed, kinds)
-        self._report_retried_steps(steps, responses, log_index)
+        self._report_retried_steps(steps, responses, pending_block.log_index)
         return responses
 
     def _apply_runs(self, log_index: int, term: int, record: LogRecord) -> RunResults:

@@ -203,7 +203,9 @@ class CrossGroupPause:
             )
         if self._groups_without_slots and np.isin(submission.record.sides, tuple(self._groups_without_slots)).any():
             raise CallFailed(_NEW_GROUP_UNKNOWN_FAULT)
-        if submission.starts_transaction and self._uses_old_placement(submission.record):
+        # Check for resharding first, because `record` decodes a single step into arrays.
+        is_resharded = self._machine.book.reshard_view is not None
+        if is_resharded and submission.starts_transaction and self._uses_old_placement(submission.record):
             raise CallFailed(stale_placement(_MOVED_MESSAGE))
 
     def _uses_old_placement(self, record: StepRecord | RunRequest) -> bool:

@@ -269,12 +269,13 @@ def encode_single_row_block(
     time_ns: int,
     position: int,
     previous_hash: bytes,
+    extra: bytes = b"",
 ) -> tuple[bytes, bytes]:
     """Return the same bytes and hash as `encode_block`, for a block that has one row and no optional section."""
     header_prefix = _HEADER_PREFIX.pack(
-        MAGIC, FORMAT_VERSION, 0, len(preamble), log_index, term, time_ns, position, 1, 0, 0, 0, previous_hash
+        MAGIC, FORMAT_VERSION, 0, len(preamble), log_index, term, time_ns, position, 1, 0, len(extra), 0, previous_hash
     )
-    body = preamble + row
+    body = preamble + row + extra
     digest = blake3(header_prefix + body).digest()
     return b"".join((header_prefix, digest, body)), digest
 
