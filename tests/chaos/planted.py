@@ -1,20 +1,28 @@
 """Runs a real node or router with a planted bug: `python -m tests.chaos.planted BUG ARGUMENT...`."""
 
 import asyncio
+import copy
 import sys
 from contextlib import AbstractContextManager
 from typing import Any, Final
 from unittest import mock
 
+import numpy as np
+
 from cli.main import main
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.cross_group.states import Step
+from engine.core.outcomes import Outcome
 from engine.core.runs.results import RunResults
+from engine.rpc.texts import Texts
 from engine.service.replica import Replica
+from engine.service.writing.batcher import Batcher
 from engine.service.writing.run_queue import RunSubmission
+from tests.simulation.faults import short_write_unsynced
 from tests.simulation.groups.faults import skipped_transfer_decided
 
 LOGGING_DELAY_S: Final = 0.2
-"""How long an acknowledged run stays unlogged, which leaves time for the response to reach the caller."""
+"""How long an acknowledged request stays unlogged, which leaves time for the response to reach the caller."""
 
 
 def decide_run_logged_late() -> AbstractContextManager[Any]:
@@ -37,7 +45,27 @@ def decide_run_logged_late() -> AbstractContextManager[Any]:
     return mock.patch.object(Replica, "submit_steps", submit)
 
 
-BUGS: Final = {"decide-run-logged-late": decide_run_logged_late, "skipped-transfer-decided": skipped_transfer_decided}
+def single_post_logged_late() -> AbstractContextManager[Any]:
+    """Make the short path acknowledge a transfer before it logs it, which loses the transfer only in a crash."""
+    post_single, result = Batcher.post_single, np.zeros(1, RESULT_DTYPE)
+    result["outcome"] = Outcome.POSTED
+
+    def post(batcher: Batcher, submission: Any, texts: Texts) -> None:
+        late_submission = copy.copy(submission)
+        late_submission._reply = lambda _: None
+        asyncio.get_running_loop().call_later(LOGGING_DELAY_S, post_single, batcher, late_submission, texts)
+        submission.packed_results, submission.missing, submission.log_index = bytearray(result.tobytes()), [], 1
+        submission.on_end(None)
+
+    return mock.patch.object(Batcher, "post_single", post)
+
+
+BUGS: Final = {
+    "decide-run-logged-late": decide_run_logged_late,
+    "short-write-unsynced": short_write_unsynced,
+    "single-post-logged-late": single_post_logged_late,
+    "skipped-transfer-decided": skipped_transfer_decided,
+}
 
 if __name__ == "__main__":
     with BUGS[sys.argv.pop(1)]():

@@ -12,6 +12,8 @@ from statistics import median
 
 import pytest
 
+from tests.chaos.mixed_cluster import MixedCluster
+from tests.chaos.planted import LOGGING_DELAY_S
 from tests.support.processes.caller import Caller
 from tests.support.processes.cluster import Cluster
 
@@ -49,6 +51,32 @@ async def test_acknowledged_transfers_survive_the_death_of_leaders_and_then_of_a
     await until_stopped_alike(cluster, caller)
 
 
+@pytest.mark.long
+async def test_single_posts_survive_the_death_of_leaders(cluster: Cluster) -> None:
+    caller = Caller(cluster.router, seed=SEED)
+    await caller.create_accounts()
+    for number in range(KILLS):
+        await kill_the_leader_under_load(cluster, caller, number, tasks=1, batch=1)
+    await caller.settle()
+    await until_stopped_alike(cluster, caller)
+
+
+@pytest.mark.long
+async def test_a_single_post_that_is_acknowledged_before_it_is_logged_is_found(cluster: MixedCluster) -> None:
+    cluster.kill(*cluster.replicas)
+    cluster.plant("single-post-logged-late", *cluster.replicas)
+    cluster.start(*cluster.replicas)
+    caller = Caller(cluster.router, seed=SEED)
+    await caller.create_accounts()
+    for number in range(10):
+        await kill_the_leader_under_load(cluster, caller, number, tasks=1, batch=1)
+        await caller.settle()
+        await asyncio.sleep(2 * LOGGING_DELAY_S)
+        if await caller.differences():
+            return
+    pytest.fail("no acknowledged transfer was reported as lost")
+
+
 async def until_stopped_alike(cluster: Cluster, caller: Caller) -> None:
     assert await caller.differences() == []
     await asyncio.to_thread(cluster.until_level)
@@ -56,10 +84,12 @@ async def until_stopped_alike(cluster: Cluster, caller: Caller) -> None:
     assert len(cluster.heads()) == 1, "the replicas' hashes differ"
 
 
-async def kill_the_leader_under_load(cluster: Cluster, caller: Caller, number: int) -> float:
+async def kill_the_leader_under_load(
+    cluster: Cluster, caller: Caller, number: int, *, tasks: int = 8, batch: int = BATCH_TRANSFERS
+) -> float:
     """Return how long a client was without an acknowledgement, seconds."""
     stopped = asyncio.Event()
-    load = asyncio.create_task(caller.post_until(stopped, batch=BATCH_TRANSFERS))
+    load = asyncio.create_task(caller.post_until(stopped, tasks=tasks, batch=batch))
     try:
         await caller.until_acknowledged(load, begun_s=time.monotonic())
         leader = await asyncio.to_thread(cluster.leader)

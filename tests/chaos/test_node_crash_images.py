@@ -28,6 +28,7 @@ from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
+from tests.chaos.mixed_cluster import MixedCluster
 from tests.support.processes.caller import Books, Caller
 from tests.support.processes.calls import HEAL_S_MAX
 from tests.support.processes.cluster import Cluster
@@ -39,6 +40,7 @@ IMAGES = int(os.environ.get("IMAGES", "8"))
 SEED = int(os.environ.get("SEED", "1"))
 LOAD_S = 1.0
 LOAD_TRANSFERS_MIN = 1_000
+SINGLE_POSTS_MIN = 200
 LOAD_TRANSFERS_MAX = 24_000
 """Whatever the machine can do in that time: every image is verified from genesis."""
 SEGMENT_BYTES = 2 << 20
@@ -46,17 +48,29 @@ SEGMENT_BYTES = 2 << 20
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    made = Cluster(tmp_path / "cluster", replicas=1)
+def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
+    made = MixedCluster(tmp_path / "cluster", replicas=1)
     with made.path.open("a") as file:
         file.write(f"\nlimits:\n  segment_bytes: {SEGMENT_BYTES}\n")
     yield made
     made.close()
 
 
+@pytest.mark.parametrize("is_single", [False, True], ids=["batches", "single-posts"])
 async def test_every_image_of_a_power_cut_holds_what_was_acknowledged_before_it(
-    cluster: Cluster, tmp_path: Path
+    cluster: Cluster, tmp_path: Path, is_single: bool
 ) -> None:
+    await check_power_cuts(cluster, tmp_path, is_single=is_single)
+
+
+async def test_a_short_write_without_a_sync_is_found(cluster: MixedCluster, tmp_path: Path) -> None:
+    cluster.plant("short-write-unsynced", *cluster.replicas)
+    with pytest.raises(AssertionError, match="acknowledged transfers are lost"):
+        await check_power_cuts(cluster, tmp_path, is_single=True, images=60)
+
+
+async def check_power_cuts(cluster: Cluster, tmp_path: Path, *, is_single: bool, images: int = IMAGES) -> None:
+    """Record a node under load, and check its disk images. `is_single` makes one caller post one transfer at a time."""
     recorder = build_recorder(tmp_path)
     (replica,) = cluster.replicas
     data = cluster.data_folder(replica)
@@ -65,29 +79,29 @@ async def test_every_image_of_a_power_cut_holds_what_was_acknowledged_before_it(
     cluster.start("router")
     caller = Caller(cluster.router, seed=SEED)
     await caller.create_accounts()
-    await load_for(caller, LOAD_S)
+    await load_for(caller, LOAD_S, is_single=is_single)
     await asyncio.to_thread(cluster.kill, replica)
     recording = recorder.read(process_id, data)
 
     times = sorted(caller.books.acknowledged_ns.values())
-    assert len(times) >= LOAD_TRANSFERS_MIN, "too little load to cut into"
     rng = random.Random(SEED)
-    for number in range(IMAGES):
+    for number in range(images):
         cut_ns = rng.randint(times[0], recording.ended_ns)
         image = tmp_path / "image"
         recording.rebuild(image, cut_ns, seed=rng.getrandbits(32))
         place = f"image {number} of seed {SEED}"
         due = await start_and_check(image, cluster.config, replica, caller.books, cut_ns, place)
         shutil.rmtree(image)
-        print(f"image {number + 1} of {IMAGES}: {due} transfers acknowledged before the cut are there, verified")
+        print(f"image {number + 1} of {images}: {due} transfers acknowledged before the cut are there, verified")
 
 
-async def load_for(caller: Caller, seconds: float) -> None:
+async def load_for(caller: Caller, seconds: float, *, is_single: bool) -> None:
     stopped, acknowledged = asyncio.Event(), caller.books.acknowledged
-    load = asyncio.create_task(caller.post_until(stopped, tasks=8, batch=50))
+    tasks, batch, transfers_min = (1, 1, SINGLE_POSTS_MIN) if is_single else (8, 50, LOAD_TRANSFERS_MIN)
+    load = asyncio.create_task(caller.post_until(stopped, tasks=tasks, batch=batch))
     until_s = time.monotonic() + seconds
     async with asyncio.timeout(HEAL_S_MAX):
-        while len(acknowledged) < LOAD_TRANSFERS_MIN or (
+        while len(acknowledged) < transfers_min or (
             time.monotonic() < until_s and len(acknowledged) < LOAD_TRANSFERS_MAX
         ):
             if load.done():

@@ -132,7 +132,15 @@ def main() -> int:
     parser.add_argument("--fault", choices=sorted({**FAULTS, **GROUP_FAULTS}), help="plant it: it must be found")
     parser.add_argument(
         "--focus",
-        choices=[*sorted(scenario.ACTIONS), scenario.VOTERS, "bodies", "refusals", "runs", "growth"],
+        choices=[
+            *sorted(scenario.ACTIONS),
+            scenario.VOTERS,
+            scenario.BLACKOUTS,
+            "bodies",
+            "refusals",
+            "runs",
+            "growth",
+        ],
         help="more of this misfortune",
     )
     options = parser.parse_args()

@@ -11,8 +11,10 @@ from engine.replication.raft.message_filter import AppendResponse, FilteredAppen
 from engine.replication.raft.pysyncobj_log import PySyncObjLog
 from engine.replication.raft.read_index import ConfirmedReads, ReadIndex
 from engine.replication.raft.sender import AppendSender
+from engine.replication.raft.single_record import SingleRecordPath
 from engine.replication.raft.snapshot import IncomingSnapshot, SnapshotReceiver
 from engine.replication.raft.voters import VoterRegistry
+from engine.replication.wal.segments import SegmentFiles
 from tests.simulation.replica import Replica
 from tests.simulation.store import SimulatedStore
 
@@ -31,6 +33,28 @@ def patched(owner: type, name: str, value: Any) -> Iterator[None]:
 def no_flush() -> AbstractContextManager[None]:
     """Treat written log records as durable before they are synced."""
     return patched(PySyncObjLog, "durable_index", property(lambda self: self.last_index))
+
+
+def short_write_unsynced() -> AbstractContextManager[None]:
+    """Make the short path write a record without syncing it."""
+
+    def write_bytes(self: SegmentFiles, number: int, offset: int, data: bytes) -> None:
+        self.disk.pwrite(self.descriptors[number], (data,), offset)
+
+    return patched(SegmentFiles, "write_bytes", write_bytes)
+
+
+def short_commit_without_quorum() -> AbstractContextManager[None]:
+    """Make the short path commit its record as soon as the leader has synced it."""
+    propose = SingleRecordPath.propose
+
+    def propose_and_commit(self: SingleRecordPath, record: bytes, log_index: int) -> bool:
+        is_proposed = propose(self, record, log_index)
+        if is_proposed:
+            self._core.commit(log_index)
+        return is_proposed
+
+    return patched(SingleRecordPath, "propose", propose_and_commit)
 
 
 def no_vote_sync() -> AbstractContextManager[None]:
@@ -167,6 +191,8 @@ def unsettled_voters() -> AbstractContextManager[None]:
 
 FAULTS: dict[str, Callable[[], AbstractContextManager[None]]] = {
     "no-flush": no_flush,
+    "short-write-unsynced": short_write_unsynced,
+    "short-commit-without-quorum": short_commit_without_quorum,
     "no-vote-sync": no_vote_sync,
     "no-guard": no_guard,
     "no-term-in-acks": no_term_in_acks,

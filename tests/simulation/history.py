@@ -40,6 +40,7 @@ class History:
         """The number of voter changes."""
         self.highest_acknowledged = 0
         self.events: list[str] = []
+        self.on_acknowledged: Callable[[], None] = lambda: None
 
     def require(self, condition: bool, sentence: str) -> None:
         if not condition:
@@ -68,6 +69,7 @@ class History:
         )
         self.acknowledged[identity] = log_index
         self.highest_acknowledged = max(self.highest_acknowledged, log_index)
+        self.on_acknowledged()
 
     def leads(self, replica: str, term: int) -> None:
         leader = self.leaders.setdefault(term, replica)

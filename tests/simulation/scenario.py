@@ -35,6 +35,11 @@ ACTIONS = {
 """The possible faults and repairs, with their relative weights."""
 VOTERS = "voters"
 """The name of the focus that changes the voters continuously, in addition to the other faults."""
+BLACKOUTS = "blackouts"
+"""The name of the focus that sends one record at a time, and cuts the power of all replicas when one is acknowledged.
+
+It injects no other faults, because they keep the group too busy for the short path.
+"""
 CALM_S_MAX = 20.0
 """After healing, all must agree within this much virtual time."""
 
@@ -90,6 +95,7 @@ class Scenario:
         self.identity = 0
         self.peace = False
         self.changes_voters = focus == VOTERS
+        self.has_blackouts = focus == BLACKOUTS
         self.lost_disk: str | None = None
         self._stopping: dict[str, asyncio.Task[None]] = {}
         self._betrayals = 0
@@ -103,7 +109,10 @@ class Scenario:
         """Start the group, inject faults under load, repair the faults and verify the result."""
         await asyncio.gather(*(self._start(replica) for replica in self.replicas.values()))
         await self._until(lambda: any(replica.leads for replica in self.replicas.values()), 5.0, "no first leader")
-        self.network.weather = self.plan.weather
+        if self.has_blackouts:
+            self.history.on_acknowledged = self._black_out_sometimes
+        else:
+            self.network.weather = self.plan.weather
         client = self.loop.create_task(self._client())
         operator = self.loop.create_task(self._change_voters()) if self.changes_voters else None
         end_s = self.loop.time() + self.plan.chaos_s
@@ -160,6 +169,8 @@ class Scenario:
         await getattr(self, f"_{self._action()}")(replica)
 
     def _action(self) -> str:
+        if self.has_blackouts:
+            return "restart"
         weights = self.plan.weights
         return self.rng.choices(list(ACTIONS), weights)[0] if any(weights) else "mend"
 
@@ -171,6 +182,16 @@ class Scenario:
                 if one.up:
                     self.history.note(f"{one.name} {'loses power' if power else 'is killed'}")
                     one.crash(power=power)
+
+    def _black_out_sometimes(self) -> None:
+        if not self.peace and self.rng.random() < 0.2:
+            self.loop.call_soon(self._black_out)
+
+    def _black_out(self) -> None:
+        self.history.note("blackout")
+        for replica in self.replicas.values():
+            if replica.up:
+                replica.crash(power=True)
 
     async def _arm(self, replica: Replica) -> None:
         if replica.up:
@@ -388,7 +409,7 @@ class Scenario:
             if not leaders:
                 continue
             replica = rng.choice(leaders)
-            for _ in range(rng.choice((1, 1, 1, 3, 12))):
+            for _ in range(1 if self.has_blackouts else rng.choice((1, 1, 1, 3, 12))):
                 self._propose(replica)
             if rng.random() < 0.3:
                 rng.choice(leaders).read()

@@ -8,7 +8,7 @@ import pytest
 
 from tests.simulation.faults import FAULTS
 from tests.simulation.history import Violation
-from tests.simulation.scenario import VOTERS, run_seed
+from tests.simulation.scenario import BLACKOUTS, VOTERS, run_seed
 from tests.support.seeds import seeds
 
 SEEDS_MAX = 60
@@ -22,6 +22,8 @@ FOCUS = {
     "no-index-check": "crash",
     "no-term-in-acks": "split",
     "no-vote-sync": "betray",
+    "short-commit-without-quorum": BLACKOUTS,
+    "short-write-unsynced": BLACKOUTS,
     "stale-reads": "isolate_leader",
     "unchecked-snapshot": "isolate_leader",
     "unsettled-voters": VOTERS,
@@ -47,6 +49,11 @@ def test_no_promise_is_broken_in_any_seed(seed):
 @pytest.mark.parametrize("last", [4, pytest.param(50, marks=pytest.mark.long)])
 def test_no_promise_is_broken_while_who_votes_changes(last):
     assert sum(run_seed(seed, focus=VOTERS).changes for seed in range(1, last + 1)) > last
+
+
+@pytest.mark.parametrize("seed", seeds(2, 50, first=1))
+def test_a_single_record_survives_a_blackout_at_its_acknowledgement(seed):
+    assert sum("blackout" in event for event in run_seed(seed, focus=BLACKOUTS).events) > 0
 
 
 def test_a_seed_tells_the_same_story_again():

@@ -1,0 +1,28 @@
+"""Tests the switch between the short path and the general path."""
+
+import pytest
+
+from engine import short_path
+from engine.exit_codes import EngineStopped
+
+
+def choices(setting: str) -> list[bool]:
+    with short_path.using(short_path.ALWAYS):
+        short_path.configure({short_path.SHORT_PATH_VARIABLE: setting})
+        return [short_path.is_taken() for _ in range(500)]
+
+
+def test_the_short_path_is_on_unless_it_is_turned_off() -> None:
+    assert all(choices(""))
+    assert not any(choices("off"))
+
+
+def test_a_random_switch_takes_both_paths_and_repeats_with_its_seed() -> None:
+    assert set(choices("random:1")) == {False, True}
+    assert choices("random:1") == choices("random:1") != choices("random:2")
+
+
+@pytest.mark.parametrize("setting", ["no", "random", "random:x"])
+def test_a_malformed_setting_stops_the_process(setting: str) -> None:
+    with pytest.raises(EngineStopped, match="must be off or random:SEED"):
+        choices(setting)
