@@ -85,6 +85,7 @@ nav:
       - internals/id-claims.md
       - internals/formats.md
       - internals/raft.md
+      - internals/short-path.md
       - internals/cross-group.md
       - internals/split-accounts.md
       - internals/resharding.md
