@@ -5,7 +5,7 @@ calls `is_taken` after it has checked its own conditions, and leaves the work to
 In production it always returns True.
 
 `POSTING_ENGINE_SHORT_PATH=off` disables the short path in a server process. `POSTING_ENGINE_SHORT_PATH=random:SEED`
-makes every step choose at random.
+makes every step choose at random, however slow the disk is.
 """
 
 import os
@@ -30,6 +30,10 @@ is_taken: Switch = ALWAYS
 """Returns whether the calling step may take the short path. Any thread may call it."""
 
 
+ignores_disk_speed = False
+"""Whether the short path also runs while syncs are slow, so that tests cover it on a busy machine."""
+
+
 class RandomSwitch:
     """Chooses between the paths at random, in stretches of only one path and stretches that mix both."""
 
@@ -46,13 +50,13 @@ class RandomSwitch:
 
 def configure(environment: Mapping[str, str] = os.environ) -> None:
     """Set this process's switch from `POSTING_ENGINE_SHORT_PATH`. Raises `EngineStopped` for a malformed value."""
-    global is_taken  # noqa: PLW0603 - one switch per process
+    global is_taken, ignores_disk_speed  # noqa: PLW0603 - one switch per process
     setting = environment.get(SHORT_PATH_VARIABLE, "")
     mode, _, seed = setting.partition(":")
     if setting == "off":
         is_taken = NEVER
     elif mode == "random" and seed.isdecimal():
-        is_taken = RandomSwitch(int(seed))
+        is_taken, ignores_disk_speed = RandomSwitch(int(seed)), True
     elif setting:
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{SHORT_PATH_VARIABLE}={setting} must be off or random:SEED")
 

@@ -83,7 +83,8 @@ class SingleTransferBatch:
         self._memory, arrays = share_one_buffer(template)
         self.work = WorkArrays._make(arrays)
         self._initial_bytes = bytes(self._memory[RECORD_BYTES:])
-        self._row, self._result = self.work.batch[0].data, self.work.results[0].data
+        self._row: memoryview = self.work.batch[0].data
+        self._result: memoryview = self.work.results[0].data
         self._counts = self.work.counts.data
         self._ledger_state = ledger_state
         self._stored_count = 0

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from engine import threads
+from engine import short_path, threads
 from engine.exit_codes import EngineStopped, ExitCode
 
 DiskJob = Callable[[], None]
@@ -119,7 +119,7 @@ class ThreadWorker:
 
     def is_ready_for_inline_job(self) -> bool:
         """Return whether no job is outstanding and the recent jobs were fast."""
-        return not (self._outstanding or self._disk_speed.fast_jobs_needed)
+        return not self._outstanding and (not self._disk_speed.fast_jobs_needed or short_path.ignores_disk_speed)
 
     def run_inline(self, job: DiskJob) -> EngineStopped | None:
         """Run a job on the calling thread and record its duration. Return its failure, or None."""

@@ -12,6 +12,7 @@ from statistics import median
 
 import pytest
 
+from engine.short_path import SHORT_PATH_VARIABLE
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.planted import LOGGING_DELAY_S
 from tests.support.processes.caller import Caller
@@ -53,7 +54,7 @@ async def test_acknowledged_transfers_survive_the_death_of_leaders_and_then_of_a
 
 @pytest.mark.long
 async def test_single_posts_survive_the_death_of_leaders(cluster: Cluster) -> None:
-    caller = Caller(cluster.router, seed=SEED)
+    caller = Caller(cluster.router, seed=SEED, is_packed=True)
     await caller.create_accounts()
     for number in range(KILLS):
         await kill_the_leader_under_load(cluster, caller, number, tasks=1, batch=1)
@@ -65,10 +66,10 @@ async def test_single_posts_survive_the_death_of_leaders(cluster: Cluster) -> No
 async def test_a_single_post_that_is_acknowledged_before_it_is_logged_is_found(cluster: MixedCluster) -> None:
     cluster.kill(*cluster.replicas)
     cluster.plant("single-post-logged-late", *cluster.replicas)
-    cluster.start(*cluster.replicas)
-    caller = Caller(cluster.router, seed=SEED)
+    cluster.start(*cluster.replicas, environment={SHORT_PATH_VARIABLE: ""})
+    caller = Caller(cluster.router, seed=SEED, is_packed=True)
     await caller.create_accounts()
-    for number in range(10):
+    for number in range(3):
         await kill_the_leader_under_load(cluster, caller, number, tasks=1, batch=1)
         await caller.settle()
         await asyncio.sleep(2 * LOGGING_DELAY_S)

@@ -65,7 +65,7 @@ async def test_every_image_of_a_power_cut_holds_what_was_acknowledged_before_it(
 
 async def test_a_short_write_without_a_sync_is_found(cluster: MixedCluster, tmp_path: Path) -> None:
     cluster.plant("short-write-unsynced", *cluster.replicas)
-    with pytest.raises(AssertionError, match="acknowledged transfers are lost"):
+    with pytest.raises((AssertionError, EngineStopped), match=r"acknowledged transfers are lost|is damaged at byte"):
         await check_power_cuts(cluster, tmp_path, is_single=True, images=60)
 
 
@@ -77,7 +77,7 @@ async def check_power_cuts(cluster: Cluster, tmp_path: Path, *, is_single: bool,
     cluster.start(replica, environment=recorder.environment(data))
     process_id = cluster.running[replica].pid
     cluster.start("router")
-    caller = Caller(cluster.router, seed=SEED)
+    caller = Caller(cluster.router, seed=SEED, is_packed=is_single)
     await caller.create_accounts()
     await load_for(caller, LOAD_S, is_single=is_single)
     await asyncio.to_thread(cluster.kill, replica)

@@ -164,7 +164,9 @@ class _PeerConnection(FrameProtocol):
         if self._greeting_timer is not None:
             self._greeting_timer.cancel()
         self._server.links.discard(self)
-        for call in (*self.running, *self._short_calls.values()):
+        for task in tuple(self.running):
+            task.cancel()
+        for call in tuple(self._short_calls.values()):
             call.cancel()
 
     def pause_writing(self) -> None:

@@ -1,11 +1,12 @@
 """A load generator that independently records which transfers were acknowledged and which are in doubt.
 
-It shares no code with the engine or the client, so its checks are independent evidence. It sends typed transfers
+It shares no code with the engine or the client, so its checks are independent evidence. It sends transfers
 through the generated gRPC stubs and computes the expected balances itself.
 """
 
 import asyncio
 import random
+import struct
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -33,6 +34,9 @@ from tests.support.processes.calls import (
 )
 
 FOUND_A_CALL: Final = 500
+PACKED_POST: Final = struct.Struct("<16s16s16sQ24x16s16xI4xHB5x")
+"""The id, accounts, amount, reference, ledger, code and kind of a packed transfer."""
+PACKED_OUTCOME: Final = struct.Struct("<16xH6x")
 
 
 @dataclass
@@ -55,11 +59,27 @@ class Books:
         return total
 
 
+def _pack(post: transfer_pb2.Transfer) -> bytes:
+    accounts = post.debit_account, post.credit_account
+    return PACKED_POST.pack(post.id, *accounts, post.amount.low, post.reference, post.ledger, post.code, post.kind)
+
+
+def _read_outcomes(response: posting_service_pb2.PostTransfersResponse) -> list[int | None]:
+    """Return the outcome of each typed transfer or of a single packed one, or None in place of a fault."""
+    if response.packed_results:
+        return [None if response.faults else PACKED_OUTCOME.unpack(response.packed_results)[0]]
+    return [None if result.WhichOneof("answer") == "fault" else result.outcome for result in response.results]
+
+
 class Caller:
     """Posts random transfers between a few accounts, from several tasks, through one address."""
 
-    def __init__(self, address: str, *, seed: int, accounts: int = 20) -> None:
-        """Derive all random choices from `seed`. The accounts are not created yet."""
+    def __init__(self, address: str, *, seed: int, accounts: int = 20, is_packed: bool = False) -> None:
+        """Derive all random choices from `seed`. The accounts are not created yet.
+
+        With `is_packed`, single transfers are sent packed, as a leader's short path requires.
+        """
+        self.is_packed = is_packed
         self.address, self.random, self.books = address, random.Random(seed), Books()
         self.accounts = [self.random.randbytes(16) for _ in range(accounts)]
         self.calls_open = 0
@@ -150,20 +170,21 @@ class Caller:
         books.unknown.update({one.id: one for one in transfers})
         self.calls_open += 1
         begun_s = time.monotonic()
-        request = posting_service_pb2.PostTransfersRequest(transfers=transfers)
+        if self.is_packed and len(transfers) == 1:
+            request = posting_service_pb2.PostTransfersRequest(packed=_pack(transfers[0]), attempt=1 if fresh else 2)
+        else:
+            request = posting_service_pb2.PostTransfersRequest(transfers=transfers)
         answer = await tried(stub.PostTransfers(request, timeout=call_s))
         self.calls_open -= 1
         if answer is None:
             books.were_unknown += len(fresh)
             return False
         now_ns = time.monotonic_ns()
-        for transfer, result in zip(transfers, answer.results, strict=True):
-            if result.WhichOneof("answer") == "fault":
+        for transfer, outcome in zip(transfers, _read_outcomes(answer), strict=True):
+            if outcome is None:
                 continue
-            if result.outcome != POSTED:
-                raise AssertionError(
-                    f"transfer {transfer.id.hex()} between unlimited accounts ended as {result.outcome}"
-                )
+            if outcome != POSTED:
+                raise AssertionError(f"transfer {transfer.id.hex()} between unlimited accounts ended as {outcome}")
             books.acknowledged[transfer.id] = books.unknown.pop(transfer.id, transfer)
             books.acknowledged_ns.setdefault(transfer.id, now_ns)
             self.answered_begun_s = max(self.answered_begun_s, begun_s)

@@ -1,5 +1,7 @@
 """Tests the switch between the short path and the general path."""
 
+from unittest import mock
+
 import pytest
 
 from engine import short_path
@@ -7,7 +9,7 @@ from engine.exit_codes import EngineStopped
 
 
 def choices(setting: str) -> list[bool]:
-    with short_path.using(short_path.ALWAYS):
+    with short_path.using(short_path.ALWAYS), mock.patch.object(short_path, "ignores_disk_speed", False):
         short_path.configure({short_path.SHORT_PATH_VARIABLE: setting})
         return [short_path.is_taken() for _ in range(500)]
 
