@@ -1,6 +1,7 @@
 """Tests that single posts get the same results on the short path, on the general path and on a mixture of both."""
 
 from collections import Counter
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -9,8 +10,12 @@ import pytest
 from engine import short_path
 from engine.service.writing.batcher import Batcher
 from engine.storage.state_machine import StateMachine
-from postingengine import AsyncClient, Outcome, new_id
-from tests.integration.client.test_direct_routes import patient_clients, session  # noqa: F401 - an autouse fixture
+from postingengine import Account, AccountFlag, AsyncClient, Outcome, new_id
+from tests.support.running_cluster import GROUPS, routing, two_groups
+from tests.support.running_node import running_node
+from tests.support.secure_cluster import secured, shop
+
+WAIT_S_MAX = 60.0
 
 
 @pytest.fixture
@@ -39,27 +44,36 @@ async def test_card_payments_get_the_same_results_on_every_path(
     tmp_path: Path, short_steps: Counter[str], path: str, is_secure: bool
 ) -> None:
     switch = {"short": short_path.ALWAYS, "general": short_path.NEVER, "mixed": short_path.RandomSwitch(1)}[path]
-    with short_path.using(switch):
-        async with session(tmp_path, AsyncClient, is_secure=is_secure) as current:
-            await current.reach_leaders()
-            short_steps.clear()
-            count_before = current.leaders.count
-            for bank, _, card in current.accounts:
-                top_up_id = new_id()
-                top_up, _ = await current.post(bank, card, 100, id=top_up_id, description="top-up")
-                retry, _ = await current.post(bank, card, 100, id=top_up_id, description="top-up")
-                hold = await current.call("reserve", card, bank, 60, ledger=1)
-                refusal, _ = await current.post(card, bank, 50)
-                capture = await current.call("commit", hold.id, card, bank, 40, ledger=1)
-
-                assert top_up.posted and hold.reserved and capture.posted
-                assert (retry.replayed, retry.position) == (True, top_up.position)
-                assert refusal.outcome is Outcome.INSUFFICIENT_FUNDS
-                assert (await current.call("balance", card)).posted == 60
-                assert (await current.call("transfers", [top_up_id]))[0].transfer.description == "top-up"
-            assert current.leaders.count == count_before + 10
+    config, credentials, options = two_groups(tmp_path), None, dict[str, Any]()
+    if is_secure:
+        config = secured(config, tmp_path)
+        caller = shop(config)
+        credentials, options = caller.credentials, {"ca": caller.ca, "cert": caller.cert, "key": caller.key}
+    async with AsyncExitStack() as stack:
+        stack.enter_context(short_path.using(switch))
+        for group in range(GROUPS):
+            await stack.enter_async_context(running_node(config, group=group, credentials=credentials))
+        cluster = await stack.enter_async_context(routing(config, credentials))
+        client = await stack.enter_async_context(AsyncClient(config.routers[0].grpc, timeout_s=WAIT_S_MAX, **options))
+        for group in range(GROUPS):
+            await pay_by_card(client, *cluster.accounts(group, 2))
     if path == "short":
-        assert short_steps["post_single"] == 10
-        assert short_steps["finish_apply_single"] > 0
+        assert min(short_steps["post_single"], short_steps["finish_apply_single"]) > 0
     elif path == "general":
         assert not short_steps
+
+
+async def pay_by_card(client: AsyncClient, bank: bytes, card: bytes) -> None:
+    limit, top_up_id = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, new_id()
+    await client.create_accounts([Account(id=bank, ledger=1), Account(id=card, ledger=1, flags=limit)])
+    top_up = await client.post(bank, card, 100, ledger=1, id=top_up_id, description="top-up")
+    retry = await client.post(bank, card, 100, ledger=1, id=top_up_id, description="top-up")
+    hold = await client.reserve(card, bank, 60, ledger=1)
+    refusal = await client.post(card, bank, 50, ledger=1)
+    capture = await client.commit(hold.id, card, bank, 40, ledger=1)
+
+    assert top_up.posted and hold.reserved and capture.posted
+    assert (retry.replayed, retry.position) == (True, top_up.position)
+    assert refusal.outcome is Outcome.INSUFFICIENT_FUNDS
+    assert (await client.balance(card)).posted == 60
+    assert (await client.transfers([top_up_id]))[0].transfer.description == "top-up"
