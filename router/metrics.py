@@ -17,7 +17,7 @@ from engine.rpc.server import CallLimiter
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from router.request_context import RequestMetrics
 from router.split.buckets import BucketManager
-from router.split.rebalancing import Rebalancer
+from router.split.maintenance import SplitMaintenance
 
 # Transfer outcomes are buffered per batch and counted in bulk, which keeps the cost per request low.
 
@@ -100,6 +100,7 @@ class TransferCounters:
                 self._outcomes[outcome] += count
 
 
+_RECALLED_HELP: Final = "Always 0, because leaders fund buckets now. See their recall_rounds and recall_moves."
 _BACKGROUND_HELP: Final = "Answered transfers whose last steps are still being sent."
 _LEFT_TO_RECOVERY_HELP: Final = "Transfers whose last steps were left to recovery workers."
 
@@ -122,28 +123,20 @@ class CallerMetrics(NamedTuple):
 class RouterMetrics:
     """Collects all metrics of one router for the metrics endpoint."""
 
-    def __init__(self, callers: CallerMetrics, buckets: BucketManager, rebalancer: Rebalancer) -> None:
+    def __init__(self, callers: CallerMetrics, buckets: BucketManager, maintenance: SplitMaintenance) -> None:
         self._callers, self._background = callers, buckets.background
-        self._buckets, self._rebalancing = buckets, rebalancer
+        self._buckets, self._maintenance = buckets, maintenance
 
     async def collect(self) -> Iterable[Metric]:
         """Return every metric of this router."""
-        funds = self._buckets.funds
         return [
             *self._callers.metrics(),
             gauge("router_behind", _BACKGROUND_HELP, self._background.rows),
             counter("router_left_to_couriers", _LEFT_TO_RECOVERY_HELP, self._background.left_to_recovery),
             gauge("router_split_accounts", "Accounts ever split that this router knows.", len(self._buckets.map)),
-            counter(
-                "router_relief_rounds",
-                "Reads of all buckets of a split account, made to fund an underfunded bucket.",
-                funds.rounds,
+            *(
+                counter(name, _RECALLED_HELP, 0)
+                for name in ("router_relief_rounds", "router_pulls", "router_rebalancing_moves")
             ),
-            counter("router_pulls", "Moves between buckets that funded waiting transfers.", funds.pulls),
-            counter(
-                "router_rebalancing_moves",
-                "Background moves that keep buckets in proportion to demand.",
-                self._rebalancing.moves,
-            ),
-            counter("router_splits", "Accounts split by policy.", self._rebalancing.splits),
+            counter("router_splits", "Accounts split by policy.", self._maintenance.splits),
         ]

@@ -44,7 +44,7 @@ from router.request_context import FailureLog, Handler, RequestMetrics
 from router.search import SearchHandlers
 from router.single_posts import SinglePostHandlers
 from router.split.buckets import BucketManager
-from router.split.rebalancing import Rebalancer
+from router.split.maintenance import SplitMaintenance
 from router.split.splitting import AccountSplitter
 from router.subscriptions import CursorHandler, SubscribeHandler
 from router.workers.identity import ProcessIdentity
@@ -91,7 +91,7 @@ class Router:
         self._directory = ClusterDirectory(config, security, traced_client_factory)
         self._buckets = BucketManager(self._directory, ImmediateStepSenders(self._directory), BackgroundCommits())
         self._splitting = AccountSplitter(self._directory, config.limits, self._buckets)
-        self._rebalancing = Rebalancer(self._directory, self._buckets, self._splitting)
+        self._maintenance = SplitMaintenance(self._directory, self._buckets, self._splitting)
         failures = FailureLog()
         self._requests = RequestMetrics(failures)
         self._posting = SinglePostHandlers(self._directory, config.limits, self._buckets, failures)
@@ -133,7 +133,7 @@ class Router:
         self._new_groups = GroupConfigReloader(config, file, self._health, self._directory.add_groups)
         self._links = ClientTransportServer(section.link, config.cluster_id, stream_handler, security)
         caller_metrics = CallerMetrics(self._calls, self._requests, self._posting.transfer_counters, rules)
-        self.collect_metrics = RouterMetrics(caller_metrics, self._buckets, self._rebalancing).collect
+        self.collect_metrics = RouterMetrics(caller_metrics, self._buckets, self._maintenance).collect
         self._metrics: MetricsServer | None = None
         if worker is None and (metrics := metrics_address(section)) is not None:
             self._metrics = MetricsServer(metrics, self.collect_metrics, security)
@@ -184,8 +184,8 @@ class Router:
     async def _run_background_tasks(self) -> None:
         refresh_task = asyncio.create_task(self._directory.refresh_periodically())
         background_tasks = [asyncio.create_task(self._buckets.refresh_periodically())]
-        if self._worker is None or self._worker.number == 0:  # More rebalancers would only repeat the same reads.
-            background_tasks.append(asyncio.create_task(self._rebalancing.run()))
+        if self._worker is None or self._worker.number == 0:  # More workers would only repeat the same reads.
+            background_tasks.append(asyncio.create_task(self._maintenance.run()))
         try:
             with watch_certificates(self._security):
                 await self._directory.loaded.wait()

@@ -69,10 +69,6 @@ class SplitMap:
         """Return whether an account was ever split."""
         return account in self._epoch_by_account
 
-    def can_go_negative(self, account: bytes, side: AccountSide) -> bool:
-        """Return whether the account is split and has no limit on `side`, so that its buckets can go negative there."""
-        return self._limited_side_by_account.get(account, side) is not side
-
     def limited_side(self, account: bytes) -> AccountSide | None:
         """Return the side (debit or credit) on which a split account has a balance limit, or None if it has none.
 

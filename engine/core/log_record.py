@@ -6,6 +6,7 @@ Layout, little-endian::
     callers  24 bytes each; see `CALLER`
     names    the callers' identities in UTF-8, concatenated in caller order
     padding  zeros up to a multiple of 8, so that the rows are aligned
+    marks    192 bytes each (`engine.core.split.marks`); the header counts them as padding
     rows     count x 128 bytes (`engine.core.records`)
     extra    a payload that depends on the `RecordKind`
 
@@ -50,6 +51,9 @@ The format version also selects the rules, so that a record has the same outcome
     digest of such a plan.
 11. Used only for records in which a caller's transfers are *tentative*. A tentative transfer that would be refused is
     reported as in doubt instead, and nothing is stored (`engine.core.kernel.in_doubt`).
+12. Used only for records with marks of split accounts, or with a balancing transfer or an update that may concern a
+    bucket. A mark lets the group validate a request against the whole account. Without a mark, a bucket closes no
+    account, refuses no lower overdraft, and balances no side without a limit (`engine.core.kernel.marks`).
 13. Used only for CLAIMS records (`engine.core.id_claims`).
 """
 
@@ -75,6 +79,7 @@ RULES_8: Final = 8
 RULES_9: Final = 9
 RULES_10: Final = 10
 RULES_11: Final = 11
+RULES_12: Final = 12
 RULES_13: Final = 13
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
 READABLE_VERSIONS: Final = range(1, RULES_13 + 1)
@@ -211,10 +216,12 @@ def encode_log_record(
     extra: bytes = b"",
     version: int = FORMAT_VERSION,
     duplicates: bytes = DUPLICATES_NOT_COUNTED,
+    marks: bytes = b"",
 ) -> bytes:
     """Encode a log record from packed 128-byte transfers or account commands.
 
     `rows` may come in several pieces. `duplicates` is the count of retried transfers, packed with `DUPLICATES`.
+    `marks` holds encoded account marks, which need format version 12.
     """
     row_pieces = (rows,) if isinstance(rows, (bytes, bytearray, memoryview)) else rows
     table, names = bytearray(), bytearray()
@@ -232,12 +239,12 @@ def encode_log_record(
         timestamp_ns,
         len(callers),
         len(names),
-        padding,
+        padding + len(marks),
         len(extra),
         0,
         duplicates,
     )
-    preamble = header[8:] + table + names + bytes(padding)
+    preamble = header[8:] + table + names + bytes(padding) + marks
     checksum = xxhash.xxh3_64(preamble)
     # The parts are hashed separately, because joining them first would copy the rows twice.
     for row_piece in row_pieces:
@@ -318,6 +325,12 @@ def read_record_kind(preamble: bytes | memoryview) -> RecordKind:
 def read_format_version(preamble: bytes | memoryview) -> int:
     """Return the format version of a log record, read from its encoded header."""
     return int(HEADER.unpack_from(preamble)[1])
+
+
+def read_encoded_marks(preamble: bytes) -> bytes:
+    """Return the account marks of a log record, which are stored at the end of its preamble."""
+    marks_bytes = HEADER.unpack_from(preamble)[7] // 8 * 8
+    return preamble[len(preamble) - marks_bytes :]
 
 
 def read_duplicate_count(preamble: bytes | memoryview) -> DuplicateCount | None:

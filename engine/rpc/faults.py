@@ -126,11 +126,11 @@ class Reason(StrEnum):
     MERGE_UNFINISHED = "MERGE_UNFINISHED"
     """Other buckets still have open reservations. The remaining funds were moved to the home bucket. Retry later."""
     BUCKETS_CONTENDED = "BUCKETS_CONTENDED"
-    """Concurrent transfers drew on the buckets of a split account. Nothing was refused, so retry shortly."""
+    """The buckets of a split account kept changing, or an upgrade is unfinished. Retry shortly with the same ids."""
     MOMENT_UNKNOWN = "MOMENT_UNKNOWN"
     """The groups could not be read at the same point in time. Retry, and check that the clocks agree."""
     BALANCING_OUT_OF_REACH = "BALANCING_OUT_OF_REACH"
-    """This balancing transfer cannot use the overdraft of a split account.
+    """A router of an earlier release could not balance the overdraft of a split account.
 
     Nothing was logged. Post an explicit amount instead.
     """

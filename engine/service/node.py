@@ -41,6 +41,7 @@ from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, C
 from engine.rpc.tcp_transport.frames import CLAIM_IDS, POST_TRANSFERS, READ_METHODS, STEP, encode_greeting
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from engine.service.api.admin import AdminServicer
+from engine.service.api.buckets import read_for_recall
 from engine.service.api.callers import AT_LEADER, AT_LEADER_KEY, owns_all_slots, with_placement_check
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
@@ -56,6 +57,7 @@ from engine.service.metrics.exposition import NodeMetrics, TimedDisk
 from engine.service.metrics.tally import ApplyCounters
 from engine.service.reading.accounts import wait_for_account_count
 from engine.service.reading.statements import StatementReader
+from engine.service.recall.peers import Connections
 from engine.service.recovery.group_clients import PeerGroupClients
 from engine.service.recovery.refusals import RefusalReporter
 from engine.service.recovery.worker import RecoverableTransaction, RecoveryWorker, build_page_readers
@@ -478,6 +480,7 @@ def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> 
             )
 
     replica.transaction_waiter.drive = drive_on
+    replica.recalls.connect(Connections(group_clients.client, partial(read_for_recall, replica)))
     return worker
 
 

@@ -22,6 +22,7 @@ from engine.rpc.texts import NO_TEXTS, Texts, select_referenced_texts
 from engine.service.background_tasks import start_shared_task
 from engine.service.health_monitors import ClockMonitor, QuorumMonitor
 from engine.service.hot_accounts.statistics import HotAccountStatistics
+from engine.service.recall.recalls import Recalls
 from engine.service.recovery.outbox import DeadlockDetector
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
 from engine.service.reused_ids.checker import IdChecker
@@ -123,11 +124,13 @@ class Replica:
         self.batcher.set_preloader(self.applier.prepare)
         self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
         self.deadlock_detector = DeadlockDetector(self.now_ns)
-        self._in_doubt = InDoubtResolver(machine, self.applier, self.batcher, self.transaction_waiter, self.now_ns)
+        self.recalls = Recalls(
+            self, BucketRules(machine, log.status, lambda: self._loop.time() < self.outdated_backup_until_s)
+        )
+        self._in_doubt = InDoubtResolver(
+            machine, self.applier, self.batcher, self.transaction_waiter, self.now_ns, self.recalls
+        )
         self.batcher.needs_ordered_record = partial(self._in_doubt.needs_ordered_record, log.status)
-        self.batcher.uses_bucket_rules = BucketRules(
-            machine, log.status, lambda: self._loop.time() < self.outdated_backup_until_s
-        ).are_in_force
         self.steps_in_doubt = InDoubtStepCache(machine, self.applier, self.now_ns)
         self.hot_accounts = HotAccountStatistics(
             place.config.hot_accounts, lambda: machine.book, lambda: self.is_leader, groups=len(place.config.groups)
@@ -219,6 +222,7 @@ class Replica:
         for task in (self._maintenance_task, self._initial_settings_task, self._catch_up_task):
             if task is not None:
                 task.cancel()
+        self.recalls.stop()
         await self.log.stop()
         await self.applier.stop()
 
@@ -240,14 +244,18 @@ class Replica:
     async def post(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
         """Log and apply validated transfers or account commands (`Batcher.post`), and return their results.
 
-        A transfer whose result depends on an undecided cross-group transaction is retried until `deadline_s` (event
-        loop time). `texts` holds the descriptions and text references that the rows may refer to.
+        A transfer whose result depends on an undecided cross-group transaction, or on other buckets of a split account,
+        is retried until `deadline_s` (event loop time). `texts` holds the descriptions and text references that the
+        rows may refer to.
         """
         await self.wait_for_accounts(deadline_s)
         self.settings()
-        submission = await self.batcher.post(
-            rows, caller, deadline_s, select_referenced_texts(rows, texts) if texts else texts
-        )
+        own_texts = select_referenced_texts(rows, texts) if texts else texts
+        if self.recalls.needs_attention(rows):
+            submission = await self._in_doubt.post_on_buckets(rows, caller, deadline_s, own_texts)
+            self.note_duplicates(count_duplicate_transfers(rows, submission.results))
+            return submission
+        submission = await self.batcher.post(rows, caller, deadline_s, own_texts)
         if not submission.has_no_flags:
             await self.resolve_flags(submission, rows, deadline_s)
         return submission
@@ -255,10 +263,12 @@ class Replica:
     def can_post_single(self) -> bool:
         """Return whether a single transfer may skip `post` and go straight to `Batcher.post_single`.
 
-        If its result has flags, the caller must continue with `resolve_flags`.
+        If its result has flags, the caller must continue with `resolve_flags`. A group with buckets always needs
+        `post`, because a transfer may have to wait for a recall before it is logged.
         """
         book = self.machine.book
-        return self._role is _LEADER and book.settings is not None and not book.is_source_copy
+        is_ready = self._role is _LEADER and book.settings is not None and not book.is_source_copy
+        return is_ready and not self.recalls.rules.has_buckets
 
     async def resolve_flags(self, submission: Submission, rows: Words, deadline_s: float) -> None:
         """Retry the transfers of an applied submission that are in doubt, and count its duplicates."""
@@ -566,6 +576,7 @@ class Replica:
             self._quorum_monitor.check()
             self._ensure_settings()
             self._expire_due()
+            self.recalls.check_debts()
             self.batcher.fail_overdue(
                 RECORD_WAIT_S_MAX if self.leads_log or self._stopping else EX_LEADER_PROPOSAL_TIMEOUT_S
             )

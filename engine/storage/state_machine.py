@@ -30,6 +30,7 @@ from engine.core.apply_batch import (
     replay_rows,
     stage_batch,
 )
+from engine.core.apply_marks import attach_marks
 from engine.core.apply_single_step import PAYLOAD_BYTES, TAIL_BYTES
 from engine.core.apply_steps import StagedSteps, apply_staged_steps, build_step_result, replay_steps, stage_steps
 from engine.core.batch_io import RESULT_DTYPE, BatchResult, StepBatchResult
@@ -41,10 +42,12 @@ from engine.core.id_claims import ClaimResults, decode_claims
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import (
     RULES_8,
+    RULES_12,
     LogRecord,
     LogRecordDamaged,
     RecordKind,
     decode_log_record,
+    read_encoded_marks,
     read_format_version,
     read_record_kind,
     renumber_caller_rows,
@@ -780,6 +783,8 @@ class StateMachine:
         self, log_index: int, term: int, loaded_events: LoadedEvents, *, was_preloaded: bool = False
     ) -> Results:
         record, buffer, lookup, kernel_input = loaded_events
+        if record.version >= RULES_12:
+            kernel_input = attach_marks(self.book, kernel_input, read_encoded_marks(record.preamble))
         result = apply_staged_batch(self.book, kernel_input, record.timestamp_ns, record.version)
         self._pending_block = PendingBlock(log_index, term, record, result, buffer, None, lookup, was_preloaded)
         is_retry = result.results["flags"] & _REPLAYED
@@ -791,6 +796,8 @@ class StateMachine:
         self, log_index: int, term: int, loaded_steps: LoadedSteps, *, was_preloaded: bool = False
     ) -> StepResponses:
         record, buffer, lookup, kinds, kernel_input = loaded_steps
+        if record.version >= RULES_12:
+            kernel_input = attach_marks(self.book, kernel_input, read_encoded_marks(record.preamble))
         result, steps = (
             apply_staged_steps(self.book, kernel_input, record.timestamp_ns, record.version),
             kernel_input.steps.steps,

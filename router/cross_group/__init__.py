@@ -61,8 +61,7 @@ runs the paths concurrently:
 
 - Local (`local_driver`): every side of a transfer or chain is in one group. That group posts the transfers in one log
   record, without two-phase commit. An unlinked transfer with a split account usually runs here too. It can still span
-  groups, for example if the router does not know of the split yet, if its original transfer spanned groups, or if it is
-  a balancing transfer that draws on an overdraft.
+  groups, for example if the router does not know of the split yet, or if its original transfer spanned groups.
 - Single transfer (`single_transfer`): a small batch, or one that several callers share, has exactly one unlinked
   transfer from a given debit group to a given credit group. This path avoids array overhead. After a refusal, a retry,
   a changed amount or an error, it hands the transfer to the vectorized path.
@@ -71,8 +70,7 @@ runs the paths concurrently:
   5,000 of its transfers in a request. Under load, `merge_queue` merges the calls of one caller (`merged_batch`). Such
   calls also share their requests for local transfers (`merged_posts`).
 - General (`general_driver`): a chain of several legs spans groups. This path also takes over a transfer for which a
-  group reports another plan, a reused id, an original transfer that runs elsewhere, or an underfunded bucket during a
-  cross-group step.
+  group reports another plan, a reused id, or an original transfer that runs elsewhere.
 
 The two fast paths use a table that is computed from the general path's driver, so all three send the same steps.
 

@@ -1,9 +1,7 @@
 """Tracks posting work that continues after the response to its batch was sent.
 
-There are two such cases. A shared batch (`PostTransfersRequest.shared`) combines several callers, and an unavailable
-group must not delay the callers that do not need it. Funding a bucket of a split account takes several round trips, and
-would never finish for a caller with short deadlines if each retry started from scratch. In both cases a retry attaches
-to the running work and receives its outcome.
+A shared batch (`PostTransfersRequest.shared`) combines several callers, and an unavailable group must not delay the
+callers that do not need it. A retry attaches to the running work and receives its outcome.
 """
 
 import asyncio
@@ -39,11 +37,6 @@ STILL_IN_PROGRESS: Final = outcome_unknown(
     "this transfer is taking longer than the rest of its batch; retry with the same ids"
 )._replace(retry_after_ms=0)
 """The error for a transfer that is merely slower than its batch. An immediate retry waits for the same work."""
-FUNDING_EXTENSION_S: Final = 30.0
-"""How long the router keeps moving money into a split account's bucket after the caller's deadline.
-
-A retry after that time starts the funding again.
-"""
 RESULT_RETENTION_S: Final = 5.0
 """How long the result of finished background work is kept for a retry."""
 
@@ -63,8 +56,6 @@ class RunningPart(NamedTuple):
     rows: RowIndexes
     groups: Set[int]
     task: "asyncio.Task[None]"
-    pending_fault: Callable[[], Fault] | None = None
-    """Returns the fault to report while the task is running, if a specific reason is known."""
 
 
 class BackgroundRow(NamedTuple):
@@ -243,8 +234,6 @@ class BackgroundWork:
                 del self._rows_by_id[background_row.record[:16]]
 
     def _pending_fault(self, part: RunningPart) -> Fault:
-        if part.pending_fault is not None:
-            return part.pending_fault()
         unresponsive_groups = sorted(group for group in part.groups if self._is_unresponsive(group))
         if not unresponsive_groups:
             return STILL_IN_PROGRESS
@@ -260,23 +249,6 @@ class BackgroundWork:
 def start_parts(works: Iterable[PostingWork]) -> list[RunningPart]:
     """Start a task for each coroutine that posts some transfers of a batch."""
     return [RunningPart(work.rows, work.groups, asyncio.create_task(work.run)) for work in works]
-
-
-async def run_past_deadline(work: Coroutine[Any, Any, None], deadline_s: float) -> "asyncio.Task[None] | None":
-    """Run `work` until a deadline on the event loop's clock.
-
-    Return its task if it is still running, and otherwise None.
-    """
-    task = asyncio.create_task(work)
-    try:
-        unfinished_tasks = await _wait_for_tasks({task}, deadline_s)
-    except asyncio.CancelledError:
-        task.cancel()
-        raise
-    if unfinished_tasks:
-        return task
-    task.result()
-    return None
 
 
 async def _wait_for_tasks(tasks: "Set[asyncio.Task[None]]", until_s: float | None = None) -> "set[asyncio.Task[None]]":

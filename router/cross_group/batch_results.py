@@ -11,7 +11,7 @@ from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState
 from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT, Outcome, ResultFlag
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, stale_placement, with_item_index
+from engine.rpc.faults import Fault, Logged, Reason, after_unknown, with_item_index
 from engine.rpc.responses import BatchResponse, Results, empty_results
 from router.cross_group.classify import RowIndexes
 from router.cross_group.general_driver import GeneralDriver, StepReply
@@ -20,7 +20,6 @@ from router.cross_group.single_transfer import SingleTransferDriver
 from router.cross_group.vectorized_driver import VectorizedDriver
 
 _UNDECIDED_FLAGS: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SHORT | ResultFlag.IN_DOUBT)
-_BEHIND_STALE_ROW: Final = stale_placement("an earlier transfer of the batch must be routed again; retry the same ids")
 _OPAQUE_RESULT: Final = np.dtype((np.void, RESULT_DTYPE.itemsize))
 """A result as plain bytes, which NumPy copies several times faster than a result with fields."""
 
@@ -93,11 +92,6 @@ class BatchResults:
         for row in rows.tolist() if self.faults else ():
             self.faults.pop(row, None)
 
-    def is_held_back(self, rows: RowIndexes) -> npt.NDArray[np.bool_]:
-        """Return a mask of the transfers in `rows` that their group last held back behind an earlier transfer."""
-        is_held_back: npt.NDArray[np.bool_] = (self.results["flags"][rows] & ResultFlag.IN_DOUBT) != 0
-        return is_held_back
-
     def merge_retry(self, rows: RowIndexes, retry: "BatchResults") -> None:
         """Merge the results of transfers that were posted again under a newer placement, and reset the `stale` list."""
         self.stale = []
@@ -109,11 +103,8 @@ class BatchResults:
         self.merge_subset(rows, resent)
         self.results["flags"][newly_logged_rows] &= ~np.uint16(ResultFlag.REPLAYED)
 
-    def merge_subset(self, rows: RowIndexes, other: "BatchResults") -> RowIndexes:
-        """Merge the results of a separate dispatcher that posted the transfers at the indexes `rows`.
-
-        Returns the transfers that it has not finished, as indexes into `rows`.
-        """
+    def merge_subset(self, rows: RowIndexes, other: "BatchResults") -> None:
+        """Merge the results of a separate dispatcher that posted the transfers at the indexes `rows`."""
         self.results[rows] = other.results
         for row in rows.tolist():
             self.faults.pop(row, None)
@@ -122,10 +113,6 @@ class BatchResults:
         self._store_faults(rows, other.faults.items())
         self.stale += rows[other.stale].tolist()
         self.note_log_indexes(other.log_indexes)
-        is_finished = other.results["outcome"] != 0
-        is_finished[[*other.faults, *other.stale]] = True
-        unfinished_rows: RowIndexes = np.flatnonzero(~is_finished)
-        return unfinished_rows
 
     def fail_stale_rows(self, rows: RowIndexes, fault: Fault) -> None:
         """Give transfers that were routed by an outdated placement a fault instead of posting them again."""
@@ -154,9 +141,8 @@ class BatchResults:
         self.note_log_index(group, response.log_index)
         flags = response.results["flags"]
         missing_bucket_indexes = [fault.item or 0 for fault in response.faults if fault.reason == Reason.BUCKET_MISSING]
-        is_elsewhere, is_underfunded = (flags & ResultFlag.DECIDED_ELSEWHERE) != 0, (flags & ResultFlag.SHORT) != 0
-        waiting_rows = rows[(flags & ResultFlag.IN_DOUBT) != 0]
-        return UndecidedRows(is_elsewhere, is_underfunded, rows[missing_bucket_indexes], waiting_rows)
+        blocked_rows = rows[(flags & (ResultFlag.SHORT | ResultFlag.IN_DOUBT)) != 0]
+        return UndecidedRows((flags & ResultFlag.DECIDED_ELSEWHERE) != 0, rows[missing_bucket_indexes], blocked_rows)
 
     def store_vectorized(self, rows: RowIndexes, driver: VectorizedDriver, driver_rows: RowIndexes) -> None:
         """Store a vectorized driver's results for transfers with the batch indexes `rows` and driver indexes
@@ -227,20 +213,6 @@ class BatchResults:
         else:
             self._store_faults(rows, ((index, fault) for index in range(len(rows))))
 
-    def fail_behind(self, rows: RowIndexes, earlier_rows: RowIndexes) -> bool:
-        """If one of `earlier_rows` has no outcome, give its fault to `rows`, which must not overtake it.
-
-        Returns whether that was the case.
-        """
-        open_rows = earlier_rows[self.results["outcome"][earlier_rows] == 0]
-        if len(open_rows):
-            self.fail(rows, self.faults.get(int(open_rows[0]), _BEHIND_STALE_ROW))
-        return bool(len(open_rows))
-
-    def fail_with_error(self, rows: RowIndexes, failed: CallFailed) -> None:
-        """Give the transfers at the indexes `rows` the fault of a failed call."""
-        self.fail(rows, failed.fault)
-
     def _store_faults(self, rows: RowIndexes, faults: Iterable[tuple[int, Fault]]) -> None:
         """Store faults, each paired with an index into `rows`. A transfer that may be logged gets "outcome unknown"."""
         for index, fault in faults:
@@ -281,17 +253,10 @@ class UndecidedRows(NamedTuple):
 
     elsewhere: npt.NDArray[np.bool_]
     """A mask of the transfers that another group coordinates, shape (n,)."""
-    underfunded: npt.NDArray[np.bool_]
-    """A mask of the transfers, including whole chains, for which a split account's bucket was underfunded,
-    shape (n,).
-    """
     missing_bucket: RowIndexes
     """The indexes of the transfers whose split account has no bucket in the group yet.
 
     They have the fault BUCKET_MISSING.
     """
-    waiting: RowIndexes
-    """The indexes of the transfers that the group held back, because they may depend on an underfunded transfer.
-
-    After a tentative post, they include the transfers that the group would have refused.
-    """
+    blocked: RowIndexes
+    """The indexes of the transfers that a tentative post did not accept, or that need a recall during an upgrade."""

@@ -6,8 +6,7 @@ The paths (local, single transfer, vectorized and general) run concurrently. The
 
 import asyncio
 import time
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence, Set
+from collections.abc import Callable, Collection, Coroutine, Sequence, Set
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -21,21 +20,18 @@ from engine.core.cross_group.states import TransactionState
 from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome
 from engine.core.records import LINKED_BIT, Words
-from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown, unavailable
 from engine.rpc.responses import Results
 from engine.rpc.steps import StepRequestOptions
 from router.cross_group.background_work import (
-    BACKGROUND_ROWS_MAX,
-    FUNDING_EXTENSION_S,
     BackgroundRow,
     BackgroundWork,
     PostingWork,
-    RunningPart,
-    run_past_deadline,
     start_parts,
 )
 from router.cross_group.batch_order import DeferredPoster, plan_tentative_pass
 from router.cross_group.batch_results import BatchResults
+from router.cross_group.bucket_chains import drive_on_buckets
 from router.cross_group.claims import IdClaim, IdClaimRegistry, Sides, find_id_conflicts
 from router.cross_group.classify import (
     ClassifiedBatch,
@@ -48,7 +44,6 @@ from router.cross_group.classify import (
     split_by_group_pair,
 )
 from router.cross_group.general_driver import (
-    BucketUnderfunded,
     GeneralDriver,
     OriginalElsewhere,
     TransactionPlanner,
@@ -57,7 +52,7 @@ from router.cross_group.general_driver import (
     plan_fault_to_error,
     start_resolved_plan,
 )
-from router.cross_group.local_driver import ORIGINAL_CHANGING, LocalDriver
+from router.cross_group.local_driver import LocalDriver
 from router.cross_group.merge_queue import MergeQueue, build_merge_key, is_bulk_call
 from router.cross_group.merged_batch import VECTORIZED_ROWS_MAX, BatchPart
 from router.cross_group.merged_posts import LocalPart, MergedPostSender
@@ -68,19 +63,8 @@ from router.cross_group.network import (
     GroupNetwork,
     build_batch_context,
 )
-from router.cross_group.shortfall_retry import (
-    IN_ANOTHER_BUCKET,
-    OUT_OF_REACH,
-    PULLS_MAX,
-    ChainRelief,
-    Unit,
-    owing_units,
-)
 from router.cross_group.single_transfer import SenderPair, SingleTransferDriver
 from router.cross_group.vectorized_driver import VectorizedDriver
-from router.cross_group.waiting_rows import WaitingRows
-from router.funding.funds import Verdict, contended
-from router.split_map import SplitMap
 
 FEW_ROWS_MAX: Final = 8
 """A batch with at most this many unlinked cross-group transfers is divided by pair of groups.
@@ -97,6 +81,9 @@ CONFLICT_POLL_S_MIN: Final = 0.005
 CONFLICT_POLL_S_MAX: Final = 0.1
 """The longest pause between checks of whether a conflicting transfer with the same id has ended."""
 _NO_ROWS: Final = np.empty(0, np.int64)
+ORIGINAL_CHANGING: Final = outcome_unknown(
+    "the original transfer of this chain is being changed by another request; retry with the same ids"
+)
 _ID_IN_PROGRESS: Final = unavailable(
     Reason.DEADLINE_PASSED,
     "another transfer with this id is in progress and its outcome is not known yet; this transfer was "
@@ -141,17 +128,17 @@ class BatchDispatcher:
         self._deadline_ns = time.time_ns() + int(max(remaining_s, ABORT_DELAY_S_MIN) * NS_PER_S)
         self._transfers, self._network, self._sent_as = transfers, network, sent_as
         self._recent, self._claims = recent, claims or IdClaimRegistry()
-        self._unfinished, self._is_detached = unfinished or BackgroundWork(lambda _: False), False
+        self._unfinished = unfinished or BackgroundWork(lambda _: False)
         self._is_shared, self._merge_queue, self._merged_sender = False, merge_queue or MergeQueue(), merged_sender
         homes = locate_plain_posts(transfers, network.group_of_slot, network.hash_seed, network.placement_hash)
         self._is_plain = homes is not None
         if homes is None:
             context = build_batch_context(transfers, network, sent_as, deadline_s, self._deadline_ns)
-            self._balancing, self._full_reversals = find_balancing_rows(transfers), find_full_reversals(transfers)
+            self._variable_rows = np.concatenate((find_balancing_rows(transfers), find_full_reversals(transfers)))
         else:
             sides, by_map = network.splits.map.route_batch(transfers, homes)
             context = BatchContext(transfers, sides, by_map, network, sent_as, deadline_s, self._deadline_ns)
-            self._balancing = self._full_reversals = _NO_ROWS
+            self._variable_rows = _NO_ROWS
         self._sides, self._results = context.sides, BatchResults(len(transfers))
         self._groups_to_check: GroupsToCheck = {}
         """The id conflicts that were detected before the transfers were deferred."""
@@ -160,7 +147,7 @@ class BatchDispatcher:
     @property
     def _local(self) -> LocalDriver:
         """A driver for the local transfers. It is not stored, because a reference cycle would keep the batch alive."""
-        return LocalDriver(self._context, self._results, self._redirect, self._fund_local_rows, self._balance_at_homes)
+        return LocalDriver(self._context, self._results, self._redirect)
 
     @property
     def sides(self) -> Sides:
@@ -276,64 +263,6 @@ class BatchDispatcher:
         return await self._unfinished.wait_for_parts(
             self._transfers, self._results, running_parts, earlier_rows, report_partial, until_s=until_s
         )
-
-    # ---- Rows that need money from other buckets ----
-
-    async def _fund_local_rows(self, group: int, units: list[Unit], waiting_rows: RowIndexes = _NO_ROWS) -> None:
-        rows = np.sort(np.concatenate([waiting_rows, *(unit.rows for unit in units)]))
-        waiting = WaitingRows(np.searchsorted(rows, waiting_rows), self._results.is_held_back(rows))
-        for unit in units:
-            unit.rows = np.searchsorted(rows, unit.rows)
-        await self._run_detached(
-            rows, lambda dispatcher: dispatcher._local.fund_and_post(group, units, waiting, self._deadline_s)
-        )
-
-    async def _run_detached(
-        self, rows: RowIndexes, start: "Callable[[BatchDispatcher], Awaitable[asyncio.Task[None] | None]]"
-    ) -> None:
-        """Post some transfers through a separate dispatcher that can continue after this request's deadline.
-
-        Funding a bucket of a split account takes several round trips, and a retry may have no more time than this
-        request had. The detached dispatcher holds only these transfers, because thousands of such dispatchers can exist
-        at once. `start` returns the task that is still running at the deadline, or None.
-        """
-        extended_deadline_s, background_work, transfers = (
-            self._deadline_s + FUNDING_EXTENSION_S,
-            self._unfinished,
-            self._transfers[rows],
-        )
-        detached_dispatcher = BatchDispatcher(
-            transfers, self._network, self._sent_as, extended_deadline_s, None, self._claims, background_work
-        )
-        detached_dispatcher._is_detached, running_task = True, None
-        claim, _ = self._claims.claim(transfers, self._sides[rows])
-        try:
-            running_task = await start(detached_dispatcher)
-        finally:
-            if running_task is None:
-                claim.release(None, detached_dispatcher._rows_in_doubt())
-            else:
-                running_task.add_done_callback(lambda _: claim.release(None, detached_dispatcher._rows_in_doubt()))
-        unfinished_rows = self._results.merge_subset(rows, detached_dispatcher._results)
-        if running_task is None:
-            return
-        is_full = background_work.rows >= BACKGROUND_ROWS_MAX
-        if is_full:
-            running_task.cancel()
-        by_accounts = defaultdict[bytes, list[int]](list)
-        for index in unfinished_rows.tolist():
-            by_accounts[transfers[index, 2:6].tobytes()].append(index)
-        for accounts, indexes in by_accounts.items():
-            pending_fault = partial(self._network.splits.funds.hindrance, accounts[:16], accounts[16:])
-            if not is_full:
-                background_work.continue_in_background(
-                    transfers,
-                    detached_dispatcher._results,
-                    RunningPart(
-                        np.array(indexes), {*detached_dispatcher._sides[indexes].flat}, running_task, pending_fault
-                    ),
-                )
-            self._results.fail(rows[indexes], pending_fault())
 
     async def _post(self, classified_batch: ClassifiedBatch) -> None:
         await _run_concurrently([work.run for work in self._plan_work(classified_batch)])
@@ -451,11 +380,11 @@ class BatchDispatcher:
         With `by_pair`, the unlinked transfers of each pair of groups get a coroutine that ends on its own, so that
         their results can be reported before those of a slow group. These coroutines still share one vectorized driver.
         """
-        post = self._post_balancing if len(self._balancing) else self._local.post
+        post = self._post_variable if len(self._variable_rows) else self._local.post
         posting_jobs = [PostingWork(rows, {group}, post(group, rows)) for group, rows in classified_batch.local.items()]
         if len(unlinked_rows := classified_batch.batched):
-            # A lookup of the split map can wait for a slow group, and must not hold up the other pairs.
-            by_pair |= len(unlinked_rows) <= FEW_ROWS_MAX or bool(len(self._balancing) or len(self._full_reversals))
+            # `_exclude_unsupported` can wait for a slow group, and must not hold up the other pairs.
+            by_pair |= len(unlinked_rows) <= FEW_ROWS_MAX or bool(len(self._variable_rows))
             for row_subset in split_by_group_pair(unlinked_rows, self._sides) if by_pair else [unlinked_rows]:
                 for rows in _divide_part(row_subset, self._sides):
                     groups = set(
@@ -492,92 +421,24 @@ class BatchDispatcher:
             sorted(known_rows), np.int64
         )
 
-    async def _post_balancing(self, group: int, rows: RowIndexes) -> None:
-        """Post transfers that run entirely in one group, some of which may be balancing transfers.
-
-        Balancing transfers that the group cannot validate from its own bucket of a split account are posted last.
-        """
-        rows = await self._exclude_newly_split(rows, self._balancing, in_order=not self._is_shared)
-        splits = self._network.splits
-        balancing_rows, units = np.intersect1d(rows, self._balancing), list[Unit]()
-        try:
-            units = await owing_units(self._transfers, balancing_rows, group, splits, self._deadline_s)
-        except CallFailed as error:
-            self._results.fail(
-                postponed_rows := self._rows_to_postpone(rows, balancing_rows, not self._is_shared), error.fault
-            )
-            rows = _exclude_rows(rows, postponed_rows)
-        owing_rows = np.concatenate([_NO_ROWS, *(unit.rows for unit in units)])
-        if len(rows := _exclude_rows(rows, owing_rows)):
+    async def _post_variable(self, group: int, rows: RowIndexes) -> None:
+        """Post transfers that run entirely in one group, some of which may have variable amounts."""
+        if len(rows := await self._exclude_unsupported(rows, in_order=not self._is_shared)):
             await self._local.post(group, rows)
-        if self._context.is_tentative:
-            self._results.defer(owing_rows)
-        elif units:
-            await self._fund_local_rows(group, units)
 
-    async def _balance_at_homes(self, group: int, rows: RowIndexes) -> None:
-        """Post a balancing transfer that draws on an overdraft, which only the account's home group has.
+    async def _exclude_unsupported(self, rows: RowIndexes, *, in_order: bool = False) -> RowIndexes:
+        """Give a fault to the balancing transfers and full reversals that a group might validate by one bucket alone.
 
-        The home group prepares the transfer, so that two transfers cannot use the same overdraft. `group` stays the
-        coordinator, as in every other attempt. Raises `CallFailed`.
+        Only a group of an earlier release does so. If `in_order`, all later transfers fail too. Returns the others.
         """
-        homes = LegGroups(*self._network.home_groups(self._transfers[rows])[0].tolist())
-        transaction = build_transaction(self._transfers[rows].tobytes(), TransactionPlan((homes,), group))
-        driver = GeneralDriver(transaction, self._network.sender_of, self._sent_as, self._deadline_ns)
+        checked_rows = np.intersect1d(rows, self._variable_rows)
         try:
-            if not transaction.is_cross_group:
-                raise CallFailed(OUT_OF_REACH)
-            decision = await self._drive_with_funding(rows, driver, measures=True)
-        finally:
-            self._results.recorded.update(rows.tolist() if driver.may_be_on_record else ())
-        self._network.background.schedule(len(rows), driver.finish)
-        self._results.store_general(rows, driver, decision, replayed=False)
-
-    async def _exclude_newly_split(
-        self, rows: RowIndexes, checked: RowIndexes, *, in_order: bool = False
-    ) -> RowIndexes:
-        """Return the indexes in `rows` that may still be sent under this batch's map of split accounts.
-
-        The transfers in `checked` are compared with the newest map, because a group would validate them against its own
-        bucket alone and would not report that bucket as underfunded. Such a transfer is marked for rerouting if one of
-        its accounts was split after the batch's map was read. It gets a fault if the newest map cannot be fetched.
-        """
-        rows_to_check = np.intersect1d(rows, checked)
-        try:
-            newest_map, batch_map = (
-                await self._fetch_newest_map(self._transfers[rows_to_check]),
-                self._network.splits.map,
-            )
+            await self._network.splits.require_recalls(_list_accounts(self._transfers[checked_rows]), self._deadline_s)
         except CallFailed as error:
-            self._results.fail(postponed_rows := self._rows_to_postpone(rows, rows_to_check, in_order), error.fault)
-            return _exclude_rows(rows, postponed_rows)
-        newly_split = {split.account for split in newest_map.splits[len(batch_map) :]}
-        stale_rows = [
-            row
-            for row in rows_to_check.tolist()
-            if any(self._transfers[row, word : word + 2].tobytes() in newly_split for word in (2, 4))
-        ]
-        postponed_rows = self._rows_to_postpone(rows, np.array(stale_rows, np.int64), in_order)
-        self._results.stale += postponed_rows.tolist()
-        return _exclude_rows(rows, postponed_rows)
-
-    def _rows_to_postpone(self, rows: RowIndexes, blocked_rows: RowIndexes, in_order: bool) -> RowIndexes:
-        """Return the indexes of the transfers to postpone because those in `blocked_rows` cannot be sent now.
-
-        These are the complete chains of the blocked transfers and, if `in_order`, all later transfers in `rows`.
-        """
-        if not len(blocked_rows):
-            return blocked_rows
-        chains = expand_to_chains(self._transfers, blocked_rows)
-        return rows[rows >= chains[0]] if in_order else chains
-
-    async def _fetch_newest_map(self, transfers: Words) -> SplitMap:
-        """Return a map of split accounts that is up to date for every account of these transfers.
-
-        Raises `CallFailed`.
-        """
-        accounts = {transfers[row, word : word + 2].tobytes() for row in range(len(transfers)) for word in (2, 4)}
-        return await self._network.splits.fetch_map(sorted(accounts), self._deadline_s)
+            chains = expand_to_chains(self._transfers, checked_rows)
+            self._results.fail(failed_rows := rows[rows >= chains[0]] if in_order else chains, error.fault)
+            return np.setdiff1d(rows, failed_rows)
+        return rows
 
     async def _redirect(self, chains: Sequence[RowIndexes]) -> None:
         await _run_concurrently([self._post_general(chain, redirected=True) for chain in chains])
@@ -586,8 +447,8 @@ class BatchDispatcher:
 
     async def _post_batched(self, rows: RowIndexes, groups: Set[int]) -> None:
         """Post unlinked cross-group transfers, which together touch `groups`."""
-        if len(self._balancing) or len(self._full_reversals):
-            rows = await self._exclude_newly_split(rows, np.union1d(self._balancing, self._full_reversals))
+        if len(self._variable_rows):
+            rows = await self._exclude_unsupported(rows)
         for group, fault in self._find_unknown_groups(groups).items():  # Reserve no money for such a group.
             touches_group = (self._sides[rows] == group).any(axis=1)
             self._results.fail(rows[touches_group], fault)
@@ -665,7 +526,7 @@ class BatchDispatcher:
 
         The mask is all false if this batch's own map is still the newest. Raises `CallFailed`.
         """
-        newest_map = await self._fetch_newest_map(transfers)
+        newest_map = await self._network.splits.fetch_map(_list_accounts(transfers), self._deadline_s)
         if newest_map is self._network.splits.map:
             return np.zeros(len(transfers), np.bool_)
         homes = self._network.home_groups(transfers)
@@ -674,87 +535,13 @@ class BatchDispatcher:
 
     # ---- The general path ----
 
-    async def _drive_with_funding(
-        self, rows: RowIndexes, driver: GeneralDriver, *, measures: bool = False
-    ) -> TransactionState:
-        """Drive a transaction to its decision, and move money into any underfunded split-account buckets on the way.
-
-        Raises `CallFailed` or `OriginalElsewhere`. Only a dispatcher from `_run_detached` funds buckets; any other
-        raises `BucketUnderfunded`.
-        """
-        chain_funding = ChainRelief(driver, self._network.splits.funds, self._network.splits.read_remaining)
-        is_known = partial(self._is_known, rows, driver.own.groups)
-        driver.read_remaining = self._network.splits.read_remaining
-        try:
-            unfunded_buckets = await chain_funding.find_reversal_buckets(self._network.splits, self._deadline_s)
-            if unfunded_buckets and not self._is_detached:
-                raise BucketUnderfunded(driver.own, driver.own.coordinator, 0, 0)
-            if measures:
-                await chain_funding.measure(self._network.splits.map, self._deadline_s)
-            elif await chain_funding.is_out_of_reach(self._network.splits, is_known, self._deadline_s):
-                raise CallFailed(IN_ANOTHER_BUCKET)
-            await chain_funding.fund_reversal(unfunded_buckets, self._deadline_s)
-            return await self._retry_until_funded(driver, chain_funding)
-        except CallFailed as error:
-            raise driver.mark_in_doubt(error) from error
-        finally:
-            chain_funding.done()
-
-    async def _retry_until_funded(self, driver: GeneralDriver, relief: ChainRelief) -> TransactionState:
-        if not self._is_detached:
-            return await driver.drive_to_decision(self._deadline_s)
-        for _ in range(PULLS_MAX):
-            try:
-                return await driver.drive_to_decision(self._deadline_s)
-            except BucketUnderfunded as error:
-                shortfall = error
-            funding_decision = await relief.relieve(shortfall, self._deadline_s)
-            is_measured = bool(driver.measured) and shortfall.transaction.digest == driver.own.digest
-            if funding_decision.verdict is Verdict.REFUSE:
-                await driver.refuse(shortfall.transaction, Outcome(shortfall.reason), shortfall.leg, self._deadline_s)
-            elif is_measured and funding_decision.verdict is not Verdict.OUT_OF_REACH:
-                driver.measured[shortfall.group] = shortfall.reason, funding_decision
-            elif funding_decision.verdict is not Verdict.ASK_AGAIN:
-                await self._end_unfundable(driver, shortfall.transaction)
-        raise CallFailed(contended())
-
-    async def _end_unfundable(self, driver: GeneralDriver, transaction: PlannedTransaction) -> None:
-        """End a transaction for which the chosen bucket of a split account cannot be given enough money.
-
-        If a group has prepared it, the transaction is aborted. Otherwise this raises `CallFailed`. A balancing transfer
-        whose account was split in the meantime gets a stale-placement fault, so that it is routed again with the newest
-        map.
-        """
-        if driver.states:
-            await driver.refuse(transaction, Outcome.CHAIN_ABORTED, 0, self._deadline_s)
-            return
-        if driver.measured or driver.own.leg_count > 1:
-            raise CallFailed(OUT_OF_REACH if driver.measured else IN_ANOTHER_BUCKET)
-        await self._network.splits.fetch_map(
-            [driver.own.rows[offset : offset + 16] for offset in (16, 32)], self._deadline_s
-        )
-        raise CallFailed(
-            stale_placement(
-                "an account was split while this balancing transfer was in progress; retry with the same id"
-            )
-        )
-
     async def _post_general(
         self, rows: RowIndexes, *, redirected: bool = False, replayed: bool = False, begun: bool = False
     ) -> None:
-        def continue_detached(dispatcher: BatchDispatcher) -> "Awaitable[asyncio.Task[None] | None]":
-            attempt = dispatcher._post_general(
-                np.arange(len(rows)), redirected=redirected, replayed=replayed, begun=begun
-            )
-            return run_past_deadline(attempt, self._deadline_s)
-
         try:
             await self._drive(rows, redirected, replayed, begun)
         except CallFailed as error:
             self._results.fail(rows, error.fault)
-        except BucketUnderfunded as funding_error:
-            begun |= funding_error.is_begun
-            await self._run_detached(rows, continue_detached)
 
     async def _drive(self, rows: RowIndexes, redirected: bool, replayed: bool, begun: bool) -> None:
         """Assign a transaction's legs to groups and drive it to its outcome.
@@ -764,6 +551,7 @@ class BatchDispatcher:
         planner = TransactionPlanner(
             self._transfers[rows].tobytes(), [LegGroups(*side) for side in self._sides[rows].tolist()]
         )
+        splits = self._network.splits
         if planner.original_ids and (redirected or planner.leg_count > 1):
             await look_up_originals(planner, self._network.sender_of, self._sent_as, self._deadline_s)
         for _ in range(PLAN_ATTEMPTS_MAX):
@@ -779,13 +567,16 @@ class BatchDispatcher:
             try:
                 if planner.original_ids and driver.own.is_cross_group:
                     await self._ensure_participant_buckets(rows, driver.own)
-                decision = await self._drive_with_funding(rows, driver)
+                driver.read_remaining, is_known = (
+                    splits.read_remaining,
+                    partial(self._is_known, rows, driver.own.groups),
+                )
+                decision = await drive_on_buckets(driver, planner, splits, is_known, self._deadline_s)
             except OriginalElsewhere as elsewhere:
                 planner.record_originals(elsewhere.transaction)
                 continue
-            except BucketUnderfunded as funding_error:
-                funding_error.is_begun = driver.replayed is False
-                raise
+            except CallFailed as error:
+                raise driver.mark_in_doubt(error) from error
             finally:
                 self._results.recorded.update(rows.tolist() if driver.may_be_on_record else ())
             self._network.background.schedule(len(rows), driver.finish)
@@ -878,12 +669,12 @@ class BatchDispatcher:
         driver = GeneralDriver(transaction, network.sender_of, self._sent_as, self._deadline_ns)
         driver.mismatched_leg = planner.mismatched_leg
         if planner.missing_leg is not None and (transaction.is_cross_group or redirected):
-            await driver.refuse_missing_original(planner.missing_leg, self._deadline_s)
+            await driver.refuse_after_preparing(planner.missing_leg, Outcome.FOLLOWED_MISSING, self._deadline_s)
         return driver
 
 
-def _exclude_rows(rows: RowIndexes, excluded_rows: RowIndexes) -> RowIndexes:
-    return np.setdiff1d(rows, excluded_rows) if len(rows) and len(excluded_rows) else rows
+def _list_accounts(transfers: Words) -> list[bytes]:
+    return sorted({id_words.tobytes() for id_words in transfers[:, 2:6].reshape(-1, 2)})
 
 
 def _find_groups(sides: Sides) -> list[int]:

@@ -7,7 +7,7 @@ It handles cross-group chains of several legs, and any transfer that a faster pa
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.cross_group.driver import first_refusal, next_steps, reportable_decision
@@ -30,18 +30,16 @@ from engine.core.cross_group.plan import (
     plan_transaction,
 )
 from engine.core.cross_group.resolved_plan import plan_resolved
-from engine.core.cross_group.states import REFUSED_STATES, VALIDATED_STEPS, State, Step, StepCommand, TransactionState
+from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import build_steps, step_time_ns
-from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, SHORT, read_state, requested_leg_amount
+from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, SHORT, read_state
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import unpack
 from engine.core.records import RECORD_BYTES, Kind
 from engine.core.split.buckets import choose_anchor_account
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, outcome_unknown, stale_placement
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, outcome_unknown, stale_placement, unavailable
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
 from router.cross_group.step_sender import Sender, wait_before_retry
-from router.funding.funds import Ruling, Verdict
-from router.funding.required_amount import ReadRemainingAmounts
 from router.split_map import SplitMap
 
 SenderLookup = Callable[[int], Sender]
@@ -49,6 +47,16 @@ SenderLookup = Callable[[int], Sender]
 
 It raises `CallFailed` if the router does not know the group.
 """
+ReadRemainingAmounts = Callable[[int, Sequence[bytes], float], Awaitable[Mapping[bytes, int]]]
+"""A function that reads from a group how much is left of some reservations or reversible transfers, by id.
+
+The read is linearizable, and unknown ids are omitted. It raises `CallFailed`.
+"""
+RECALL_UNAVAILABLE: Final = unavailable(
+    Reason.BUCKETS_CONTENDED,
+    "this request needs other buckets of a split account, and its group has not recalled them; finish any upgrade "
+    "that is in progress, and retry with the same ids",
+)
 
 
 class OriginalElsewhere(Exception):
@@ -62,19 +70,13 @@ class OriginalElsewhere(Exception):
         self.transaction = transaction
 
 
-class BucketUnderfunded(Exception):
-    """Raised if a group's bucket of a split account has too little money for a two-phase commit step.
+class BucketUnderfunded(CallFailed):
+    """Raised if a group's recall did not fund its bucket of a split account for a step, which it has not logged."""
 
-    The group has not logged the step.
-    """
-
-    def __init__(self, transaction: PlannedTransaction, group: int, leg: int, reason: int) -> None:
-        super().__init__(f"the bucket in group {group} is underfunded")
-        self.transaction = transaction
-        """The transaction that the bucket could not fund. It may be an earlier attempt instead of the caller's own."""
-        self.group, self.leg, self.reason = group, leg, reason
-        self.is_begun = False
-        """Whether this request was the first to have other groups log the transaction, so that it is not a retry."""
+    def __init__(self, transaction: PlannedTransaction, *, has_leg: bool) -> None:
+        """`transaction` may be an earlier attempt. `has_leg` is False if the recall ended without naming a leg."""
+        super().__init__(RECALL_UNAVAILABLE)
+        self.transaction, self.has_leg = transaction, has_leg
 
 
 class StepReply(NamedTuple):
@@ -109,15 +111,7 @@ class GeneralDriver:
         rejects the assignment of legs to groups as stale, however often it is rebuilt. The driver then has the
         coordinator refuse the transaction.
         """
-        self.on_logged: Callable[[int], None] = _ignore_group
-        """Called with a group's number whenever that group reports a state for the transaction."""
         self.log_indexes: dict[int, int] = {}
-        self.measured = dict[int, tuple[int, Ruling]]()
-        """The amount that a balancing transfer or a full reversal may move on a split account.
-
-        Each key is a group, and each value is a pair: the outcome to report if that group's bucket is underfunded, and
-        the decision that contains the measured amount.
-        """
         self.read_remaining: ReadRemainingAmounts | None = None
         """Reads how much of an original transfer can still be reversed. See `_refuse_for_credit_limit`."""
         self._transactions_by_digest = {own.digest: own}
@@ -126,8 +120,7 @@ class GeneralDriver:
     async def drive_to_decision(self, deadline_s: float) -> TransactionState:
         """Send two-phase commit steps until the coordinator's decision may be reported to the caller, and return it.
 
-        `deadline_s` is on the event loop's clock. Raises `CallFailed`, `OriginalElsewhere` or `BucketUnderfunded`. The
-        method may be called again after `BucketUnderfunded`.
+        `deadline_s` is on the event loop's clock. Raises `CallFailed` or `OriginalElsewhere`.
         """
         loop = asyncio.get_running_loop()
         since_s = loop.time()
@@ -174,16 +167,16 @@ class GeneralDriver:
         command = StepCommand(Step.ABORT, transaction.coordinator, transaction, reason=reason, leg=leg)
         self._record_reply(command.group, await self._send_single(command, deadline_s))
 
-    async def refuse_missing_original(self, leg: int, deadline_s: float) -> None:
-        """Have the coordinator refuse a chain because the original transfer of `leg` is unknown.
+    async def refuse_after_preparing(self, leg: int, leg_reason: int, deadline_s: float) -> None:
+        """Have the coordinator refuse a chain, for example because the original transfer of `leg` is unknown.
 
         The participants prepare first as usual, because one of them may find a refusal that takes precedence. DECIDE is
         never sent, because a coordinator that knows the original under another plan could not decide this one. A chain
-        whose amounts depend on balances is refused without preparing. Raises `CallFailed`.
+        whose amounts are unknown is refused without preparing. Raises `CallFailed`.
         """
         # After either exception, the group has logged nothing.
         with contextlib.suppress(OriginalElsewhere, BucketUnderfunded):
-            while not depends_on_balances(self.own.rows) and self._is_preparing():
+            while (self.own.plan.resolved or not depends_on_balances(self.own.rows)) and self._is_preparing():
                 if not await self._run_round(deadline_s):
                     break  # A group is in doubt, but the chain is refused in any case.
         if self.own.coordinator in self.states or any(
@@ -195,7 +188,7 @@ class GeneralDriver:
             for logged_state in self.states.values()
             if logged_state.state is State.REFUSED
         ]
-        failed_leg, reason = first_refusal([*refusals, (leg, Outcome.FOLLOWED_MISSING)])
+        failed_leg, reason = first_refusal([*refusals, (leg, leg_reason)])
         await self.refuse(self.own, Outcome(reason), failed_leg, deadline_s)
 
     def _is_preparing(self) -> bool:
@@ -226,11 +219,8 @@ class GeneralDriver:
 
         Recovery workers finish any step that fails.
         """
-        try:
-            while await self._run_round(deadline_s):
-                pass
-        except BucketUnderfunded:
-            return  # The step belonged to a different transfer with the same id.
+        while await self._run_round(deadline_s):
+            pass
 
     async def _run_round(self, deadline_s: float) -> bool:
         """Send the next two-phase commit steps concurrently, and return whether any group reported a new state."""
@@ -272,12 +262,6 @@ class GeneralDriver:
         Until a group has logged the transaction, the request carries its placement epoch, so that routing by an
         outdated placement is rejected. Later steps are valid under any placement and are retried until the deadline.
         """
-        if (
-            command.group in self.measured
-            and command.step in VALIDATED_STEPS
-            and command.transaction.digest == self.own.digest
-        ):
-            command = _as_measured(command, *self.measured[command.group])
         if command.step is Step.DECIDE:
             command = await self._refuse_for_credit_limit(command, deadline_s) or command
         sender, record = (
@@ -309,7 +293,7 @@ class GeneralDriver:
         responses = replies.answers
         response = responses.entries[0]
         if response["flags"] & SHORT:
-            raise BucketUnderfunded(command.transaction, command.group, int(response["leg"]), int(response["reason"]))
+            raise BucketUnderfunded(command.transaction, has_leg=bool(response["reason"]))
         if response["reason"] == Outcome.ACCOUNT_IS_SPLIT:
             raise CallFailed(stale_placement("an account of this transfer was split; retry with the same id"))
         if response["flags"] & OTHER_TRANSACTION:
@@ -354,7 +338,6 @@ class GeneralDriver:
         if reply.logged is not None:
             self.replayed = reply.on_record if self.replayed is None else self.replayed
             self.states[group] = reply.logged
-            self.on_logged(group)
         if reply.log_index:
             self.log_indexes[group] = max(reply.log_index, self.log_indexes.get(group, 0))
 
@@ -363,24 +346,10 @@ class GeneralDriver:
         unknown.
         """
         for error in failed:
-            if not isinstance(error, CallFailed):
+            if not isinstance(error, CallFailed) or isinstance(error, BucketUnderfunded):
                 return error
         faults = [error for error in failed if isinstance(error, CallFailed)]
         return self.mark_in_doubt(next((error for error in faults if error.fault.logged is Logged.UNKNOWN), faults[0]))
-
-
-def _as_measured(command: StepCommand, reason: int, decision: Ruling) -> StepCommand:
-    """Cap the amount of a balancing transfer or a full reversal in `command` at the amount that was measured.
-
-    The refusal reason is set only if it is needed, because earlier releases accept the step only without a reason.
-    """
-    amount_max = decision.amount if decision.verdict is Verdict.MOVE else requested_leg_amount(command.transaction, 0)
-    reason = reason if command.step is Step.RESERVE or decision.keeps else 0
-    return command._replace(amounts=(min((amount_max, *command.amounts)),), given_back=(decision.keeps,), reason=reason)
-
-
-def _ignore_group(_: int) -> None:
-    """Do nothing. This is the default `on_logged` callback."""
 
 
 _RESOLVABLE_FAULTS: Final = (PlanFault.CHAIN_OF_SEVERAL_DECIDERS, PlanFault.BALANCING_IN_CHAIN)
@@ -425,7 +394,7 @@ class TransactionPlanner:
                 self._originals[leg] = original
                 self._accounts[leg] = _leg_account_bytes(transaction.rows, leg_ids(transaction).index(original_id))
 
-    def build_plan(self) -> PlannedTransaction | PlanFault:
+    def build_plan(self, *, must_resolve: bool = False) -> PlannedTransaction | PlanFault:
         """Assign the legs to groups, using the original transfers found so far, or return why that is impossible.
 
         An original transfer that was not found is assumed to be unlinked. The amounts in a resolved plan are meaningful
@@ -434,6 +403,8 @@ class TransactionPlanner:
         placed_sides = self.moved_legs | {leg: original.side for leg, original in self._originals.items()}
         sides = [placed_sides.get(leg, side) for leg, side in enumerate(self._sides)]
         self._place_inner_dependents(sides)
+        if must_resolve:
+            return plan_resolved(self.rows, sides, self._originals, self._remaining_amounts)
         transaction = plan_transaction(self.rows, sides, self._originals or NO_ORIGINALS)
         if not isinstance(transaction, PlanFault):
             return transaction
@@ -463,6 +434,11 @@ class TransactionPlanner:
             for leg, original in self._originals.items()
             if self.original_ids[leg] in self._remaining_amounts
         }
+
+    async def resolve(self, read_remaining: ReadRemainingAmounts, deadline_s: float) -> PlannedTransaction | PlanFault:
+        """Return the chain with the amount that each leg would move now. Raises `CallFailed`."""
+        await self.read_remaining_amounts(read_remaining, deadline_s)
+        return self.build_plan(must_resolve=self.missing_leg is None)
 
     def accounts_off_home(self) -> list[bytes]:
         """Return the accounts that an original transfer used outside their home groups.

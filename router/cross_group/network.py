@@ -12,12 +12,11 @@ from engine.core.cross_group.plan import locate_accounts
 from engine.core.placement import compute_account_slots
 from engine.core.records import Words
 from engine.core.settings import LEGACY_HASH_VERSION
+from engine.core.split.pools import AccountSide
 from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.steps import StepRequestOptions
 from router.cross_group.classify import confine_internal_accounts
-from router.cross_group.general_driver import SenderLookup
-from router.funding.funds import Funds
-from router.funding.required_amount import ReadRemainingAmounts
+from router.cross_group.general_driver import ReadRemainingAmounts, SenderLookup
 from router.split_map import SplitMap
 
 # COMMIT, HOLD and RELEASE steps that are sent after the caller's response. The queue is bounded, and recovery workers
@@ -87,14 +86,6 @@ class BackgroundCommits:
         while self._running:
             await asyncio.wait(self._running)
 
-    async def wait_for_pending(self, deadline_s: float) -> None:
-        """Wait for the final two-phase commit steps that are pending now, until a deadline on the event loop's clock.
-
-        Steps that are added later are ignored, because under load the queue never empties.
-        """
-        if running_tasks := set(self._running):
-            await asyncio.wait(running_tasks, timeout=max(0.0, deadline_s - asyncio.get_running_loop().time()))
-
     async def _finish(self, rows: int, finish: FinishTransaction, interval_s: float) -> None:
         loop = asyncio.get_running_loop()
         try:
@@ -140,7 +131,6 @@ class SplitAccountServices(NamedTuple):
     """The router's map of split accounts, together with the operations on those accounts that posting needs."""
 
     map: SplitMap
-    funds: Funds
     ensure_buckets: MakeBuckets
     """Creates the buckets of split accounts that a group is missing."""
     fetch_map: Callable[[Sequence[bytes], float], Awaitable[SplitMap]]
@@ -154,6 +144,10 @@ class SplitAccountServices(NamedTuple):
 
     Its arguments are the accounts and the deadline. It raises `CallFailed`.
     """
+    read_available: Callable[[bytes, AccountSide, float], Awaitable[int]]
+    """Returns an upper bound on what a split account could spend at some moment during the call."""
+    require_recalls: Callable[[Sequence[bytes], float], Awaitable[None]]
+    """Raises `CallFailed` if one of the accounts is split, and one of their home groups cannot recall buckets yet."""
 
 
 class GroupNetwork(NamedTuple):

@@ -1,53 +1,41 @@
-"""The router's RPCs for split accounts: reading the directory, reading and creating buckets, and moving money."""
+"""The router's RPCs for split accounts: reading the directory, and reading and creating buckets."""
 
 import asyncio
-import hashlib
 import logging
 import math
-import secrets
 import time
-from collections.abc import Sequence
-from functools import partial
-from typing import Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 import numpy as np
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.cross_group.plan import LegGroups as Groups
-from engine.core.cross_group.plan import PlanFault, plan_transaction
-from engine.core.cross_group.states import took_effect
 from engine.core.outcomes import Outcome
-from engine.core.record_objects import Event, pack
-from engine.core.records import Flag, Kind
-from engine.core.split.buckets import AccountPresence, build_bucket_row, view_bucket_states
-from engine.core.split.pools import (
-    AccountCounters,
-    AccountSide,
-    BucketBalances,
-    BucketMove,
-    limited_side,
-    total_spendable,
+from engine.core.split.buckets import (
+    AccountPresence,
+    BucketReport,
+    build_bucket_row,
+    parse_bucket_report,
+    view_bucket_states,
 )
+from engine.core.split.pools import AccountSide, BucketBalances, limited_side, spendable_upper_bound, total_spendable
 from engine.peer.v1.peer_service_pb2 import (
     MakeBucketsRequest,
     MakeBucketsResponse,
     ReadBucketsRequest,
     ReadBucketsResponse,
 )
-from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
+from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
 from engine.rpc.group_client import epoch_metadata
-from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
-from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver, OriginalElsewhere
+from router.cross_group.general_driver import RECALL_UNAVAILABLE
 from router.cross_group.network import BackgroundCommits, SplitAccountServices
 from router.cross_group.step_sender import StepSenders
 from router.directory import ClusterDirectory
 from router.fan_out import gather_responses, require_all
-from router.funding.funds import Funds, Late, SplitState, Whole
-from router.funding.required_amount import BALANCES, Draw, Rests, Source
 from router.request_context import CALLER_KEY
 from router.split_map import SplitEntry, SplitMap
 
@@ -69,10 +57,7 @@ The read itself continues.
 READ_S_MAX: Final = 60.0
 FIRST_READ_RETRY_S: Final = 0.1
 """The retry interval until the directory of split accounts has been read for the first time."""
-MOVE_ID_PERSON: Final = b"move"
-NONCE_BYTES: Final = 8
 CALLER: Final[Metadata] = ((CALLER_KEY, "router/buckets"),)
-NS_PER_S: Final = 1_000_000_000
 
 _DIRECTORY_TIMEOUT_MESSAGE: Final = (
     f"group {DIRECTORY_GROUP} did not return the list of split accounts in time; try again shortly"
@@ -81,26 +66,13 @@ _DIRECTORY_TIMEOUT_MESSAGE: Final = (
 logger = logging.getLogger(__name__)
 
 
-class BucketReport(NamedTuple):
-    """One group's report of an account: whether it exists there, its settings and its bucket's balances."""
-
-    presence: AccountPresence
-    ledger: int
-    code: int
-    version: int
-    epoch: int
-    share_id: bytes
-    bucket: BucketBalances
-
-
 class BucketManager:
-    """Holds one router's map of split accounts, and reads, creates and funds their buckets in the groups."""
+    """Holds one router's map of split accounts, and reads and creates their buckets in the groups."""
 
     def __init__(self, directory: ClusterDirectory, senders: StepSenders, background: BackgroundCommits) -> None:
         """Start with an empty map of split accounts. No request is sent yet."""
         self.senders, self.background = senders, background
         self.map = SplitMap()
-        self.funds = Funds(self.read_all_buckets, self.post_moves)
         self._directory = directory
         self._is_read = False
         self._seen_ns = 0
@@ -111,11 +83,19 @@ class BucketManager:
         self._refresh_task: asyncio.Task[None] | None = None
         self._known_buckets = set[tuple[int, bytes]]()
         """The (group, account) pairs that are known to have a bucket. Buckets are never deleted."""
+        self._recalling_groups = set[int]()
+        """The groups that have reported that all of their replicas can recall buckets."""
 
     def posting_services(self) -> SplitAccountServices:
         """Return the current map of split accounts together with the operations that posting a batch needs."""
         return SplitAccountServices(
-            self.map, self.funds, self.ensure_buckets, self.fetch_map, self.read_remaining, self.read_headroom
+            self.map,
+            self.ensure_buckets,
+            self.fetch_map,
+            self.read_remaining,
+            self.read_headroom,
+            self.read_available,
+            self.require_recalls,
         )
 
     # ---- The directory of split accounts ----
@@ -186,27 +166,26 @@ class BucketManager:
         if new_splits:
             self.map = SplitMap((*self.map.splits, *new_splits))
 
-    async def list_split_accounts(self, group: int, deadline_s: float) -> list[bytes]:
-        """Return the accounts that have a bucket in `group`, in order of creation. Raises `CallFailed`."""
-        accounts, from_epoch = list[bytes](), 1
+    async def list_bucket_versions(self, group: int, deadline_s: float) -> dict[bytes, int]:
+        """Return the account version of each bucket in `group`, by account id. Raises `CallFailed`."""
+        versions, from_epoch = dict[bytes, int](), 1
         while from_epoch:
             response = await self._read(group, (), deadline_s, from_epoch)
-            accounts += [entry["id"].tobytes() for entry in view_bucket_states(response.buckets)]
+            versions |= {entry["id"].tobytes(): int(entry["version"]) for entry in view_bucket_states(response.buckets)}
             from_epoch = response.next_epoch
-        return accounts
+        return versions
 
     # ---- Reading buckets ----
 
     async def read_group(
-        self, group: int, accounts: Sequence[bytes], deadline_s: float, *, whole: Whole = None
-    ) -> tuple[list[BucketReport], int]:
-        """Return each account's settings and bucket balances in one group, and the log index at which they were read.
+        self, group: int, accounts: Sequence[bytes], deadline_s: float, *, whole: bool = False
+    ) -> list[BucketReport]:
+        """Return each account's settings and bucket balances in one group. Raises `CallFailed`.
 
-        If `whole` is not None, the group first waits for the open cross-group transactions on these accounts, except
-        those whose ids are in `whole`. Raises `CallFailed`.
+        If `whole` is set, the group first waits for the open cross-group transactions on these accounts.
         """
         response = await self._read(group, accounts, deadline_s, whole=whole)
-        return [_parse_report(entry) for entry in view_bucket_states(response.buckets)], response.log_index
+        return [parse_bucket_report(entry) for entry in view_bucket_states(response.buckets)]
 
     async def read_at_home(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, BucketReport]:
         """Read each account's settings and balances from its home group. Raises `CallFailed`."""
@@ -219,7 +198,7 @@ class BucketManager:
         accounts_and_responses = zip(by_home.values(), responses, strict=True)
         return {
             account: report
-            for home_accounts, (reports, _) in accounts_and_responses
+            for home_accounts, reports in accounts_and_responses
             for account, report in zip(home_accounts, reports, strict=True)
         }
 
@@ -233,84 +212,48 @@ class BucketManager:
             buckets: Sequence[BucketBalances] = [reports[account].bucket]
             side = limited_side(buckets[0].flags)
             if side is not None and reports[account].presence is AccountPresence.BUCKET:
-                buckets = (await self.read_all_buckets(account, deadline_s, whole=())).buckets
+                buckets = await self._read_balances(account, deadline_s)
             amount = math.inf if side is None else float(total_spendable(buckets, side))
             headroom.append((amount, math.inf) if side is AccountSide.DEBIT else (math.inf, amount))
         return headroom
 
     async def read_all_buckets(
-        self, account: bytes, deadline_s: float, *, whole: Whole = None, late: Late | None = None
-    ) -> SplitState:
-        """Read a split account's bucket from all groups concurrently.
-
-        If `whole` is not None, each group first waits for the account's open cross-group transactions, except those
-        whose ids are in `whole`. If `late` is given, slow groups are left out and their responses are saved in `late`
-        for the next call. Raises `CallFailed`.
-        """
-        groups, placement = self._directory.groups, self._directory.placement
-        read_bucket = partial(self.read_group, accounts=[account], deadline_s=deadline_s, whole=whole)
-        if late is None:
-            results = await gather_responses({group: read_bucket(group) for group in groups})
-        else:
-            results = await late.answers(
-                groups, read_bucket, placement.epoch, lambda result: result[0][0].presence is AccountPresence.BUCKET
-            )
-        unresponsive_groups = [group for group, result in results.items() if isinstance(result, Fault)]
-        omitted_groups = () if late is None or len(unresponsive_groups) == len(results) else unresponsive_groups
-        responses = require_all({group: result for group, result in results.items() if group not in omitted_groups})
+        self, account: bytes, deadline_s: float, *, whole: bool = False
+    ) -> dict[int, BucketReport]:
+        """Read a split account's buckets concurrently, by group. See `read_group` for `whole`. Raises `CallFailed`."""
+        placement = self._directory.placement
+        reads = {group: self.read_group(group, [account], deadline_s, whole=whole) for group in self._directory.groups}
+        responses = require_all(await gather_responses(reads))
         if self._directory.placement is not placement:  # A new group may have a bucket that was not read.
-            raise CallFailed(
-                stale_placement("a group was added while the account's buckets were being read; retry the request")
-            )
-        report_by_group = {group: reports[0] for group, (reports, _) in responses.items()}
-        buckets = {
-            group: report for group, report in report_by_group.items() if report.presence is AccountPresence.BUCKET
-        }
-        if not buckets:
+            raise CallFailed(stale_placement("a group was added while the account's buckets were being read; retry"))
+        reports = {group: report for group, (report,) in responses.items() if report.presence is AccountPresence.BUCKET}
+        if not reports:
             raise CallFailed(unavailable(Reason.BUCKET_MISSING, "no group has a bucket of that account; try again"))
-        home = self.home_group(account)
-        reference = buckets.get(home) or next(iter(buckets.values()))
-        return SplitState(
-            account,
-            reference.ledger,
-            reference.code,
-            home,
-            tuple(reports.bucket for reports in buckets.values()),
-            {group: reports.share_id for group, reports in buckets.items()},
-            {group: reports.version for group, reports in buckets.items()},
-            {group: log_index for group, (_, log_index) in responses.items()},
-            _unresponsive_group_fault(unresponsive_groups[0]) if unresponsive_groups else None,
-        )
+        return reports
+
+    async def _read_balances(self, account: bytes, deadline_s: float) -> list[BucketBalances]:
+        return [report.bucket for report in (await self.read_all_buckets(account, deadline_s, whole=True)).values()]
+
+    async def read_available(self, account: bytes, side: AccountSide, deadline_s: float) -> int:
+        """Return an upper bound on what a split account could spend at some moment of the call. Raises `CallFailed`."""
+        first_reading = await self._read_balances(account, deadline_s)
+        return spendable_upper_bound(first_reading, await self._read_balances(account, deadline_s), side)
+
+    async def require_recalls(self, accounts: Sequence[bytes], deadline_s: float) -> None:
+        """Raise `CallFailed` if one of the accounts is split, and one of their homes cannot recall buckets yet."""
+        homes = set(self._directory.placement.groups_of_ids(accounts).tolist()) if accounts else set()
+        reports = {} if homes <= self._recalling_groups else await self.read_at_home(accounts, deadline_s)
+        if homes - self._recalling_groups and any(
+            report.presence is AccountPresence.BUCKET for report in reports.values()
+        ):
+            raise CallFailed(RECALL_UNAVAILABLE)
 
     def home_group(self, account: bytes) -> int:
         """Return the home group of an account."""
         return int(self._directory.placement.groups_of_ids([account])[0])
 
-    async def read_remaining(self, group: int, sources: Sequence[Source], deadline_s: float) -> Rests:
-        """Read from a group the remaining amounts of reservations, reversible transfers and accounts.
-
-        Raises `CallFailed`.
-        """
-        draws = [source for source in sources if isinstance(source, Draw)]
-        remaining_amounts: dict[Source, int] = {
-            source: await self._read_available(group, source, deadline_s) for source in draws
-        }
-        ids = [source for source in sources if isinstance(source, bytes)]
-        if ids:
-            remaining_amounts.update(await self._read_transfer_remainders(group, ids, deadline_s))
-        return remaining_amounts
-
-    async def _read_available(self, group: int, draw: Draw, deadline_s: float) -> int:
-        """Return the amount that an account can spend in `group`, or in all buckets together if the account is
-        split.
-        """
-        (report,), _ = await self.read_group(group, [draw.account], deadline_s, whole=())
-        buckets: Sequence[BucketBalances] = [report.bucket]
-        if report.presence is AccountPresence.BUCKET:
-            buckets = (await self.read_all_buckets(draw.account, deadline_s, whole=())).buckets
-        return max(0, total_spendable(buckets, draw.side))
-
-    async def _read_transfer_remainders(self, group: int, ids: Sequence[bytes], deadline_s: float) -> Rests:
+    async def read_remaining(self, group: int, ids: Sequence[bytes], deadline_s: float) -> Mapping[bytes, int]:
+        """Read from a group how much is left of reservations or reversible transfers. Raises `CallFailed`."""
         request = GetTransfersRequest(ids=ids).SerializeToString()
         client = self._directory.client(group)
         response = GetTransfersResponse.FromString(await client.call(GET_TRANSFERS, request, deadline_s, CALLER))
@@ -320,7 +263,7 @@ class BucketManager:
         return {transfer.transfer.id: _remaining_amount(transfer) for transfer in stored_transfers}
 
     async def _read(
-        self, group: int, accounts: Sequence[bytes], deadline_s: float, from_epoch: int = 0, *, whole: Whole = None
+        self, group: int, accounts: Sequence[bytes], deadline_s: float, from_epoch: int = 0, *, whole: bool = False
     ) -> ReadBucketsResponse:
         client, caller = self._directory.client(group), CALLER
         if accounts:
@@ -330,13 +273,13 @@ class BucketManager:
             group=group,
             ids=b"".join(accounts),
             from_epoch=from_epoch,
-            whole=whole is not None,
-            asking=b"".join(whole or ()),
+            whole=whole,
         )
         response = ReadBucketsResponse.FromString(
             await client.call(READ_BUCKETS, request.SerializeToString(), deadline_s, caller)
         )
         self._seen_ns = max(self._seen_ns, response.as_of)
+        self._recalling_groups.update([group] if response.allows_marks else ())
         return response
 
     # ---- Creating buckets ----
@@ -360,7 +303,7 @@ class BucketManager:
         unchecked_accounts = [account for account in accounts if (group, account) not in self._known_buckets]
         if not unchecked_accounts:
             return
-        reports, _ = await self.read_group(group, unchecked_accounts, deadline_s)
+        reports = await self.read_group(group, unchecked_accounts, deadline_s)
         missing_accounts = [
             account
             for account, report in zip(unchecked_accounts, reports, strict=True)
@@ -393,110 +336,12 @@ class BucketManager:
         self._seen_ns = max(self._seen_ns, int(results["timestamp"].max(initial=0)))
         return [(Outcome(int(result["outcome"])), int(result["position"])) for result in results]
 
-    # ---- Moving money between buckets ----
-
-    async def post_moves(
-        self, state: SplitState, side: AccountSide, moves: Sequence[BucketMove], deadline_s: float
-    ) -> int:
-        """Move money between the buckets of a split account, and return how many of the moves took effect.
-
-        A failed move is not an error, because callers retry. If the account has no balance limit on `side` (debit or
-        credit), the moves are balancing transfers, because two routers could otherwise both take the same money from a
-        bucket.
-        """
-        nonce, flags = secrets.token_bytes(NONCE_BYTES), Flag.NONE if state.is_limited(side) else BALANCES[side]
-        return sum(
-            await asyncio.gather(*(self.post_move(state, side, move, nonce, deadline_s, flags) for move in moves))
-        )
-
-    async def post_move(
-        self,
-        state: SplitState,
-        side: AccountSide,
-        move: BucketMove,
-        nonce: bytes,
-        deadline_s: float,
-        flags: Flag = Flag.NONE,
-    ) -> bool:
-        """Post one move of money between two buckets of a split account, and return whether it took effect.
-
-        The id is derived from the account, both groups and `nonce`, so repeating a move with the same nonce posts it
-        once.
-        """
-        row, groups = build_move_row(state, side, move, nonce, flags)
-        # On the credit side, the receiving bucket gets its capacity from the debit, which is posted last.
-        waits_for_debit = side is AccountSide.CREDIT
-        try:
-            return await self.post_internal(
-                row, groups, deadline_s, ends_open=state.ends_open, waits_for_debit=waits_for_debit
-            )
-        except CallFailed as error:
-            logger.info("a move between buckets has no outcome here: %s", error)
-            return False
-
-    async def post_internal(
-        self, row: bytes, groups: Groups, deadline_s: float, *, ends_open: bool = False, waits_for_debit: bool = False
-    ) -> bool:
-        """Post one 128-byte transfer between the system-owned accounts of two buckets, and return whether it took
-        effect.
-
-        Set `ends_open` if an open transaction waits for this transfer, which then skips the placement epoch check (see
-        `SplitState.ends_open`). With `waits_for_debit`, this returns only after the debit side is posted too. Raises
-        `CallFailed` if the outcome is unknown.
-        """
-        transaction = plan_transaction(row, [groups])
-        if isinstance(transaction, PlanFault):
-            return False
-        remaining_ns = int(max(0.0, deadline_s - time.monotonic()) * NS_PER_S)
-        sent_as = StepRequestOptions(CALLER, ANY_PLACEMENT if ends_open else self._directory.placement.epoch)
-        driver = GeneralDriver(transaction, self.senders.sender, sent_as, time.time_ns() + remaining_ns)
-        try:
-            decision = await driver.drive_to_decision(deadline_s)
-        except (OriginalElsewhere, BucketUnderfunded) as error:
-            logger.info("a move between buckets has no outcome here: %s", error)
-            return False
-        if waits_for_debit:
-            await driver.finish(deadline_s)
-        else:
-            self.background.schedule(1, driver.finish)
-        return took_effect(decision)
-
-
-def _unresponsive_group_fault(group: int) -> Fault:
-    message = (
-        f"group {group} does not answer, and the account's other buckets have too little to cover the "
-        "transfer; try again shortly"
-    )
-    return unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)
-
 
 def bucket_row_from_report(account: bytes, report: BucketReport) -> bytes:
     """Build the BUCKET record that copies an account's settings, as its home group reported them, to another group."""
     return build_bucket_row(
         account, ledger=report.ledger, code=report.code, flags=report.bucket.flags, version=report.version
     )
-
-
-def build_move_row(
-    state: SplitState, side: AccountSide, move: BucketMove, nonce: bytes, flags: Flag = Flag.NONE
-) -> tuple[bytes, Groups]:
-    """Return the 128-byte transfer that moves money between two buckets, and the groups of its debit and credit
-    side.
-    """
-    id_input = state.account + move.source.to_bytes(2, "little") + move.destination.to_bytes(2, "little") + nonce
-    move_id = hashlib.blake2b(id_input, digest_size=16, person=MOVE_ID_PERSON).digest()
-    debit, credit = (move.source, move.destination) if side is AccountSide.DEBIT else (move.destination, move.source)
-    event = Event(
-        id=move_id,
-        kind=Kind.POST,
-        debit=state.shares[debit],
-        credit=state.shares[credit],
-        amount=move.amount,
-        ledger=state.ledger,
-        code=state.code,
-        flags=flags,
-    )
-    return pack(event), Groups(debit, credit)
 
 
 def _remaining_amount(stored: StoredTransfer) -> int:
@@ -507,25 +352,3 @@ def _remaining_amount(stored: StoredTransfer) -> int:
 
 def _parse_split(entry: np.void) -> SplitEntry:
     return SplitEntry(entry["id"].tobytes(), int(entry["epoch"]), limited_side(int(entry["flags"])))
-
-
-def _parse_report(entry: np.void) -> BucketReport:
-    bucket = BucketBalances(
-        int(entry["group"]),
-        int(entry["flags"]),
-        AccountCounters(*(_read_uint128(entry, name) for name in _COUNTERS)),
-        AccountCounters(*(_read_uint128(entry, f"share_{name}") for name in _COUNTERS)),
-        _read_uint128(entry, "overdraft"),
-        _read_uint128(entry, "given_back"),
-    )
-    ledger, code, version, epoch = (int(entry[name]) for name in ("ledger", "code", "version", "epoch"))
-    return BucketReport(
-        AccountPresence(int(entry["presence"])), ledger, code, version, epoch, entry["share_id"].tobytes(), bucket
-    )
-
-
-def _read_uint128(entry: np.void, name: str) -> int:
-    return int(entry[f"{name}_low"]) | int(entry[f"{name}_high"]) << 64
-
-
-_COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")

@@ -41,7 +41,6 @@ from postingengine.v1.posting_service_pb2 import (
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
 from postingengine.v1.types_pb2 import Basis, ReadPoint
 from router.fan_out import CallGroup, gather_responses, has_passed, require_all
-from router.funding.funds import contended
 from router.split.buckets import BucketManager
 
 SNAPSHOT_ATTEMPTS_MAX: Final = 10
@@ -57,6 +56,9 @@ U = TypeVar("U")
 _BalanceResponse = AccountAnswer | GetBalanceAtResponse
 _ResponsesByAccount = dict[bytes, dict[int, AccountAnswer]]
 """Account responses, keyed by account id and then by group."""
+_KEEPS_CHANGING: Final = unavailable(
+    Reason.BUCKETS_CONTENDED, "the buckets of a split account kept changing while they were read; try again shortly"
+)
 
 
 class BucketReading(NamedTuple):
@@ -206,10 +208,11 @@ class SplitAccountReader:
 
         With these ids they can be read like ordinary accounts.
         """
-        readings = await asyncio.gather(
-            *(self._buckets.read_all_buckets(account, deadline_s) for account in dict.fromkeys(accounts))
-        )
-        return {bucket_report.account: bucket_report.shares for bucket_report in readings}
+        readings = await asyncio.gather(*(self._buckets.read_all_buckets(account, deadline_s) for account in accounts))
+        return {
+            account: {group: report.share_id for group, report in reports.items()}
+            for account, reports in zip(accounts, readings, strict=True)
+        }
 
     def _combine_buckets(
         self, account: bytes, responses: _ResponsesByAccount, shares: Mapping[int, bytes]
@@ -684,7 +687,7 @@ async def _read_snapshot(
     A group of an earlier release ignores the snapshot time without an error, and its response is accepted unless an
     account is split. Raises `CallFailed`.
     """
-    fault = contended()
+    fault = _KEEPS_CHANGING
     for _ in range(SNAPSHOT_ATTEMPTS_MAX):
         snapshot_read, is_same = asyncio.ensure_future(read(snapshot_ns)), _has_equal_values
         current_read: asyncio.Future[T] | None = None

@@ -6,7 +6,6 @@ directory is routed as before, and a later split continues from there.
 """
 
 import asyncio
-import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import compress
@@ -15,8 +14,8 @@ from typing import Final
 from engine.config import LimitsConfig
 from engine.core.outcomes import Outcome
 from engine.core.records import AccountFlag
-from engine.core.split.buckets import AccountPresence, is_internal_id
-from engine.core.split.pools import AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket, spendable_amount
+from engine.core.split.buckets import AccountPresence, BucketReport, is_internal_id
+from engine.peer.v1.peer_service_pb2 import MergeBucketsRequest, MergeBucketsResponse
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown
 from engine.rpc.message_codec import ID_BYTES
@@ -29,13 +28,12 @@ from postingengine.v1.admin_service_pb2 import (
     SplitAccountResponse,
 )
 from router.directory import ClusterDirectory
-from router.funding.funds import Need, SplitState, Verdict, Want
 from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
-from router.split.buckets import DIRECTORY_GROUP, NONCE_BYTES, BucketManager, BucketReport, bucket_row_from_report
-from router.split.closing import SplitAccountCloser
+from router.split.buckets import CALLER, DIRECTORY_GROUP, BucketManager, bucket_row_from_report
 
 SPLITS_MAX: Final = 4096
 """The maximum number of accounts that one cluster can ever split, because every router keeps them in memory."""
+MERGE_BUCKETS: Final = "/engine.peer.v1.PeerService/MergeBuckets"
 MERGE_S_MAX: Final = 60.0
 MERGE_PAUSE_S: Final = 0.1
 
@@ -78,11 +76,10 @@ class AccountSplitter:
         `deadline_s` is on the event loop's clock. Raises `CallFailed`.
         """
         home, placement_epoch = self._buckets.home_group(account), self._directory.placement.epoch
-        home_response, in_directory = await asyncio.gather(
+        (home_report,), (directory_report,) = await asyncio.gather(
             self._buckets.read_group(home, [account], deadline_s),
             self._buckets.read_group(DIRECTORY_GROUP, [account], deadline_s),
         )
-        home_report, directory_report = home_response[0][0], in_directory[0][0]
         self._check_splittable(home_report, directory_report)
         # After this record is logged, the account can no longer move to another group.
         epoch = await self._create_bucket(
@@ -154,71 +151,29 @@ class AccountSplitter:
 
     async def merge(self, account: bytes, deadline_s: float) -> MergeAccountResponse:
         """Move the money of all other buckets to the account's home bucket. Raises `CallFailed`."""
-        reports, _ = await self._buckets.read_group(DIRECTORY_GROUP, [account], deadline_s)
+        reports = await self._buckets.read_group(DIRECTORY_GROUP, [account], deadline_s)
         if reports[0].presence is not AccountPresence.BUCKET:
             message = "the account was never split: there is nothing to merge"
             raise CallFailed(faults.refused(Reason.ACCOUNT_NOT_SPLIT, message))
-        progress = _MergeProgress(self._buckets)
-        while not await self._directory.run_with_placement(
-            partial(progress.run_round, account, deadline_s), deadline_s
-        ):
-            if asyncio.get_running_loop().time() + MERGE_PAUSE_S >= deadline_s:
-                raise CallFailed(faults.unavailable(Reason.MERGE_UNFINISHED, progress.timeout_message()))
+        home, moved, moves = self._buckets.home_group(account), 0, 0
+        request = MergeBucketsRequest(cluster_id=self._directory.config.cluster_id, group=home, account=account)
+        client, open_groups = self._directory.client(home), set(self._directory.groups)
+        while True:  # A bucket is done after it was emptied at a time when it had no open reservations.
+            response = MergeBucketsResponse.FromString(
+                await client.call(MERGE_BUCKETS, request.SerializeToString(), deadline_s, CALLER)
+            )
+            moved, moves = moved + unsigned(response.moved), moves + response.moves
+            if not (open_groups := open_groups & {*response.unfinished_groups, *response.reserving_groups}):
+                return MergeAccountResponse(home=home, moved=uint128(moved), moves=moves)
+            if asyncio.get_running_loop().time() + 2 * MERGE_PAUSE_S >= deadline_s:
+                cause = (
+                    f"reservations are open in group {response.reserving_groups[0]}"
+                    if response.reserving_groups
+                    else f"the bucket in group {min(open_groups)} is unavailable or keeps changing"
+                )
+                message = f"the merge did not finish in time because {cause}; retry later"
+                raise CallFailed(faults.unavailable(Reason.MERGE_UNFINISHED, message))
             await asyncio.sleep(MERGE_PAUSE_S)
-        home = self._buckets.home_group(account)
-        return MergeAccountResponse(home=home, moved=uint128(progress.moved), moves=progress.moves)
-
-
-class _MergeProgress:
-    """The progress of moving a split account's money back to its home bucket.
-
-    A bucket is done after it was emptied at a time when it had no open reservations.
-    """
-
-    def __init__(self, buckets: BucketManager) -> None:
-        self._buckets = buckets
-        self._done: set[int] = set()
-        self._groups_with_reservations: list[int] = []
-        self.moved = self.moves = 0
-
-    async def run_round(self, account: bytes, deadline_s: float) -> bool:
-        """Move the buckets' spendable money to the home bucket, and return whether every bucket is done."""
-        state = await self._buckets.read_all_buckets(account, deadline_s)
-        flags = next((bucket.flags for bucket in state.buckets), 0)
-        side = limited_side(flags)
-        moves, nonce = plan_moves_to_home(state.home, state.buckets), secrets.token_bytes(NONCE_BYTES)
-        posted_flags = await asyncio.gather(
-            *(self._buckets.post_move(state, side or AccountSide.DEBIT, move, nonce, deadline_s) for move in moves)
-        )
-        failed_groups = set[int]()
-        for move, is_posted in zip(moves, posted_flags, strict=True):
-            if is_posted:
-                self.moved, self.moves = self.moved + move.amount, self.moves + 1
-            else:
-                failed_groups.add(move.source if move.destination == state.home else move.destination)
-        self._groups_with_reservations = _groups_with_reservations(state, side)
-        other_groups = {bucket.group for bucket in state.buckets} - {state.home}
-        self._done |= other_groups - failed_groups - set(self._groups_with_reservations)
-        return other_groups <= self._done
-
-    def timeout_message(self) -> str:
-        """Return the error message for a merge that ran out of time."""
-        cause = (
-            f"reservations are open in group {self._groups_with_reservations[0]}"
-            if self._groups_with_reservations
-            else ("concurrent transfers changed the buckets")
-        )
-        return f"the merge did not finish in time because {cause}; retry later"
-
-
-def _groups_with_reservations(state: SplitState, side: AccountSide | None) -> list[int]:
-    """Return the groups, other than the home group, whose buckets have reserved amounts."""
-    sides = (AccountSide.DEBIT, AccountSide.CREDIT) if side is None else (side,)
-    return [
-        bucket.group
-        for bucket in state.buckets
-        if bucket.group != state.home and any(reserved_in_bucket(bucket, side) for side in sides)
-    ]
 
 
 def _bucket_refusal_fault(outcome: Outcome, group: int) -> faults.Fault:
@@ -240,7 +195,6 @@ def _internal_account_fault() -> faults.Fault:
 
 # UpdateAccounts for split accounts. The home group applies an update first, and the router then copies it to the other
 # buckets. A freeze therefore takes effect bucket by bucket, and the caller gets a response after all buckets have it.
-# `router.split.closing` describes closing.
 
 
 SendUpdates = Callable[[Sequence[AccountUpdate]], Awaitable[Sequence[AccountResult]]]
@@ -262,22 +216,13 @@ class SplitAccountUpdater:
         """Apply updates to accounts that share a home group, including their buckets. Raises `CallFailed`."""
         if self._directory.placement.single_group is not None or not updates:
             return list(await send(updates))
-        split_reports, ticket = await self._read_split_accounts(updates, deadline_s), self._buckets.funds.ticket()
-        closer = SplitAccountCloser(self._buckets)
-        try:
-            preparations = (
-                self._prepare_update(update, split_reports.get(update.account), ticket, closer, deadline_s)
-                for update in updates
-            )
-            preparation_faults = await asyncio.gather(*preparations)
-            sent_updates = [update for update, fault in zip(updates, preparation_faults, strict=True) if fault is None]
-            results = await send(sent_updates) if sent_updates else []
-        finally:
-            for account in split_reports:
-                self._buckets.funds.done(account, ticket)
-        final_results, _ = await asyncio.gather(
-            self._propagate_updates(sent_updates, results, deadline_s), closer.release_guards(deadline_s)
+        split_reports = await self._read_split_accounts(updates, deadline_s)
+        preparation_faults = await asyncio.gather(
+            *(self._check_update(update, split_reports.get(update.account), deadline_s) for update in updates)
         )
+        sent_updates = [update for update, fault in zip(updates, preparation_faults, strict=True) if fault is None]
+        results = await send(sent_updates) if sent_updates else []
+        final_results = await self._propagate_updates(sent_updates, results, deadline_s)
         remaining_results = iter(final_results)
         return [fault or next(remaining_results) for fault in preparation_faults]
 
@@ -290,48 +235,25 @@ class SplitAccountUpdater:
         )
         return {account: report for account, report in reports.items() if report.presence is AccountPresence.BUCKET}
 
-    async def _prepare_update(
-        self,
-        update: AccountUpdate,
-        report: BucketReport | None,
-        ticket: int,
-        closing: SplitAccountCloser,
-        deadline_s: float,
+    async def _check_update(
+        self, update: AccountUpdate, report: BucketReport | None, deadline_s: float
     ) -> Fault | None:
-        """Prepare a split account so that its home group can validate an update alone.
+        """Return the fault that keeps an update of a split account from being sent to its home group, if any.
 
-        Return the fault if that fails.
+        A closing needs every bucket to be frozen, because one of them could otherwise be paid after the home's recall.
         """
         # For an outdated version, the home group returns the stored outcome or refuses the update.
-        if report is None or update.expected_version < report.version:
+        if report is None or update.expected_version < report.version or report.bucket.flags & AccountFlag.CLOSED:
             return None
-        if update.closed:
-            work = partial(closing.prepare, update.account, deadline_s)
-        else:
-            work = partial(self._fund_lower_overdraft, update, report, ticket, deadline_s)
+        read_buckets = partial(self._buckets.read_all_buckets, update.account, deadline_s, whole=True)
         try:
-            await self._directory.run_with_placement(work, deadline_s)
+            if update.closed or unsigned(update.overdraft_limit) < report.bucket.overdraft:
+                await self._buckets.require_recalls([update.account], deadline_s)
+            others = await self._directory.run_with_placement(read_buckets, deadline_s) if update.closed else {}
         except CallFailed as error:
             return error.fault
-        return None
-
-    async def _fund_lower_overdraft(
-        self, update: AccountUpdate, report: BucketReport, ticket: int, deadline_s: float
-    ) -> None:
-        """Before a split account's overdraft limit is lowered, move the amount of the reduction into the home bucket.
-
-        The funding stops if the whole account has less than that amount.
-        """
-        side, home = limited_side(report.bucket.flags), report.bucket.group
-        while side is not None and report.version <= update.expected_version:
-            reduction = report.bucket.overdraft - unsigned(update.overdraft_limit)
-            if reduction <= max(0, spendable_amount(report.bucket, side)):
-                break
-            need = Need(update.account, side, home, (Want(reduction),), ticket)
-            self._buckets.funds.done(update.account, ticket)
-            if (await self._buckets.funds.relieve(need, deadline_s))[0].verdict is Verdict.REFUSE:
-                break
-            (report,), _ = await self._buckets.read_group(home, [update.account], deadline_s)
+        states = ((other.version, other.bucket.flags & AccountFlag.FROZEN) for other in others.values())
+        return None if all(state == (report.version, AccountFlag.FROZEN) for state in states) else faults.NOT_FROZEN
 
     async def _propagate_updates(
         self, updates: Sequence[AccountUpdate], results: Sequence[AccountResult], deadline_s: float

@@ -17,8 +17,9 @@ WHO_ASK: Final = {
     "router/id_claims.py": "claims ids",
     "router/local_posts.py": "posts",
     "router/reads.py": "changes accounts",
-    "router/split/buckets.py": "moves money between buckets",
-    "router/split/rebalancing.py": "moves money between buckets",
+    "router/split/buckets.py": "creates buckets",
+    "router/split/maintenance.py": "reports hot accounts",
+    "router/split/splitting.py": "merges buckets",
 }
 """The files of the router that send to a group's client other than through `engine/rpc/steps.py`."""
 

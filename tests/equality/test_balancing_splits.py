@@ -6,13 +6,12 @@ from typing import Any
 
 import pytest
 
-from engine.core.log_record import RULES_5, RULES_9, read_format_version
-from engine.rpc.faults import CallFailed, Reason, outcome_unknown
+from engine.core.log_record import RULES_12, read_format_version
+from engine.rpc.faults import Reason
 from engine.service.writing.bucket_rules import BucketRules
-from router.cross_group.general_driver import GeneralDriver
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
-from tests.equality.play import LATE, Player
+from tests.equality.play import LATE, SILENT, Player
 
 HISTORY = """
 account a
@@ -83,8 +82,8 @@ def test_two_routers_that_balance_at_once_move_what_there_is_once(payees: str, s
 
 def test_nothing_is_balanced_while_a_group_is_away_that_may_owe_but_what_was_is_told() -> None:
     first, second = (f"post c a 4 id={name} flags=BALANCING_DEBIT" for name in ("t1", "t2"))
-    told = after_debt(f"{first}\naway 2\n{first}\n{second} ; post a c 1 id=t3")
-    assert told[2:] == ["POSTED replayed", f"no answer: {Reason.GROUP_UNREACHABLE}, POSTED"]
+    told = after_debt(f"{first}\naway 2\n{first}\n{second} ; post a c 1 id=t3\npost a c 1 id=t4")
+    assert told[2:] == ["POSTED replayed", f"no answer: {SILENT}", "POSTED"]
 
 
 OVERDRAWN = """
@@ -131,37 +130,26 @@ def test_nor_do_they_pay_what_another_bucket_holds_for_it(first: str, second: st
     assert told[2:] == ["POSTED", "POSTED", "posted 8/3, reserved 0/5, available 35"]
 
 
-@pytest.mark.parametrize("version", [RULES_5, RULES_9])
-def test_what_was_measured_is_posted_by_the_groups_if_its_router_gets_no_further(version: int, monkeypatch) -> None:
-    if version != RULES_9:
-        monkeypatch.setattr(BucketRules, "are_in_force", lambda _: False)
-
-    async def no_further(driven: GeneralDriver, deadline_s: float) -> None:
-        await driven._run_round(deadline_s)
-        raise CallFailed(outcome_unknown("it died"))
-
+def test_an_overdraft_is_paid_back_in_the_payers_own_group() -> None:
     async def story(one: Cluster, player: Player) -> list[str]:
-        with monkeypatch.context() as patch:
-            patch.setattr(GeneralDriver, "drive_to_decision", no_further)
-            await player.play_on(read_lines(PAID_BACK))
-        told = await player.play_on(read_lines(f"wait 10\nread c\n{PAID_BACK}\nread b"))
-        assert (versions(one, 0), versions(one, 1)) == ({3, version}, {3})
+        told = await player.play_on(read_lines(f"{PAID_BACK}\nread c\n{PAID_BACK}\nread b"))
+        assert (versions(one, 0), versions(one, 1)) == ({3}, {3, RULES_12})
         return told
 
-    assert after_overdraft(story)[1:] == ["posted 8/8, available 40", "POSTED replayed", "posted 8/0"]
+    assert after_overdraft(story) == ["POSTED", "posted 8/8, available 40", "POSTED replayed", "posted 8/0"]
 
 
 @pytest.mark.parametrize("payer", ["a", "b"])
-def test_nothing_is_measured_while_a_replica_would_stop_at_it_and_the_id_stays_free(payer: str, monkeypatch) -> None:
-    monkeypatch.setattr("engine.service.api.transaction_steps.outdated_replicas", lambda _: ["b"])
+def test_nothing_is_marked_while_a_replica_would_stop_at_it_and_the_id_stays_free(payer: str, monkeypatch) -> None:
+    monkeypatch.setattr(BucketRules, "allow_marks", lambda _: False)
 
     async def story(one: Cluster, player: Player) -> list[str]:
         history = f"reserve d c 2 id=h\npost {payer} c 9 id=t2 flags=BALANCING_CREDIT\npost {payer} c 6 id=t2"
         told = await player.play_on(read_lines(history))
-        assert versions(one, 0) == {3}
+        assert versions(one, 0) == versions(one, 1) == {3}
         return told
 
-    assert after_overdraft(story)[1:] == [f"no answer: {Reason.BALANCING_OUT_OF_REACH}", "POSTED"]
+    assert after_overdraft(story)[1:] == [f"no answer: {Reason.BUCKETS_CONTENDED}", "POSTED"]
 
 
 THREE = Layout(3, (("hot", 0), ("a", 0), ("p", 0), ("b", 1), ("c", 2)))

@@ -3,7 +3,7 @@
 import pytest
 
 from engine.rpc.faults import Reason
-from router.cross_group.shortfall_retry import ChainRelief
+from router.cross_group import bucket_chains
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout
 from tests.equality.play import play
@@ -45,9 +45,9 @@ def test_what_was_posted_is_told_again_though_it_would_be_a_fault_now() -> None:
     [((AT_HOME, BESIDE_A), "CHAIN_ABORTED, CHAIN_FAILED, CHAIN_FAILED"), ((BESIDE_A, AT_HOME), FAULT)],
 )
 def test_nor_where_the_money_was_still_there_when_it_began(frees: tuple[str, str], told: str, monkeypatch) -> None:
-    async def was_there(*_: object) -> bool:
-        return False
+    async def was_there(*_: object) -> None:
+        """Find nothing wrong with the account's balance."""
 
-    monkeypatch.setattr(ChainRelief, "is_out_of_reach", was_there)
+    monkeypatch.setattr(bucket_chains, "_check_balances", was_there)
     chain = " + ".join((*frees, "reserve c a 20 id=both"))
     assert last_answers(chain, "read c") == [told, "posted 0/20, reserved 18/0, available 2"]

@@ -14,7 +14,7 @@ from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.reading.snapshot_reads import NEXT_BOOKING_GAP_NS_MAX
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
-from router.split.rebalancing import ROUND_INTERVAL_S, Rebalancer
+from router.split.maintenance import ROUND_INTERVAL_S
 from tests.equality.cluster import OTHER_ROUTER
 from tests.equality.play import CALL_S, id_of, number, signed
 from tests.simulation.groups.wire import Handler
@@ -215,15 +215,7 @@ def test_round_trips_of_other_reads(slow_group: int, line: str, expected: str, r
 
 @pytest.mark.long
 @slow_groups
-def test_money_that_moves_between_buckets_is_counted_once(slow_group: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    rebalancers, rebalance = set[Rebalancer](), Rebalancer.rebalance
-
-    async def recorded_rebalance(self: Rebalancer, *arguments: Any) -> None:
-        rebalancers.add(self)
-        await rebalance(self, *arguments)
-
-    monkeypatch.setattr(Rebalancer, "rebalance", recorded_rebalance)
-
+def test_money_that_moves_between_buckets_is_counted_once(slow_group: int) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         reader, loop, acknowledged_credits = SlowGroupReader(cluster, slow_group), cluster.simulated.loop, 300
 
@@ -235,7 +227,7 @@ def test_money_that_moves_between_buckets_is_counted_once(slow_group: int, monke
                 await asyncio.sleep(0.5)
 
         # Money arrives in group 2. The payments in group 0 need moves, and the forced payments leave a debt in group 1
-        # for the rebalancer. The chain keeps cross-group transactions open on the account.
+        # for its leader to pay. The chain keeps cross-group transactions open on the account.
         payments = [
             asyncio.create_task(pay("post c pool 200 id=c#", 200)),
             asyncio.create_task(pay("post pool a 40 id=a#", 0)),
@@ -251,7 +243,7 @@ def test_money_that_moves_between_buckets_is_counted_once(slow_group: int, monke
                 assert balance_of(pool) == -sum(map(balance_of, others))
                 assert sum(bucket_balances(pool)) == balance_of(pool) * with_buckets
         assert any(signed(bucket.moved_in) for bucket in pool.buckets)
-        assert sum(rebalancer.moves for rebalancer in rebalancers)
+        assert cluster.count_moves()
         for payment in payments:
             assert not payment.done(), payment.exception()
             payment.cancel()

@@ -14,12 +14,13 @@ import pytest
 from engine.core.log_record import FORMAT_VERSION, read_format_version
 from engine.replication.interface import NEVER_HEARD_S, ReplicaStatus, Role
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_rpc_error, unavailable
+from engine.service.recall.rounds import Rounds
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest, SplitAccountResponse
 from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,
     PostTransfersResponse,
 )
-from router.split.rebalancing import Rebalancer
+from router.split.maintenance import SplitMaintenance
 from router.split.splitting import AccountSplitter
 from tests.equality import cluster as clusters
 from tests.equality import play
@@ -29,6 +30,7 @@ from tests.equality.play import LATE, Player, id_of, transfers_of
 from tests.equality.seen_histories import DELAYS
 from tests.simulation.groups.shared_log import ReplicaLog
 from tests.support.paging import Caller
+from tests.support.split_cluster import rounds_of
 
 LAYOUT = Layout(3, (("hot", 0), ("h", 0), ("a", 0), ("b", 1), ("c", 2), ("d", 2), ("new", 1)), grows=(0,))
 SPREAD = """
@@ -84,14 +86,11 @@ def test_a_split_account_pays_from_the_others_where_a_group_falls_silent_once_it
 
             async def live(player: Player = player, silent: int = silent) -> list[str]:
                 await player.play(read_lines(SPREAD))
-                funds = player.cluster.routers[0].funds
-                move = funds._move
 
-                def falls_silent(*asked):
+                async def falls_silent() -> None:
                     player.cluster.nodes[silent].crash()
-                    return move(*asked)
 
-                funds._move = falls_silent
+                before_moves(player.cluster, falls_silent)
                 return await player.play_on(read_lines("post hot a 400 id=out"))
 
             assert one.loop.run_until_complete(live())[0].startswith("POSTED"), silent
@@ -111,15 +110,15 @@ def played(before: str, after: str, prepare: Callable[[Cluster], object] = lambd
 
 
 def before_moves(one: Cluster, act: Callable[[], Awaitable[object]]) -> None:
-    """Let something happen before each of the router's moves between buckets."""
-    funds = one.routers[0].funds
-    move = funds._move
+    """Let something happen before each of group 0's moves between buckets."""
+    peers = rounds_of(one.nodes[0]).peers
+    move = peers._drive_move
 
     async def later(*asked):
         await act()
         return await move(*asked)
 
-    funds._move = later
+    peers._drive_move = later
 
 
 @pytest.mark.long
@@ -155,25 +154,30 @@ def test_what_takes_all_waits_for_money_on_its_way_between_buckets() -> None:
 
 @pytest.mark.long
 def test_a_group_that_fails_at_once_is_not_asked_without_a_pause() -> None:
+    rounds = list[Rounds]()
+
     def fails(one: Cluster) -> None:
-        del one.routers[0].posting._directory.clients[2]  # as where the router's file does not name it
+        rounds.append(rounds_of(one.nodes[0]))
+        peers = rounds[0].peers
+        client_of = peers._connections.client_of  # As if the leader's cluster.yml did not name group 2.
+        peers._connections = peers._connections._replace(client_of=lambda group: client_of(9 if group == 2 else group))
 
-    one = played(SPREAD, "post hot a 2000 id=out => no answer: GROUP_UNREACHABLE", fails)
-    assert one.routers[0].funds.rounds < 100
+    played(SPREAD, "post hot a 2000 id=out => no answer: GROUP_UNREACHABLE", fails)
+    assert 0 < rounds[0].round_count < 100
 
 
-def rebalances(one: Cluster) -> None:
+def runs_maintenance(one: Cluster) -> None:
     router = one.routers[0]
     directory, buckets = router.posting._directory, router.posting._buckets
     router.process.spawn(
-        Rebalancer(directory, buckets, AccountSplitter(directory, router.config.limits, buckets)).run()
+        SplitMaintenance(directory, buckets, AccountSplitter(directory, router.config.limits, buckets)).run()
     )
 
 
 @pytest.mark.long
 def test_the_debt_of_a_bucket_in_a_slow_group_is_paid() -> None:
     before = f"{SPREAD}post hot a 1000 id=forced flags=FORCE\nslow 0 by=0.8"
-    played(before, "wait 32\npost hot b 400 id=out => INSUFFICIENT_FUNDS", rebalances)
+    played(before, "post hot b 400 id=out => INSUFFICIENT_FUNDS")
 
 
 @pytest.mark.long
@@ -233,7 +237,7 @@ def test_a_freeze_that_nobody_asks_for_again_reaches_the_group_that_was_away() -
         one.nodes[2].crash()
         one.loop.run_until_complete(Player(one).play_on(read_lines("update hot id=u version=1 frozen")))
         one.loop.run_until_complete(one.nodes[2].start())
-        rebalances(one)
+        runs_maintenance(one)
 
     played(SPREAD, "wait 16\npost c hot 1 id=in => CREDIT_ACCOUNT_FROZEN", misses_it)
 
@@ -309,7 +313,7 @@ def test_no_record_is_logged_that_a_replica_may_not_read(
     propose, other = ReplicaLog.propose, ReplicaStatus("b", Role.FOLLOWER, 0, 0.0)._replace(**known)
     monkeypatch.setattr(ReplicaLog, "status", lambda log: status(log)._replace(peers=(*status(log).peers, other)))
     monkeypatch.setattr(
-        ReplicaLog, "propose", lambda *told: versions.add(read_format_version(told[1])) or propose(*told)
+        ReplicaLog, "propose", lambda *told, **how: versions.add(read_format_version(told[1])) or propose(*told, **how)
     )
     assert beside_a_doubt("post hot h 10 id=first ; post a h 1 id=last") == ["POSTED"] * 2
     assert versions == {FORMAT_VERSION}

@@ -4,7 +4,6 @@ from random import Random
 
 import pytest
 
-from tests.equality.cluster import ROUTER
 from tests.support.split_cluster import SplitCluster, run_scenario
 
 USERS = ("ann", "ben", "cat", "dan")
@@ -36,10 +35,10 @@ def draw_batch(random: Random, count: int) -> str:
 
 
 def post_batch(batch: str, funds: int, *, is_split: bool) -> tuple[str, int]:
-    """Return the batch's outcomes, and the number of funding rounds that the router needed."""
+    """Return the batch's outcomes, and the number of rounds that the recalls needed."""
 
     async def scenario(cluster: SplitCluster) -> tuple[str, int]:
-        return await cluster.send(batch), cluster.buckets(ROUTER).funds.rounds
+        return await cluster.send(batch), cluster.count_rounds()
 
     history = f"{ACCOUNTS}\n{'split pool' if is_split else ''}\npost bank pool {funds} id=in\nwait 11"
     return run_scenario(HOMES | {"pool": 2 if is_split else 0}, history, scenario)

@@ -4,11 +4,9 @@ import asyncio
 
 import pytest
 
-from engine.core.split.pools import AccountSide, BucketMove, bucket_balance, reserved_in_bucket
-from router.split.closing import GUARD_MARGIN_S
-from router.split.rebalancing import ROUND_INTERVAL_S
+from engine.core.split.pools import AccountSide, bucket_balance, reserved_in_bucket
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
-from tests.support.split_cluster import CALL_TIMEOUT_S, NO_ANSWER, Call, SplitCluster, run_scenario
+from tests.support.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
 
 HOMES = {"bank": 1, "shop": 1, "near": 0, "far": 2}
 ACCOUNTS = "account bank\naccount near\naccount far\n"
@@ -22,19 +20,16 @@ def is_update(call: Call) -> bool:
 
 
 async def empty_the_home(cluster: SplitCluster, taker: int) -> None:
-    """Move the home's whole balance to another bucket, as a delayed move of another router would."""
-    state = await cluster.read_buckets("shop")
-    balance = next(bucket_balance(bucket) for bucket in state.buckets if bucket.group == state.home)
-    if balance:
+    """Move the home's whole balance to another bucket, as a recall of that group would."""
+    if balance := bucket_balance((await cluster.read_buckets("shop"))[HOMES["shop"]].bucket):
         side = AccountSide.DEBIT if balance > 0 else AccountSide.CREDIT
-        pull = BucketMove(state.home, taker, abs(balance))
-        await cluster.buckets().post_move(state, side, pull, b"delayed", cluster.deadline_s())
-        await cluster.buckets().background.drain()
+        assert await cluster.move("shop", HOMES["shop"], taker, side, abs(balance))
 
 
 async def reserved_in_buckets(cluster: SplitCluster) -> int:
-    state = await cluster.read_buckets("shop")
-    return sum(reserved_in_bucket(bucket, side) for bucket in state.buckets for side in AccountSide)
+    await asyncio.sleep(1)  # A move's last step follows its decision.
+    reports = await cluster.read_buckets("shop")
+    return sum(reserved_in_bucket(report.bucket, side) for report in reports.values() for side in AccountSide)
 
 
 @pytest.mark.parametrize(
@@ -79,32 +74,28 @@ def test_a_refused_closing_keeps_its_outcome_and_the_emptied_account_can_be_clos
     run_scenario(HOMES, FUNDED, scenario)
 
 
-def test_the_guard_of_a_crashed_router_does_not_block_a_retry_and_expires() -> None:
+def test_a_router_that_crashes_during_a_closing_leaves_nothing_behind() -> None:
     async def scenario(cluster: SplitCluster) -> None:
         cluster.crash_router_before(is_update)
         assert NO_ANSWER in await cluster.send(CLOSE)
         assert await cluster.send(CLOSE, OTHER_ROUTER) == "ACCOUNT_NOT_EMPTY"
-        assert await reserved_in_buckets(cluster) > 0
-        await asyncio.sleep(CALL_TIMEOUT_S + GUARD_MARGIN_S + 1)
         assert await reserved_in_buckets(cluster) == 0
 
     run_scenario(HOMES, FUNDED, scenario)
 
 
 @pytest.mark.parametrize("source", [0, 1])
-def test_a_group_can_be_added_while_a_guard_is_open(source: int) -> None:
+def test_a_group_can_be_added_during_a_closing(source: int) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         cluster.before(is_update, cluster.simulated.grow)
         assert await cluster.send_with_retries(CLOSE) == "ACCOUNT_NOT_EMPTY"
-        await asyncio.sleep(CALL_TIMEOUT_S + GUARD_MARGIN_S + 1)
-        assert await reserved_in_buckets(cluster) == 0
         assert await cluster.send("open 10") == "nothing"
         assert await cluster.send("read shop") == "posted 0/70, available 70, frozen"
 
     run_scenario(HOMES, FUNDED, scenario, grows=(source,))
 
 
-def test_the_guard_changes_neither_the_account_nor_later_reports() -> None:
+def test_a_refused_closing_changes_neither_the_account_nor_later_reports() -> None:
     reads = ["read shop", "statement shop", "list shop refusals", "accounts 10"]
 
     async def scenario(cluster: SplitCluster, closes: bool) -> list[str]:
@@ -121,23 +112,16 @@ def test_the_guard_changes_neither_the_account_nor_later_reports() -> None:
         await read_all()
         return responses + [await cluster.send(line) for line in ("open 10", "close 1", "sums shop", "day 1")]
 
-    with_guard = run_scenario(HOMES, FUNDED, lambda cluster: scenario(cluster, closes=True))
-    assert with_guard == run_scenario(HOMES, FUNDED, lambda cluster: scenario(cluster, closes=False))
+    with_closing = run_scenario(HOMES, FUNDED, lambda cluster: scenario(cluster, closes=True))
+    assert with_closing == run_scenario(HOMES, FUNDED, lambda cluster: scenario(cluster, closes=False))
 
 
-def test_the_rebalancer_does_not_make_the_closing_of_an_empty_account_fail() -> None:
-    history = f"""
-    {ACCOUNTS}account shop limit=debits overdraft=100
-    split shop
-    post near shop 40 id=in
-    wait {ROUND_INTERVAL_S + 1}
-    post shop near 40 id=out
-    {FREEZE} overdraft=100
-    """
+@pytest.mark.parametrize("overdraft", [100, 0])
+def test_an_empty_account_is_closed_although_its_overdraft_has_moved_to_another_bucket(overdraft: int) -> None:
+    history = f"{ACCOUNTS}account shop limit=debits overdraft=100\nsplit shop\n{FREEZE} overdraft=100"
 
     async def scenario(cluster: SplitCluster) -> str:
-        await asyncio.sleep(2 * ROUND_INTERVAL_S - 0.5 - cluster.simulated.loop.time())
-        cluster.before(is_update, lambda: asyncio.sleep(1.5))  # The second round of rebalancing falls in this pause.
-        return await cluster.send(f"{CLOSE} overdraft=100")
+        cluster.before(is_update, lambda: cluster.move("shop", HOMES["shop"], 0, AccountSide.DEBIT, 60))
+        return await cluster.send(f"{CLOSE} overdraft={overdraft}")
 
     assert run_scenario(HOMES, history, scenario) == "ACCOUNT_UPDATED"

@@ -14,7 +14,7 @@ from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.faults import CallFailed
 from engine.service.resharding.cutover_participant import log_cutover
 from engine.service.writing.cross_group_pause import CrossGroupPause
-from router.split.rebalancing import Rebalancer
+from router.split.maintenance import SplitMaintenance
 from router.split.splitting import AccountSplitter
 from tests.equality import cluster as clusters
 from tests.equality import play
@@ -136,7 +136,7 @@ def test_a_home_that_an_earlier_release_left_without_its_bucket_gets_it() -> Non
         grows_before(one, "MakeBuckets", 0)
         await Player(one).play_on(read_lines("split h\npost b h 100 id=in\nwait 6"))
         splitting = AccountSplitter(directory, router.config.limits, buckets)
-        await router.process.spawn(Rebalancer(directory, buckets, splitting).finish_splits())
+        await router.process.spawn(SplitMaintenance(directory, buckets, splitting).finish_splits())
 
     told = answers("", is_split_in_vain, "post h c 60 id=out + post c b 1 id=on\nread h")
     assert told == ["POSTED, POSTED", "posted 60/100, available 40"]

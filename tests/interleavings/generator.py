@@ -189,7 +189,7 @@ class _Generator:
     def _preparation(self) -> Command:
         """Return an operation that changes the state on which the last operations work."""
         if self._rounds and self._posted and self._random.random() < 0.5:
-            # Paying the latest transfer back leaves a bucket with demand but no money, which the rebalancer acts on.
+            # Paying the latest transfer back leaves a bucket with demand but no money, which needs a recall.
             latest = self._posted[-1]
             return Batch(((Leg(Kind.POST, latest.credit, latest.debit, min(latest.amount, 12), self._new_id()),),))
         if self._random.random() < 0.25:

@@ -10,11 +10,9 @@ from typing import Final, NamedTuple
 from engine.core.records import AMOUNT_ALL, Flag, Kind
 from tests.equality.acts import Batch, Leg, Update
 from tests.interleavings.history import FAULT, History, Request, Step
-from tests.interleavings.scenario import Action, legs_of
+from tests.interleavings.scenario import legs_of
 
 ABORTED: Final = "CHAIN_ABORTED"
-STALL_S: Final = 30.0
-"""The time after which a group aborts a stuck transaction, and a router gives up a round of funding."""
 
 
 class Mismatch(NamedTuple):
@@ -78,28 +76,6 @@ def _changed_remainder_aborts_chain(mismatch: Mismatch) -> bool:
     return step.response == ABORTED and len(step.chain) > 1 and has_rival
 
 
-def _abandoned_transaction_aborts(mismatch: Mismatch) -> bool:
-    request = mismatch.step.request
-    return mismatch.step.response == ABORTED and request.calm_s > request.start_s + STALL_S
-
-
-# ---- Delays ----
-
-
-def _lost_message_stalls_funding(history: History, request: Request) -> bool:
-    earlier = (other for other in history.requests if request.start_s - STALL_S < other.start_s <= request.start_s)
-    has_loss = any(other.action in (Action.LOSE_REQUEST, Action.STORM) for other in earlier)
-    has_outcome = request.is_finished and all(step.response != ABORTED for step in request.steps)
-    return has_loss and has_outcome and bool(_split_accounts(history, request))
-
-
-def _crash_aborts_full_reversal(history: History, request: Request) -> bool:
-    legs = legs_of(request.operation.command)
-    is_full_reversal = len(legs) == 1 and legs[0].kind is Kind.REVERSE and legs[0].amount == AMOUNT_ALL
-    is_aborted = request.action is Action.KILL and request.last_response == ABORTED
-    return is_full_reversal and is_aborted and len(_split_accounts(history, request)) == 2
-
-
 # ---- Updates of split accounts ----
 
 
@@ -125,13 +101,6 @@ KNOWN_DIFFERENCES: Final = (
     KnownDifference("chain-needs-another-bucket", response=_chain_needs_another_bucket),
     KnownDifference("deadlock-aborts-chain", response=_deadlock_aborts_chain),
     KnownDifference("changed-remainder-aborts-chain", response=_changed_remainder_aborts_chain),
-    KnownDifference("abandoned-transaction-aborts", response=_abandoned_transaction_aborts),
-    KnownDifference("lost-message-stalls-funding", delay=_lost_message_stalls_funding),
-    KnownDifference(
-        "crash-aborts-full-reversal",
-        response=lambda mismatch: _crash_aborts_full_reversal(mismatch.history, mismatch.step.request),
-        delay=_crash_aborts_full_reversal,
-    ),
     KnownDifference("closing-needs-freezing", response=_closing_needs_freezing),
     KnownDifference("update-reaches-buckets-one-by-one", response=_update_reaches_buckets_one_by_one),
 )

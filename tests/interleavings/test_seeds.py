@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from router.split.closing import SplitAccountCloser
+from engine.core.split.pools import BucketBalances
+from engine.service.recall.peers import Reading
 from tests.interleavings.__main__ import main
 from tests.interleavings.checker import check
 from tests.interleavings.generator import generate_scenario
@@ -32,8 +33,11 @@ def test_the_printed_history_of_a_run_reproduces_that_run() -> None:
 def test_a_planted_fault_is_reported_with_a_minimal_history(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    async def place_no_guard(*_: object) -> None:
+    list_buckets = Reading.list_buckets
+
+    def list_only_the_home(reading: Reading, account: bytes) -> list[BucketBalances]:
         """Let the home decide a closing by its own bucket alone."""
+        return list_buckets(reading, account)[:1]
 
     script = tmp_path / "closing.txt"
     script.write_text("""
@@ -48,7 +52,7 @@ def test_a_planted_fault_is_reported_with_a_minimal_history(
     """)
     arguments = ["--script", str(script), "--jobs", "1"]
     assert main(arguments) == 0
-    monkeypatch.setattr(SplitAccountCloser, "_place_guard", place_no_guard)
+    monkeypatch.setattr(Reading, "list_buckets", list_only_the_home)
     assert main(arguments) == 1
     report = capsys.readouterr().out
     assert "update gets ACCOUNT_UPDATED instead of ACCOUNT_NOT_EMPTY" in report

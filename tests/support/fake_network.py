@@ -38,7 +38,6 @@ from engine.rpc.responses import empty_results
 from engine.rpc.steps import RunReplies, StepReplies, StepRequestOptions
 from router.cross_group.network import BackgroundCommits, GroupNetwork, LocalPostResponse, SplitAccountServices
 from router.cross_group.step_sender import SendRuns, StepSender
-from router.funding.funds import Funds
 from router.split_map import SplitEntry, SplitMap
 from tests.support.fake_groups import FakeGroups, id_of, name_of
 from tests.support.fake_runs import FakeRuns
@@ -107,7 +106,7 @@ class FakeNetwork:
             raise AssertionError("every bucket is there, and none is ever short")
 
         async def there(*_: object) -> None:
-            """Do nothing, because every bucket already exists."""
+            """Do nothing, because every bucket already exists and every group is upgraded."""
 
         async def find(*_: object) -> SplitMap:
             return known if list(split) == self.split else _map(self.split)
@@ -120,7 +119,7 @@ class FakeNetwork:
             return [(0.0, math.inf)] * len(accounts)
 
         known = _map(split)
-        return SplitAccountServices(known, Funds(never, never), there, find, read_remaining, read_headroom)
+        return SplitAccountServices(known, there, find, read_remaining, read_headroom, never, there)
 
     async def settle(self) -> None:
         """Wait until all delayed duplicate messages have been delivered."""

@@ -1,7 +1,7 @@
 """Runs the reference model and the compiled kernel on the same history, and compares them after every record."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from random import Random
 from struct import Struct
@@ -16,7 +16,8 @@ from engine.core.apply_batch import (
     replay_rows,
     stage_batch,
 )
-from engine.core.apply_steps import apply_steps, replay_steps
+from engine.core.apply_marks import attach_marks
+from engine.core.apply_steps import apply_staged_steps, replay_steps, stage_steps
 from engine.core.batch_io import BatchResult, ReservationEnd, StepBatchResult
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step
@@ -38,6 +39,7 @@ from engine.core.runs.apply import apply_run_record
 from engine.core.runs.request import RunRequest
 from engine.core.settings import Settings
 from engine.core.settings_change import SettingsChange
+from engine.core.split.marks import AccountMark, decode_marks, encode_marks
 from engine.core.validation import Fault, faults_of
 from tests.support.core_fake_store import KnownIds
 from tests.support.core_histories import BALANCING, History, settings
@@ -60,6 +62,8 @@ class Twins:
         self.known = KnownIds()
         self.rules = FORMAT_VERSION
         """The format version of the records that are applied next."""
+        self.list_marks: Callable[[], Sequence[AccountMark]] = tuple
+        """Returns the account marks of the next record, which needs format version 12 if there are any."""
         self.outcomes: Counter[int] = Counter()
         self.faults: Counter[int] = Counter()
         self.events: Counter[str] = Counter()
@@ -100,12 +104,16 @@ class Twins:
         self, batch: Words, timestamp_ns: int, runs: Sequence[range] = (), tentative: Sequence[range] = ()
     ) -> ModelBatchResult:
         self.model.rules = self.rules
+        marks = self._set_marks()
         answer = self.model.apply(batch.tobytes(), timestamp_ns, runs, tentative)
         in_order = np.array(
             [(run.start, len(run), IN_ORDER | TENTATIVE * (run in tentative)) for run in runs], np.uint64
         ).reshape(-1, 3)
         applied = apply_staged_batch(
-            self.book, stage_batch(batch, self.known.known(batch), in_order), timestamp_ns, self.rules
+            self.book,
+            attach_marks(self.book, stage_batch(batch, self.known.known(batch), in_order), marks),
+            timestamp_ns,
+            self.rules,
         )
         if len(applied.rows):
             replay_rows(self.replayed, applied.rows, applied.timestamp_ns, applied.origins)
@@ -116,14 +124,22 @@ class Twins:
         self._compare(answer, applied)
         return answer
 
+    def _set_marks(self) -> bytes:
+        encoded_marks = encode_marks(self.list_marks())
+        self.model.set_marks(decode_marks(encoded_marks))
+        return encoded_marks
+
     def apply_steps(self, record: StepRecord, timestamp_ns: int, rules: int | None = None) -> ModelStepResult:
         """Apply one STEPS record to both, and compare everything."""
         self.model.rules = rules = rules or self.rules
+        marks = self._set_marks()
         answer = self.model.apply_steps(record, timestamp_ns)
         mine, known = record._replace(rows=record.rows.copy()), self.known.known(record.rows)
         # Covers both paths: with an outline, as on a replica, and without.
         outline = summarize_steps(mine, encode_steps(mine)) if record.compact else None
-        applied = apply_steps(self.book, mine, known, timestamp_ns, outline, rules)
+        applied = apply_staged_steps(
+            self.book, attach_marks(self.book, stage_steps(mine, known, outline), marks), timestamp_ns, rules
+        )
         if len(applied.rows):
             replay_steps(self.replayed, applied.rows, applied.extra, applied.timestamp_ns, rules, applied.origins)
         else:

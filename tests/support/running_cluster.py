@@ -15,10 +15,10 @@ from cli.main import posting_engine
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, RouterConfig, initial_settings
 from engine.core.placement import compute_account_slot
 from engine.core.settings import list_slot_owners
+from engine.core.split.buckets import BucketReport
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, MergeAccountRequest, SplitAccountRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.transfer_pb2 import Transfer
-from router.funding.funds import SplitState
 from router.server import Router
 from tests.support.ports import free_address
 from tests.support.running_node import Node, channel_to, cluster, identity, running_node, transfer
@@ -33,7 +33,7 @@ class Running:
     def __init__(self, config: ClusterConfig, router: Router, node: Node) -> None:
         self.config, self.router, self.node = config, router, node
         self.buckets = router._buckets
-        self.rebalancing = router._rebalancing
+        self.maintenance = router._maintenance
         self._numbers = iter(range(1_000_000, 1 << 60))
 
     def accounts(self, group: int, count: int = 1) -> list[bytes]:
@@ -57,7 +57,7 @@ class Running:
     async def merge(self, account: bytes, timeout_s: float = CALL_S) -> None:
         await self.node.admin.MergeAccount(MergeAccountRequest(account=account), timeout=timeout_s)
 
-    async def collect(self, account: bytes) -> SplitState:
+    async def collect(self, account: bytes) -> dict[int, BucketReport]:
         return await self.buckets.read_all_buckets(account, time.monotonic() + CALL_S)
 
     async def balance(self, account: bytes) -> int:

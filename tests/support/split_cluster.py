@@ -1,27 +1,27 @@
 """A simulated cluster for tests of split accounts, with retrying callers and control over the order of calls.
 
-The routers run their map refresh and their rebalancer, as deployed routers do. Operations are written in the notation
+The routers run their map refresh and their maintenance, as deployed routers do. Operations are written in the notation
 of `tests.equality.acts`. All times are virtual.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, TypeVar
-from unittest import mock
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import decode_steps
+from engine.core.split.buckets import BucketReport
+from engine.core.split.pools import AccountSide
 from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.tcp_transport.frames import Metadata
-from router.funding.funds import SplitState
+from engine.service.recall.rounds import Rounds
 from router.split.buckets import BucketManager
-from router.split.rebalancing import Rebalancer
+from router.split.maintenance import SplitMaintenance
 from router.split.splitting import AccountSplitter
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, Layout, cluster
 from tests.equality.play import LATE, Player, id_of
-from tests.simulation.groups.node import RouterNode
-from tests.simulation.groups.virtual_time import VirtualClock
+from tests.simulation.groups.node import Node, RouterNode
 
 NO_ANSWER: Final = "no answer"
 """Starts a response that is a fault instead of an outcome."""
@@ -117,13 +117,32 @@ class SplitCluster:
         """Return a router's access to the buckets."""
         return _buckets_of(self._routers[router])
 
+    def count_rounds(self) -> int:
+        """Return how many rounds of recalls the leaders have run."""
+        return sum(rounds_of(node).round_count for node in self.simulated.nodes if node.replica is not None)
+
+    def count_moves(self) -> int:
+        """Return how many moves between buckets the leaders have posted."""
+        return sum(rounds_of(node).peers.move_count for node in self.simulated.nodes if node.replica is not None)
+
+    async def move(self, account: str, source: int, destination: int, side: AccountSide, amount: int) -> bool:
+        """Have the destination's leader move money between two buckets, and return whether it did."""
+        reports, node = await self.read_buckets(account), self.simulated.nodes[destination]
+        assert node.process is not None
+
+        async def run_in_node() -> bool:
+            return await rounds_of(node).peers.start_move(reports[source], reports[destination], side, amount)
+
+        is_posted: bool = await node.process.spawn(run_in_node())
+        return is_posted
+
     def deadline_s(self) -> float:
         """Return the deadline for a call that starts now."""
         return self.simulated.loop.time() + CALL_TIMEOUT_S
 
-    async def read_buckets(self, account: str) -> SplitState:
+    async def read_buckets(self, account: str) -> dict[int, BucketReport]:
         """Read every bucket of a split account."""
-        return await self.buckets().read_all_buckets(id_of(account), self.deadline_s(), whole=())
+        return await self.buckets().read_all_buckets(id_of(account), self.deadline_s(), whole=True)
 
 
 def run_scenario(
@@ -139,7 +158,7 @@ def run_scenario(
     homes: each account's home group. grows and unique_ids: see `Layout`.
     """
     layout = Layout(max(homes.values()) + 1, tuple(homes.items()), grows, unique_ids)
-    with cluster(1, layout) as simulated, mock.patch("router.split.rebalancing.time", VirtualClock(simulated.loop)):
+    with cluster(1, layout) as simulated:
         running = SplitCluster(simulated)
         simulated.loop.run_until_complete(running.start(history))
         result = simulated.loop.run_until_complete(scenario(running))
@@ -148,6 +167,12 @@ def run_scenario(
             raise RuntimeError(f"{running.unfired_hooks} hooks matched no call; uncaught errors: {simulated.raised}")
         simulated.judge_again()
     return result
+
+
+def rounds_of(node: Node) -> Rounds:
+    """Return the recalls of a running node."""
+    assert node.replica is not None and node.replica.recalls.rounds is not None
+    return node.replica.recalls.rounds
 
 
 def _buckets_of(router: RouterNode) -> BucketManager:
@@ -159,6 +184,6 @@ def _start_background_work(router: RouterNode) -> None:
     assert router.process is not None
     buckets = _buckets_of(router)
     directory = buckets._directory
-    rebalancing = Rebalancer(directory, buckets, AccountSplitter(directory, router.config.limits, buckets))
+    maintenance = SplitMaintenance(directory, buckets, AccountSplitter(directory, router.config.limits, buckets))
     router.process.spawn(buckets.refresh_periodically())
-    router.process.spawn(rebalancing.run())
+    router.process.spawn(maintenance.run())

@@ -39,8 +39,8 @@ for two different transfers.
     not prepared (`aborts_by_holders_only`, `deadline_aborts`). Otherwise a router that times out aborts a valid payment
     just before another router decides it. With two groups there is no other participant, so the worker always proceeds
     to DECIDE.
-11. A recovery worker eventually aborts a transaction for which a split account's bucket stays underfunded. Only routers
-    fund buckets, so after a router's crash the prepared money would otherwise stay reserved.
+11. A recovery worker eventually aborts a transaction for which a split account's bucket stays underfunded. Otherwise
+    the prepared money would stay reserved while that bucket's recall waits for an unavailable group.
 12. Respond POSTED only after the money has arrived in every credited group, including money returned from a
     reservation, and after all groups have opened or ended the reservations concerned (`posted_told_after_credits`,
     `holds_marked`). Otherwise the caller sees POSTED, spends the 30 at once, and is refused because COMMIT is still in
@@ -80,7 +80,7 @@ class DriverContext(NamedTuple):
 
     Despite the name, the worker sets this flag in four cases:
 
-    - A bucket of a split account has been underfunded for so long that no router is still funding it.
+    - A bucket of a split account has been underfunded for so long that its recall cannot finish.
     - The transaction is the victim that was chosen to break a deadlock.
     - The transaction has stayed blocked past its deadline while the worker's group has yet to log a cutover.
     - The transaction is overdue, and a group reports that its original transfer has a different plan.

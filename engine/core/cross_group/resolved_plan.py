@@ -25,7 +25,6 @@ prepares and locks Bob's reservation, group 1 posts 50 to Carol as the coordinat
 `resolved_amounts_checked`.
 """
 
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 from engine.core.cross_group.plan import (
@@ -79,14 +78,6 @@ def plan_resolved(
     )
     plan = TransactionPlan(tuple(sides), coordinator, resolved)
     return check_plan(rows, plan) or build_transaction(rows, plan, sides[-1].credit if originals else None)
-
-
-def sum_resolved_amounts(transaction: PlannedTransaction) -> dict[bytes, int]:
-    """Return how much a resolved plan takes from each original, by id. The result is empty for an ordinary plan."""
-    totals, id_by_leg = defaultdict[bytes, int](int), original_ids(transaction.rows)
-    for resolved in transaction.plan.resolved:
-        totals[id_by_leg[resolved.leg]] += resolved.amount + resolved.returned
-    return dict(totals)
 
 
 def list_locked_originals(transaction: PlannedTransaction, group: int) -> list[bytes]:

@@ -88,9 +88,9 @@ expired leg of an EXPIRE.
   each later leg one nanosecond after the previous leg. Reservation timeouts start at that time.
 
 `reason` is the refusal of an ABORT. A nonzero `reason` on RESERVE or DECIDE marks a *measured* step: a balancing
-transfer whose amount the router determined from all buckets of a split account. The bucket must cover that amount plus
-the other buckets' debts, which are sent in the `given_back` fields, and otherwise reports `reason`. Earlier releases
-refuse to log measured steps.
+transfer whose amount a router of an earlier release determined from all buckets of a split account. The bucket must
+cover that amount plus the other buckets' debts, which are sent in the `given_back` fields, and otherwise reports
+`reason`.
 """
 
 STEP_AMOUNT: Final = np.dtype(

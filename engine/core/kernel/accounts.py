@@ -276,11 +276,11 @@ def _compute_bucket_available(
         share_low, share_high = subtract(spent_low, spent_high, share_low, share_high)
     else:
         share_low, share_high = subtract(share_low, share_high, spent_low, spent_high)
-    return _add_signed(is_head_negative, low, high, is_share_negative, share_low, share_high)
+    return add_signed(is_head_negative, low, high, is_share_negative, share_low, share_high)
 
 
 @outlined
-def _add_signed(
+def add_signed(
     a_is_negative: bool, a_low: U64, a_high: U64, b_is_negative: bool, b_low: U64, b_high: U64
 ) -> tuple[bool, U64, U64]:
     """Add two amounts given as sign and magnitude. Returns (is negative, low, high), clamped to 0..2^128 - 1."""
@@ -399,10 +399,8 @@ def check_account_update(tables: LedgerTables, work: WorkArrays, record_index: I
     is_lowered = is_less(low, high, accounts[account_row, OVERDRAFT], accounts[account_row, OVERDRAFT + 1])
     if is_lowered and _is_limit_below_use(accounts, account_row, low, high):
         return OUTCOME_LIMIT_BELOW_USE
-    sets_limits = _sets_side_limit(work.batch, record_index, np.int64(0)) or _sets_side_limit(
-        work.batch, record_index, np.int64(1)
-    )
-    return OUTCOME_ACCOUNT_IS_SPLIT if sets_limits and accounts[account_row, FLAGS_WORD] & BUCKET != ZERO else ACCEPTED
+    is_split = accounts[account_row, FLAGS_WORD] & BUCKET != ZERO
+    return OUTCOME_ACCOUNT_IS_SPLIT if is_split and sets_velocity_limits(work.batch, record_index) else ACCEPTED
 
 
 @outlined
@@ -653,6 +651,12 @@ def _sets_side_limit(rows: Words, row_index: I64, side: I64) -> bool:
 
 
 @outlined
+def sets_velocity_limits(rows: Words, row_index: I64) -> bool:
+    """Return whether an account command sets at least one finite velocity limit."""
+    return _sets_side_limit(rows, row_index, np.int64(0)) or _sets_side_limit(rows, row_index, np.int64(1))
+
+
+@outlined
 def _set_zone(tables: LedgerTables, rows: Words, row_index: I64, account_row: I64) -> None:
     """Set the time zone of an account's velocity limits from a stored account command.
 
@@ -663,7 +667,7 @@ def _set_zone(tables: LedgerTables, rows: Words, row_index: I64, account_row: I6
     for bit in range(ZONE_BITS):
         zone |= (_read_limit_bits(rows, row_index, np.int64(bit)) >> _ZONE_BIT) << np.uint64(bit)
     if not has_velocity_rows(accounts, account_row, account_row):
-        if not (_sets_side_limit(rows, row_index, np.int64(0)) or _sets_side_limit(rows, row_index, np.int64(1))):
+        if not sets_velocity_limits(rows, row_index):
             return
         if zone == ZERO:
             zone = counters[DEFAULT_ZONE]

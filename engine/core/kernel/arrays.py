@@ -100,7 +100,15 @@ RULES_3: Final = np.uint64(log_record.RULES_3)
 RULES_5: Final = np.uint64(log_record.RULES_5)
 RULES_9: Final = np.uint64(log_record.RULES_9)
 RULES_11: Final = np.uint64(log_record.RULES_11)
+RULES_12: Final = np.uint64(log_record.RULES_12)
 TENTATIVE: Final = np.uint64(log_record.TENTATIVE)
+
+# Word offsets in an entry of `WorkArrays.marks`.
+MARK_HEAD: Final = 0
+MARK_IS_EXACT: Final = 1
+MARK_IS_NEGATIVE: Final = 2
+MARK_AMOUNT: Final = 3
+NO_MARKS: Final[U64Array] = np.empty((0, MARK_AMOUNT + 2), np.uint64)
 
 
 class LedgerTables(NamedTuple):
@@ -221,6 +229,11 @@ class WorkArrays(NamedTuple):
     See `engine.core.kernel.in_doubt`. The table has more than four entries per record of the longest range that must
     stay in order. Shape (2^k, 3).
     """
+    marks: U64Array = NO_MARKS
+    """The log record's marks of split accounts, each as one entry for debits followed by one for credits.
+
+    An entry holds the head's account table index and a `ResolvedMark`, with the amount as sign and magnitude.
+    """
 
 
 class StepArrays(NamedTuple):
@@ -295,7 +308,7 @@ WORK_TYPE: Final = TupleByAddress(
     [
         *(_U64_2, _U64_2, _I64_1, _I64_1, _U64_2, _U64_1, _U64_2, _BOOL_1, _U8_1, _U64_2),
         *(_U64_1, _I64_1, _I64_1, _I64_1, _U64_2, _U8_1, _U64_2, _U32_1, _U64_2, _U64_1),
-        *(_U8_1, _U64_2, _U16_2, _U16_1, _U64_2, _U8_1, _I64_1, _U16_2, _U64_1, _U64_2, _U64_2),
+        *(_U8_1, _U64_2, _U16_2, _U16_1, _U64_2, _U8_1, _I64_1, _U16_2, _U64_1, _U64_2, _U64_2, _U64_2),
     ],
     WorkArrays,
 )

@@ -29,7 +29,6 @@ from engine.core.kernel.arrays import (
     LedgerTables,
     WorkArrays,
 )
-from engine.core.kernel.check_amount import UNDERFUNDED_BIT
 from engine.core.kernel.check_transfer import check_transfer
 from engine.core.kernel.constants import (
     FLAG_KEEP_REST,
@@ -42,6 +41,7 @@ from engine.core.kernel.constants import (
     STATE_RELEASED,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT, activate_wait_table, check_wait_table, is_tentative
+from engine.core.kernel.marks import UNDERFUNDED_BIT
 from engine.core.kernel.reservations import (
     COMMITTED,
     POSITION,

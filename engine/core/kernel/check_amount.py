@@ -32,6 +32,7 @@ from engine.core.kernel.arrays import (
     RULES_2,
     RULES_5,
     RULES_9,
+    RULES_12,
     RULES_VERSION,
     LedgerTables,
     WorkArrays,
@@ -54,6 +55,7 @@ from engine.core.kernel.in_doubt import (
     has_undecided,
     sum_overdue,
 )
+from engine.core.kernel.marks import UNDERFUNDED_BIT, cap_at_whole_available, check_marked_limit, compute_balancing_cap
 from engine.core.kernel.stored_records import REVERSE, extract_flag_bits, extract_kind
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, saturating_subtract, subtract
 from engine.core.records import AMOUNT, LAST_WORD, Flag, Words
@@ -68,10 +70,6 @@ from engine.core.velocity_limits import (
 )
 
 BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
-UNDERFUNDED_BIT: Final = np.uint64(1 << 16)
-"""The bit added to a refusal reason if this group's bucket of a split account is underfunded, but the account's buckets
-in other groups may cover the amount.
-"""
 _PREPARED_MAX_HIGH: Final = np.uint64(1 << 46)
 """The upper 64 bits of 2^110, the fallback amount that two-phase commit reserves on an account without a balance limit.
 
@@ -124,10 +122,12 @@ def check_variable_amount(
         must_cover = is_reversal and work.counts[RULES_VERSION] >= RULES_9
         if must_cover and is_less(prepared_low, prepared_high, low, high):
             low, high = prepared_low, prepared_high  # The router read the remaining amount from the coordinator.
-        refusal = _check_prepare_in_doubt(tables, work, record_index, low, high)
-        if must_cover and refusal == ACCEPTED:
-            refusal = _check_buckets_cover_reversal(tables, work, record_index, low, high)
-        low, high = _compute_preparable_amount(tables, work, record_index, low, high)
+        refusal, capped_low, capped_high = ACCEPTED, low, high
+        if must_cover or work.counts[RULES_VERSION] >= RULES_12:
+            refusal, capped_low, capped_high = _check_buckets_can_prepare(tables, work, record_index, low, high)
+        if refusal == ACCEPTED:
+            refusal = _check_prepare_in_doubt(tables, work, record_index, low, high)
+        low, high = _compute_preparable_amount(tables, work, record_index, capped_low, capped_high)
         return refusal, low, high
     caps_by_credit = by_credit and is_debit_remote and (is_coordinator or work.counts[RULES_VERSION] < RULES_5)
     determines_amount = (is_reversal and is_coordinator) or caps_by_credit
@@ -154,37 +154,21 @@ def _cap_balancing_amount(
 ) -> tuple[U64, U64, U64]:
     """Cap a balancing transfer's amount at the available balance, and return (refusal, low, high).
 
-    An account in another group is skipped, because its own group checks it. If a split account's local bucket covers
-    only part of the amount, it is reported as underfunded, because other buckets may have the remainder.
+    An account in another group is skipped, because its own group checks it. If only a split account's local bucket
+    caps the amount, the bucket is reported as underfunded, because other buckets may have the remainder.
     """
     flags, accounts, reason = extract_flag_bits(work.batch[record_index, LAST_WORD]), tables.accounts, ACCEPTED
     debit, credit = work.debit_rows[record_index], work.credit_rows[record_index]
-    tightest_row = debit
+    tightest_row, is_tightest_complete = debit, True
     by_debit = flags & FLAG_BALANCING_DEBIT != ZERO and accounts[debit, FLAGS_WORD] & TRANSIT == ZERO
     by_credit = flags & FLAG_BALANCING_CREDIT != ZERO and accounts[credit, FLAGS_WORD] & TRANSIT == ZERO
-    if by_debit:
-        available_amount = compute_available(
-            accounts, debit, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED
-        )
-        if is_less(available_amount[0], available_amount[1], low, high):
-            low, high, tightest_row, reason = (
-                available_amount[0],
-                available_amount[1],
-                debit,
-                OUTCOME_INSUFFICIENT_FUNDS,
-            )
-    if by_credit:
-        available_amount = compute_available(
-            accounts, credit, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED
-        )
-        if is_less(available_amount[0], available_amount[1], low, high):
-            low, high, tightest_row, reason = (
-                available_amount[0],
-                available_amount[1],
-                credit,
-                OUTCOME_CREDIT_LIMIT_EXCEEDED,
-            )
-    if reason != ACCEPTED and accounts[tightest_row, FLAGS_WORD] & BUCKET != ZERO:
+    for side in range(np.int64(not by_debit), np.int64(by_credit) + 1):
+        account_row = credit if side else debit
+        is_complete, cap_low, cap_high = compute_balancing_cap(tables, work, account_row, side)
+        if is_less(cap_low, cap_high, low, high):
+            low, high, tightest_row, is_tightest_complete = cap_low, cap_high, account_row, is_complete
+            reason = OUTCOME_CREDIT_LIMIT_EXCEEDED if side else OUTCOME_INSUFFICIENT_FUNDS
+    if not is_tightest_complete:
         return reason | UNDERFUNDED_BIT, low, high
     if reason != ACCEPTED and has_undecided(tables, work, tightest_row):
         return reason | IN_DOUBT_BIT, low, high
@@ -202,38 +186,43 @@ def check_bucket_covers(
 ) -> U64:
     """Check that this group's bucket of a split account covers a transfer plus any deficits of the other buckets.
 
-    This applies to a transfer whose amount the router determined from the buckets' balances. `reason` selects the debit
-    or the credit side, and (low, high) is the total to cover.
+    This applies to a transfer whose amount a router of an earlier release determined from the buckets' balances.
+    `reason` selects the debit or the credit side, and (low, high) is the total to cover.
     """
     accounts, by_credit = tables.accounts, reason == OUTCOME_CREDIT_LIMIT_EXCEEDED
     account_row = work.credit_rows[record_index] if by_credit else work.debit_rows[record_index]
     if work.counts[RULES_VERSION] < RULES_5 or account_row < 0 or accounts[account_row, FLAGS_WORD] & BUCKET == ZERO:
         return ACCEPTED
     if work.counts[RULES_VERSION] >= RULES_9 and extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
-        return ACCEPTED  # `_check_buckets_cover_reversal` has checked it.
+        return ACCEPTED  # `_check_buckets_can_prepare` has checked it.
     available_low, available_high = _cap_at_available(accounts, account_row, np.int64(by_credit), low, high)
     return reason | UNDERFUNDED_BIT if is_less(available_low, available_high, low, high) else ACCEPTED
 
 
 @outlined
-def _check_buckets_cover_reversal(
+def _check_buckets_can_prepare(
     tables: LedgerTables, work: WorkArrays, record_index: I64, low: U64, high: U64
-) -> U64:
-    """Check that a participant's buckets of split accounts with a limit cover a full reversal of (low, high).
+) -> tuple[U64, U64, U64]:
+    """Check that a participant's limited buckets cover a transfer whose amount the coordinator determines.
 
-    A bucket must not prepare only a part, because the coordinator would then refuse the reversal permanently although
-    other buckets may have the money.
+    A bucket must not prepare only a part, because the coordinator would then refuse the transfer permanently although
+    other buckets may have the money. It need not cover more than a marked account has. Returns (refusal, low, high),
+    with the amount to prepare.
     """
-    if extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO:
-        return ACCEPTED
-    for side in range(2):
-        account_row = work.debit_rows[record_index] if side else work.credit_rows[record_index]
+    last_word = work.batch[record_index, LAST_WORD]
+    if extract_flag_bits(last_word) & FLAG_FORCE != ZERO:
+        return ACCEPTED, low, high
+    is_reversal = extract_kind(last_word) == REVERSE
+    for side in range(np.int64(0), np.int64(2)):
+        account_row = work.debit_rows[record_index] if (side == 1) == is_reversal else work.credit_rows[record_index]
         limited_bucket = BUCKET | (CREDIT_LIMITED if side else DEBIT_LIMITED)
         if tables.accounts[account_row, FLAGS_WORD] & limited_bucket == limited_bucket:
+            low, high = cap_at_whole_available(tables, work, account_row, side, low, high)
             available_low, available_high = _cap_at_available(tables.accounts, account_row, side, low, high)
             if is_less(available_low, available_high, low, high):
-                return (OUTCOME_CREDIT_LIMIT_EXCEEDED if side else OUTCOME_INSUFFICIENT_FUNDS) | UNDERFUNDED_BIT
-    return ACCEPTED
+                reason = OUTCOME_CREDIT_LIMIT_EXCEEDED if side else OUTCOME_INSUFFICIENT_FUNDS
+                return reason | UNDERFUNDED_BIT, low, high
+    return ACCEPTED, low, high
 
 
 @helper
@@ -354,6 +343,11 @@ def check_balance_limits(tables: LedgerTables, work: WorkArrays, record_index: I
             )
     if extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO:
         return ACCEPTED
+    if len(work.marks) != 0:
+        refusal = check_marked_limit(tables, work, debited_row, np.int64(0), low, high)
+        return (
+            refusal if refusal != ACCEPTED else check_marked_limit(tables, work, credited_row, np.int64(1), low, high)
+        )
     if exceeds_limit(accounts, debited_row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, low, high):
         limit = DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED
         refusal = build_limit_refusal(tables, work, debited_row, *limit, low, high, OUTCOME_INSUFFICIENT_FUNDS)

@@ -70,6 +70,7 @@ from engine.core.kernel.constants import (
     STATE_RESERVED,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT, mark_update_in_doubt
+from engine.core.kernel.marks import check_split_update
 from engine.core.kernel.reservations import (
     COMMITTED,
     DEADLINE,
@@ -126,14 +127,9 @@ def check_transfer(
     low, high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
     if kind == UPDATE_ACCOUNT:
         account_row = work.debit_rows[record_index]
-        return (
-            mark_update_in_doubt(
-                tables, work, account_row, check_account_update(tables, work, record_index, account_row)
-            ),
-            low,
-            high,
-            target,
-        )
+        refusal = check_account_update(tables, work, record_index, account_row)
+        refusal = check_split_update(tables, work, record_index, account_row, refusal)
+        return mark_update_in_doubt(tables, work, account_row, refusal), low, high, target
     refusal, has_local_side = (
         _check_business_day(tables, work, record_index),
         work.debit_rows[record_index] != LEG_REMOTE,

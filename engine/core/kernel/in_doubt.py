@@ -45,6 +45,7 @@ from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     GROUP,
     HASH_SEED,
+    MARK_HEAD,
     RECORD_TIME,
     REMOTE_DEADLINE_COUNT,
     RESERVATION_HIGH_WATER,
@@ -131,12 +132,22 @@ def sum_overdue(tables: LedgerTables, time_ns: U64, account_row: I64, side_shift
 
 
 @outlined
-def _sum_undecided(tables: LedgerTables, work: WorkArrays, account_row: I64) -> tuple[U64, U64, U64, U64]:
+def find_mark(work: WorkArrays, account_row: I64) -> I64:
+    """Return the index of an account's first entry in `WorkArrays.marks`, or -1 if the account has no mark."""
+    for mark_index in range(0, len(work.marks), 2):
+        if work.marks[mark_index, MARK_HEAD] == np.uint64(account_row):
+            return np.int64(mark_index)
+    return np.int64(-1)
+
+
+@outlined
+def sum_undecided(tables: LedgerTables, work: WorkArrays, account_row: I64) -> tuple[U64, U64, U64, U64]:
     """Return an account's reserved debits and credits that other groups may still post or return, each as (low, high).
 
-    The amounts are zero for a bucket of a split account, because the router checks such an account across all groups.
+    The amounts are zero for a bucket of a split account without a mark, because other buckets matter too.
     """
-    if work.counts[RULES_VERSION] < RULES_2 or tables.accounts[account_row, FLAGS_WORD] & _BUCKET_OR_SHARE != ZERO:
+    is_bucket = tables.accounts[account_row, FLAGS_WORD] & _BUCKET_OR_SHARE != ZERO
+    if work.counts[RULES_VERSION] < RULES_2 or (is_bucket and find_mark(work, account_row) < 0):
         return ZERO, ZERO, ZERO, ZERO
     counters, time_ns = tables.in_doubt[account_row], work.counts[RECORD_TIME]
     debits_low, debits_high, credits_low, credits_high = counters[0], counters[1], counters[2], counters[3]
@@ -153,7 +164,7 @@ def has_undecided(tables: LedgerTables, work: WorkArrays, account_row: I64) -> b
     """Return whether an account has reserved amounts that await another group's decision and so could change its
     balance.
     """
-    debits_low, debits_high, credits_low, credits_high = _sum_undecided(tables, work, account_row)
+    debits_low, debits_high, credits_low, credits_high = sum_undecided(tables, work, account_row)
     return bool(debits_low | debits_high | credits_low | credits_high != ZERO)
 
 
@@ -174,7 +185,7 @@ def build_overflow_refusal(
     """
     if high >= TOP_BIT:
         return reason
-    own_low, own_high, other_low, other_high = _sum_undecided(tables, work, account_row)
+    own_low, own_high, other_low, other_high = sum_undecided(tables, work, account_row)
     if reserved != DEBITS_RESERVED:
         own_low, own_high = other_low, other_high
     used_low, used_high = sum_used(tables.accounts, account_row, posted, reserved)
@@ -200,7 +211,7 @@ def build_limit_refusal(
 
     The reason carries `IN_DOUBT_BIT` if undecided cross-group transactions could still cover the shortfall.
     """
-    own_low, own_high, other_low, other_high = _sum_undecided(tables, work, account_row)
+    own_low, own_high, other_low, other_high = sum_undecided(tables, work, account_row)
     if own_low | own_high | other_low | other_high == ZERO:
         return reason
     if reserved != DEBITS_RESERVED:
@@ -224,7 +235,7 @@ def mark_update_in_doubt(tables: LedgerTables, work: WorkArrays, account_row: I6
     """
     if refusal != OUTCOME_ACCOUNT_NOT_EMPTY and refusal != OUTCOME_LIMIT_BELOW_USE:
         return refusal
-    debits_low, debits_high, credits_low, credits_high = _sum_undecided(tables, work, account_row)
+    debits_low, debits_high, credits_low, credits_high = sum_undecided(tables, work, account_row)
     if debits_low | debits_high | credits_low | credits_high == ZERO:
         return refusal
     account = tables.accounts[account_row]

@@ -24,6 +24,7 @@ from engine.core.kernel.arrays import (
     RULES_3,
     RULES_5,
     RULES_9,
+    RULES_12,
     RULES_VERSION,
     STEPS_TYPE,
     TABLES_TYPE,
@@ -33,7 +34,7 @@ from engine.core.kernel.arrays import (
     WorkArrays,
 )
 from engine.core.kernel.chain import add_reversed, save_commit_origin, save_reversal_origin
-from engine.core.kernel.check_amount import BALANCING, UNDERFUNDED_BIT, check_bucket_covers
+from engine.core.kernel.check_amount import BALANCING, check_bucket_covers
 from engine.core.kernel.check_transfer import check_transfer, find_original
 from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_IN_ANOTHER_GROUP,
@@ -58,6 +59,7 @@ from engine.core.kernel.constants import (
     STEP_RESERVE,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT
+from engine.core.kernel.marks import UNDERFUNDED_BIT
 from engine.core.kernel.open_transactions import (
     ACCOUNTS,
     FIELD_HASH,
@@ -491,17 +493,17 @@ def _apply_first_step(
 def _has_outdated_route(tables: LedgerTables, work: WorkArrays, record_index: I64) -> bool:
     """Return whether a single transfer reached this participant only because its router does not know of a split.
 
-    A router that knows of the split runs the transfer in one group, unless it is a balancing transfer or follows an
-    original transfer that ran here. The participant must not store a refusal for such a step, because a retry on the
-    new route may never come here. The id would then be refused in this group and posted in the other. See
-    `test_a_commit_that_is_read_as_refused_is_never_posted`.
+    A router that knows of the split runs the transfer in one group, unless it follows an original transfer that ran
+    here. The participant must not store a refusal for such a step, because a retry on the new route may never come
+    here. The id would then be refused in this group and posted in the other. See
+    `test_a_commit_that_is_read_as_refused_is_never_posted`. Before format version 12, balancing transfers were exempt.
     """
     last_word, debit, credit = (
         work.batch[record_index, LAST_WORD],
         work.debit_rows[record_index],
         work.credit_rows[record_index],
     )
-    if work.counts[RULES_VERSION] < RULES_9 or extract_flag_bits(last_word) & BALANCING != ZERO:
+    if work.counts[RULES_VERSION] < (RULES_12 if extract_flag_bits(last_word) & BALANCING != ZERO else RULES_9):
         return False
     has_bucket = (debit >= 0 and tables.accounts[debit, FLAGS_WORD] & BUCKET != ZERO) or (
         credit >= 0 and tables.accounts[credit, FLAGS_WORD] & BUCKET != ZERO

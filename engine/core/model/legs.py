@@ -11,10 +11,12 @@ from typing import Final, NamedTuple
 from engine.core.cross_group.plan import LegGroups
 from engine.core.cross_group.required_funds import LegAmounts, required_reservations
 from engine.core.cross_group.states import State, TransactionState
-from engine.core.log_record import RULES_2, RULES_5, RULES_9
+from engine.core.log_record import RULES_2, RULES_5, RULES_9, RULES_12
 from engine.core.model.rules import (
     BALANCE_BOUND,
+    LIMIT_OUTCOMES,
     PREPARED_AMOUNT_MAX,
+    SIDE_LIMIT_FLAGS,
     InDoubt,
     LedgerRules,
     Refusal,
@@ -156,7 +158,7 @@ class LegRules(LedgerRules):
             )
         if refusal is None and accounts and amount_role is AmountRole.SECURES:
             local_event = local_event._replace(amount=leg.amount)
-            refusal = self._check_prepare_in_doubt(local_event) or self._check_buckets_cover_reversal(local_event)
+            refusal = self._check_buckets_can_prepare(local_event) or self._check_prepare_in_doubt(local_event)
             return refusal, self._compute_preparable_amount(local_event)
         if refusal is None and accounts and event.kind not in (Kind.COMMIT, Kind.RELEASE):
             refusal = self._check_balance_limits(local_event)
@@ -211,32 +213,38 @@ class LegRules(LedgerRules):
         if self.rules < RULES_5 or accounts is None or not (bucket := self.accounts[accounts[by_credit]]).is_head:
             return None
         if self.rules >= RULES_9 and leg.event.kind == Kind.REVERSE:
-            return None  # `_check_buckets_cover_reversal` has checked it.
+            return None  # `_check_buckets_can_prepare` has checked it.
         available = self.available_to_credit(bucket) if by_credit else self.available_to_debit(bucket)
         return Underfunded(reason) if max(0, available) < leg.amount + leg.returned else None
 
-    def _check_buckets_cover_reversal(self, local_event: Event) -> Underfunded | None:
-        """Check that a participant's buckets of split accounts with a limit cover a full reversal."""
-        if self.rules < RULES_9 or local_event.kind != Kind.REVERSE or local_event.flags & Flag.FORCE:
+    def _check_buckets_can_prepare(self, local_event: Event) -> Underfunded | None:
+        """Check that a participant's limited buckets cover a transfer whose amount the coordinator determines.
+
+        A bucket need not cover more than a marked account has.
+        """
+        if self.rules < (RULES_9 if local_event.kind == Kind.REVERSE else RULES_12) or local_event.flags & Flag.FORCE:
             return None
-        for account_id, limit, available, reason in (
-            (local_event.credit, _DEBITS_LIMITED, self.available_to_debit, Outcome.INSUFFICIENT_FUNDS),
-            (local_event.debit, _CREDITS_LIMITED, self.available_to_credit, Outcome.CREDIT_LIMIT_EXCEEDED),
-        ):
+        amount = self._amount_to_prepare_max(local_event)
+        for side, account_id in enumerate(self._order_accounts(local_event)):
             account = self.accounts[account_id]
-            is_insufficient = max(0, available(account)) < self._amount_to_prepare_max(local_event)
-            if account.is_head and account.flags & limit and is_insufficient:
-                return Underfunded(reason)
+            if account.is_head and account.flags & SIDE_LIMIT_FLAGS[side]:
+                amount = self._cap_at_whole_available(account_id, side, amount)
+                if max(0, self.local_available(account, side)) < amount:
+                    return Underfunded(LIMIT_OUTCOMES[side])
         return None
+
+    def _cap_at_whole_available(self, account_id: bytes, side: int, amount: int) -> int:
+        available = self.whole_available(account_id, side)
+        return amount if available is None else min(amount, max(0, available))
 
     def has_outdated_route(self, leg: StepLeg) -> bool:
         """Return whether a single transfer reached this participant only because its router does not know of a split.
 
-        A router that knows of the split runs the transfer in one group, unless it is a balancing transfer or follows an
-        original transfer that ran here.
+        A router that knows of the split runs the transfer in one group, unless it follows an original transfer that
+        ran here. Before format version 12, a balancing transfer was exempt too.
         """
         event = leg.event
-        if self.rules < RULES_9 or event.flags & _BALANCING:
+        if self.rules < (RULES_12 if event.flags & _BALANCING else RULES_9):
             return False
         accounts = (self.accounts.get(account_id) for account_id in self.find_leg_accounts(event, leg.side) or ())
         has_bucket = any(account is not None and account.is_head for account in accounts)
@@ -265,6 +273,9 @@ class LegRules(LedgerRules):
             self.accounts[account_id] for account_id in self._order_accounts(local_event)
         )
         amount = self._amount_to_prepare_max(local_event)
+        for side, account_id in enumerate(self._order_accounts(local_event)):
+            if self.accounts[account_id].flags & SIDE_LIMIT_FLAGS[side] and not local_event.flags & Flag.FORCE:
+                amount = self._cap_at_whole_available(account_id, side, amount)
         for account, used_amount, limit, available in (
             (debited_account, debited_account.debits.used, _DEBITS_LIMITED, self.available_to_debit(debited_account)),
             (

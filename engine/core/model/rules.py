@@ -9,13 +9,15 @@ from typing import Final, NamedTuple
 
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
 from engine.core.limit_zones import SELECT_BUSINESS_DAYS, LimitZones, default_zone, find_zone_period_ends
-from engine.core.log_record import FORMAT_VERSION, RULES_2
+from engine.core.log_record import FORMAT_VERSION, RULES_2, RULES_12
 from engine.core.model.state import ModelAccount, StoredRecord
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.placement import compute_account_slot
 from engine.core.record_objects import Event
 from engine.core.records import AMOUNT_ALL, BALANCE_BITS, DEPENDENT_KINDS, RECORD_WORDS, AccountFlag, Flag, Kind
 from engine.core.settings import Settings
+from engine.core.split.marks import AccountMark, ResolvedMark, resolve_mark
+from engine.core.split.pools import AccountCounters, BucketBalances
 from engine.core.velocity_limits import (
     NO_LIMIT,
     VELOCITY_FLAGS,
@@ -40,6 +42,8 @@ STATUS_FLAGS: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
 _DEBIT_REFUSALS: Final = (Outcome.DEBIT_ACCOUNT_UNKNOWN, Outcome.DEBIT_ACCOUNT_OF_ANOTHER_LEDGER)
 _CREDIT_REFUSALS: Final = (Outcome.CREDIT_ACCOUNT_UNKNOWN, Outcome.CREDIT_ACCOUNT_OF_ANOTHER_LEDGER)
 _BALANCING_FLAGS: Final = (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)
+SIDE_LIMIT_FLAGS: Final = (AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
+LIMIT_OUTCOMES: Final = (Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_LIMIT_EXCEEDED)
 _VELOCITY_OUTCOMES: Final = (
     (Outcome.DEBIT_PAYMENT_MAX_EXCEEDED, Outcome.DEBIT_DAY_MAX_EXCEEDED, Outcome.DEBIT_MONTH_MAX_EXCEEDED),
     (Outcome.CREDIT_PAYMENT_MAX_EXCEEDED, Outcome.CREDIT_DAY_MAX_EXCEEDED, Outcome.CREDIT_MONTH_MAX_EXCEEDED),
@@ -75,6 +79,8 @@ class BalancingSide(NamedTuple):
     used: int
     reason: Outcome
     """The outcome that an amount above the available balance would get."""
+    is_complete: bool = True
+    """False if `available` is only the part of a split account's balance that the local bucket is sure of."""
 
 
 class InDoubt(NamedTuple):
@@ -117,6 +123,19 @@ class LedgerRules:
         self.zones: LimitZones = ()
         self.velocity_account_count = 0
         """The number of accounts that have ever had velocity limits."""
+        self.marks: dict[bytes, ResolvedMark] = {}
+        """The marks of split accounts in the current log record, by account id."""
+
+    def set_marks(self, marks: Iterable[AccountMark]) -> None:
+        """Adopt the marks of the log record that is applied next. They stay in force until the next call."""
+        self.marks = {}
+        for mark in marks:
+            if (head := self.accounts.get(mark.account)) is not None and head.is_head:
+                counters, returned_total = AccountCounters(*head.counters), self.accounts[head.partner].returned_total
+                bucket = BucketBalances(
+                    self.group, head.flags, counters, overdraft=head.overdraft, given_back=returned_total
+                )
+                self.marks[mark.account] = resolve_mark(mark, bucket)
 
     # ---- Validation ----
 
@@ -297,7 +316,7 @@ class LedgerRules:
         credited, which a REVERSE swaps.
         """
         tightest_side = min(self._list_balancing_sides(event), key=lambda side: side.available, default=None)
-        if tightest_side is not None and tightest_side.available < event.amount and tightest_side.account.is_head:
+        if tightest_side is not None and tightest_side.available < event.amount and not tightest_side.is_complete:
             return Underfunded(tightest_side.reason)  # Other buckets may have the remaining amount.
         if tightest_side is not None and tightest_side.available < event.amount:
             account_id = event.debit if tightest_side.reason == Outcome.INSUFFICIENT_FUNDS else event.credit
@@ -317,19 +336,36 @@ class LedgerRules:
             )
         if event.flags & Flag.FORCE:
             return None
-        debited_account, credited_account = (credit, debit) if is_reversal else (debit, credit)
-        account_ids = (event.credit, event.debit) if is_reversal else (event.debit, event.credit)
-        if debited_account.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS and amount > self.available_to_debit(
-            debited_account
-        ):
-            shortfall = amount - self.available_to_debit(debited_account)
-            return self._build_limit_refusal(account_ids[0], shortfall, Outcome.INSUFFICIENT_FUNDS)
-        if credited_account.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS and amount > self.available_to_credit(
-            credited_account
-        ):
-            shortfall = amount - self.available_to_credit(credited_account)
-            return self._build_limit_refusal(account_ids[1], shortfall, Outcome.CREDIT_LIMIT_EXCEEDED)
-        return None
+        debited_id, credited_id = (event.credit, event.debit) if is_reversal else (event.debit, event.credit)
+        return self._check_limit(debited_id, 0, amount) or self._check_limit(credited_id, 1, amount)
+
+    def _check_limit(self, account_id: bytes, side: int, amount: int) -> Refusal | None:
+        """Check an amount against the balance limit of an account's debits (side 0) or credits (side 1).
+
+        The refusal is provisional if undecided cross-group transactions, or a split account's other buckets, could
+        cover the shortfall.
+        """
+        account, reason = self.accounts[account_id], LIMIT_OUTCOMES[side]
+        if not account.flags & SIDE_LIMIT_FLAGS[side]:
+            return None
+        available = self.whole_available(account_id, side)
+        if available is not None and amount > available:
+            return InDoubt(reason) if amount - available <= sum(self.sum_undecided(account_id)) else reason
+        return Underfunded(reason) if amount > self.local_available(account, side) else None
+
+    def local_available(self, account: ModelAccount, side: int) -> int:
+        """Return what this group can spend of an account's debits (side 0) or credits (side 1)."""
+        return self.available_to_credit(account) if side else self.available_to_debit(account)
+
+    def whole_available(self, account_id: bytes, side: int) -> int | None:
+        """Return what a whole account can spend on one side, or None if the account is split and has no mark."""
+        account = self.accounts[account_id]
+        if not account.is_head:
+            return self.local_available(account, side)
+        if account_id not in self.marks:
+            return None
+        head_amount = account.available_to_credit() if side else account.available_to_debit()
+        return head_amount + self.marks[account_id].elsewhere[side]
 
     def _overflows(self, account: ModelAccount, used_amount: int) -> bool:
         """Return whether a posted plus reserved total overflows an account side.
@@ -347,25 +383,13 @@ class LedgerRules:
         used_amount = getattr(self.accounts[account_id], side).used - getattr(self.sum_undecided(account_id), side)
         return InDoubt(reason) if used_amount + amount < BALANCE_BOUND else reason
 
-    def _build_limit_refusal(self, account_id: bytes, shortfall: int, reason: Outcome) -> Refusal:
-        """Return the refusal for a transfer that would break an account's balance limit.
-
-        The refusal is provisional if undecided cross-group transactions, or a split account's other buckets, could
-        cover the shortfall.
-        """
-        return (
-            InDoubt(reason)
-            if shortfall <= sum(self.sum_undecided(account_id))
-            else _mark_underfunded_if_bucket(self.accounts[account_id], reason)
-        )
-
     def sum_undecided(self, account_id: bytes) -> UndecidedAmounts:
         """Return the reserved amounts of an account that other groups may still post or return.
 
-        The amounts are zero for a bucket, because the router checks a split account across all groups. They are also
+        The amounts are zero for a bucket without a mark, because the other buckets matter too. They are also
         zero under format version 1, which had no in-doubt results.
         """
-        if self.rules < RULES_2 or self.accounts[account_id].partner:
+        if self.rules < RULES_2 or (self.accounts[account_id].partner and account_id not in self.marks):
             return UndecidedAmounts()
         prepared_amounts, overdue = self.in_doubt.get(account_id, UndecidedAmounts()), self._sum_overdue(account_id)
         return UndecidedAmounts(prepared_amounts.debits + overdue.debits, prepared_amounts.credits + overdue.credits)
@@ -438,16 +462,24 @@ class LedgerRules:
 
         An account in another group is omitted, because that group checks it.
         """
-        sides = []
-        if event.flags & Flag.BALANCING_DEBIT and event.kind == Kind.POST:
-            debit = self.accounts[event.debit]
-            available = max(0, self.available_to_debit(debit))
-            sides.append(BalancingSide(debit, available, debit.debits.used, Outcome.INSUFFICIENT_FUNDS))
-        if event.flags & Flag.BALANCING_CREDIT and event.kind == Kind.POST:
-            credit = self.accounts[event.credit]
-            available = max(0, self.available_to_credit(credit))
-            sides.append(BalancingSide(credit, available, credit.credits.used, Outcome.CREDIT_LIMIT_EXCEEDED))
+        sides = [
+            self._describe_balancing_side(account_id, side)
+            for side, account_id in enumerate((event.debit, event.credit))
+            if event.flags & _BALANCING_FLAGS[side] and event.kind == Kind.POST
+        ]
         return [side for side in sides if not side.account.flags & AccountFlag.TRANSIT]
+
+    def _describe_balancing_side(self, account_id: bytes, side: int) -> BalancingSide:
+        account = self.accounts[account_id]
+        available, is_complete = max(0, self.local_available(account, side)), not account.is_head
+        if account.is_head and self.rules >= RULES_12:
+            if not account.flags & SIDE_LIMIT_FLAGS[side]:
+                available = 0  # The other buckets may be negative.
+            if (whole_amount := self.whole_available(account_id, side)) is not None:
+                is_complete = self.marks[account_id].is_exact or whole_amount <= 0
+                available = max(0, whole_amount) if is_complete else min(available, whole_amount)
+        used_amount = (account.credits if side else account.debits).used
+        return BalancingSide(account, available, used_amount, LIMIT_OUTCOMES[side], is_complete)
 
     # ---- Execution ----
 
@@ -508,7 +540,7 @@ class LedgerRules:
         """For each split account among these, add to the local bucket's total of amounts that were reserved and then
         returned.
 
-        The total only grows. A router uses it to prove insufficient funds from bucket balances read at different times.
+        The total only grows. A recall uses it to bound the funds from bucket balances read at different times.
         """
         for account_id in account_ids or ():
             account = self.accounts[account_id]
@@ -683,14 +715,14 @@ class LedgerRules:
         ACCOUNT_NOT_EMPTY is certain if the account has a reservation that is not in doubt, or has no undecided amounts.
         """
         refusal = self._check_account_update(event)
-        if refusal not in (Outcome.ACCOUNT_NOT_EMPTY, Outcome.LIMIT_BELOW_USE):
+        if refusal is not Outcome.ACCOUNT_NOT_EMPTY and refusal is not Outcome.LIMIT_BELOW_USE:
             return refusal
         account, undecided_amounts = self.accounts[event.debit], self.sum_undecided(event.debit)
         has_decided_reservation = (account.debits.reserved, account.credits.reserved) != undecided_amounts
         is_certain = not any(undecided_amounts) or (has_decided_reservation and refusal == Outcome.ACCOUNT_NOT_EMPTY)
         return refusal if is_certain else InDoubt(refusal)
 
-    def _check_account_update(self, event: Event) -> Outcome | None:
+    def _check_account_update(self, event: Event) -> Refusal | None:
         if event.ledger not in self.ledgers:
             return Outcome.LEDGER_UNKNOWN
         if self.has_remote_home(event.debit):
@@ -706,6 +738,8 @@ class LedgerRules:
             return Outcome.ACCOUNT_VERSION_DIFFERS
         if account.flags & AccountFlag.CLOSED:
             return Outcome.ACCOUNT_CLOSED
+        if account.is_head and self.rules >= RULES_12:
+            return self._check_split_update(event, account)
         if event.flags & AccountFlag.CLOSED and not self._is_empty(account):
             return Outcome.ACCOUNT_NOT_EMPTY
         lowered_by = account.overdraft - event.amount
@@ -713,6 +747,19 @@ class LedgerRules:
         if headroom is not None and headroom < lowered_by > 0:
             return Outcome.LIMIT_BELOW_USE
         return Outcome.ACCOUNT_IS_SPLIT if account.is_head and _has_limit(decode_limits(event)) else None
+
+    def _check_split_update(self, event: Event, head: ModelAccount) -> Refusal | None:
+        """Validate a closing, a lower overdraft and velocity limits against a whole split account."""
+        if event.flags & AccountFlag.CLOSED:
+            if event.debit not in self.marks or not self.marks[event.debit].is_exact:
+                return Underfunded(Outcome.ACCOUNT_NOT_EMPTY)
+            for side, limit_flag in enumerate(SIDE_LIMIT_FLAGS):
+                if self.whole_available(event.debit, side) != (head.overdraft if head.flags & limit_flag else 0):
+                    return Outcome.ACCOUNT_NOT_EMPTY
+        lowered_by, limited_side = head.overdraft - event.amount, int(bool(head.flags & SIDE_LIMIT_FLAGS[1]))
+        if lowered_by > 0 and (refusal := self._check_limit(event.debit, limited_side, lowered_by)) is not None:
+            return Underfunded(Outcome.LIMIT_BELOW_USE) if isinstance(refusal, Underfunded) else Outcome.LIMIT_BELOW_USE
+        return Outcome.ACCOUNT_IS_SPLIT if _has_limit(decode_limits(event)) else None
 
     def headroom(self, account: ModelAccount) -> int | None:
         """Return how much more an account's balance limit allows to be debited or credited, or None if it has no such
@@ -785,10 +832,3 @@ class LedgerRules:
 
 def _has_limit(limits: Iterable[int | None]) -> bool:
     return any(limit not in (None, NO_LIMIT) for limit in limits)
-
-
-def _mark_underfunded_if_bucket(account: ModelAccount, reason: Outcome) -> Outcome | Underfunded:
-    """Return a refusal reason, made provisional (`Underfunded`) if the account is split and its other buckets may have
-    funds.
-    """
-    return Underfunded(reason) if account.is_head else reason

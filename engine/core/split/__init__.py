@@ -1,7 +1,6 @@
-"""Pure logic for split accounts: routing, arithmetic over buckets, and rebalancing.
+"""Pure logic for split accounts: routing, arithmetic over buckets, and marks.
 
 A split account has one *bucket* in every group, so that a transfer with it runs inside one group. `buckets` chooses
-that group, `pools` computes what the buckets can spend together and proves refusals, and `rebalancer` chooses
-background moves between buckets. The `router.split` package explains the whole mechanism, and
-docs/internals/split-accounts.md gives the reasons.
+that group, `pools` computes what the buckets can spend together, and `marks` carries that amount into a log record.
+`engine.service.recall` explains the whole mechanism, and docs/internals/split-accounts.md gives the reasons.
 """

@@ -15,7 +15,8 @@ import numpy.typing as npt
 
 from engine.core.cross_group.plan import LegGroups
 from engine.core.record_objects import Event, pack
-from engine.core.records import AccountFlag, Kind
+from engine.core.records import AccountFlag, Kind, Words
+from engine.core.split.pools import AccountCounters, BucketBalances
 
 INTERNAL_PREFIX: Final = b"\xff" * 8
 """The first eight bytes of the id of every system-owned account."""
@@ -32,6 +33,10 @@ BUCKET_COPIED_FLAGS: Final = (
     | AccountFlag.CLOSED
 )
 """The account flags that are copied from a split account's home group to its buckets in the other groups."""
+_BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
+_LOW_HALF: Final = np.uint64(0xFFFFFFFF)
+_PARTNER_SHIFT: Final = np.uint64(32)
+_GROUP_SHIFT: Final = np.uint64(48)
 
 
 class AccountPresence(IntEnum):
@@ -142,6 +147,42 @@ def build_bucket_row(account: bytes, *, ledger: int, code: int, flags: int, vers
 def view_bucket_states(data: bytes) -> npt.NDArray[np.void]:
     """Return a view of the `buckets` field of a ReadBuckets response, shape (n,), dtype `BUCKET_STATE`."""
     return np.frombuffer(data, BUCKET_STATE)
+
+
+def read_states_at(accounts: Words, group: int, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.void]:
+    """Return the `BUCKET_STATE` of the split or ordinary accounts at the indexes `rows` of a group's account table."""
+    heads = accounts[rows]
+    words = np.zeros((len(rows), BUCKET_STATE.itemsize // 8), np.uint64)
+    is_split = (heads[:, 14] & _BUCKET) != 0
+    presence = np.where(is_split, np.uint64(AccountPresence.BUCKET), np.uint64(AccountPresence.ACCOUNT))
+    words[:, 0:2], words[:, 4] = heads[:, 0:2], heads[:, 13]
+    words[:, 5] = heads[:, 14] & _LOW_HALF | presence << _PARTNER_SHIFT | np.uint64(group) << _GROUP_SHIFT
+    words[:, 7:9], words[:, 11:19] = heads[:, 10:12], heads[:, 2:10]
+    shares = accounts[(heads[is_split, 14] >> _PARTNER_SHIFT).astype(np.int64) - 1]
+    words[is_split, 2:4], words[is_split, 6], words[is_split, 9:11] = shares[:, 0:2], shares[:, 15], shares[:, 10:12]
+    words[is_split, 19:27] = shares[:, 2:10]
+    return words.view(BUCKET_STATE).reshape(-1)
+
+
+class BucketReport(NamedTuple):
+    """One group's report of an account: whether it exists there, its settings and its bucket's balances."""
+
+    presence: AccountPresence
+    ledger: int
+    code: int
+    version: int
+    epoch: int
+    share_id: bytes
+    bucket: BucketBalances
+
+
+def parse_bucket_report(entry: np.void) -> BucketReport:
+    """Convert one `BUCKET_STATE` entry."""
+    _, _, ledger, version, code, flags, presence, group, epoch, *words = entry.item()
+    overdraft, given_back, *counters = (low | high << 64 for low, high in zip(words[::2], words[1::2], strict=True))
+    head_counters, share_counters = AccountCounters(*counters[:4]), AccountCounters(*counters[4:])
+    bucket = BucketBalances(group, flags, head_counters, share_counters, overdraft, given_back)
+    return BucketReport(AccountPresence(presence), ledger, code, version, epoch, entry["share_id"].tobytes(), bucket)
 
 
 class AccountPlacement(NamedTuple):

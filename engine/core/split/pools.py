@@ -1,11 +1,11 @@
-"""Arithmetic over the buckets of a split account: what they can spend, which moves fund a bucket, and refusal proofs.
+"""Arithmetic over the buckets of a split account: what they can spend, and which moves fund a bucket.
 
 The functions are pure and work on *readings*. A reading holds every group's report of its bucket. The groups respond at
 different moments while money moves, so a reading is not a snapshot. However, each bucket's total inflow and total
 outflow only grow. Two consecutive readings therefore give a bound on what the account could spend between them.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
 
@@ -43,6 +43,8 @@ class BucketBalances(NamedTuple):
 
     Debit and credit reservations are added together.
     """
+    undecided: int = 0
+    """The head's reserved debits and credits that other groups may still post or return. Only a recall reads it."""
 
 
 BucketReading = Sequence[BucketBalances]
@@ -68,9 +70,12 @@ def spendable_amount(bucket: BucketBalances, side: AccountSide) -> int:
 
     On a side with a balance limit, the amount is negative only after a transfer with the FORCE flag.
     """
-    return sum(
-        _inflow(counters, side) - _outflow(counters, side) for counters in (bucket.head, bucket.share)
-    ) + _overdraft(bucket, side)
+    return head_available(bucket, side) + _inflow(bucket.share, side) - _outflow(bucket.share, side)
+
+
+def head_available(bucket: BucketBalances, side: AccountSide) -> int:
+    """Return one bucket's part of what the whole account can spend, which moves between buckets do not change."""
+    return _inflow(bucket.head, side) - _outflow(bucket.head, side) + _overdraft(bucket, side)
 
 
 def reserved_in_bucket(bucket: BucketBalances, side: AccountSide) -> int:
@@ -83,23 +88,6 @@ def total_spendable(buckets: BucketReading, side: AccountSide) -> int:
     return sum(spendable_amount(bucket, side) for bucket in buckets)
 
 
-def can_gather(buckets: BucketReading, side: AccountSide, group: int, amount: int) -> bool:
-    """Return whether moves between buckets can supply `amount` to the debit or credit `side` of the bucket in `group`.
-
-    No bucket may end up negative on that side. If the account has its balance limit on the opposite side, an amount on
-    this side is a debt. A debt needs an overdraft, which only the bucket in the account's home group has.
-    """
-
-    def spendable_max(bucket: BucketBalances) -> int:
-        return max(
-            spendable_amount(bucket, side),
-            bucket.overdraft - bucket.head.debits_reserved - bucket.head.credits_reserved,
-        )
-
-    limited_buckets = (bucket for bucket in buckets if limited_side(bucket.flags) not in (None, side))
-    return all(spendable_max(bucket) >= (amount if bucket.group == group else 0) for bucket in limited_buckets)
-
-
 def spendable_upper_bound(first: BucketReading, second_reading: BucketReading, side: AccountSide) -> int:
     """Return an upper bound on what a whole split account could spend at some time between two reads of its buckets.
 
@@ -108,8 +96,13 @@ def spendable_upper_bound(first: BucketReading, second_reading: BucketReading, s
     counted, so moves between buckets do not affect the bound.
     """
     overdraft = max(sum(_overdraft(bucket, side) for bucket in buckets) for buckets in (first, second_reading))
-    inflow = sum(_inflow(bucket.head, side) + bucket.given_back for bucket in second_reading)
+    inflow = sum(cumulative_inflow(bucket, side) for bucket in second_reading)
     return inflow + overdraft - sum(cumulative_outflow(bucket, side) for bucket in first)
+
+
+def cumulative_inflow(bucket: BucketBalances, side: AccountSide) -> int:
+    """Return the total that callers have ever paid in or returned for one side of a bucket. It never decreases."""
+    return _inflow(bucket.head, side) + bucket.given_back
 
 
 def cumulative_outflow(bucket: BucketBalances, side: AccountSide) -> int:
@@ -123,18 +116,6 @@ def readings_agree(first: BucketReading, second_reading: BucketReading) -> bool:
     If so, no caller's transfer changed any bucket in between, and the reads form a true snapshot.
     """
     return _caller_totals(first) == _caller_totals(second_reading)
-
-
-def had_only_inflow(first: BucketReading, second_reading: BucketReading, side: AccountSide) -> bool:
-    """Return whether the funds on one side of a split account can only have grown between two reads of its buckets.
-
-    That is the case if nothing was spent, reserved or returned on that side and no overdraft changed.
-    """
-    totals_before, totals_after = (
-        sorted((bucket.group, _outflow(bucket.head, side), bucket.given_back, bucket.overdraft) for bucket in buckets)
-        for buckets in (first, second_reading)
-    )
-    return totals_before == totals_after
 
 
 class BucketMove(NamedTuple):
@@ -163,28 +144,6 @@ def plan_funding_moves(spendable: Mapping[int, int], required: Mapping[int, int]
     return [
         BucketMove(source, destination, amount) for (source, destination), amount in sorted(moves.items()) if amount > 0
     ]
-
-
-def plan_debt_moves(spendable: Mapping[int, int]) -> list[BucketMove]:
-    """Return the moves that bring negative buckets back to zero, as far as the account's other buckets can pay.
-
-    A bucket becomes negative through a transfer with the FORCE flag, which ignores the balance limit.
-    """
-    spare, moves = dict(spendable), dict[tuple[int, int], int]()
-    for destination in sorted(spendable):
-        _cover_deficit(spare, destination, moves)
-    return [BucketMove(source, destination, amount) for (source, destination), amount in sorted(moves.items())]
-
-
-def combine_moves(moves: Iterable[BucketMove]) -> list[BucketMove]:
-    """Merge moves that have the same source and destination.
-
-    Two such moves in one round would get the same id, and the second would be treated as a retry.
-    """
-    amounts = dict[tuple[int, int], int]()
-    for move in moves:
-        amounts[move.source, move.destination] = amounts.get((move.source, move.destination), 0) + move.amount
-    return [BucketMove(source, destination, amount) for (source, destination), amount in sorted(amounts.items())]
 
 
 def _cover_deficit(spare: dict[int, int], destination: int, moves: dict[tuple[int, int], int]) -> None:
@@ -221,7 +180,7 @@ def plan_moves_to_home(home: int, buckets: BucketReading) -> list[BucketMove]:
     )
     for bucket in buckets:
         side = limited_side(bucket.flags)
-        bucket_funds = _posted_balance(bucket) if side is None else spendable_amount(bucket, side)
+        bucket_funds = bucket_balance(bucket) if side is None else spendable_amount(bucket, side)
         debt_payment = max(0, -bucket_funds) if side is None else min(max(0, -bucket_funds), home_funds)
         if bucket.group != home and bucket_funds > 0:
             moves.append(BucketMove(bucket.group, home, bucket_funds))
@@ -233,15 +192,11 @@ def plan_moves_to_home(home: int, buckets: BucketReading) -> list[BucketMove]:
 
 def bucket_balance(bucket: BucketBalances) -> int:
     """Return a bucket's posted credits minus its posted debits, including moves between buckets."""
-    return _posted_balance(bucket)
-
-
-def _posted_balance(bucket: BucketBalances) -> int:
     return sum(counters.credits_posted - counters.debits_posted for counters in (bucket.head, bucket.share))
 
 
-def _caller_totals(buckets: BucketReading) -> list[tuple[int, AccountCounters, int]]:
-    return sorted((bucket.group, bucket.head, bucket.given_back) for bucket in buckets)
+def _caller_totals(buckets: BucketReading) -> list[tuple[int, AccountCounters, int, int]]:
+    return sorted((bucket.group, bucket.head, bucket.given_back, bucket.overdraft) for bucket in buckets)
 
 
 def _overdraft(bucket: BucketBalances, side: AccountSide) -> int:

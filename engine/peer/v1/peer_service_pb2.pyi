@@ -55,7 +55,7 @@ class MakeBucketsResponse(_message.Message):
     def __init__(self, results: _Optional[bytes] = ..., log_index: _Optional[int] = ...) -> None: ...
 
 class ReadBucketsRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "ids", "from_epoch", "page_size", "whole", "asking")
+    __slots__ = ("cluster_id", "group", "ids", "from_epoch", "page_size", "whole", "asking", "recall")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     IDS_FIELD_NUMBER: _ClassVar[int]
@@ -63,6 +63,7 @@ class ReadBucketsRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     WHOLE_FIELD_NUMBER: _ClassVar[int]
     ASKING_FIELD_NUMBER: _ClassVar[int]
+    RECALL_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     ids: bytes
@@ -70,19 +71,66 @@ class ReadBucketsRequest(_message.Message):
     page_size: int
     whole: bool
     asking: bytes
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., ids: _Optional[bytes] = ..., from_epoch: _Optional[int] = ..., page_size: _Optional[int] = ..., whole: _Optional[bool] = ..., asking: _Optional[bytes] = ...) -> None: ...
+    recall: Recall
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., ids: _Optional[bytes] = ..., from_epoch: _Optional[int] = ..., page_size: _Optional[int] = ..., whole: _Optional[bool] = ..., asking: _Optional[bytes] = ..., recall: _Optional[_Union[Recall, _Mapping]] = ...) -> None: ...
+
+class Recall(_message.Message):
+    __slots__ = ("group", "ticket", "is_judging", "seals", "unseals", "owing_ids")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    TICKET_FIELD_NUMBER: _ClassVar[int]
+    IS_JUDGING_FIELD_NUMBER: _ClassVar[int]
+    SEALS_FIELD_NUMBER: _ClassVar[int]
+    UNSEALS_FIELD_NUMBER: _ClassVar[int]
+    OWING_IDS_FIELD_NUMBER: _ClassVar[int]
+    group: int
+    ticket: int
+    is_judging: bool
+    seals: bool
+    unseals: bool
+    owing_ids: bytes
+    def __init__(self, group: _Optional[int] = ..., ticket: _Optional[int] = ..., is_judging: _Optional[bool] = ..., seals: _Optional[bool] = ..., unseals: _Optional[bool] = ..., owing_ids: _Optional[bytes] = ...) -> None: ...
 
 class ReadBucketsResponse(_message.Message):
-    __slots__ = ("buckets", "log_index", "as_of", "next_epoch")
+    __slots__ = ("buckets", "log_index", "as_of", "next_epoch", "supports_recall", "undecided", "is_busy", "allows_marks")
     BUCKETS_FIELD_NUMBER: _ClassVar[int]
     LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     AS_OF_FIELD_NUMBER: _ClassVar[int]
     NEXT_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    SUPPORTS_RECALL_FIELD_NUMBER: _ClassVar[int]
+    UNDECIDED_FIELD_NUMBER: _ClassVar[int]
+    IS_BUSY_FIELD_NUMBER: _ClassVar[int]
+    ALLOWS_MARKS_FIELD_NUMBER: _ClassVar[int]
     buckets: bytes
     log_index: int
     as_of: int
     next_epoch: int
-    def __init__(self, buckets: _Optional[bytes] = ..., log_index: _Optional[int] = ..., as_of: _Optional[int] = ..., next_epoch: _Optional[int] = ...) -> None: ...
+    supports_recall: bool
+    undecided: bytes
+    is_busy: bool
+    allows_marks: bool
+    def __init__(self, buckets: _Optional[bytes] = ..., log_index: _Optional[int] = ..., as_of: _Optional[int] = ..., next_epoch: _Optional[int] = ..., supports_recall: _Optional[bool] = ..., undecided: _Optional[bytes] = ..., is_busy: _Optional[bool] = ..., allows_marks: _Optional[bool] = ...) -> None: ...
+
+class MergeBucketsRequest(_message.Message):
+    __slots__ = ("cluster_id", "group", "account")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    group: int
+    account: bytes
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., account: _Optional[bytes] = ...) -> None: ...
+
+class MergeBucketsResponse(_message.Message):
+    __slots__ = ("moved", "moves", "unfinished_groups", "reserving_groups")
+    MOVED_FIELD_NUMBER: _ClassVar[int]
+    MOVES_FIELD_NUMBER: _ClassVar[int]
+    UNFINISHED_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    RESERVING_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    moved: _types_pb2.Uint128
+    moves: int
+    unfinished_groups: _containers.RepeatedScalarFieldContainer[int]
+    reserving_groups: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, moved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., moves: _Optional[int] = ..., unfinished_groups: _Optional[_Iterable[int]] = ..., reserving_groups: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class FindIdsRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "ids")

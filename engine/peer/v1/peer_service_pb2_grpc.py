@@ -51,6 +51,11 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadBucketsRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadBucketsResponse.FromString,
                 _registered_method=True)
+        self.MergeBuckets = channel.unary_unary(
+                '/engine.peer.v1.PeerService/MergeBuckets',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.MergeBucketsRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.MergeBucketsResponse.FromString,
+                _registered_method=True)
         self.FindIds = channel.unary_unary(
                 '/engine.peer.v1.PeerService/FindIds',
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.FindIdsRequest.SerializeToString,
@@ -111,6 +116,13 @@ class PeerServiceServicer:
 
     def ReadBuckets(self, request, context):
         """Reads this group's buckets of the given accounts, or all of its buckets. Linearizable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MergeBuckets(self, request, context):
+        """Moves the money of a split account's other buckets to this group, which must be its home. A retry is safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -186,6 +198,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.ReadBuckets,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadBucketsRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadBucketsResponse.SerializeToString,
+            ),
+            'MergeBuckets': grpc.unary_unary_rpc_method_handler(
+                    servicer.MergeBuckets,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.MergeBucketsRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.MergeBucketsResponse.SerializeToString,
             ),
             'FindIds': grpc.unary_unary_rpc_method_handler(
                     servicer.FindIds,
@@ -306,6 +323,33 @@ class PeerService:
             '/engine.peer.v1.PeerService/ReadBuckets',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadBucketsRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadBucketsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MergeBuckets(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/MergeBuckets',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.MergeBucketsRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.MergeBucketsResponse.FromString,
             options,
             channel_credentials,
             insecure,

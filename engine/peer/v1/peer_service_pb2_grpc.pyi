@@ -15,6 +15,7 @@ class PeerServiceStub:
     Step: grpc.UnaryUnaryMultiCallable[messages.StepRequest, messages.StepResponse]
     MakeBuckets: grpc.UnaryUnaryMultiCallable[messages.MakeBucketsRequest, messages.MakeBucketsResponse]
     ReadBuckets: grpc.UnaryUnaryMultiCallable[messages.ReadBucketsRequest, messages.ReadBucketsResponse]
+    MergeBuckets: grpc.UnaryUnaryMultiCallable[messages.MergeBucketsRequest, messages.MergeBucketsResponse]
     FindIds: grpc.UnaryUnaryMultiCallable[messages.FindIdsRequest, messages.FindIdsResponse]
     ReadReusedIds: grpc.UnaryUnaryMultiCallable[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
     AnnounceIds: grpc.UnaryUnaryMultiCallable[messages.AnnounceIdsRequest, messages.AnnounceIdsResponse]
@@ -28,6 +29,7 @@ class PeerServiceAsyncStub:
     Step: grpc.aio.UnaryUnaryMultiCallable[messages.StepRequest, messages.StepResponse]
     MakeBuckets: grpc.aio.UnaryUnaryMultiCallable[messages.MakeBucketsRequest, messages.MakeBucketsResponse]
     ReadBuckets: grpc.aio.UnaryUnaryMultiCallable[messages.ReadBucketsRequest, messages.ReadBucketsResponse]
+    MergeBuckets: grpc.aio.UnaryUnaryMultiCallable[messages.MergeBucketsRequest, messages.MergeBucketsResponse]
     FindIds: grpc.aio.UnaryUnaryMultiCallable[messages.FindIdsRequest, messages.FindIdsResponse]
     ReadReusedIds: grpc.aio.UnaryUnaryMultiCallable[messages.ReadReusedIdsRequest, messages.ReadReusedIdsResponse]
     AnnounceIds: grpc.aio.UnaryUnaryMultiCallable[messages.AnnounceIdsRequest, messages.AnnounceIdsResponse]
@@ -46,6 +48,9 @@ class PeerServiceServicer:
     def ReadBuckets(
         self, request: messages.ReadBucketsRequest, context: grpc.aio.ServicerContext[messages.ReadBucketsRequest, messages.ReadBucketsResponse]
     ) -> Awaitable[messages.ReadBucketsResponse]: ...
+    def MergeBuckets(
+        self, request: messages.MergeBucketsRequest, context: grpc.aio.ServicerContext[messages.MergeBucketsRequest, messages.MergeBucketsResponse]
+    ) -> Awaitable[messages.MergeBucketsResponse]: ...
     def FindIds(
         self, request: messages.FindIdsRequest, context: grpc.aio.ServicerContext[messages.FindIdsRequest, messages.FindIdsResponse]
     ) -> Awaitable[messages.FindIdsResponse]: ...

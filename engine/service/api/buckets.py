@@ -1,6 +1,6 @@
 """Creates, reads and checks this group's buckets. A bucket holds one group's part of a split account's balance."""
 
-from collections import Counter
+import asyncio
 from collections.abc import Container
 from typing import Final, NamedTuple
 
@@ -10,23 +10,28 @@ import numpy.typing as npt
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step
+from engine.core.kernel.reservations import REMAINING
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import RECORD_BYTES, RECORD_DTYPE, AccountFlag, Words, extract_kinds
 from engine.core.records import Kind as RecordKind
-from engine.core.split.buckets import BUCKET_COPIED_FLAGS, BUCKET_STATE, AccountPresence
+from engine.core.split.buckets import BUCKET_COPIED_FLAGS, BUCKET_STATE, AccountPresence, read_states_at
+from engine.core.split.pools import AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.core.validation import faults_of
-from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest, ReadBucketsResponse
+from engine.peer.v1.peer_service_pb2 import MergeBucketsResponse, ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.batch import require_count
 from engine.rpc.checks import spread_over_chains
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, after_unknown, invalid, with_item_index
 from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.responses import BatchResponse
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_after_transactions
+from engine.service.recall.peers import REPEAT_AFTER_S
+from engine.service.recall.turns import TURN_S_MAX
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, Submission
 from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.journal.step_rows import read_row_steps
+from postingengine.amounts import uint128
 from postingengine.v1.types_pb2 import Consistency
 
 BUCKETS_PAGE_MAX: Final = 4096
@@ -34,13 +39,11 @@ BUCKETS_PAGE_MAX: Final = 4096
 ACCOUNTS_PER_SCAN: Final = 1 << 18
 """Number of accounts scanned per apply-thread job, which takes a few milliseconds."""
 _STATE_WORDS: Final = BUCKET_STATE.itemsize // 8
-_FLAGS_SHIFT: Final = np.uint64(16)
 _PARTNER_SHIFT: Final = np.uint64(32)
 _GROUP_SHIFT: Final = np.uint64(48)
-_LOW_HALF: Final = np.uint64(0xFFFFFFFF)
-_BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 _SHARE: Final = np.uint64(AccountFlag.SHARE << 16)
 _ALL_64_BITS: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
+_UINT128_MAX: Final = (1 << 128) - 1
 _BALANCE_LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 _UNUSED_FIELDS: Final = ("amount_low", "amount_high", "effective_at", "timestamp", "outcome", "leg")
 _BUCKET_MISSING_FAULT: Final = Fault(
@@ -96,7 +99,7 @@ class BucketIndex:
         start_index = int(np.searchsorted(epochs, np.uint64(from_epoch)))
         heads = (rows[shares[start_index : start_index + size], 14] >> _PARTNER_SHIFT).astype(np.int64) - 1
         end = start_index + size
-        return BucketPage(_states_at(book, heads), int(epochs[end]) if end < len(epochs) else 0)
+        return BucketPage(read_states_at(rows, book.group, heads), int(epochs[end]) if end < len(epochs) else 0)
 
 
 async def make_buckets(
@@ -151,17 +154,99 @@ async def read_buckets(
     def job() -> ReadBucketsResponse:
         return _build_response(replica, BucketPage(read_bucket_states(replica.machine.book, ids), 0))
 
+    if request.HasField("recall"):
+        return await read_for_recall(replica, request, deadline_s)
     if not request.whole:
-        return await replica.read(Consistency(), deadline_s, job)
-    requester_ids = {request.asking[offset : offset + ID_BYTES] for offset in range(0, len(request.asking), ID_BYTES)}
-    replica.deadlock_detector.awaiting_proof.update(requester_ids)
-    try:
-        return await read_after_transactions(
+        response = await replica.read(Consistency(), deadline_s, job)
+    else:
+        requester_ids = set(_split_ids(request.asking))
+        response = await read_after_transactions(
             replica, Consistency(), deadline_s, lambda: _find_unsettled(replica, ids, requester_ids), job
         )
-    finally:
-        if requester_ids:
-            replica.deadlock_detector.awaiting_proof -= Counter(requester_ids)
+    response.allows_marks = replica.recalls.rules.allow_marks()
+    return response
+
+
+async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadline_s: float) -> ReadBucketsResponse:
+    """Read buckets for a round of a recall, after this leader's earlier rounds have ended. Raises `CallFailed`."""
+    recall, turns, accounts = request.recall, replica.recalls.turns, _split_ids(request.ids)
+    ids: Words = np.frombuffer(request.ids, "<u8").reshape(-1, 2)
+    if recall.unseals:
+        turns.seals.end(accounts, recall.group)
+        return ReadBucketsResponse()
+    if not replica.is_leader:
+        raise CallFailed(replica.not_leader_fault())
+    is_busy = False
+    if recall.group != replica.identity.group:
+        owing_accounts = _split_ids(recall.owing_ids)
+        turns.debts.end(set(accounts).difference(owing_accounts), recall.group)
+        turns.debts.renew(owing_accounts, recall.group)
+        is_busy = await turns.admit((recall.ticket, recall.group), accounts, is_judging=recall.is_judging)
+    if recall.seals:
+        turns.seals.renew(accounts, recall.group)
+        unsettled = await replica.read(CURRENT_STATE, deadline_s, lambda: _find_unsettled(replica, ids, ()))
+        await replica.transaction_waiter.wait_until_finished(unsettled, asyncio.get_running_loop().time() + TURN_S_MAX)
+
+    def read() -> ReadBucketsResponse:
+        response = _build_response(replica, BucketPage(read_bucket_states(replica.machine.book, ids), 0))
+        response.supports_recall, response.is_busy = True, is_busy
+        response.undecided = b"".join(
+            min(_sum_undecided(replica, row), _UINT128_MAX).to_bytes(ID_BYTES, "little")
+            for row in replica.machine.book.locate_accounts(ids).tolist()
+        )
+        return response
+
+    return await replica.read(Consistency(), deadline_s, read)
+
+
+def _sum_undecided(replica: Replica, account_row: int) -> int:
+    """Return an account's prepared debits and credits, plus its overdue reservations that another group must expire."""
+    if account_row < 0:
+        return 0
+    book = replica.machine.book
+    now_ns = max(replica.now_ns(), book.last_timestamp_ns)
+    reservation_rows = -1 - replica.machine.find_overdue_on(np.array([account_row]), now_ns)[:, 0]
+    overdue_amounts = book.tables.reservations[reservation_rows, REMAINING : REMAINING + 2]
+    amounts = np.concatenate((book.tables.in_doubt[account_row].reshape(2, 2), overdue_amounts))
+    return sum(low | high << 64 for low, high in amounts.tolist())
+
+
+def _split_ids(ids: bytes) -> list[bytes]:
+    return [ids[offset : offset + ID_BYTES] for offset in range(0, len(ids), ID_BYTES)]
+
+
+async def merge_buckets(replica: Replica, account: bytes, deadline_s: float) -> MergeBucketsResponse:
+    """Make one attempt to move the money of a split account's other buckets to this group. Raises `CallFailed`."""
+    if len(account) != ID_BYTES:
+        raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, f"account must be {ID_BYTES} bytes", field="account"))
+    if not replica.is_leader or replica.recalls.rounds is None:
+        raise CallFailed(replica.not_leader_fault())
+    peers, home, loop = replica.recalls.rounds.peers, replica.identity.group, asyncio.get_running_loop()
+    timeout_s = max(REPEAT_AFTER_S, (deadline_s - loop.time()) / 2)
+    reading = await peers.read(ReadBucketsRequest(ids=account), timeout_s, lambda _: False, timeout_s)
+    reports, buckets = reading.reports.get(account, {}), reading.list_buckets(account)
+    if home not in reports:
+        return MergeBucketsResponse(unfinished_groups=sorted({*reports, *reading.silent_groups}))
+    side, moves = limited_side(reports[home].bucket.flags), plan_moves_to_home(home, buckets)
+    results = [
+        peers.start_move(reports[move.source], reports[move.destination], side or AccountSide.DEBIT, move.amount)
+        for move in moves
+    ]
+    if results:
+        await asyncio.wait(results, timeout=max(0.0, deadline_s - loop.time()))
+    posted_moves = [move for move, result in zip(moves, results, strict=True) if result.done() and result.result()]
+    failed_groups = {group for move in moves if move not in posted_moves for group in (move.source, move.destination)}
+    return MergeBucketsResponse(
+        moved=uint128(sum(move.amount for move in posted_moves)),
+        moves=len(posted_moves),
+        unfinished_groups=sorted(failed_groups.union(reading.silent_groups) - {home}),
+        reserving_groups=[
+            bucket.group
+            for bucket in buckets
+            if bucket.group != home
+            and any(reserved_in_bucket(bucket, own) for own in ([side] if side else AccountSide))
+        ],
+    )
 
 
 def _find_unsettled(replica: Replica, ids: Words, requester_ids: Container[bytes]) -> OpenReferences:
@@ -192,25 +277,8 @@ def read_bucket_states(book: LedgerState, ids: Words) -> npt.NDArray[np.void]:
     words[:, 5] = np.uint64(book.group) << _GROUP_SHIFT
     words[ids[:, 0] == _ALL_64_BITS, 5] |= np.uint64(AccountPresence.INTERNAL) << _PARTNER_SHIFT
     local_items = np.flatnonzero(account_indexes >= 0)
-    words[local_items] = _states_at(book, account_indexes[local_items]).view(np.uint64).reshape(-1, _STATE_WORDS)
-    return words.view(BUCKET_STATE).reshape(-1)
-
-
-def _states_at(book: LedgerState, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.void]:
-    """Return the balances and settings, as `BUCKET_STATE`, of the split or ordinary accounts at these account table
-    indexes.
-    """
-    accounts = book.account_rows()
-    heads = accounts[rows]
-    words = np.zeros((len(rows), _STATE_WORDS), np.uint64)
-    is_split = (heads[:, 14] & _BUCKET) != 0
-    presence = np.where(is_split, np.uint64(AccountPresence.BUCKET), np.uint64(AccountPresence.ACCOUNT))
-    words[:, 0:2], words[:, 4] = heads[:, 0:2], heads[:, 13]
-    words[:, 5] = heads[:, 14] & _LOW_HALF | presence << _PARTNER_SHIFT | np.uint64(book.group) << _GROUP_SHIFT
-    words[:, 7:9], words[:, 11:19] = heads[:, 10:12], heads[:, 2:10]
-    shares = accounts[(heads[is_split, 14] >> _PARTNER_SHIFT).astype(np.int64) - 1]
-    words[is_split, 2:4], words[is_split, 6], words[is_split, 9:11] = shares[:, 0:2], shares[:, 15], shares[:, 10:12]
-    words[is_split, 19:27] = shares[:, 2:10]
+    local_states = read_states_at(book.account_rows(), book.group, account_indexes[local_items])
+    words[local_items] = local_states.view(np.uint64).reshape(-1, _STATE_WORDS)
     return words.view(BUCKET_STATE).reshape(-1)
 
 

@@ -24,6 +24,8 @@ from engine.peer.v1.peer_service_pb2 import (
     KeepTextsResponse,
     MakeBucketsRequest,
     MakeBucketsResponse,
+    MergeBucketsRequest,
+    MergeBucketsResponse,
     ReadBucketsRequest,
     ReadBucketsResponse,
     ReadFingerprintsRequest,
@@ -39,7 +41,7 @@ from engine.rpc.message_parts import split_leading_field
 from engine.rpc.server import Context, deadline_s
 from engine.rpc.steps import ANY_PLACEMENT
 from engine.rpc.texts import read_texts
-from engine.service.api.buckets import BucketIndex, make_buckets, read_buckets
+from engine.service.api.buckets import BucketIndex, make_buckets, merge_buckets, read_buckets
 from engine.service.api.callers import (
     IDS_NOT_CLAIMED,
     caller_identity,
@@ -61,6 +63,7 @@ _Request: TypeAlias = (
     StepRequest
     | MakeBucketsRequest
     | ReadBucketsRequest
+    | MergeBucketsRequest
     | FindIdsRequest
     | ReadReusedIdsRequest
     | AnnounceIdsRequest
@@ -130,6 +133,11 @@ class PeerServicer:
         self._require_same_cluster(request)
         deadline = deadline_s(context, self._default_timeout_s)
         return await read_buckets(self._replica, self._directory, request, deadline)
+
+    async def MergeBuckets(self, request: MergeBucketsRequest, context: Context) -> MergeBucketsResponse:  # noqa: N802
+        """Move the money of a split account's other buckets to this group."""
+        self._require_same_cluster(request)
+        return await merge_buckets(self._replica, request.account, deadline_s(context, self._default_timeout_s))
 
     async def FindIds(self, request: FindIdsRequest, context: Context) -> FindIdsResponse:  # noqa: N802
         """Look up which ids this group has on record, with linearizable consistency and off the apply thread."""

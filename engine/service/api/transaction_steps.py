@@ -13,7 +13,7 @@ the transaction, and a new leader may not have applied every acknowledged record
 import asyncio
 from functools import partial
 from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -48,10 +48,26 @@ from engine.core.cross_group.step_responses import (
 )
 from engine.core.kernel.open_transactions import DIGEST, POSITION
 from engine.core.kernel.step_payload import are_single_transfer_steps
-from engine.core.records import FOLLOWED, LINKED_BIT, RECORD_BYTES, Flag, Kind, Words, extract_flags, extract_kinds
+from engine.core.records import (
+    FOLLOWED,
+    LINKED_BIT,
+    RECORD_BYTES,
+    Flag,
+    Kind,
+    Words,
+    as_words,
+    extract_flags,
+    extract_kinds,
+)
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.service.account_metadata import outdated_replicas
+from engine.service.api.underfunded_steps import (
+    StepBatchResult,
+    build_provisional_responses,
+    recall_steps,
+    screen_steps,
+)
 from engine.service.recovery.outbox import BlockingTransaction
 from engine.service.replica import Replica
 from engine.service.upgrade import resolved_plans_upgrade_fault, upgrade_fault
@@ -60,6 +76,8 @@ from engine.service.writing.step_queue import SingleStep, slice_steps, validates
 from engine.service.writing.submission import Caller, count_duplicate_prepares
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences, OpenTransaction
 from engine.storage.state_machine import StateMachine
+
+Flags = npt.NDArray[np.bool_]
 
 _ACCEPTED: Final = build_transition_table() != 0
 """Whether a cross-group transaction in a given state accepts a given two-phase commit step. Shape (states, steps)."""
@@ -73,17 +91,6 @@ MULTI_LEG_PER_JOB_MAX: Final = 64
 """Maximum number of multi-leg transactions read per apply-thread job, which takes about 20 ms."""
 
 _DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before the stored states were read; send the same steps again"
-
-
-class StepBatchResult(NamedTuple):
-    """The responses to a batch of two-phase commit steps, and the log index that they reflect."""
-
-    answers: StepResponses
-    log_index: int
-    """The log index that the responses reflect, or 0 if they report no transaction state.
-
-    Every reported state has been applied by this index.
-    """
 
 
 async def handle_steps(
@@ -191,18 +198,75 @@ async def _log_unless_in_doubt(
 async def _log_and_apply(
     replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
 ) -> StepBatchResult:
+    """Log and apply two-phase commit steps, with any recalls that their buckets of split accounts need."""
+    recalls = replica.recalls
+    if not recalls.rules.has_buckets or not (
+        recalls.pending_steps
+        or recalls.needs_attention(as_words(steps.row) if isinstance(steps, SingleStep) else steps.rows)
+    ):
+        return await _log_new_steps(replica, steps, caller, deadline_s)
+    record = steps.record() if isinstance(steps, SingleStep) else steps
+    is_held, needs_recall, use = screen_steps(replica, record)
+    is_logged = ~is_held & ~needs_recall
+    outcomes = StepBatchResult(build_provisional_responses(len(is_held), IN_DOUBT), 0)
+    if is_logged.any():
+        logged_outcomes = await _log_new_steps(replica, select_steps(record, is_logged), caller, deadline_s)
+        outcomes = _replace_outcomes(outcomes, is_logged, logged_outcomes)
+    if needs_recall.any():
+        recalled_outcomes = await _recall(replica, select_steps(record, needs_recall), caller, deadline_s)
+        outcomes = _replace_outcomes(outcomes, needs_recall, recalled_outcomes)
+    await recalls.pay_forced_debts(use, deadline_s)
+    return outcomes
+
+
+async def _log_new_steps(
+    replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
+) -> StepBatchResult:
     submission = await replica.step(steps, caller, deadline_s)
-    answers = submission.joined_responses()
-    if answers.entries["flags"].any():
-        replica.note_duplicates(count_duplicate_prepares(submission.record, answers.entries, replica.identity.group))
-        if (answers.entries["flags"] & IN_DOUBT).any():
-            await replica.steps_in_doubt.remember(submission.record, answers.entries)
-            await _handle_in_doubt(replica, submission.record, answers, caller)
-        if replica.deadlock_detector.awaiting_proof and _is_recovery_worker(caller):
-            await _report_blockers(
-                replica, submission.record, answers, _find_awaiting_proof(replica, submission.record, answers)
-            )
-    return StepBatchResult(answers, submission.log_index)
+    outcomes = StepBatchResult(submission.joined_responses(), submission.log_index)
+    if not (flags := outcomes.answers.entries["flags"]).any():
+        return outcomes
+    record = submission.record
+    replica.note_duplicates(count_duplicate_prepares(record, outcomes.answers.entries, replica.identity.group))
+    if (flags & IN_DOUBT).any():
+        await replica.steps_in_doubt.remember(record, outcomes.answers.entries)
+        await _handle_in_doubt(replica, record, outcomes.answers, caller)
+    if (is_underfunded := flags & SHORT != 0).any() and replica.recalls.rounds is not None:
+        recalled_outcomes = await _recall(replica, select_steps(record, is_underfunded), caller, deadline_s)
+        has_reason = (recalled_outcomes.answers.entries["flags"] & SHORT == 0) | (
+            recalled_outcomes.answers.entries["reason"] != 0
+        )
+        is_underfunded[is_underfunded] = has_reason  # A router of an earlier release needs the original reason.
+        if has_reason.any():
+            answers = _select_responses(recalled_outcomes.answers, has_reason)
+            outcomes = _replace_outcomes(outcomes, is_underfunded, recalled_outcomes._replace(answers=answers))
+    return outcomes
+
+
+async def _recall(replica: Replica, record: StepRecord, caller: Caller, deadline_s: float) -> StepBatchResult:
+    """Return the responses to steps that wait for a recall.
+
+    While the recall is running, a recovery worker receives SHORT, so that it aborts a transaction that stays blocked.
+    """
+    outcomes = await recall_steps(
+        replica, record, caller, deadline_s, SHORT if _is_recovery_worker(caller) else IN_DOUBT
+    )
+    entries = outcomes.answers.entries
+    if (is_in_doubt := (entries["flags"] & IN_DOUBT != 0) & (entries["reason"] != 0)).any():
+        blocked_steps, answers = select_steps(record, is_in_doubt), _select_responses(outcomes.answers, is_in_doubt)
+        await replica.steps_in_doubt.remember(blocked_steps, answers.entries)
+        await _handle_in_doubt(replica, blocked_steps, answers, caller)
+        entries[is_in_doubt] = answers.entries
+    return outcomes
+
+
+def _replace_outcomes(outcomes: StepBatchResult, is_replaced: Flags, replacements: StepBatchResult) -> StepBatchResult:
+    """Replace the responses to the steps that a mask selects."""
+    log_index = max(outcomes.log_index, replacements.log_index)
+    if is_replaced.all():
+        return StepBatchResult(replacements.answers, log_index)
+    kept_answers = _select_responses(outcomes.answers, ~is_replaced)
+    return StepBatchResult(_interleave_responses(is_replaced, replacements.answers, kept_answers), log_index)
 
 
 async def _handle_in_doubt(replica: Replica, record: StepRecord, answers: StepResponses, caller: Caller) -> None:
@@ -221,19 +285,6 @@ async def _handle_in_doubt(replica: Replica, record: StepRecord, answers: StepRe
 
 def _is_recovery_worker(caller: Caller) -> bool:
     return caller.epoch is None and caller.attempt > 1
-
-
-def _find_awaiting_proof(replica: Replica, record: StepRecord, answers: StepResponses) -> npt.NDArray[np.int64]:
-    """Return the indexes of the underfunded steps that are blocked by the open transactions on their bucket.
-
-    An underfunded step is not blocked while other buckets can fund it. It is blocked once its router has found the
-    whole account underfunded, because the proof of that refusal waits here for those transactions.
-    """
-    indexes = np.flatnonzero(answers.entries["flags"] & SHORT)
-    is_waiting = [
-        chain_id.tobytes() in replica.deadlock_detector.awaiting_proof for chain_id in record.steps["chain_id"][indexes]
-    ]
-    return indexes[np.array(is_waiting, np.bool_)]
 
 
 async def _report_blockers(
@@ -380,8 +431,6 @@ STEP_ROWS_MAX: Final = (LOG_RECORD_BYTES_MAX - (4 << 10)) // (RECORD_BYTES + 4 +
 
 Every later two-phase commit step must fit in one log record, even with an amount for each leg.
 """
-
-Flags = npt.NDArray[np.bool_]
 
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _IS_KNOWN_STEP: Final = np.zeros(256, np.bool_)

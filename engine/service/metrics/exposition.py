@@ -293,6 +293,10 @@ class NodeMetrics:
         yield gauge("step_queue_bytes", "Bytes of cross-group steps waiting to be logged.", step_bytes)
         step_age_s = max(batcher.steps.age_s, batcher.runs.age_s)
         yield gauge("step_queue_age_seconds", "Age of the oldest cross-group step waiting to be logged.", step_age_s)
+        rounds = self._replica.recalls.rounds
+        round_count, move_count = (0, 0) if rounds is None else (rounds.round_count, rounds.peers.move_count)
+        yield counter("recall_rounds", "Rounds in which this replica recalled a split account's buckets.", round_count)
+        yield counter("recall_moves", "Moves between buckets that this replica posted as the leader.", move_count)
         yield gauge("records_in_flight", "Log records proposed but not yet applied.", batcher.in_flight)
         yield counter(
             "refused_by_admission", "Transfers refused for overload; nothing was logged.", batcher.refused_rows

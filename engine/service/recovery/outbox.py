@@ -8,7 +8,7 @@ is halved until that command fails alone.
 
 import asyncio
 import logging
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, NamedTuple
 
@@ -96,8 +96,6 @@ class DeadlockDetector:
 
         The recovery worker sets this callback.
         """
-        self.awaiting_proof = Counter[bytes]()
-        """The ids of the transactions whose routers wait in this group to prove that a split account has too little."""
 
     def record_blocker(self, digest: bytes, blocker: BlockingTransaction, latency_ns: int = 0) -> None:
         """Record that `blocker` blocks the transaction whose hash is `digest`.

@@ -49,7 +49,7 @@ SHORTFALL_ABORT_AFTER_S: Final = 5.0
 """How long a bucket may stay underfunded for a transaction before the worker aborts the transaction.
 
 The time counts from when the worker first saw the shortfall. The worker also waits for the transaction's own deadline,
-because routers may be funding the bucket from slow groups.
+because a recall may be waiting for slow groups.
 
 The same limit applies to an in-doubt transaction that keeps this group from logging a cutover. This group accepts no
 step that involves the new group until then, and the transaction may be waiting for exactly such a step.

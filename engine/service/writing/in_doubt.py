@@ -5,14 +5,19 @@ outcome is recorded and the ids stay unused, so a caller never gets a refusal th
 deadline, the fault names the group that is being waited for. Later transfers of the same call that depend on an
 in-doubt transfer wait too, and are logged again after it (`engine.core.kernel.in_doubt`).
 
+A transfer that found a split account's bucket underfunded waits in the same way, for a recall of the other buckets
+(`engine.service.recall`).
+
 A two-phase commit step can be in doubt too. Its sender retries it, because other groups may be involved. To avoid
 logging every retry, the leader remembers which transactions a step waits for and repeats its response while they are
 open.
 """
 
 import asyncio
+import hashlib
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -24,10 +29,16 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Kind, Words, extract_kinds
 from engine.replication.interface import NEVER_HEARD_S, LogStatus
 from engine.rpc.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
-from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, after_unknown, unavailable
+from engine.rpc.texts import Texts
+from engine.service.recall.recalls import EXTENSION_S, UPGRADE_FAULT, Recalls
+from engine.service.recall.turns import SEAL_S_MAX
+from engine.service.recall.waits import RecallWait
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import Batcher
-from engine.service.writing.submission import Submission
+from engine.service.writing.marked_queue import MarkedSubmission
+from engine.service.writing.step_queue import StepSubmission
+from engine.service.writing.submission import Caller, Submission
 from engine.service.writing.transaction_waiters import TransactionWaiter
 from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.state_machine import StateMachine
@@ -81,10 +92,11 @@ class InDoubtResolver:
         batcher: Batcher,
         waiter: TransactionWaiter,
         now_ns: Callable[[], int],
+        recalls: Recalls,
     ) -> None:
         """Set up the resolver. `now_ns` returns the timestamp that a new record would get."""
         self._machine, self._applier, self._batcher, self._waiter = machine, applier, batcher, waiter
-        self._now_ns = now_ns
+        self._now_ns, self._recalls = now_ns, recalls
 
     def needs_ordered_record(self, status: Callable[[], LogStatus], steps_in_flight: bool) -> bool:
         """Return whether the next log record must process each call's transfers strictly in order.
@@ -108,35 +120,137 @@ class InDoubtResolver:
             or book.has_overdue_remote_reservation(soon_ns)
         )
 
+    async def post_on_buckets(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts) -> Submission:
+        """Log and resolve a call for which `Recalls.needs_attention` is true. Raises `CallFailed`."""
+        recalls, use = self._recalls, self._recalls.classify(rows)
+        if recalls.turns.seals:
+            timeout_s = min(SEAL_S_MAX, (deadline_s - asyncio.get_running_loop().time()) / 2)
+            await recalls.turns.seals.wait_until_ended(use.list_accounts(use.is_bucket), timeout_s)
+        is_indebted, needs_mark_rules = recalls.find_indebted_sides(use).any(), use.needs_mark_rules.any()
+        if needs_mark_rules and not recalls.rules.allow_marks():
+            raise CallFailed(UPGRADE_FAULT)
+        if texts and (is_indebted or needs_mark_rules):
+            await self._batcher.log_texts(texts, frees=False)
+        if is_indebted:
+            submission: Submission = self._wrap(rows, caller, b"", deadline_s)
+            submission.results["flags"] = ResultFlag.SHORT
+        elif needs_mark_rules:
+            submission = await self._post_marked(rows, caller, deadline_s, b"")
+        else:
+            submission = await self._batcher.post(rows, caller, deadline_s, texts)
+        await self.resolve(submission, rows, deadline_s)
+        await recalls.pay_forced_debts(use, deadline_s)
+        return submission
+
     async def resolve(self, submission: Submission, words: Words, deadline_s: float) -> None:
-        """Retry a call's transfers that undecided cross-group transactions block, until each has an outcome.
+        """Retry a call's transfers that undecided transactions or underfunded buckets block, until each has an outcome.
 
         Transfers that are still blocked at the deadline get a fault. `words` holds all of the call's transfer rows,
         shape (n, 16). If several callers share the batch, the deadline is shortened so that one blocked transfer does
         not delay the other callers. The affected callers then retry. A merged or tentative batch is not retried here,
-        and keeps its IN_DOUBT flags for the router. So do the transfers after an underfunded bucket, because the router
-        must fund that bucket first.
+        and keeps its flags for the router.
         """
         if submission.caller.is_merged or submission.caller.is_tentative:
             return
-        rows, since_s = _find_in_doubt_rows(submission), asyncio.get_running_loop().time()
+        if not len(rows := _find_blocked_rows(submission)):
+            return
+        wait_until_s = deadline_s
         if submission.caller.is_shared:
-            deadline_s = min(
-                deadline_s, since_s + (SHARED_BATCH_GRACE_S if len(rows) < len(words) else SHARED_BATCH_WAIT_S)
-            )
-        while len(rows):
-            accounts = _limited_accounts(words[rows], submission.results[rows])
-            if not await self._wait_for_change(accounts, submission, rows, since_s, deadline_s):
-                return
+            is_brief = len(rows) < len(words) and not _has_underfunded_row(submission)
+            wait_s = SHARED_BATCH_GRACE_S if is_brief else SHARED_BATCH_WAIT_S
+            wait_until_s = min(deadline_s, asyncio.get_running_loop().time() + wait_s)
+        if self._recalls.pending_posts and not await self._await_earlier_attempt(submission, words, rows, wait_until_s):
+            return
+        wait = self._recalls.start_wait()
+        try:
+            await self._retry_blocked(submission, words, wait, wait_until_s)
+            if wait is not None and self._recalls.rules.allow_marks() and len(rows := _find_blocked_rows(submission)):
+                remainder = self._wrap(words[rows], submission.caller, b"", deadline_s + EXTENSION_S)
+                remainder.results[:] = submission.results[rows]
+                submission.fail_rows(rows, self._recalls.build_pending_fault())
+                if task := self._recalls.extend(self._finish_in_background(remainder, words[rows], wait), len(rows)):
+                    wait, pending_posts, key = None, self._recalls.pending_posts, _digest(words[rows])
+                    pending_posts[key] = task
+                    task.add_done_callback(lambda _: pending_posts.pop(key, None))
+        finally:
+            if wait is not None:
+                wait.close()
+
+    async def _await_earlier_attempt(
+        self, submission: Submission, words: Words, rows: npt.NDArray[np.int64], deadline_s: float
+    ) -> bool:
+        """If an earlier attempt's recall is running for the same blocked `rows`, wait for it and log them again.
+
+        Returns False if the rows got a fault.
+        """
+        if (task := self._recalls.pending_posts.get(_digest(words[rows]))) is None:
+            return True
+        await asyncio.wait([task], timeout=max(0.0, deadline_s - asyncio.get_running_loop().time()))
+        if not task.done():
+            submission.fail_rows(rows, self._recalls.build_pending_fault())
+            return False
+        try:
+            retry = await self._post_again(words[rows], submission.caller, submission.deadline_s, b"")
+        except CallFailed as error:
+            submission.fail_rows(rows, after_unknown(error.fault))
+            return False
+        submission.merge_retry(rows, retry)
+        return True
+
+    async def _finish_in_background(self, submission: Submission, words: Words, wait: RecallWait) -> None:
+        try:
+            await self._retry_blocked(submission, words, wait, submission.deadline_s)
+        finally:
+            wait.close()
+
+    async def _retry_blocked(
+        self, submission: Submission, words: Words, wait: RecallWait | None, deadline_s: float
+    ) -> None:
+        """Log a call's blocked transfers again until none is left.
+
+        Transfers keep their flags if a recall is still running at the deadline, or if no recall can decide them because
+        the group is being upgraded. A router of an earlier release then funds the bucket itself.
+        """
+        recalls, since_s = self._recalls, asyncio.get_running_loop().time()
+        while len(rows := _find_blocked_rows(submission, has_recalls=wait is not None)):
+            blocked_words = words[rows]
+            log = partial(self._post_again, blocked_words, submission.caller, max(deadline_s, submission.deadline_s))
             try:
-                retry = await self._batcher.post(np.ascontiguousarray(words[rows]), submission.caller, deadline_s)
+                if wait is None or not _has_underfunded_row(submission):
+                    accounts = _limited_accounts(blocked_words, submission.results[rows])
+                    if not await self._wait_for_change(accounts, submission, rows, since_s, deadline_s):
+                        return
+                    retry: Submission | None = await log(b"")
+                elif recalls.rules.allow_marks():
+                    retry = await wait.retry(recalls.list_needs(recalls.classify(blocked_words)), log, deadline_s)
+                else:
+                    retry, wait = await wait.fund(recalls.list_needs(recalls.classify(blocked_words)), log), None
             except CallFailed as error:
                 if len(rows) == submission.count:
                     raise
                 submission.fail_rows(rows, error.fault)  # the other rows keep their outcomes
                 return
-            submission.merge_retry(rows, retry)
-            rows = _find_in_doubt_rows(submission)
+            if retry is not None:
+                submission.merge_retry(rows, retry)
+                if wait is not None and retry.results["outcome"].any():
+                    wait.close()
+            elif wait is not None:
+                return
+
+    async def _post_again(self, rows: Words, caller: Caller, deadline_s: float, marks: bytes) -> Submission:
+        rules = self._recalls.rules
+        if rules.has_buckets and rules.allow_marks():
+            return await self._post_marked(rows, caller, deadline_s, marks)
+        return await self._batcher.post(rows, caller, deadline_s)
+
+    async def _post_marked(self, rows: Words, caller: Caller, deadline_s: float, marks: bytes) -> Submission:
+        """Log rows in a record of format version 12, which goes through the batcher's queue of steps."""
+        submission = self._wrap(rows, caller, marks, deadline_s)
+        await self._batcher.step(cast(StepSubmission, submission))
+        return submission
+
+    def _wrap(self, rows: Words, caller: Caller, marks: bytes, deadline_s: float) -> MarkedSubmission:
+        return MarkedSubmission(np.ascontiguousarray(rows), caller, marks, now_ns=self._now_ns(), deadline_s=deadline_s)
 
     async def _wait_for_change(
         self, accounts: Words, submission: Submission, rows: npt.NDArray[np.int64], since_s: float, deadline_s: float
@@ -167,12 +281,25 @@ class InDoubtResolver:
         return self._machine.find_unresolved_on(rows[rows >= 0], self._now_ns())
 
 
-def _find_in_doubt_rows(submission: Submission) -> npt.NDArray[np.int64]:
-    """Return the indexes of the blocked transfers that the leader must retry."""
+def _find_blocked_rows(submission: Submission, *, has_recalls: bool = True) -> npt.NDArray[np.int64]:
+    """Return the indexes of the blocked transfers that the leader must retry.
+
+    Without recalls, an underfunded bucket is left to the router, and so are the transfers that wait behind it.
+    """
     flags = submission.results["flags"]
+    if has_recalls:
+        return np.flatnonzero(flags & (ResultFlag.IN_DOUBT | ResultFlag.SHORT))
     if submission.caller.resends_waiting and len(underfunded_rows := np.flatnonzero(flags & ResultFlag.SHORT)):
         flags = flags[: underfunded_rows[0]]
     return np.flatnonzero(flags & ResultFlag.IN_DOUBT)
+
+
+def _digest(rows: Words) -> bytes:
+    return hashlib.blake2b(rows.tobytes(), digest_size=16).digest()
+
+
+def _has_underfunded_row(submission: Submission) -> bool:
+    return bool((submission.results["flags"] & ResultFlag.SHORT).any())
 
 
 def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> Words:
@@ -245,7 +372,7 @@ class InDoubtStepCache:
 
         Returns a mask with one entry per step of `record`, and the cached responses to the blocked steps.
         """
-        entries, now_s = [self._entries.get(key) for key in _cache_keys(record)], asyncio.get_running_loop().time()
+        entries, now_s = [self._entries.get(key) for key in build_step_keys(record)], asyncio.get_running_loop().time()
         blockers_by_key = {id(entry[0]): entry[0] for entry in entries if entry is not None}
         unexpired_blockers = {key: entry for key, entry in blockers_by_key.items() if now_s < entry.until_s}
         open_flags = (
@@ -278,7 +405,7 @@ class InDoubtStepCache:
         open_transactions = await self._applier.run(under_way)
         if len(self._entries) + len(in_doubt_indexes) > CACHED_STEPS_MAX:
             self._entries.clear()
-        keys, responses = _cache_keys(record), answers.copy()
+        keys, responses = build_step_keys(record), answers.copy()
         first_seen_times_s = [
             entry[0].since_s for index in in_doubt_indexes.tolist() if (entry := self._entries.pop(keys[index], None))
         ]
@@ -307,6 +434,7 @@ def accounts_in_doubt(record: StepRecord, answers: npt.NDArray[np.void], doubts:
     return account_ids
 
 
-def _cache_keys(record: StepRecord) -> list[bytes]:
+def build_step_keys(record: StepRecord) -> list[bytes]:
+    """Return a key for each two-phase commit step, which consists of its transaction's digest and its kind."""
     digests, steps = record.steps["digest"].tobytes(), record.steps["step"].tobytes()
     return [digests[16 * index : 16 * index + 16] + steps[index : index + 1] for index in range(len(steps))]

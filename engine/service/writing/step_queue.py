@@ -45,17 +45,20 @@ from engine.core.log_record import (
     RULES_7,
     RULES_9,
     RULES_10,
+    RULES_12,
     RecordKind,
     encode_log_record,
 )
 from engine.core.log_record import Caller as RecordCaller
-from engine.core.records import RECORD_BYTES, Flag, as_words
+from engine.core.records import LAST_WORD, RECORD_BYTES, Flag, as_words, extract_flags
 from engine.core.validation import faults_of
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
 from engine.failpoints import Failpoint
 from engine.rpc.faults import CallFailed, Fault, Logged, deadline_passed, outcome_unknown, overloaded
 from engine.rpc.steps import has_reserve_step
+from engine.service.writing.bucket_rules import BucketRules
 from engine.service.writing.clock import TimestampSource, stamp_after
+from engine.service.writing.marked_queue import MarkedQueue, MarkedSubmission
 from engine.service.writing.submission import (
     OUTCOME_UNKNOWN_MESSAGE,
     Caller,
@@ -209,6 +212,7 @@ class StepSubmission:
         "first_seen_ns",
         "is_batched",
         "log_index",
+        "marks",
         "next_step",
         "queued_bytes",
         "records",
@@ -223,6 +227,8 @@ class StepSubmission:
         self.done: asyncio.Future[None] = loop.create_future()
         self.arrived_s = 0.0
         self.first_seen_ns = 0
+        self.marks = b""
+        """The encoded account marks to log the steps with. Only calls with equal marks share a log record."""
         self.next_step = 0
         self.records = 0
         """The number of log records that may contain some of this call's two-phase commit steps."""
@@ -379,6 +385,10 @@ class StepQueue:
         steps_target = STEPS_TARGET_MULTIPLIER * max(1, limits.log_record_bytes_target // RECORD_BYTES)
         self._bytes_target = min(steps_target * STEP_BYTES, LOG_RECORD_BYTES_MAX * 3 // 4)
         self._batched_target = min(BATCHED_TARGET_MULTIPLIER * self._bytes_target, BATCHED_BYTES_MAX)
+        self.bucket_rules: BucketRules | None = None
+        """Decides whether a record with a balancing transfer gets format version 12."""
+        self._marked_transfers = MarkedQueue(limits.admission_queue_bytes_max, clock_ns, duplicates)
+        """Transfers that a recall is waiting for. They are queued here because they too must precede new transfers."""
         self._queue: deque[StepSubmission] = deque()
         self._waiting_bytes = 0
         self._in_flight = 0
@@ -391,7 +401,7 @@ class StepQueue:
     @property
     def has_pending(self) -> bool:
         """Whether any two-phase commit steps are waiting to be logged."""
-        return bool(self._queue)
+        return bool(self._queue or self._marked_transfers)
 
     @property
     def age_s(self) -> float:
@@ -403,11 +413,14 @@ class StepQueue:
         """Total size in bytes of the two-phase commit steps that wait to be logged."""
         return self._waiting_bytes
 
-    def admit(self, submission: StepSubmission) -> None:
+    def admit(self, submission: StepSubmission | MarkedSubmission) -> None:
         """Queue a call's two-phase commit steps.
 
         Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full or its oldest call has waited too long.
         """
+        if isinstance(submission, MarkedSubmission):
+            self._marked_transfers.admit(submission)
+            return
         now_s = self._loop.time()
         if self._waiting_bytes + submission.queued_bytes > self._bytes_max:
             raise CallFailed(overloaded(f"{self._waiting_bytes} bytes of steps wait to be logged, the most allowed"))
@@ -420,6 +433,8 @@ class StepQueue:
 
     def next_record(self) -> Proposal | None:
         """Build the next log record from the queued two-phase commit steps, or return None if no record is due."""
+        if self._marked_transfers and (proposal := self._marked_transfers.next_record()):
+            return proposal
         while self._queue and self._is_ready():
             step_runs = self._fill()
             if step_runs:  # empty if every queued submission had expired
@@ -436,6 +451,7 @@ class StepQueue:
 
     def fail_queued(self, fault: Fault) -> None:
         """Fail every queued submission with `fault`."""
+        self._marked_transfers.fail_queued(fault)
         queued_submissions, self._queue, self._waiting_bytes = self._queue, deque(), 0
         for submission in queued_submissions:
             submission.fail(fault)
@@ -453,7 +469,9 @@ class StepQueue:
                 is_batched, room_bytes = False, room_bytes - self._batched_target + self._bytes_target
             if submission.done.done() or now_s >= submission.deadline_s:
                 submission.fail(deadline_passed(_DEADLINE_PASSED))
-            elif step_runs and submission.next_bytes > room_bytes:
+            elif step_runs and (
+                submission.next_bytes > room_bytes or submission.marks != step_runs[0].submission.marks
+            ):
                 break
             else:
                 queued_bytes_before = submission.queued_bytes
@@ -473,6 +491,8 @@ class StepQueue:
         version = RULES_7 if validates_exempt_transfer(single_step) else FORMAT_VERSION
         if single_step.step == Step.RESERVE and self._uses_bucket_rules():
             version = RULES_9
+        if single_step.row[_FLAGS_BYTE] & _BALANCING and self._needs_mark_rules():
+            version = RULES_12
         return encode_log_record(
             RecordKind.STEPS,
             single_step.row,
@@ -506,6 +526,9 @@ class StepQueue:
             version = RULES_9
         if has_resolved_legs(joined_record.amounts):
             version = RULES_10
+        marks = parts[0].submission.marks
+        if marks or (self._needs_mark_rules() and (extract_flags(joined_record.rows[:, LAST_WORD]) & _BALANCING).any()):
+            version = RULES_12
         return encode_log_record(
             RecordKind.STEPS,
             rows,
@@ -514,7 +537,11 @@ class StepQueue:
             extra=encoded_steps,
             version=version,
             duplicates=duplicate_summary,
+            marks=marks,
         )
+
+    def _needs_mark_rules(self) -> bool:
+        return self.bucket_rules is not None and self.bucket_rules.has_buckets and self.bucket_rules.allow_marks()
 
     # Callbacks for applied and lost records.
 
@@ -551,6 +578,7 @@ def validates_exempt_transfer(steps: StepRecord | SingleStep) -> bool:
 
 _FLAGS_BYTE: Final = 123
 """The byte offset of the flags in a 128-byte transfer row."""
+_BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _LIMIT_EXEMPT: Final = int(Flag.LIMIT_EXEMPT)
 
 

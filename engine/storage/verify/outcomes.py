@@ -12,7 +12,14 @@ from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, LegValidation, S
 from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, measured_step_mask
 from engine.core.cross_group.step_responses import ReportedState
 from engine.core.ledger_state import LedgerState
-from engine.core.log_record import RULES_8, RecordKind, read_format_version, read_record_kind
+from engine.core.log_record import (
+    RULES_8,
+    RULES_12,
+    RecordKind,
+    read_encoded_marks,
+    read_format_version,
+    read_record_kind,
+)
 from engine.core.model.apply_cutover import CutoverModel
 from engine.core.model.model import ModelBatchResult
 from engine.core.model.state import ModelAccount
@@ -32,6 +39,7 @@ from engine.core.records import (
 )
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
+from engine.core.split.marks import decode_marks
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import LEG_MASK, decode_block_steps
 from engine.storage.verify.report import build_mismatch_error, expect
@@ -155,6 +163,7 @@ class OutcomeChecker:
         payload.
         """
         time_ns, self._model.rules = block.header.timestamp_ns, read_format_version(block.preamble)
+        self._model.set_marks(decode_marks(read_encoded_marks(block.preamble)))
         if block.extra and read_record_kind(block.preamble) == RecordKind.SETTINGS:
             return self._model.apply_settings(decode_settings(block.extra), time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.CHANGE:
@@ -181,8 +190,11 @@ class OutcomeChecker:
 
         A balancing transfer moves as much as is available. For a split account, the engine validates it against the
         amount in this group's bucket after no other bucket has funds. The journal keeps only the requested amount, for
-        which the bucket would be underfunded, so the available amount is taken from the reference model.
+        which the bucket would be underfunded, so the available amount is taken from the reference model. From format
+        version 12 on, the record's marks give the amount.
         """
+        if self._model.rules >= RULES_12:
+            return steps
         outcomes = extract_outcomes(block.rows[len(block.rows) - len(steps.rows) :, 15])
         has_reported_amount = np.repeat(
             (steps.steps["step"] == Step.DECIDE) | measured_step_mask(steps.steps), steps.steps["rows"]

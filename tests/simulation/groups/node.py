@@ -193,7 +193,6 @@ class RouterNode:
     async def _run(self, process: Process) -> None:
         directory = ClusterDirectory(self.config)
         buckets = BucketManager(directory, StepSenders(directory), BackgroundCommits())
-        self.funds = buckets.funds
         posting = self.posting = PostHandlers(directory, self.config.limits, buckets)
         self.calls = CallLimiter(self.config.limits.calls_max)
         reading = ReadHandlers(directory, self.config.limits, buckets)

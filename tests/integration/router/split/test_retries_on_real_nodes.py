@@ -192,7 +192,7 @@ async def test_a_merge_waits_for_what_is_reserved_and_not_for_ever(tmp_path: Pat
         release = cluster.pay(account, customer, 0, kind=TransferKind.TRANSFER_KIND_RELEASE, followed=hold.id)
         assert await cluster.post(release) == [POSTED]
         await waiting
-        away = next(one for one in (await cluster.collect(account)).buckets if one.group == 1)
+        away = (await cluster.collect(account))[1].bucket
         assert spendable_amount(away, AccountSide.DEBIT) == 0, "all of it came home"
 
 
@@ -201,13 +201,13 @@ async def test_a_bucket_cannot_be_named_by_callers(tmp_path: Path) -> None:
         (account,), (customer,) = cluster.accounts(0), cluster.accounts(1)
         await cluster.node.make_accounts(account, customer)
         await cluster.split(account)
-        for share in (await cluster.collect(account)).shares.values():
+        for share in (report.share_id for report in (await cluster.collect(account)).values()):
             for pair in ((share, customer), (customer, share), (share, account)):
                 assert await cluster.post(cluster.pay(*pair)) == [Outcome.ACCOUNT_ID_RESERVED]
             first = cluster.pay(customer, share, flags=[TransferFlag.TRANSFER_FLAG_LINKED])
             told = await cluster.post(first, cluster.pay(customer, account))
             assert told == [Outcome.ACCOUNT_ID_RESERVED, Outcome.CHAIN_FAILED]
-        both = list((await cluster.collect(account)).shares.values())
+        both = [report.share_id for report in (await cluster.collect(account)).values()]
         request = PostTransfersRequest(transfers=[cluster.pay(*both)])
         (result,) = (await cluster.node.posting.PostTransfers(request, timeout=CALL_S)).results
         assert result.outcome == Outcome.ACCOUNT_ID_RESERVED

@@ -16,24 +16,23 @@ from apps.common.values import id_text
 from bench.contention.journals import JournalRowCounter, JournalRows
 from engine.config import HotAccountsConfig, HotAccountsPolicy
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.cross_group.plan import PlannedTransaction, plan_transaction
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, plan_transaction
 from engine.core.cross_group.states import Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event, pack
+from engine.core.records import Kind
 from engine.core.split.buckets import AccountPresence
-from engine.core.split.pools import AccountSide, BucketMove, spendable_amount
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, MakeBucketsResponse
 from engine.rpc.faults import CallFailed, Reason, refused
 from engine.rpc.steps import StepRequestOptions
 from postingengine import AsyncClient
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import SplitAccountResponse
-from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.v1.transfer_pb2 import TransferFlag
 from router.directory import ClusterDirectory
-from router.split import rebalancing
-from router.split.buckets import CALLER, MAKE_BUCKETS, bucket_row_from_report, build_move_row
-from router.split.rebalancing import MINUTE_NS, ROUND_INTERVAL_S
+from router.split import maintenance
+from router.split.buckets import CALLER, MAKE_BUCKETS, bucket_row_from_report
 from tests.support.metrics_scrape import figures
 from tests.support.running_cluster import CALL_S, Running, routing, running, two_groups, until
 from tests.support.running_node import running_node
@@ -67,48 +66,27 @@ async def test_what_reservations_gave_back_is_available_in_buckets_once(tmp_path
     assert sum(one["available"] for one in told["buckets"]) == told["available"] == MONEY
 
 
-# ---- the rebalancer ----
+# ---- recalls under load ----
 
 ROUNDS = 13
 POSTS_A_ROUND = (60, 180)
-"""Of each group, about one log record each: ten records a second of the rebalancer's clock, in both groups."""
-INCOMES = [MONEY * 3**number for number in range(ROUNDS)]
-"""What comes in at home in each round: so much that the other bucket is short again at once."""
+"""The number of payments in each group per round."""
 
 
-async def test_under_a_steady_load_moves_are_few_and_one_way_and_hardly_seen_in_the_logs(tmp_path: Path) -> None:
-    """Three minutes of rounds on real nodes, whose clock is told to the rebalancer."""
-    async with running(two_groups(tmp_path, log_record_bytes_target=128)) as cluster:
+async def test_under_a_steady_load_one_move_funds_a_bucket_for_many_payments(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    async with running(config) as cluster:
         account, customers = await funded(cluster)
-        bank = cluster.accounts(0, 2)[1]
         await cluster.split(account)
-        moves: Counter[tuple[int, int, int]] = Counter()
-        of_rebalancer = of_all = 0
-        for number in range(ROUNDS):
-            started = await cluster.log_records()
+        for _ in range(ROUNDS):
             spent = [
                 cluster.pay(account, one) for one, n in zip(customers, POSTS_A_ROUND, strict=True) for _ in range(n)
             ]
-            # The batch is shared, because a single caller's batch would stay in one log record to keep its order.
-            request = PostTransfersRequest(transfers=[*spent, cluster.pay(bank, account, INCOMES[number])], shared=True)
-            response = await cluster.node.posting.PostTransfers(request, timeout=CALL_S)
-            assert {result.outcome for result in response.results} == {POSTED}
-            loaded, now_ns = await cluster.log_records(), 10**18 + int(number * ROUND_INTERVAL_S * 1e9)
-            before = await cluster.collect(account)
-            await cluster.rebalancing.rebalance(before, now_ns, time.monotonic() + CALL_S)
-            await cluster.buckets.background.drain()
-            done = await cluster.log_records()
-            of_rebalancer, of_all = of_rebalancer + done - loaded, of_all + done - started
-            for one, two in zip(before.buckets, (await cluster.collect(account)).buckets, strict=True):
-                given = two.share.debits_posted > one.share.debits_posted
-                moves[one.group, given, now_ns // MINUTE_NS] += two.share != one.share
-        by_bucket_and_minute = Counter({key: count for key, count in moves.items() if count})
-        assert by_bucket_and_minute and max(by_bucket_and_minute.values()) == 1
-        assert {(group, given) for group, given, _ in by_bucket_and_minute} == {(0, True), (1, False)}, "one way only"
-        assert cluster.rebalancing.moves == sum(given for _, given, _ in by_bucket_and_minute)
-        assert of_rebalancer <= 0.02 * of_all
-        pools = [spendable_amount(one, AccountSide.DEBIT) for one in (await cluster.collect(account)).buckets]
-        assert sum(pools) == MONEY + sum(INCOMES) - ROUNDS * sum(POSTS_A_ROUND)
+            assert set(await cluster.post(*spent)) == {POSTED}
+        scrapes = [await figures(str(group.replicas[0].metrics)) for group in config.groups]
+        moves = [value for scrape in scrapes for key, value in scrape.items() if key[0].endswith("recall_moves_total")]
+        assert moves == [0, 1]
+        assert await cluster.balance(account) == MONEY - ROUNDS * sum(POSTS_A_ROUND)
 
 
 # ---- the policy ----
@@ -117,12 +95,12 @@ async def test_under_a_steady_load_moves_are_few_and_one_way_and_hardly_seen_in_
 async def test_a_hot_account_is_split_by_itself_and_no_more_than_are_allowed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(rebalancing, "ROUND_INTERVAL_S", 0.2)
+    monkeypatch.setattr(maintenance, "ROUND_INTERVAL_S", 0.2)
     policy = HotAccountsConfig(
         policy=HotAccountsPolicy.AUTOMATIC, window_s=1, transfers_per_s_min=5, windows_min=1, accounts_max=1
     )
     config = msgspec.structs.replace(two_groups(tmp_path), hot_accounts=policy)
-    with caplog.at_level(logging.INFO, "router.split.rebalancing"):
+    with caplog.at_level(logging.INFO, "router.split.maintenance"):
         async with running(config) as cluster:
             hot, warm = cluster.accounts(0, 2)
             customers = cluster.accounts(1, 300)
@@ -170,9 +148,9 @@ async def test_moves_on_their_way_are_explained_at_every_step(tmp_path: Path) ->
     async with running(two_groups(tmp_path, courier_grace_ms=NEVER_MS)) as cluster:
         account, _ = await funded(cluster)
         await cluster.split(account)
-        state = await cluster.collect(account)
-        row, groups = build_move_row(state, AccountSide.DEBIT, BucketMove(0, 1, 500), b"nonce")
-        chain = plan_transaction(row, [groups])
+        source, destination = (report.share_id for report in (await cluster.collect(account)).values())
+        move = Event(id=b"m" * 16, kind=Kind.POST, debit=source, credit=destination, amount=500, ledger=1)
+        chain = plan_transaction(pack(move), [LegGroups(0, 1)])
         assert isinstance(chain, PlannedTransaction)
         found = []
         for order in (
@@ -213,16 +191,16 @@ async def test_a_split_that_died_behind_its_home_is_finished_by_any_router(tmp_p
     async with running(two_groups(tmp_path)) as cluster:
         account, customers = await funded(cluster, home=1)
         deadline_s = time.monotonic() + CALL_S
-        (held,), _ = await cluster.buckets.read_group(1, [account], deadline_s)
+        (held,) = await cluster.buckets.read_group(1, [account], deadline_s)
         await cluster.buckets.send_rows(1, [bucket_row_from_report(account, held)], deadline_s)
-        await cluster.rebalancing.finish_splits()
-        (found,), _ = await cluster.buckets.read_group(0, [account], deadline_s)
+        await cluster.maintenance.finish_splits()
+        (found,) = await cluster.buckets.read_group(0, [account], deadline_s)
         assert found.presence is AccountPresence.BUCKET and account in cluster.buckets.map
         all_of_it = cluster.pay(account, customers[0], 2 * MONEY, flags=[TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT])
         assert await cluster.post(all_of_it) == [POSTED]
         assert await cluster.balance(account) == 0
         before = await cluster.log_records()
-        await cluster.rebalancing.finish_splits()
+        await cluster.maintenance.finish_splits()
         assert await cluster.log_records() - before <= 1, "nothing is left to do but to look"
 
 
@@ -232,13 +210,13 @@ async def test_a_group_that_was_away_during_a_split_gets_its_bucket_whoever_is_a
     async with running(two_groups(tmp_path)) as cluster:
         account, _ = await funded(cluster)
         deadline_s = time.monotonic() + CALL_S
-        (held,), _ = await cluster.buckets.read_group(0, [account], deadline_s)
+        (held,) = await cluster.buckets.read_group(0, [account], deadline_s)
         await cluster.buckets.send_rows(0, [bucket_row_from_report(account, held)], deadline_s)
         await cluster.buckets.refresh()
         with monkeypatch.context() as patched:
             patched.setattr(ClusterDirectory, "groups", [0, 1, 2])
-            await cluster.rebalancing.finish_splits()
-        (found,), _ = await cluster.buckets.read_group(1, [account], deadline_s)
+            await cluster.maintenance.finish_splits()
+        (found,) = await cluster.buckets.read_group(1, [account], deadline_s)
         assert found.presence is AccountPresence.BUCKET
 
 
@@ -250,9 +228,9 @@ async def test_a_split_that_cannot_be_finished_keeps_no_other_from_it(
         await cluster.node.make_accounts(*accounts)
         deadline_s = time.monotonic() + CALL_S
         for account in accounts:
-            (held,), _ = await cluster.buckets.read_group(1, [account], deadline_s)
+            (held,) = await cluster.buckets.read_group(1, [account], deadline_s)
             await cluster.buckets.send_rows(1, [bucket_row_from_report(account, held)], deadline_s)
-        splitting = cluster.rebalancing._splitting
+        splitting = cluster.maintenance._splitting
         split = splitting.split
 
         async def refuse(account: bytes, until_s: float) -> SplitAccountResponse:
@@ -262,7 +240,7 @@ async def test_a_split_that_cannot_be_finished_keeps_no_other_from_it(
 
         monkeypatch.setattr(splitting, "split", refuse)
         for _ in range(2):
-            await cluster.rebalancing.finish_splits()
+            await cluster.maintenance.finish_splits()
         assert [account in cluster.buckets.map for account in accounts] == [False, True]
     assert caplog.text.count(f"split of account {accounts[0].hex()} could not be finished") == 1
 
@@ -279,7 +257,7 @@ async def test_no_group_has_a_bucket_earlier_than_the_home_whatever_the_clocks_s
     ):
         account, _ = await funded(cluster, home=1)
         await cluster.split(account)
-        (held,), _ = await cluster.buckets.read_group(1, [account], time.monotonic() + CALL_S)
+        (held,) = await cluster.buckets.read_group(1, [account], time.monotonic() + CALL_S)
         made_at = []
         for group in (1, 0):
             request = MakeBucketsRequest(
@@ -296,7 +274,9 @@ async def test_no_group_has_a_bucket_earlier_than_the_home_whatever_the_clocks_s
 
 
 @pytest.mark.parametrize("limit", [LIMITED, AccountFlag.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS])
-async def test_what_balances_finishes_a_split_that_nobody_else_has(tmp_path: Path, limit: AccountFlag) -> None:
+async def test_a_balancing_transfer_empties_an_account_whose_split_is_unfinished(
+    tmp_path: Path, limit: AccountFlag
+) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (account,), (customer,) = cluster.accounts(1), cluster.accounts(0)
         await cluster.node.make_accounts(customer)
@@ -306,12 +286,12 @@ async def test_what_balances_finishes_a_split_that_nobody_else_has(tmp_path: Pat
             POSTED
         ]
         deadline_s = time.monotonic() + CALL_S
-        (held,), _ = await cluster.buckets.read_group(1, [account], deadline_s)
+        (held,) = await cluster.buckets.read_group(1, [account], deadline_s)
         await cluster.buckets.send_rows(1, [bucket_row_from_report(account, held)], deadline_s)
         flag = TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT if pays_in else TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT
         sides = (account, customer) if pays_in else (customer, account)
         assert await cluster.post(cluster.pay(*sides, MONEY, flags=[flag])) == [POSTED]
-        assert await cluster.balance(account) == 0 and account in cluster.buckets.map
+        assert await cluster.balance(account) == 0
 
 
 # ---- the last stretch ----

@@ -17,8 +17,8 @@ from router.cross_group.background_work import BackgroundWork, RunningPart
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import RowIndexes
 from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback
+from router.cross_group.general_driver import RECALL_UNAVAILABLE
 from router.cross_group.network import GroupNetwork
-from router.funding.funds import contended
 from tests.model.ledger import Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.fake_groups import FakeGroups
@@ -228,7 +228,7 @@ def test_what_was_denied_when_it_ended_is_in_doubt_for_who_asks_later() -> None:
     async def work() -> None:
         unfinished, words, ended = BackgroundWork(lambda _: False), as_words(bytearray(CROSSING)), BatchResults(1)
         rows, task = np.array([0]), asyncio.create_task(asyncio.sleep(0))
-        ended.fail(rows, contended())
+        ended.fail(rows, RECALL_UNAVAILABLE)
         assert ended.faults[0].logged is Logged.NO
         unfinished.continue_in_background(words, ended, RunningPart(rows, {0, 1}, task))
         await task

@@ -9,8 +9,8 @@ from engine.rpc.faults import Logged
 from engine.rpc.responses import empty_results
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import ClassifiedBatch, classify_batch, split_by_group_pair
+from router.cross_group.general_driver import RECALL_UNAVAILABLE
 from router.cross_group.network import LocalPostResponse
-from router.funding.funds import contended
 
 
 def batch(*linked: bool) -> Words:
@@ -67,5 +67,5 @@ def test_a_row_that_was_short_is_not_denied_while_an_attempt_is_lost(follows_los
     answers, rows, short = BatchResults(1), np.arange(1), empty_results(1)
     short["flags"] = ResultFlag.SHORT
     answers.store_local(0, rows, LocalPostResponse(short, [], 0, follows_lost))
-    answers.fail(rows, contended())
+    answers.fail(rows, RECALL_UNAVAILABLE)
     assert answers.faults[0].logged is logged

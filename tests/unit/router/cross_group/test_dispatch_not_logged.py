@@ -4,31 +4,27 @@ transfer.
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import pytest
 
-from engine.core.batch_io import RESULT_DTYPE
-from engine.core.cross_group.states import State, Step
+from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import (
     IN_DOUBT,
     SHORT,
     ReportedState,
-    blank_step_responses,
     build_step_responses,
 )
-from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import Words, as_words
+from engine.core.outcomes import Outcome
+from engine.core.records import as_words
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, overloaded, stale_placement
 from engine.rpc.steps import StepReplies, StepRequestOptions
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.dispatch import BatchDispatcher
-from router.cross_group.network import GroupNetwork, LocalPostResponse
-from router.cross_group.shortfall_retry import REQUEST_ROWS_MAX
+from router.cross_group.network import GroupNetwork
 from router.cross_group.step_sender import Sender
-from router.funding.funds import Funds, Need, Ruling, Verdict
 from tests.model.ledger import Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.fake_groups import FakeGroups
@@ -82,9 +78,8 @@ class Cluster:
         }
         network = FakeNetwork(FakeGroups(groups, accounts), 1, Weather()).router()
         self.ways = [Way(network.sender_of(at)) for at in range(groups)]
-        funds = Funds(self._away, self._away)
         self.network: GroupNetwork = network._replace(
-            sender_of=self.ways.__getitem__, splits=network.splits._replace(funds=funds, read_remaining=self._away)
+            sender_of=self.ways.__getitem__, splits=network.splits._replace(read_remaining=self._away)
         )
 
     async def post(self, rows: bytes) -> BatchResults:
@@ -169,46 +164,6 @@ def test_what_an_earlier_attempt_reserved_is_not_denied_by_a_busy_group() -> Non
         assert (await cluster.post(SINGLE)).faults[0].logged is Logged.UNKNOWN
 
     run(work())
-
-
-def test_of_many_that_are_refused_together_only_those_are_denied_that_the_group_did_not_take() -> None:
-    async def work() -> None:
-        cluster, count = Cluster(), 2 * REQUEST_ROWS_MAX
-        words = as_words(bytearray(row(debit=A1, credit=A2) * count))
-        words[:, 0] = np.arange(1, count + 1)
-
-        async def short(_: int, rows: Words, *__: object) -> LocalPostResponse:
-            results = np.zeros(len(rows), RESULT_DTYPE)
-            results["flags"], results["timestamp"] = ResultFlag.SHORT, Outcome.INSUFFICIENT_FUNDS
-            return LocalPostResponse(results, [], 1)
-
-        def refuse(_: Step, steps: int) -> StepReplies | CallFailed:
-            told = blank_step_responses(steps)
-            told.entries["state"], told.entries["reason"] = State.TOMBSTONE, Outcome.INSUFFICIENT_FUNDS
-            return BUSY if len(cluster.ways[0].sent) > 1 else StepReplies(told, 2)
-
-        cluster.network = cluster.network._replace(
-            post_local=short, splits=cluster.network.splits._replace(funds=cast(Funds, Penniless()))
-        )
-        cluster.ways[0].says = refuse
-        answers = await cluster.post(words.tobytes())
-        assert set(answers.faults) == set(range(REQUEST_ROWS_MAX, count))
-        assert set(answers.results["outcome"][:REQUEST_ROWS_MAX].tolist()) == {Outcome.INSUFFICIENT_FUNDS}
-
-    run(work())
-
-
-class Penniless:
-    """Proves that no bucket has anything."""
-
-    def ticket(self) -> int:
-        return 1
-
-    async def relieve(self, need: Need, _: float) -> list[Ruling]:
-        return [Ruling(Verdict.REFUSE) for _ in need.wants]
-
-    def done(self, *_: object) -> None:
-        pass
 
 
 def test_what_is_on_record_is_denied_by_no_later_placement() -> None:

@@ -15,7 +15,6 @@ from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
 from engine.service.api.peers import STEPS_MAX
 from router.cross_group import step_sender as chains_sending
 from router.cross_group.merged_batch import BULK_REQUEST_ROWS_MAX, VECTORIZED_ROWS_MAX
-from router.cross_group.network import IMMEDIATE_COMMIT_ROWS_MIN, BackgroundCommits
 from router.cross_group.step_sender import NEW_TRANSACTION_REQUESTS_MAX, REQUEST_ROWS_TARGET, StepSender
 from tests.support.fake_time import let_pass
 from tests.support.protocol_rows import laid_out, row
@@ -186,26 +185,3 @@ def test_what_is_sent_is_small_enough_for_a_server() -> None:
 def test_no_request_of_runs_is_longer_than_a_group_takes() -> None:
     assert REQUEST_ROWS_TARGET + VECTORIZED_ROWS_MAX <= STEPS_MAX
     assert BULK_REQUEST_ROWS_MAX <= BATCH_TRANSFERS_MAX <= STEPS_MAX
-
-
-async def test_who_waits_for_what_is_sent_behind_answers_does_not_wait_for_what_comes_then() -> None:
-    background, loop = BackgroundCommits(), asyncio.get_running_loop()
-    done = list[int]()
-
-    async def finish(_: float) -> None:
-        done.append(1)
-        background.schedule(IMMEDIATE_COMMIT_ROWS_MIN, finish)  # under load there is always more
-        await asyncio.sleep(0)
-
-    background.schedule(IMMEDIATE_COMMIT_ROWS_MIN, finish)
-    await background.wait_for_pending(loop.time() + 30.0)
-    assert done
-
-    async def hang(_: float) -> None:
-        await asyncio.Event().wait()
-
-    background.schedule(IMMEDIATE_COMMIT_ROWS_MIN, hang)
-    await background.wait_for_pending(loop.time())
-    background.schedule = lambda *_: None  # type: ignore[method-assign]
-    for task in set(background._running):
-        task.cancel()

@@ -78,7 +78,7 @@ async def test_buckets_are_made_at_home_and_elsewhere_and_serve_transfers_there(
         response = await post(groups, AWAY, transfer(1, here, split, 5), transfer(2, here, split, 6))
         assert [result.outcome for result in response.results] == [Outcome.POSTED] * 2
         response = await post(groups, AWAY, transfer(3, split, here, 4), transfer(4, split, here, 9))
-        assert [result.outcome for result in response.results] == [Outcome.POSTED, 0]
+        assert [result.outcome for result in response.results] == [Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS]
         ((home,), _), ((away,), at) = await read(groups, HOME, split), await read(groups, AWAY, split)
         assert (home["presence"], away["presence"]) == (AccountPresence.BUCKET, AccountPresence.BUCKET)
         assert (away["credits_posted_low"], away["debits_posted_low"]) == (11, 4)

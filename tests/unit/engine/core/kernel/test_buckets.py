@@ -13,7 +13,6 @@ from engine.core.cross_group.step_record import build_steps
 from engine.core.cross_group.step_responses import SHORT
 from engine.core.kernel.arrays import DEADLINE_COUNT
 from engine.core.log_record import FORMAT_VERSION, RULES_5
-from engine.core.model import rules as model_rules
 from engine.core.model.rules import LedgerRules
 from engine.core.model.state import ModelAccount
 from engine.core.model.steps import StepModel
@@ -327,9 +326,9 @@ def posted_alone(self: ModelAccount) -> int:
     return self.credits.posted + (self.overdraft if limited else 0) - self.debits.posted
 
 
-def refused_at_once(account: ModelAccount, reason: Outcome) -> Outcome:
-    """Refuses without a proof."""
-    return reason
+def refused_at_once(rules: LedgerRules, account_id: bytes, side: int) -> int:
+    """Takes the local bucket for the whole account."""
+    return rules.local_available(rules.accounts[account_id], side)
 
 
 def secured_is_not_counted(self: StepModel, received: object, word: object) -> None:
@@ -340,7 +339,7 @@ FAULTS = {
     "add_returned_amount": (LedgerRules, nothing_is_given_back),
     "_list_pooled_accounts": (LedgerRules, heads_alone),
     "available_to_debit": (ModelAccount, posted_alone),
-    "_mark_underfunded_if_bucket": (model_rules, refused_at_once),
+    "whole_available": (LedgerRules, refused_at_once),
     "_refund_unused_amounts": (StepModel, secured_is_not_counted),
 }
 SEEDS = 60

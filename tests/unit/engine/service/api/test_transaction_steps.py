@@ -45,6 +45,7 @@ class Record:
         self.machine = self
         self.identity = SimpleNamespace(group=0)
         self.deadlock_detector = SimpleNamespace(awaiting_proof={})
+        self.recalls = SimpleNamespace(rules=SimpleNamespace(has_buckets=False))
         self.duplicates, self.applied_index = 0, 7
         self.unapplied: list[TransactionState] = []
         """Committed by an earlier leader."""

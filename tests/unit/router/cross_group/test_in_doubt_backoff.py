@@ -1,15 +1,11 @@
-"""Tests that the router backs off on transfers in doubt, and still refuses a chain whose original transfer is
-unknown.
-"""
+"""Tests that the router backs off on transfers in doubt."""
 
 import numpy as np
 import pytest
 
 from engine.core.cross_group.batched_transactions import build_batched_table
-from engine.core.cross_group.states import State, Step, TransactionState
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, ReportedState, build_step_responses
-from engine.core.outcomes import Outcome
 from engine.core.records import Kind, as_words
 from engine.rpc.faults import CallFailed
 from engine.rpc.steps import StepReplies, StepRequestOptions
@@ -19,39 +15,6 @@ from tests.simulation.virtual_loop import virtually
 from tests.support.protocol_rows import laid_out, row
 
 CHAIN = laid_out(row("t"), row("t.1", kind=Kind.COMMIT, followed="never"), sides=((0, 1), (0, 1)))
-
-
-class Groups:
-    """Group 0 cannot tell yet whether it can reserve; group 1 refuses what it is told to."""
-
-    def __init__(self) -> None:
-        self.asked: list[Step] = []
-
-    async def send_once(self, record: StepRecord, _: StepRequestOptions, __: float) -> StepReplies:
-        (step,) = (Step(int(one)) for one in record.steps["step"])
-        self.asked.append(step)
-        assert len(self.asked) < 9, "it is asked again and again"
-        if step is Step.RESERVE:
-            return StepReplies(
-                build_step_responses([ReportedState(None, IN_DOUBT, reason=Outcome.INSUFFICIENT_FUNDS)]), 0
-            )
-        logged = TransactionState(
-            CHAIN, State.TOMBSTONE, reason=int(record.steps["reason"][0]), leg=int(record.steps["leg"][0])
-        )
-        return StepReplies(build_step_responses([ReportedState(logged, 0)]), 1)
-
-    send_with_retries = send_once
-
-
-def test_it_is_not_asked_again_and_again_what_is_in_doubt() -> None:
-    async def work() -> None:
-        groups = Groups()
-        driven = GeneralDriver(CHAIN, lambda _: groups, StepRequestOptions((), 1), 0)  # type: ignore[arg-type, return-value]
-        await driven.refuse_missing_original(1, 30.0)
-        assert groups.asked == [Step.RESERVE, Step.ABORT]
-        assert (driven.states[1].reason, driven.states[1].leg) == (Outcome.FOLLOWED_MISSING, 1)
-
-    virtually(work())
 
 
 @pytest.mark.parametrize("is_batched", [True, False])

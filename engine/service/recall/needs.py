@@ -1,0 +1,152 @@
+"""Finds the split accounts that waiting requests draw on, and estimates how much money their bucket needs.
+
+The estimate only saves rounds. The kernel decides every request, and a round gathers everything if the estimate was
+too low.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.kernel.accounts import BUCKET, CREDIT_LIMITED, DEBIT_LIMITED, FLAGS_WORD, OVERDRAFT
+from engine.core.ledger_state import LedgerState
+from engine.core.records import (
+    AMOUNT,
+    CREDIT,
+    DEBIT,
+    LAST_WORD,
+    AccountFlag,
+    Flag,
+    Kind,
+    Words,
+    extract_flags,
+    extract_kinds,
+)
+
+Mask = npt.NDArray[np.bool_]
+
+_BALANCING_FLAGS: Final = np.array([Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT], np.uint64)
+_LIMIT_FLAGS: Final = np.array([DEBIT_LIMITED, CREDIT_LIMITED], np.uint64)
+_ALL_64_BITS: Final = np.uint64((1 << 64) - 1)
+_NO_AMOUNTS: Final = np.empty(0, np.float64)
+
+
+class Need(NamedTuple):
+    """What waiting requests want from one split account. Amounts are approximate, in minor units."""
+
+    amounts: npt.NDArray[np.float64] = _NO_AMOUNTS
+    """The fixed amounts that the requests spend on the side with a limit."""
+    balancing_amount: float = 0.0
+    """The most that balancing transfers take from that side."""
+    has_unknown_amount: bool = False
+    """Whether a request spends an amount that only the kernel knows, as a full reversal or a lower overdraft does."""
+    needs_all_groups: bool = False
+    """Whether money alone is not enough, for example because a request closes the account."""
+
+    def estimate(self, local_amount: int, total_amount: int, *, takes_all: bool) -> int:
+        """Return how much the local bucket should have, given what it and all buckets together can spend.
+
+        Requests for more than the account has count as 0. If `takes_all` is set, balancing transfers always count.
+        """
+        amount = float(self.amounts[self.amounts <= float(total_amount)].sum())
+        if takes_all or self.balancing_amount <= total_amount:
+            amount += self.balancing_amount
+        return max(0, min(total_amount, max(int(amount), local_amount + 1 if self.has_unknown_amount else 0)))
+
+    def is_covered_by(self, total_amount: int) -> bool:
+        """Return whether some buckets that can spend `total_amount` are enough for all of the requests."""
+        is_simple = not self.needs_all_groups and not self.has_unknown_amount
+        return is_simple and float(self.amounts.sum()) + self.balancing_amount <= total_amount
+
+
+Needs = Mapping[bytes, Need]
+"""The needs of some requests, by account id."""
+
+
+def combine_needs(needs_of_calls: Iterable[Needs]) -> Needs:
+    """Add up the needs of several calls."""
+    needs_by_account = dict[bytes, list[Need]]()
+    for needs in needs_of_calls:
+        for account, need in needs.items():
+            needs_by_account.setdefault(account, []).append(need)
+    return {
+        account: Need(
+            np.concatenate([need.amounts for need in parts]),
+            sum(need.balancing_amount for need in parts),
+            any(need.has_unknown_amount for need in parts),
+            any(need.needs_all_groups for need in parts),
+        )
+        for account, parts in needs_by_account.items()
+    }
+
+
+class BucketUse:
+    """How some transfers or account updates use this group's buckets.
+
+    Each mask has shape (n, 2), with one column for each row's debit field and one for its credit field.
+    """
+
+    def __init__(self, book: LedgerState, rows: Words, is_local: Mask | None = None) -> None:
+        """Classify `rows`, shape (n, 16). `is_local` selects the sides that run in this group, which default to all.
+
+        Any thread may do this, because the flags that matter never change after a bucket is created.
+        """
+        self._rows, self._ids = rows, rows[:, DEBIT : CREDIT + 2].reshape(-1, 2, 2)
+        account_rows = book.locate_accounts(self._ids.reshape(-1, 2)).reshape(-1, 2)
+        accounts = book.tables.accounts
+        account_flags = np.where(account_rows >= 0, accounts[account_rows, FLAGS_WORD], np.uint64(0))
+        kinds, flags = extract_kinds(rows[:, LAST_WORD])[:, None], extract_flags(rows[:, LAST_WORD])[:, None]
+        is_bucket = account_flags & BUCKET != 0
+        self.is_remote_limited: Mask = np.zeros_like(is_bucket)
+        """The sides that another group runs, on a limited account of which this group has a bucket too."""
+        if is_local is not None:
+            self.is_remote_limited = is_bucket & ~is_local & (account_flags & (DEBIT_LIMITED | CREDIT_LIMITED) != 0)
+            is_bucket &= is_local
+        self.is_bucket: Mask = is_bucket
+        is_limited = account_flags & np.where(kinds == Kind.REVERSE, _LIMIT_FLAGS[::-1], _LIMIT_FLAGS) != 0
+        draws_on_limit = is_bucket & is_limited & np.isin(kinds, (Kind.POST, Kind.RESERVE, Kind.REVERSE))
+        self.is_forced: Mask = draws_on_limit & (flags & np.uint64(Flag.FORCE) != 0)
+        self.is_balancing: Mask = is_bucket & (kinds == Kind.POST) & (flags & _BALANCING_FLAGS != 0)
+        self.is_spending: Mask = draws_on_limit & (~self.is_forced | self.is_balancing)
+        """The sides that a balance limit can refuse or cap."""
+        is_update = is_bucket & (kinds == Kind.UPDATE_ACCOUNT) & np.array([True, False])
+        overdrafts = accounts[account_rows[:, 0], OVERDRAFT : OVERDRAFT + 2]
+        self._changes_overdraft = is_update & (overdrafts != rows[:, AMOUNT : AMOUNT + 2]).any(axis=1, keepdims=True)
+        self._closes = is_update & (flags & np.uint64(AccountFlag.CLOSED) != 0)
+
+    @property
+    def needs_mark_rules(self) -> Mask:
+        """The sides that a bucket could validate wrongly under the rules before log format version 12."""
+        needs_mark_rules: Mask = self.is_balancing | self._closes | self._changes_overdraft
+        return needs_mark_rules
+
+    def list_accounts(self, mask: Mask) -> list[bytes]:
+        """Return the distinct account ids of the sides that `mask` selects."""
+        return [account.tobytes() for account in np.unique(self._ids[mask], axis=0)] if mask.any() else []
+
+    def select(self, accounts: Iterable[bytes]) -> Mask:
+        """Return a mask of the sides that name one of these accounts."""
+        mask = np.zeros_like(self.is_bucket)
+        for account in accounts:
+            mask |= (self._ids == np.frombuffer(account, np.uint64)).all(axis=2)
+        return mask
+
+    def list_needs(self, accounts_max: int) -> Needs:
+        """Return the needs of the rows, for the first `accounts_max` accounts that they draw on."""
+        is_drawn = self.is_spending | self.needs_mark_rules
+        ids, first_indexes = np.unique(self._ids[is_drawn], axis=0, return_index=True)
+        low, high = self._rows[:, AMOUNT], self._rows[:, AMOUNT + 1]
+        amounts, is_all = low + high * 2.0**64, (low & high == _ALL_64_BITS)[:, None] & ~self.is_balancing
+        needs = {}
+        for account in map(np.ndarray.tobytes, ids[np.argsort(first_indexes)[:accounts_max]]):
+            is_own = self.select([account])
+            is_spending = is_own & self.is_spending
+            needs[account] = Need(
+                amounts[(is_spending & ~self.is_balancing & ~is_all).any(axis=1)],
+                float(amounts[(is_spending & self.is_balancing).any(axis=1)].sum()),
+                bool((is_spending & is_all | is_own & self._changes_overdraft).any()),
+                bool((is_own & (self._closes | self.is_balancing & ~self.is_spending)).any()),
+            )
+        return needs

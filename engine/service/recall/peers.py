@@ -1,0 +1,244 @@
+"""A leader's requests during a recall: reading the buckets of all groups, and moving money between them."""
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from engine.core.cross_group.driver import next_steps
+from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction
+from engine.core.cross_group.states import StepCommand, TransactionState, took_effect
+from engine.core.cross_group.step_record import build_steps, step_time_ns
+from engine.core.cross_group.step_responses import read_state
+from engine.core.record_objects import Event, pack
+from engine.core.records import Kind
+from engine.core.split.buckets import AccountPresence, BucketReport, parse_bucket_report, view_bucket_states
+from engine.core.split.pools import AccountSide, BucketBalances
+from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest, ReadBucketsResponse
+from engine.rpc.faults import CallFailed, deadline_passed
+from engine.rpc.group_client import GroupClient, epoch_metadata
+from engine.rpc.message_codec import ID_BYTES
+from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, send_steps
+from engine.service.writing.submission import Caller
+
+if TYPE_CHECKING:
+    from engine.service.replica import Replica
+
+T = TypeVar("T")
+LOG: Final = logging.getLogger(__name__)
+
+READ_BUCKETS: Final = "/engine.peer.v1.PeerService/ReadBuckets"
+REPEAT_AFTER_S: Final = 1.0
+"""The time after which an unanswered request is sent again. It doubles with each copy."""
+REQUEST_S_MAX: Final = 30.0
+"""How long a recall waits for one group."""
+MOVES_MAX: Final = 4096
+"""The maximum number of moves that one leader has in progress."""
+_CALLER_KEY: Final = "postingengine-caller"
+_NS_PER_S: Final = 1_000_000_000
+
+
+class Reading:
+    """The responses of the groups to one read of some accounts' buckets."""
+
+    def __init__(self, groups: list[int]) -> None:
+        self._groups = groups
+        self.responses = dict[int, ReadBucketsResponse]()
+        self.reports = dict[bytes, dict[int, BucketReport]]()
+        """The buckets that the groups have reported, by account and group."""
+
+    def add(self, group: int, response: ReadBucketsResponse) -> None:
+        """Add the response of one group."""
+        self.responses[group] = response
+        for index, entry in enumerate(view_bucket_states(response.buckets)):
+            if (report := parse_bucket_report(entry)).presence is AccountPresence.BUCKET:
+                undecided = int.from_bytes(response.undecided[ID_BYTES * index :][:ID_BYTES], "little")
+                bucket = report.bucket._replace(undecided=undecided)
+                self.reports.setdefault(entry["id"].tobytes(), {})[group] = report._replace(bucket=bucket)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every group has responded."""
+        return len(self.responses) == len(self._groups)
+
+    @property
+    def silent_groups(self) -> list[int]:
+        """The groups that have not responded."""
+        return [group for group in self._groups if group not in self.responses]
+
+    def list_buckets(self, account: bytes) -> list[BucketBalances]:
+        """Return the reported buckets of an account, in the order of their groups."""
+        return [report.bucket for _, report in sorted(self.reports.get(account, {}).items())]
+
+
+ReadLocal = Callable[[ReadBucketsRequest, float], Coroutine[Any, Any, ReadBucketsResponse]]
+"""A function that serves a read of buckets in this replica, by a deadline on the event loop's clock."""
+
+
+class Connections(NamedTuple):
+    """The means by which a leader reaches the buckets of other groups and its own."""
+
+    client_of: Callable[[int], GroupClient]
+    read_local: ReadLocal
+
+
+class BucketPeers:
+    """Sends the requests of one leader's recalls. Use it only on the event loop."""
+
+    def __init__(self, replica: "Replica", connections: Connections) -> None:
+        self._replica, self._connections, self._group = replica, connections, replica.identity.group
+        self._identity = f"recall of group {self._group}"
+        self._tasks = set[asyncio.Task[Any]]()
+        self.silent_groups = list[int]()
+        """The groups that the latest reading is still waiting for, or ended without."""
+        self.move_count = 0
+        """The number of moves that this replica has posted."""
+
+    def stop(self) -> None:
+        """Cancel all requests. Recovery workers finish the moves that are open."""
+        for task in self._tasks:
+            task.cancel()
+
+    def _list_groups(self) -> list[int]:
+        return sorted({slot_range.group for slot_range in self._replica.settings().slots})
+
+    def _start(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda done_task: done_task.cancelled() or done_task.exception())
+        return task
+
+    async def read(
+        self, request: ReadBucketsRequest, timeout_s: float, is_enough: Callable[[Reading], bool], grace_s: float
+    ) -> Reading:
+        """Send a read to all groups, and return the responses that arrive within `timeout_s`.
+
+        After `grace_s`, the reading also ends as soon as it `is_enough`. Raises `CallFailed`.
+        """
+        loop, groups = asyncio.get_running_loop(), self._list_groups()
+        reading, started_s = Reading(groups), loop.time()
+        pending = {self._start(self._read_group(group, request)): group for group in groups}
+        try:
+            while pending and (waited_s := loop.time() - started_s) < timeout_s:
+                if waited_s >= grace_s:
+                    self.silent_groups = reading.silent_groups
+                    if is_enough(reading):
+                        break
+                wait_s = (grace_s if waited_s < grace_s else timeout_s) - waited_s
+                done, _ = await asyncio.wait(pending, timeout=max(wait_s, 1e-3), return_when=asyncio.FIRST_COMPLETED)
+                for task in sorted(done, key=pending.__getitem__):
+                    group = pending.pop(task)
+                    try:
+                        reading.add(group, task.result())
+                    except CallFailed as error:
+                        LOG.debug("group %d did not report its buckets: %s", group, error)
+        finally:
+            for task in pending:
+                task.cancel()
+        self.silent_groups = reading.silent_groups
+        return reading
+
+    def notify(self, request: ReadBucketsRequest) -> None:
+        """Send a read to all groups for its side effect, without waiting for the responses."""
+        deadline_s = asyncio.get_running_loop().time() + REPEAT_AFTER_S
+        for group in self._list_groups():
+            self._start(self._send_read(group, request, self._replica.placement_epoch, deadline_s))
+
+    def _read_group(self, group: int, request: ReadBucketsRequest) -> Coroutine[Any, Any, ReadBucketsResponse]:
+        return _repeat_until_answered(partial(self._send_read, group, request, self._replica.placement_epoch))
+
+    async def _send_read(
+        self, group: int, request: ReadBucketsRequest, epoch: int, deadline_s: float
+    ) -> ReadBucketsResponse:
+        """Read one group's buckets. A group with a later placement fails the read, because a bucket is missing."""
+        if group == self._group:
+            return await self._connections.read_local(request, deadline_s)
+        addressed_request = ReadBucketsRequest(cluster_id=self._replica.identity.config.cluster_id, group=group)
+        addressed_request.MergeFrom(request)
+        metadata = ((_CALLER_KEY, self._identity), *epoch_metadata(epoch))
+        client = self._connections.client_of(group)
+        return ReadBucketsResponse.FromString(
+            await client.call(READ_BUCKETS, addressed_request.SerializeToString(), deadline_s, metadata)
+        )
+
+    def start_move(
+        self, source: BucketReport, destination: BucketReport, side: AccountSide, amount: int
+    ) -> "asyncio.Future[bool]":
+        """Start moving an amount that can be spent on `side`. The future says whether the destination has received it.
+
+        The destination is the coordinator, so it has the money after two steps.
+        """
+        is_posted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        if len(self._tasks) >= MOVES_MAX:
+            is_posted.set_result(False)
+            return is_posted
+        debit, credit = (source, destination) if side is AccountSide.DEBIT else (destination, source)
+        move = Event(
+            id=secrets.token_bytes(ID_BYTES),
+            kind=Kind.POST,
+            debit=debit.share_id,
+            credit=credit.share_id,
+            amount=amount,
+            ledger=source.ledger,
+            code=source.code,
+        )
+        plan = TransactionPlan((LegGroups(debit.bucket.group, credit.bucket.group),), destination.bucket.group)
+        self._start(self._drive_move(pack(move), plan, is_posted))
+        return is_posted
+
+    async def _drive_move(self, row: bytes, plan: TransactionPlan, is_posted: "asyncio.Future[bool]") -> None:
+        transaction, states = build_transaction(row, plan), dict[int, TransactionState]()
+        abort_ns = self._replica.now_ns() + int(REQUEST_S_MAX * _NS_PER_S)
+        try:
+            while commands := next_steps(transaction, states):
+                command = commands[0]
+                send = partial(self._send_step, command, step_time_ns(command, states, abort_ns))
+                state = await _repeat_until_answered(send)
+                if state is None or state == states.get(command.group):
+                    return
+                states[command.group] = state
+                if plan.coordinator in states and not is_posted.done():
+                    is_posted.set_result(took_effect(states[plan.coordinator]))
+                    self.move_count += is_posted.result()
+        except CallFailed as error:
+            LOG.info("a move between buckets is left to the recovery workers: %s", error)
+        finally:
+            if not is_posted.done():
+                is_posted.set_result(False)
+
+    async def _send_step(self, command: StepCommand, time_ns: int, deadline_s: float) -> TransactionState | None:
+        """Send one step under any placement, because a cutover may be waiting for the transaction that needs it."""
+        record = build_steps([command], [time_ns])._replace(compact=True)
+        if command.group == self._group:
+            responses = (await self._replica.step(record, Caller(self._identity, 1), deadline_s)).joined_responses()
+        else:
+            client, cluster_id = self._connections.client_of(command.group), self._replica.identity.config.cluster_id
+            options = StepRequestOptions(((_CALLER_KEY, self._identity),), ANY_PLACEMENT)
+            responses = (
+                await send_steps(client, cluster_id, record._replace(compact=False), options, deadline_s)
+            ).answers
+        return read_state(responses, 0, command.transaction, command.group)
+
+
+async def _repeat_until_answered(send: Callable[[float], Coroutine[Any, Any, T]]) -> T:
+    """Send an idempotent request, and return the first response to any of its copies. Raises `CallFailed`.
+
+    Earlier copies stay in flight, so that a lost request costs little time and a slow group can still respond.
+    """
+    loop, copies, pause_s = asyncio.get_running_loop(), list[asyncio.Task[T]](), REPEAT_AFTER_S
+    deadline_s = loop.time() + REQUEST_S_MAX
+    try:
+        while (remaining_s := deadline_s - loop.time()) > 0:
+            copies.append(asyncio.create_task(send(deadline_s)))
+            await asyncio.wait(copies, timeout=min(pause_s, remaining_s), return_when=asyncio.FIRST_COMPLETED)
+            if finished := next((copy for copy in copies if copy.done()), None):
+                return finished.result()
+            pause_s *= 2
+        raise CallFailed(deadline_passed("the group did not respond in time"))
+    finally:
+        for copy in copies:
+            if not copy.cancel() and not copy.cancelled():
+                copy.exception()

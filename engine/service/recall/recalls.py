@@ -1,0 +1,185 @@
+"""Connects the recalls of one replica to its write path and to the other groups, and pays the debts of its buckets."""
+
+import asyncio
+import logging
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+
+from engine.core.records import FLAGS_SHIFT, LAST_WORD, Flag, Kind, Words
+from engine.core.split.buckets import parse_bucket_report, read_states_at
+from engine.core.split.pools import limited_side, spendable_amount
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
+from engine.service.recall.needs import BucketUse, Mask, Need, Needs
+from engine.service.recall.peers import BucketPeers, Connections
+from engine.service.recall.rounds import ROUND_ACCOUNTS_MAX, Rounds
+from engine.service.recall.turns import Turns
+from engine.service.recall.waits import RecallWait
+from engine.service.writing.bucket_rules import BucketRules
+
+if TYPE_CHECKING:
+    from engine.service.replica import Replica
+
+LOG: Final = logging.getLogger(__name__)
+
+EXTENSION_S: Final = 30.0
+"""How long a recall goes on after its caller's deadline.
+
+A recall takes several round trips, and would never finish among slow groups if each retry started from scratch.
+"""
+EXTENDED_ROWS_MAX: Final = 1 << 16
+"""The maximum number of requests for which recalls go on in the background."""
+DEBT_CHECK_INTERVAL_S: Final = 1.0
+"""The interval at which a leader tries to pay the debts of its buckets, and reminds the other groups of them."""
+UPGRADE_FAULT: Final = unavailable(
+    Reason.BUCKETS_CONTENDED,
+    "this request needs the whole balance of a split account, which requires this release on every replica and backup; "
+    "finish the upgrade, and retry with the same id",
+)
+
+_UNUSUAL_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.FORCE) << int(FLAGS_SHIFT)
+_KIND_BITS: Final = 0xFF << 16
+_UPDATE_BITS: Final = Kind.UPDATE_ACCOUNT << 16
+
+
+class Recalls:
+    """The recalls of one replica. It runs none before `connect`. Use it only on the event loop."""
+
+    def __init__(self, replica: "Replica", rules: BucketRules) -> None:
+        self._replica, self.rules, self.turns = replica, rules, Turns()
+        replica.batcher.uses_bucket_rules, replica.batcher.steps.bucket_rules = rules.are_in_force, rules
+        self.rounds: Rounds | None = None
+        self.pending_steps = dict[bytes, asyncio.Future[Any]]()
+        """The responses that recalls owe to two-phase commit steps (`engine.service.api.underfunded_steps`)."""
+        self.pending_posts = dict[bytes, asyncio.Task[None]]()
+        """The recalls that go on after their calls' deadlines, by the digest of the transfers that are waiting."""
+        self._extensions, self._extended_rows = set[asyncio.Task[None]](), 0
+        self._debt_check_s, self._checked_leadership = 0.0, -1
+
+    def connect(self, connections: Connections) -> None:
+        """Let this replica run recalls while it leads."""
+        self.rounds = Rounds(self._replica, BucketPeers(self._replica, connections), self.turns)
+
+    def stop(self) -> None:
+        """Cancel all recalls."""
+        for task in self._extensions:
+            task.cancel()
+        if self.rounds is not None:
+            self.rounds.stop()
+
+    def needs_attention(self, rows: Words) -> bool:
+        """Return whether a call's rows, shape (n, 16), may need more than the ordinary write path. This is cheap."""
+        if not self.rules.has_buckets or self.rounds is None:
+            return False
+        if self.turns.seals or self.turns.debts:
+            return True
+        first_word = rows.item(0, LAST_WORD)
+        all_bits = first_word if len(rows) == 1 else int(np.bitwise_or.reduce(rows[:, LAST_WORD]))
+        return bool(all_bits & _UNUSUAL_BITS) or first_word & _KIND_BITS == _UPDATE_BITS
+
+    def classify(self, rows: Words, is_local: Mask | None = None) -> BucketUse:
+        """Return how rows, shape (n, 16), use this group's buckets."""
+        return BucketUse(self._replica.machine.book, rows, is_local)
+
+    def find_indebted_sides(self, use: BucketUse) -> Mask:
+        """Return the sides that must not spend without a mark, because another bucket of their account is negative."""
+        return use.is_spending & use.select(self.turns.debts.accounts if self.rules.allow_marks() else ())
+
+    def list_needs(self, use: BucketUse) -> Needs:
+        """Return what some waiting requests need."""
+        debts = self.turns.debts.accounts
+        return {
+            account: need._replace(needs_all_groups=True) if account in debts else need
+            for account, need in use.list_needs(ROUND_ACCOUNTS_MAX).items()
+        }
+
+    def start_wait(self) -> RecallWait | None:
+        """Return the state for one call that waits for a recall, or None if this replica runs no recalls."""
+        return None if self.rounds is None else RecallWait(self.rounds)
+
+    def extend(self, work: Coroutine[Any, Any, None], row_count: int) -> "asyncio.Task[None] | None":
+        """Run a call's recall in the background, and return its task, or None if too many are running."""
+        if self._extended_rows >= EXTENDED_ROWS_MAX:
+            work.close()
+            return None
+
+        def end(task: "asyncio.Task[None]") -> None:
+            self._extensions.discard(task)
+            self._extended_rows -= row_count
+            if not task.cancelled() and (error := task.exception()) and not isinstance(error, CallFailed):
+                LOG.error("a recall failed", exc_info=error)
+
+        self._extended_rows += row_count
+        self._extensions.add(task := asyncio.create_task(work))
+        task.add_done_callback(end)
+        return task
+
+    def build_pending_fault(self) -> Fault:
+        """Return the fault for a request whose recall is still running, so that the request may yet be posted."""
+        if self.rounds is not None and (silent_groups := self.rounds.peers.silent_groups):
+            message = (
+                f"group {silent_groups[0]} does not answer, and the outcome depends on its bucket of a split account; "
+                "retry with the same ids"
+            )
+            return unavailable(Reason.GROUP_UNREACHABLE, message, logged=Logged.UNKNOWN)._replace(
+                group=silent_groups[0]
+            )
+        message = "the buckets of a split account are still being recalled; retry with the same ids"
+        return unavailable(Reason.BUCKETS_CONTENDED, message, logged=Logged.UNKNOWN)
+
+    # ---- Debts ----
+
+    async def pay_forced_debts(self, use: BucketUse, deadline_s: float) -> None:
+        """After FORCE transfers were applied, keep the other buckets from spending the money that they took.
+
+        The wait is bounded, because FORCE must work while other groups are unavailable.
+        """
+        accounts = use.list_accounts(use.is_forced)
+        if self.rounds is None or self.rounds.owing_accounts.issuperset(accounts):
+            return
+        if task := self.extend(self._pay_debts(self.rounds, accounts), 0):
+            await asyncio.wait([task], timeout=max(0.0, (deadline_s - asyncio.get_running_loop().time()) / 2))
+
+    def check_debts(self) -> None:
+        """Start paying the known debts of this group, if that is due. A new leader examines all of its buckets."""
+        now_s, rounds, replica = asyncio.get_running_loop().time(), self.rounds, self._replica
+        if rounds is None or not self.rules.has_buckets or not replica.is_leader or now_s < self._debt_check_s:
+            return
+        self._debt_check_s = now_s + DEBT_CHECK_INTERVAL_S
+        if self._checked_leadership != replica.leader_changes:
+            self.extend(self._pay_all_debts(rounds), 0)
+        elif rounds.owing_accounts:
+            self.extend(self._pay_debts(rounds, sorted(rounds.owing_accounts)), 0)
+
+    async def _pay_all_debts(self, rounds: Rounds) -> None:
+        leadership = self._replica.leader_changes
+        await self._replica.barrier()
+        self._checked_leadership = leadership
+        await self._pay_debts(rounds, await self._replica.applier.run(self.rules.list_split_accounts))
+
+    async def _pay_debts(self, rounds: Rounds, accounts: list[bytes]) -> None:
+        """Run a funding round for those of the accounts that owe money, and tell the other groups what remains."""
+        for _ in range(2):
+            owing_accounts = await self._replica.applier.run(lambda: self._select_owing(accounts))
+            paid_accounts = rounds.owing_accounts.intersection(accounts) - owing_accounts
+            rounds.owing_accounts = rounds.owing_accounts - paid_accounts | owing_accounts
+            needs = [{account: Need(needs_all_groups=True)} for account in sorted(owing_accounts | paid_accounts)]
+            if not needs:
+                return
+            seats = [rounds.funding.join(need) for need in needs]
+            for seat in seats:
+                seat.result.add_done_callback(lambda _, seat=seat: seat.release())  # type: ignore[misc]
+            await asyncio.wait([seat.result for seat in seats])
+
+    def _select_owing(self, accounts: list[bytes]) -> frozenset[bytes]:
+        """Return the accounts whose bucket in this group is negative on its limited side. Runs on the apply thread."""
+        book = self._replica.machine.book
+        head_rows = book.locate_accounts(np.frombuffer(b"".join(accounts), np.uint64).reshape(-1, 2))
+        states = read_states_at(book.account_rows(), book.group, head_rows[head_rows >= 0])
+        buckets = {state["id"].tobytes(): parse_bucket_report(state).bucket for state in states}
+        return frozenset(
+            account
+            for account, bucket in buckets.items()
+            if (side := limited_side(bucket.flags)) and spendable_amount(bucket, side) < 0
+        )

@@ -1,0 +1,175 @@
+"""Background maintenance of split accounts: finishing interrupted splits and updates, and splitting hot accounts.
+
+Every router runs these rounds and keeps no state that it cannot lose. The leaders advise which accounts to split.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence, Set
+from typing import Final
+
+from engine.config import HotAccountsPolicy
+from engine.rpc.faults import CallFailed
+from postingengine.v1.admin_service_pb2 import HotAccount, ReportHeatRequest, ReportHeatResponse
+from router.directory import ClusterDirectory
+from router.split.buckets import CALLER, BucketManager
+from router.split.splitting import AccountSplitter
+
+ROUND_INTERVAL_S: Final = 15.0
+ROUND_TIMEOUT_S: Final = 10.0
+"""How long a maintenance round waits for a group, and the initial timeout for finishing an interrupted account
+split.
+"""
+TIMEOUT_DOUBLINGS_MAX: Final = 3
+BUCKET_BACKFILL_S_MAX: Final = 300.0
+"""How long a group has to list its split-account buckets and receive the missing ones.
+
+This work continues between maintenance rounds.
+"""
+BUCKETS_PER_REQUEST_MAX: Final = 1024
+"""The maximum number of buckets that one request creates."""
+LISTING_WAIT_S: Final = 0.25
+"""How long a group's list of buckets waits for those of other groups, which may show newer account versions."""
+REPORT_HEAT: Final = "/postingengine.v1.AdminService/ReportHeat"
+
+logger = logging.getLogger(__name__)
+
+
+class SplitMaintenance:
+    """Runs one router's periodic maintenance of split accounts."""
+
+    def __init__(self, directory: ClusterDirectory, buckets: BucketManager, splitter: AccountSplitter) -> None:
+        """Store the dependencies. No round runs until `run` is called."""
+        self._directory, self._buckets, self._splitting = directory, buckets, splitter
+        self._versions = dict[bytes, int]()
+        """The newest version of each split account that any group has reported."""
+        self._backfill_tasks = dict[int, asyncio.Task[Set[bytes]]]()
+        """The running task that creates each group's missing buckets."""
+        self._failed_split_attempts = dict[bytes, int]()
+        """The number of failed attempts to finish each interrupted split. The timeout doubles with each attempt."""
+        self.splits = 0
+
+    async def run(self) -> None:
+        """Run a maintenance round every `ROUND_INTERVAL_S` until cancelled."""
+        try:
+            while True:
+                await asyncio.sleep(ROUND_INTERVAL_S)
+                if self._directory.placement.single_group is None:
+                    await self._run_and_log_errors(self.finish_splits)
+                    await self._run_and_log_errors(self._split_hot_accounts)
+        finally:  # Stop the background reads before the channels close.
+            for backfill_task in self._backfill_tasks.values():
+                backfill_task.cancel()
+
+    async def _run_and_log_errors(self, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await work()
+        except CallFailed as error:
+            logger.info("the maintenance of split accounts is postponed: %s", error)
+        except Exception:
+            logger.exception("the maintenance of split accounts failed")
+
+    # ---- Interrupted splits ----
+
+    async def finish_splits(self) -> None:
+        """Finish the account splits that a home group has logged but group 0's directory has not, after a router crash.
+
+        This also sends each group the buckets and account updates that it missed while it was unavailable.
+        """
+        for group in self._directory.groups:
+            if group not in self._backfill_tasks:
+                self._backfill_tasks[group] = asyncio.create_task(self._backfill_buckets(group))
+        finished_tasks, _ = await asyncio.wait(self._backfill_tasks.values(), timeout=ROUND_TIMEOUT_S)
+        self._backfill_tasks = {
+            group: task for group, task in self._backfill_tasks.items() if task not in finished_tasks
+        }
+        interrupted_accounts = {
+            account for task in finished_tasks for account in task.result() if account not in self._buckets.map
+        }
+        if interrupted_accounts:
+            await self._buckets.refresh()  # Another router may have finished them.
+        interrupted_accounts -= {split.account for split in self._buckets.map.splits}
+        self._failed_split_attempts = {
+            account: tries for account, tries in self._failed_split_attempts.items() if account in interrupted_accounts
+        }
+        for account in sorted(interrupted_accounts):
+            tries = self._failed_split_attempts.get(account, 0)
+            timeout_s = ROUND_TIMEOUT_S * (1 << min(tries, TIMEOUT_DOUBLINGS_MAX))
+            try:
+                await self._splitting.split(account, asyncio.get_running_loop().time() + timeout_s)
+            except CallFailed as error:  # For example a closed account. Go on with the others.
+                self._failed_split_attempts[account] = tries + 1
+                if not tries:
+                    logger.warning(
+                        "the interrupted split of account %s could not be finished; only its home group has "
+                        "a bucket: %s",
+                        account.hex(),
+                        error,
+                    )
+            else:
+                logger.warning("finished the interrupted split of account %s", account.hex())
+
+    async def _backfill_buckets(self, group: int) -> Set[bytes]:
+        """Create or update the buckets that are missing or outdated in `group`, and return the accounts that it had.
+
+        The result is empty if the group is unavailable.
+        """
+        deadline_s, versions = asyncio.get_running_loop().time() + BUCKET_BACKFILL_S_MAX, dict[bytes, int]()
+        try:
+            versions = await self._buckets.list_bucket_versions(group, deadline_s)
+            self._versions.update(
+                {account: max(version, self._versions.get(account, 0)) for account, version in versions.items()}
+            )
+            await asyncio.sleep(LISTING_WAIT_S)
+            outdated_accounts = [
+                split.account
+                for split in self._buckets.map.splits
+                if versions.get(split.account, 0) < self._versions.get(split.account, 1)
+            ]
+            for start_index in range(0, len(outdated_accounts), BUCKETS_PER_REQUEST_MAX):
+                await self._buckets.sync_buckets(
+                    group, outdated_accounts[start_index : start_index + BUCKETS_PER_REQUEST_MAX], deadline_s
+                )
+        except CallFailed as error:
+            logger.info("could not create the missing buckets of group %d in this round: %s", group, error)
+        return versions.keys()
+
+    # ---- Automatic splitting ----
+
+    async def _split_hot_accounts(self) -> None:
+        """Split the accounts that the groups' leaders advise splitting, if the policy is `automatic`."""
+        hot_accounts_config = self._directory.config.hot_accounts
+        if hot_accounts_config.policy is not HotAccountsPolicy.AUTOMATIC:
+            return
+        for candidate in await self._fetch_split_advice():
+            if len(self._buckets.map) >= hot_accounts_config.accounts_max:
+                logger.info(
+                    "%d accounts are split, the most that hot_accounts allows", hot_accounts_config.accounts_max
+                )
+                return
+            if candidate.account not in self._buckets.map:
+                await self._split(candidate)
+
+    async def _split(self, candidate: HotAccount) -> None:
+        deadline_s = asyncio.get_running_loop().time() + ROUND_TIMEOUT_S
+        try:
+            await self._splitting.split(bytes(candidate.account), deadline_s)
+        except CallFailed as error:
+            logger.warning("account %s is hot and was not split: %s", candidate.account.hex(), error)
+        else:
+            self.splits += 1
+            logger.warning("account %s is split by policy: %s", candidate.account.hex(), candidate.reason)
+
+    async def _fetch_split_advice(self) -> Sequence[HotAccount]:
+        deadline_s = asyncio.get_running_loop().time() + ROUND_TIMEOUT_S
+        advised_accounts = list[HotAccount]()
+        for group in self._directory.groups:
+            request, client = ReportHeatRequest(groups=[group]).SerializeToString(), self._directory.client(group)
+            response = ReportHeatResponse.FromString(await client.call(REPORT_HEAT, request, deadline_s, CALLER))
+            advised_accounts += [
+                candidate
+                for group_report in response.groups
+                for candidate in group_report.accounts
+                if candidate.split_advised
+            ]
+        return sorted(advised_accounts, key=lambda candidate: (-candidate.transfers_per_s, candidate.account))

@@ -1,0 +1,117 @@
+"""Tests the recalls by which leaders fund buckets and decide refusals: crashes, debts, contention and upgrades."""
+
+import asyncio
+import contextvars
+from collections import Counter
+
+import pytest
+
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import decode_steps
+from engine.peer.v1.peer_service_pb2 import StepRequest
+from engine.service.recall.turns import Turn, Turns
+from engine.service.writing.bucket_rules import BucketRules
+from tests.equality.cluster import OTHER_ROUTER, ROUTER
+from tests.simulation.virtual_loop import virtually
+from tests.support.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
+
+HOMES = {"pool": 0, "a": 0, "b": 1, "c": 2}
+ACCOUNTS = "account a\naccount b\naccount c\naccount pool limit=debits\nsplit pool\nwait 11"
+FUNDED = f"{ACCOUNTS}\npost a pool 50 id=in0\npost c pool 50 id=in2"
+
+
+def is_move_step(call: Call, step: Step) -> bool:
+    if not call.is_method("Step"):
+        return False
+    request = StepRequest.FromString(call.request)
+    return bool(decode_steps(request.rows, request.steps).steps["step"][0] == step)
+
+
+@pytest.mark.parametrize("step", [Step.RESERVE, Step.COMMIT])
+def test_a_leader_that_crashes_during_a_move_loses_no_money(step: Step) -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        node = cluster.simulated.nodes[1]
+
+        async def restart() -> None:
+            await asyncio.sleep(0.5)
+            await node.start()
+
+        async def crash() -> None:
+            restarts.append(cluster.simulated.loop.create_task(restart(), context=context))
+            node.crash()
+            await asyncio.sleep(1)  # The crash cancels this task.
+
+        restarts, context = list[asyncio.Task[None]](), contextvars.copy_context()
+        cluster.before(lambda call: is_move_step(call, step), crash)
+        lines = ["post pool b 80 id=t", "post pool b 21 id=more", "post pool c 20 id=rest", "read pool"]
+        return [await cluster.send_with_retries(line) for line in lines]
+
+    assert run_scenario(HOMES, FUNDED, scenario) == [
+        "POSTED",
+        "INSUFFICIENT_FUNDS",
+        "POSTED",
+        "posted 100/100, available 0",
+    ]
+
+
+def test_groups_that_compete_for_the_same_money_pay_exactly_as_much_as_there_is() -> None:
+    async def scenario(cluster: SplitCluster) -> Counter[str]:
+        payments = (
+            cluster.send(f"post pool {payee} 30 id={payee}{number}", (ROUTER, OTHER_ROUTER)[number % 2])
+            for number in range(4)
+            for payee in "abc"
+        )
+        return Counter(await asyncio.gather(*payments))
+
+    assert run_scenario(HOMES, FUNDED, scenario) == {"POSTED": 3, "INSUFFICIENT_FUNDS": 9}
+
+
+@pytest.mark.parametrize("restarted_group", [None, 1, 2])
+def test_no_bucket_spends_money_that_a_forced_payment_has_taken(restarted_group: int | None) -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        assert await cluster.send("post pool b 130 id=forced flags=FORCE") == "POSTED"
+        if restarted_group is not None:
+            cluster.simulated.nodes[restarted_group].crash()
+            await cluster.simulated.nodes[restarted_group].start()
+            await asyncio.sleep(6)
+        lines = ["post c pool 40 id=in", "post pool c 11 id=more", "post pool c 10 id=rest", "read pool"]
+        return [await cluster.send(line) for line in lines]
+
+    assert run_scenario(HOMES, FUNDED, scenario) == [
+        "POSTED",
+        "INSUFFICIENT_FUNDS",
+        "POSTED",
+        "posted 140/140, available 0",
+    ]
+
+
+def test_during_an_upgrade_buckets_are_funded_and_nothing_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: SplitCluster) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(BucketRules, "allow_marks", lambda _: False)
+            assert await cluster.send("post pool b 80 id=t") == "POSTED"
+            assert await cluster.send("post pool b 21 id=more") == f"{NO_ANSWER}: BUCKETS_CONTENDED"
+            assert NO_ANSWER in await cluster.send("post pool b 21 id=x + post a c 1 id=y")
+            assert await cluster.send("update pool id=freeze version=1 frozen") == "ACCOUNT_UPDATED"
+            assert NO_ANSWER in await cluster.send("update pool id=close version=2 frozen closed")
+            assert await cluster.send("update pool id=thaw version=2") == "ACCOUNT_UPDATED"
+        assert await cluster.send("post pool b 21 id=more") == "INSUFFICIENT_FUNDS"
+
+    run_scenario(HOMES, FUNDED, scenario)
+
+
+@pytest.mark.parametrize(
+    ("rival_ticket", "has_marks", "is_busy"), [((1, 1), False, False), ((3, 1), False, True), ((1, 1), True, True)]
+)
+def test_of_two_judging_rounds_at_most_one_stays_exclusive(
+    rival_ticket: tuple[int, int], has_marks: bool, is_busy: bool
+) -> None:
+    async def check() -> None:
+        turns, own_turn = Turns(), Turn((2, 0), [b"pool"], is_judging=True)
+        own_turn.has_marks = has_marks
+        turns.running.add(own_turn)
+        assert not await turns.admit(rival_ticket, [b"other"], is_judging=True) and not own_turn.has_yielded
+        assert await turns.admit(rival_ticket, [b"pool"], is_judging=True) == is_busy
+        assert own_turn.has_yielded != is_busy
+
+    virtually(check())
