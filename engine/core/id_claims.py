@@ -102,7 +102,7 @@ def _fill_claims(transfers: Words, claims: Words) -> None:
             digest_low = hash_id(transfers[row, word], transfers[row, word + 1], digest_low)
             digest_high = hash_id(transfers[row, word + 1], transfers[row, word], digest_high)
         for field in range(len(_FIELD_BITS)):
-            word = np.int64(_FIELD_BITS[field, 0])
+            word = int(np.int64(_FIELD_BITS[field, 0]))
             low, high = transfers[row, word] & _FIELD_BITS[field, 1], transfers[row, word + 1] & _FIELD_BITS[field, 2]
             field_hash = hash_id(low, high, _SEEDS[0]) >> _FIELD_HASH_SHIFT
             claims[row, FIELD_HASHES + field // 4] |= field_hash << np.uint64(16 * (field % 4))
@@ -115,7 +115,7 @@ def _fill_claims(transfers: Words, claims: Words) -> None:
 def build_claims(transfers: Words) -> Words:
     """Return the claims, shape (n, 7), of valid transfers that form complete chains, shape (n, 16)."""
     claims = np.zeros((len(transfers), CLAIM_WORDS), np.uint64)
-    _fill_claims(np.require(transfers, requirements="CA"), claims)
+    _fill_claims(np.require(transfers, requirements=("C", "A")), claims)
     return claims
 
 
