@@ -54,7 +54,8 @@ The format version also selects the rules, so that a record has the same outcome
 12. Used only for records with marks of split accounts, or with a balancing transfer or an update that may concern a
     bucket. A mark lets the group validate a request against the whole account. Without a mark, a bucket closes no
     account, refuses no lower overdraft, and balances no side without a limit (`engine.core.kernel.marks`).
-13. Used only for CLAIMS records (`engine.core.id_claims`).
+13. Used only for CLAIMS records (`engine.core.id_claims`), and in place of version 10. A participant that coordinates
+    all originals of an outdated resolved plan stores no refusal (`engine.core.cross_group.resolved_plan`).
 """
 
 import struct

@@ -32,7 +32,7 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.resolved_plan import plan_resolved
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import build_steps, step_time_ns
-from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, SHORT, read_state
+from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, OTHER_TRANSACTION, SHORT, read_state
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import unpack
 from engine.core.records import RECORD_BYTES, Kind
@@ -296,6 +296,8 @@ class GeneralDriver:
             raise BucketUnderfunded(command.transaction, has_leg=bool(response["reason"]))
         if response["reason"] == Outcome.ACCOUNT_IS_SPLIT:
             raise CallFailed(stale_placement("an account of this transfer was split; retry with the same id"))
+        if response["flags"] & IN_DOUBT and response["reason"] == Outcome.CHAIN_ABORTED:
+            raise CallFailed(stale_placement("the remainder of an original transfer changed; retry with the same ids"))
         if response["flags"] & OTHER_TRANSACTION:
             other_transaction = decode_transaction(responses.transactions)
             if contains_original(other_transaction, self.own):
@@ -466,7 +468,7 @@ class TransactionPlanner:
         of the first dependent leg. One group then sees all the money that the chain frees, pays in and spends on that
         account.
 
-        The coordinator is the original's under every plan, so the id still has one outcome. Each leg also keeps one
+        The original's coordinator takes part in every plan, so the id still has one outcome. Each leg also keeps one
         side in the group where a single transfer between its accounts would run, because its own dependent transfers
         look for it there.
         """

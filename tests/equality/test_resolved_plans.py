@@ -56,7 +56,19 @@ def test_a_release_waits_for_the_chain_that_has_locked_its_reservation() -> None
     assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED", "RESERVATION_ALREADY_COMMITTED"]
 
 
-def test_a_partial_commit_that_overtakes_the_chain_aborts_it() -> None:
+def test_a_chain_of_one_reservation_is_planned_again_after_a_partial_commit() -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        cluster.before(
+            lambda call: call.has_step(Step.RESERVE, "c1"),
+            lambda: cluster.send("commit buyer far 2 id=part of=h2 flags=KEEP_REST", OTHER_ROUTER),
+        )
+        lines = ("commit buyer far all id=c1 of=h2 + post far third 3 id=c2", "read far")
+        return [await cluster.send(line) for line in lines]
+
+    assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED", "posted 3/11, available 8"]
+
+
+def test_a_partial_commit_that_overtakes_a_chain_of_several_coordinators_aborts_it() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         cluster.before(
             lambda call: call.has_step(Step.RESERVE, "c1"),

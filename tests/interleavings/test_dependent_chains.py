@@ -28,6 +28,16 @@ SCRIPTS = {
         commit ann bob all id=c of=h + post bob eve 25 id=fee ! {action}
         & release ann bob id=rival of=h @other
     """,
+    "remainder of a reservation changes": """
+        reserve ann bob 5 id=h
+        commit ann bob all id=c of=h + post bob eve 1 id=fee ! {action}
+        & commit ann bob 2 id=rival of=h flags=KEEP_REST @other
+    """,
+    "remainder of a local payment changes": """
+        post ann bank 5 id=p
+        reverse ann bank all id=r of=p + post ann eve 1 id=fee ! {action}
+        & reverse ann bank 2 id=rival of=p @other
+    """,
     "coordinators without a leg": """
         post ann bank 5 id=p1 + post bank bob 1 id=x1
         post ann bank 7 id=p2 + post bank eve 1 id=x2

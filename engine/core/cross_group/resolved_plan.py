@@ -14,6 +14,10 @@ that it moves and the amount that it returns from its reservation. These values 
 4. Every other group treats the leg as a transfer of the planned amounts.
 5. The decision unlocks the original. If the transaction is posted, the same log record applies the leg to the original.
 
+If all originals have one coordinator, that group prepares first and another group decides. Its lock then precedes every
+other record of the transaction. If the plan is out of date, it logs nothing and reports the step as in doubt, so the
+router can plan again instead of refusing the chain (log record version 13).
+
 The invariant is that the log of an original's coordinator still orders everything that happens to the original. A lock
 belongs to a prepared transaction, so the recovery worker ends it after a router crashes.
 
@@ -54,8 +58,9 @@ def plan_resolved(
     every original outside the chain, by the index of the dependent leg. `remaining_amounts` is keyed by their ids.
 
     The coordinator is the highest of the originals' coordinators, so that two chains lock the same originals in the
-    same order. However, if a leg is certain to be refused, its original's coordinator is chosen. The other groups may
-    otherwise report only a consequence of that refusal, such as a later leg without funds.
+    same order. If there is only one, another group coordinates. However, if a leg is certain to be refused, its
+    original's coordinator is chosen. The other groups may otherwise report only a consequence of that refusal, such as
+    a later leg without funds.
     """
     left, amounts_by_leg, refusing_groups = dict(remaining_amounts), dict[int, tuple[int, int]](), list[int]()
     for leg, event in enumerate(unpack(rows)):
@@ -71,13 +76,20 @@ def plan_resolved(
                 refusing_groups.append(originals[leg].coordinator)
         left[event.id] = amount
     highest_group = max((original.coordinator for original in originals.values()), default=sides[-1].credit)
-    coordinator = refusing_groups[0] if refusing_groups else highest_group
+    coordinator, first_group = refusing_groups[0] if refusing_groups else highest_group, sides[-1].credit
+    has_one_coordinator = all(
+        leg in originals and originals[leg].coordinator == highest_group for leg in amounts_by_leg
+    )
+    other_groups = [group for side in sides for group in side if group != highest_group]
+    if has_one_coordinator and other_groups and not refusing_groups:
+        # The group that would refuse a missing original still acts first or decides (rule 3 in `driver`).
+        coordinator, first_group = other_groups[-1], highest_group
     resolved = tuple(
         ResolvedLeg(leg, originals[leg].coordinator if leg in originals else coordinator, *amounts)
         for leg, amounts in amounts_by_leg.items()
     )
     plan = TransactionPlan(tuple(sides), coordinator, resolved)
-    return check_plan(rows, plan) or build_transaction(rows, plan, sides[-1].credit if originals else None)
+    return check_plan(rows, plan) or build_transaction(rows, plan, first_group if originals else None)
 
 
 def list_locked_originals(transaction: PlannedTransaction, group: int) -> list[bytes]:

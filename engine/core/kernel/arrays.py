@@ -101,6 +101,7 @@ RULES_5: Final = np.uint64(log_record.RULES_5)
 RULES_9: Final = np.uint64(log_record.RULES_9)
 RULES_11: Final = np.uint64(log_record.RULES_11)
 RULES_12: Final = np.uint64(log_record.RULES_12)
+RULES_13: Final = np.uint64(log_record.RULES_13)
 TENTATIVE: Final = np.uint64(log_record.TENTATIVE)
 
 # Word offsets in an entry of `WorkArrays.marks`.

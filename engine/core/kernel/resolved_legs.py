@@ -11,7 +11,7 @@ import numpy as np
 from engine.core.batch_io import ReservationEnd
 from engine.core.jit import helper, outlined
 from engine.core.kernel.accounts import ACCEPTED
-from engine.core.kernel.arrays import GROUP, LedgerTables, StepArrays, WorkArrays
+from engine.core.kernel.arrays import GROUP, RULES_13, RULES_VERSION, LedgerTables, StepArrays, WorkArrays
 from engine.core.kernel.check_transfer import LOCKED, check_transfer
 from engine.core.kernel.constants import (
     FLAG_KEEP_REST,
@@ -86,6 +86,20 @@ def check_resolved_leg(tables: LedgerTables, work: WorkArrays, steps: StepArrays
         is_outdated |= is_less(left_low, left_high, returned_low, returned_high)
         is_outdated |= coordinates_original and is_less(returned_low, returned_high, left_low, left_high)
     return OUTCOME_CHAIN_ABORTED if is_outdated else ACCEPTED, target
+
+
+@outlined
+def can_be_planned_again(
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, first_record: I64, leg_count: I64
+) -> bool:
+    """Return whether this participant coordinates all originals of a resolved plan, and therefore prepares first."""
+    if work.counts[RULES_VERSION] < RULES_13:
+        return False
+    own_number = tables.counters[GROUP] + ONE
+    for record_index in range(first_record, first_record + leg_count):
+        if is_resolved(steps, record_index) and steps.original_coordinators[record_index] != own_number:
+            return False
+    return True
 
 
 @outlined

@@ -51,7 +51,7 @@ from engine.core.kernel.reservations import (
     settle_reservation,
     unlist_reservation,
 )
-from engine.core.kernel.resolved_legs import check_resolved_leg, is_resolved, keeps_rest
+from engine.core.kernel.resolved_legs import can_be_planned_again, check_resolved_leg, is_resolved, keeps_rest
 from engine.core.kernel.step_effects import pack_reservation_groups
 from engine.core.kernel.step_rows import find_stored_by_id
 from engine.core.kernel.stored_records import (
@@ -99,6 +99,9 @@ def check_legs(
             break
         if is_resolved(steps, record_index):
             refusal, target = check_resolved_leg(tables, work, steps, record_index)
+            is_outdated = refusal == OUTCOME_CHAIN_ABORTED and not is_coordinator
+            if is_outdated and can_be_planned_again(tables, work, steps, first_record, leg_count):
+                refusal |= IN_DOUBT_BIT
         else:
             refusal, low, high, target = check_transfer(tables, work, record_index, is_coordinator)
             if refusal == ACCEPTED and uses_peak_need:

@@ -33,7 +33,7 @@ from engine.core.cross_group.step_record import (
     split_into_words,
 )
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, ReportedState, requested_leg_amount
-from engine.core.log_record import RULES_2, RULES_3, RULES_5
+from engine.core.log_record import RULES_2, RULES_3, RULES_5, RULES_13
 from engine.core.model.legs import LegRules, StepLeg
 from engine.core.model.model import Model, ModelResult
 from engine.core.model.rules import InDoubt, Underfunded
@@ -378,6 +378,8 @@ class StepModel(LegRules, Model):
                 is_single_prepare = not is_coordinator and len(decoded_step.legs) == 1
                 if isinstance(refusal, Outcome) and is_single_prepare and self.has_outdated_route(leg):
                     refusal = InDoubt(Outcome.ACCOUNT_IS_SPLIT)
+                if refusal is Outcome.CHAIN_ABORTED and not is_coordinator and self._can_be_planned_again(decoded_step):
+                    refusal = InDoubt(refusal)
                 if isinstance(refusal, Underfunded | InDoubt):
                     flag = SHORT if isinstance(refusal, Underfunded) else IN_DOUBT
                     return ReportedState(None, flag, reason=refusal.reason, leg=leg.number)
@@ -399,6 +401,11 @@ class StepModel(LegRules, Model):
                         leg._replace(amount=amount), decoded_step.transaction_id, decoded_step.coordinator
                     )
         return LegValidation(0, 0, tuple(amounts), tuple(returned_amounts) if any(returned_amounts) else ())
+
+    def _can_be_planned_again(self, decoded_step: DecodedStep) -> bool:
+        """Return whether this participant coordinates all originals of a resolved plan, and so prepares first."""
+        coordinators = {leg.original_coordinator for leg in decoded_step.legs if leg.is_resolved}
+        return self.rules >= RULES_13 and coordinators == {self.group}
 
     def _compute_expected_return(self, leg: StepLeg, is_coordinator: bool) -> int | None:
         """Return the amount that a participant expects a commit or release to free, which later transfers may spend.

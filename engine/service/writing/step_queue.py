@@ -46,6 +46,7 @@ from engine.core.log_record import (
     RULES_9,
     RULES_10,
     RULES_12,
+    RULES_13,
     RecordKind,
     encode_log_record,
 )
@@ -524,11 +525,13 @@ class StepQueue:
             version = RULES_7
         if self._uses_bucket_rules() and (joined_record.steps["step"] == Step.RESERVE).any():
             version = RULES_9
-        if has_resolved_legs(joined_record.amounts):
+        if is_resolved := has_resolved_legs(joined_record.amounts):
             version = RULES_10
         marks = parts[0].submission.marks
         if marks or (self._needs_mark_rules() and (extract_flags(joined_record.rows[:, LAST_WORD]) & _BALANCING).any()):
             version = RULES_12
+        if is_resolved and self.bucket_rules is not None and self.bucket_rules.allow_marks():
+            version = RULES_13  # Versions 12 and 13 have the same format level.
         return encode_log_record(
             RecordKind.STEPS,
             rows,

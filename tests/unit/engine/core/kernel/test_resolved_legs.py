@@ -15,7 +15,8 @@ from engine.core.cross_group.plan import (
 )
 from engine.core.cross_group.resolved_plan import plan_resolved
 from engine.core.cross_group.states import State, Step, StepCommand
-from engine.core.log_record import RULES_10
+from engine.core.cross_group.step_responses import IN_DOUBT
+from engine.core.log_record import RULES_10, RULES_13
 from engine.core.outcomes import Outcome, ResultFlag, took_effect
 from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import AMOUNT_ALL, Flag, Kind
@@ -68,14 +69,19 @@ def test_another_reversal_waits_for_the_decision(decision: Step, outcome: Outcom
 
 
 @pytest.mark.parametrize(("requested", "amount", "returned"), [(AMOUNT_ALL, 7, 0), (AMOUNT_ALL, 4, 0), (4, 4, 3)])
-def test_a_plan_with_outdated_amounts_is_refused(requested: int, amount: int, returned: int) -> None:
+@pytest.mark.parametrize("rules", [RULES_10, RULES_13])
+def test_a_plan_with_outdated_amounts_is_not_prepared(requested: int, amount: int, returned: int, rules: int) -> None:
     story = FarStory()
+    story.twins.rules = rules
     reservation = story.event(Kind.RESERVE, ALICE, BOB, 7)
     story.tell(reservation, story.event(Kind.COMMIT, ALICE, BOB, 2, followed=reservation.id, flags=Flag.KEEP_REST))
     commit = story.event(Kind.COMMIT, ALICE, BOB, requested, followed=reservation.id)
     (response,) = story.run(StepCommand(Step.RESERVE, OURS, build_chain(story, commit, amount, returned))).responses
-    assert response.logged is not None
-    assert (response.logged.state, response.logged.reason) == (State.REFUSED, Outcome.CHAIN_ABORTED)
+    if rules == RULES_13:
+        assert (response.logged, response.flags, response.reason) == (None, IN_DOUBT, Outcome.CHAIN_ABORTED)
+    else:
+        assert response.logged is not None
+        assert (response.logged.state, response.logged.reason) == (State.REFUSED, Outcome.CHAIN_ABORTED)
 
 
 class ResolvedHistory(HistoryOfLives):
@@ -106,10 +112,10 @@ class ResolvedHistory(HistoryOfLives):
         return planned if OURS in planned.groups else chain
 
 
-@pytest.mark.parametrize("first_seed", [0, 20])
-def test_random_histories_are_the_same_in_model_and_kernel(first_seed: int) -> None:
+@pytest.mark.parametrize(("first_seed", "rules"), [(0, RULES_10), (20, RULES_13)])
+def test_random_histories_are_the_same_in_model_and_kernel(first_seed: int, rules: int) -> None:
     states = Counter[State]()
     for seed in range(first_seed, first_seed + 20):
-        model = run_step_history(Random(seed), 16, ResolvedHistory, RULES_10).model
+        model = run_step_history(Random(seed), 16, ResolvedHistory, rules).model
         states.update(logged.state for logged in model.states.values() if logged.transaction.plan.resolved)
     assert states[State.REFUSED] and states[State.COMMITTED] + states[State.HELD]
