@@ -2,7 +2,8 @@
 
 A unary gRPC call costs a few hundred microseconds on each side, and an extra record costs almost nothing, so packing k
 transfers into a call raises the rate almost k times. All waiting records go in one call. Spreading 256 posts over
-several concurrent calls cost up to twice the CPU time on both sides and gained nothing on two cores.
+several concurrent calls cost up to twice the CPU time on both sides and gained nothing on two cores. In a cluster
+of several groups a call costs far more, so posts also wait briefly for each other (see `gathering`).
 
 A post without concurrent traffic takes a shorter path, on which callbacks replace the task. In a cluster of several
 groups, only such a post can go directly to a leader.
@@ -25,6 +26,7 @@ from postingengine.results import PACKED_RESULT, require_answers, result_of
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.batch import Batch, Waiter
 from postingengine.sending.endpoints import Endpoint
+from postingengine.sending.gathering import Gathering
 from postingengine.sending.retry import ATTEMPT_MAX, ATTEMPT_S_MAX, ATTEMPT_S_MIN, pause_s
 from postingengine.sending.routes import LeaderLinks, RecentPosts, needs_router
 from postingengine.sending.stream import IDLE_S_MAX, REQUEST_BYTES_MAX, AttemptFailed, PostingStream, SingleResponse
@@ -75,6 +77,7 @@ class Coalescer:
 
         While `_send_is_due` is set, it has not started yet. After it picks up a batch, it is listed in `_sending`.
         """
+        self._gathering = Gathering(self._send_if_queued)
         self._waiting_for_room: deque[asyncio.Future[None]] = deque()
         self._send_is_due = self._resume_is_due = self._sweep_is_due = self._retry_is_due = False
         self._closed = False
@@ -190,7 +193,11 @@ class Coalescer:
         """Schedule a send for the end of this event loop iteration, so that all transfers submitted during the
         iteration share one call.
         """
-        if not self._send_is_due and len(self._sending) < self._calls_max:
+        if (
+            not self._send_is_due
+            and len(self._sending) < self._calls_max
+            and (self._rows == 1 or self._ready or not self._gathering.delays(self._filling, self._rows))
+        ):
             self._send_is_due = True
             if self._rows == 1:
                 self._loop.call_soon(self._send_single)
@@ -324,6 +331,8 @@ class Coalescer:
         if batch is None:
             return
         self._sending[batch] = self._sender
+        if not batch.attempts and len(self.log_indexes) > 1:  # Several groups have responded to this client.
+            self._gathering.start_call(batch)
         self._send_if_queued()
         endpoint = self._endpoints.choose(is_small_post=len(batch.packed) < REQUEST_BYTES_MAX)
         batch.attempts += 1
@@ -334,7 +343,10 @@ class Coalescer:
             if self._recent_posts is not None and not endpoint.reaches_leader:
                 request = self._recent_posts.announce(batch.packed) + request
             on_partial_results = partial(self._take_results, batch) if len(batch) > 1 else None
-            response = await endpoint.post(request, timeout_s, batch.above, on_partial_results)
+            try:
+                response = await endpoint.post(request, timeout_s, batch.above, on_partial_results)
+            finally:
+                self._gathering.end_call(batch, self._filling)
             self._handle_final_response(batch, endpoint, response)
         except AttemptFailed as failure:
             self._handle_call_failure(batch, endpoint, failure.status)

@@ -11,6 +11,7 @@ from opentelemetry.trace import SpanContext
 from engine.rpc import faults
 from postingengine import AsyncClient, Kind, NotAdmitted, Outcome, Result, Transfer, Unavailable, new_id
 from postingengine.results import PACKED_RESULT
+from postingengine.sending import gathering
 from postingengine.sending.batch import Batch
 from postingengine.sending.coalescer import Coalescer
 from postingengine.texts import texts_of
@@ -273,3 +274,90 @@ def test_what_is_asked_again_takes_along_only_what_its_own_rows_need() -> None:
     assert batch.packed == b"".join(records[:10])
     assert [*batch.texts.values()] == [*texts_of(records[:10])]
     assert batch.above == spans
+
+
+class TwoGroups(FakePosting):
+    """Reports log indexes of two groups, and holds each call until the test releases it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.releases = asyncio.Semaphore(1)
+        self.gate = self._hold
+
+    async def _hold(self) -> None:
+        await self.releases.acquire()
+
+    def _answer(self, records: list[bytes]) -> posting_service_pb2.PostTransfersResponse:
+        answer = super()._answer(records)
+        answer.log_indexes.add(group=1, log_index=1)
+        return answer
+
+    async def wait_for_calls(self, count: int) -> None:
+        while len(self.batches) < count:
+            await asyncio.sleep(0.001)
+
+
+@pytest.fixture
+def endless_gathering(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make posts wait so long for each other that a test hangs if a post waits without need."""
+    for name in ("CALL_WAIT_S_MAX", "RETURN_WAIT_S_MAX"):
+        monkeypatch.setattr(gathering, name, 100)
+    monkeypatch.setattr(gathering, "RETURN_WAIT_FRACTION", 1e6)
+
+
+def start_posts(client: AsyncClient, count: int, timeout_s: float = 600) -> "list[asyncio.Task[Result]]":
+    return [asyncio.create_task(client.post(A, B, 5, ledger=1, timeout_s=timeout_s)) for _ in range(count)]
+
+
+@pytest.mark.usefixtures("endless_gathering")
+async def test_with_several_groups_posts_wait_for_the_call_in_flight_and_for_its_callers() -> None:
+    fake = TwoGroups()
+    async with serving(fake) as address, AsyncClient(address) as client, asyncio.timeout(30):
+        await client.post(A, B, 5, ledger=1)
+        first = start_posts(client, 5)
+        await fake.wait_for_calls(2)
+        later = []
+        for _ in range(3):
+            later += start_posts(client, 1)
+            await asyncio.sleep(0.002)
+        fake.releases.release()
+        await asyncio.gather(*first)
+        for _ in first:
+            later += start_posts(client, 1)
+            await asyncio.sleep(0.002)
+        for _ in later:
+            fake.releases.release()
+        await asyncio.gather(*later)
+    assert sizes(fake) == [1, 5, 8]
+
+
+@pytest.mark.usefixtures("endless_gathering")
+async def test_a_single_caller_never_waits_for_other_posts() -> None:
+    fake = TwoGroups()
+    fake.releases = asyncio.Semaphore(100)
+    async with serving(fake) as address, AsyncClient(address, timeout_s=600) as client, asyncio.timeout(30):
+        for legs in (1, 9, 6, 1):
+            await client.post_chain([Transfer(A, B, 5, 1) for _ in range(legs)])
+    assert sizes(fake) == [1, 9, 6, 1]
+
+
+@pytest.mark.parametrize(
+    ("stalled", "later", "timeout_s", "wait_s"),
+    [(5, 2, 600, gathering.CALL_WAIT_S_MAX), (2, 2, 600, 100), (5, 256, 600, 100), (5, 2, 50, 100)],
+    ids=["after the longest wait", "few posts", "large batch", "near deadline"],
+)
+async def test_posts_overtake_a_stalled_call(
+    monkeypatch: pytest.MonkeyPatch, stalled: int, later: int, timeout_s: float, wait_s: float
+) -> None:
+    monkeypatch.setattr(gathering, "CALL_WAIT_S_MAX", wait_s)
+    fake = TwoGroups()
+    async with serving(fake) as address, AsyncClient(address) as client, asyncio.timeout(30):
+        await client.post(A, B, 5, ledger=1)
+        posts = start_posts(client, stalled)
+        await fake.wait_for_calls(2)
+        posts += start_posts(client, later, timeout_s)
+        await fake.wait_for_calls(3)
+        for _ in range(2):
+            fake.releases.release()
+        await asyncio.gather(*posts)
+    assert sizes(fake) == [1, stalled, later]

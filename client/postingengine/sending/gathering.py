@@ -1,0 +1,80 @@
+"""Decides how long the posts of concurrent callers wait for each other, in a cluster of several groups.
+
+A batch that crosses groups costs several log records whatever its size, so one large call is much cheaper than several
+small calls.
+
+1. While the latest call is in flight, new posts wait for it to end. They wait at most `CALL_WAIT_S_MAX`, so that an
+   unresponsive group cannot block the posts that do not need it.
+2. If posts are waiting when that call ends, they wait briefly for the callers that have just got their results.
+   Otherwise the callers would stay divided into two sets that take turns.
+
+A post never waits if the client has few posts in progress, if its deadline is near, or if its batch is already large.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from postingengine.sending.batch import Batch
+
+FEW_TRANSFERS_MAX: Final = 4
+"""While at most this many transfers are unfinished, none waits for a call in flight."""
+CALL_WAIT_S_MAX: Final = 0.03
+RETURN_WAIT_FRACTION: Final = 0.5
+"""The longest wait for returning callers, as a fraction of the duration of the call that has ended."""
+RETURN_WAIT_S_MAX: Final = 0.01
+GATHERED_TRANSFERS_MAX: Final = 256
+"""A batch of this size does not wait, because its fixed cost is spread over enough transfers."""
+TIME_LEFT_S_MIN: Final = 0.25
+"""A batch does not wait if that would leave one of its transfers less time than this."""
+
+
+class Gathering:
+    """Delays the next batch while more posts are likely to join it. Use it only on the client's event loop."""
+
+    def __init__(self, on_timeout: Callable[[], None]) -> None:
+        """`on_timeout` is called when a delayed batch has waited long enough."""
+        self._loop, self._on_timeout = asyncio.get_running_loop(), on_timeout
+        self._latest_call: Batch | None = None
+        """The batch that was sent last, until its call ends."""
+        self._sent_s = self._until_s = 0.0
+        self._expected_transfers = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def delays(self, queued: Batch, unfinished_transfers: int) -> bool:
+        """Return whether the queued batch must wait, and if so schedule `on_timeout`."""
+        if (
+            len(queued) >= self._expected_transfers
+            or (self._latest_call is not None and unfinished_transfers <= FEW_TRANSFERS_MAX)
+            or queued.first_deadline_s < self._until_s + TIME_LEFT_S_MIN
+        ):
+            return False
+        if self._timer is None:
+            if self._loop.time() >= self._until_s:
+                return False
+            self._timer = self._loop.call_at(self._until_s, self._time_out)
+        return True
+
+    def start_call(self, batch: Batch) -> None:
+        """Record that a batch of new posts is being sent."""
+        self._latest_call, self._sent_s = batch, self._loop.time()
+        self._expect(GATHERED_TRANSFERS_MAX, self._sent_s + CALL_WAIT_S_MAX)
+
+    def end_call(self, batch: Batch, queued: Batch) -> None:
+        """Record that a call has ended. Call this before the batch's remaining futures are resolved."""
+        if batch is not self._latest_call:
+            return
+        self._latest_call, now_s = None, self._loop.time()
+        expected = len(queued) + sum(not waiter.done() for waiter in batch.waiters) if queued else 0
+        wait_s = min(RETURN_WAIT_FRACTION * (now_s - self._sent_s), RETURN_WAIT_S_MAX)
+        self._expect(min(expected, GATHERED_TRANSFERS_MAX) if expected > FEW_TRANSFERS_MAX else 0, now_s + wait_s)
+
+    def _expect(self, transfers: int, until_s: float) -> None:
+        self._expected_transfers, self._until_s = transfers, until_s
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _time_out(self) -> None:
+        self._expect(0, 0.0)
+        self._on_timeout()
