@@ -327,7 +327,8 @@ class _GroupEventStream:
                 )
                 request.MergeFrom(self._request)
                 self._call = self._client.stream(self._address, SUBSCRIBE, request.SerializeToString(), self._caller)
-            data = await asyncio.wait_for(self._call.read(), timeout_s)
+            async with asyncio.timeout(timeout_s):
+                data = await self._call.read()
             if isinstance(data, bytes):  # Anything else is gRPC's end-of-stream marker.
                 self._last_response = data
                 if not is_first:  # The first response has no events, so it is untypically fast.

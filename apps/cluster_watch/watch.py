@@ -180,7 +180,8 @@ async def _scrape(
         async with permits:
             try:
                 timeout_s = SCRAPE_RETRY_TIMEOUT_S if address in unresponsive else SCRAPE_TIMEOUT_S
-                return await asyncio.wait_for(_scrape_address(address, tls), timeout_s)
+                async with asyncio.timeout(timeout_s):
+                    return await _scrape_address(address, tls)
             except (OSError, ValueError, TimeoutError):
                 return None
 

@@ -74,7 +74,8 @@ class LiveFeed:
             poll_event, self._polled = self._polled, asyncio.Event()
             poll_event.set()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._details_requested.wait(), max(PAUSE_S_MIN, next_s - time.monotonic()))
+                async with asyncio.timeout(max(PAUSE_S_MIN, next_s - time.monotonic())):
+                    await self._details_requested.wait()
 
     async def latest_result(self) -> PollResult | None:
         """Return the latest poll result, waiting briefly for the first poll. Returns None if there is no result yet."""
@@ -116,7 +117,8 @@ class LiveFeed:
     async def _wait_for_poll(self) -> bool:
         """Wait for the next poll, and return whether it finished in the expected time."""
         with contextlib.suppress(TimeoutError):
-            return await asyncio.wait_for(self._polled.wait(), POLL_INTERVAL_S + POLL_TIMEOUT_S)
+            async with asyncio.timeout(POLL_INTERVAL_S + POLL_TIMEOUT_S):
+                return await self._polled.wait()
         return False
 
     async def _poll(self, is_detailed: bool) -> None:

@@ -133,7 +133,8 @@ class FaultInjector:
 
     async def _pause(self, seconds: float) -> None:
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._ended.wait(), seconds)
+            async with asyncio.timeout(seconds):
+                await self._ended.wait()
 
     async def _run_fault(self, fault: InjectableFault, note: NoteCallback) -> None:
         note(str(fault), fault.kind)

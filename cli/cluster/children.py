@@ -206,7 +206,8 @@ class SupervisedProcess:
             was_steady = time.monotonic() - start_s > STABLE_UPTIME_S
             pause_s = 0.0 if was_steady else min(max(2 * pause_s, BACK_OFF_S_MIN), BACK_OFF_S_MAX)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), pause_s)
+                async with asyncio.timeout(pause_s):
+                    await self._stopping.wait()
             self.restarts += 1
 
     async def _wait_until_repaired(self, code: ExitCode) -> bool:

@@ -629,9 +629,8 @@ class Supervisor:
         """Return whether a process passes a health check, retrying for a few seconds in case it is busy."""
         if child.pid is not None and not child.is_frozen:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(
-                    wait_until_serving(child.address, self.credentials, condition), HEALTH_CHECK_TIMEOUT_S
-                )
+                async with asyncio.timeout(HEALTH_CHECK_TIMEOUT_S):
+                    await wait_until_serving(child.address, self.credentials, condition)
                 return True
         return False
 

@@ -336,8 +336,12 @@ async def _stream_responses(
     call = await endpoint.subscribe(request.SerializeToString())
     credentials_version = endpoint.version
     try:
-        # Anything but bytes is gRPC's end-of-stream marker.
-        while isinstance(data := await asyncio.wait_for(call.read(), next(timeouts_s)), bytes):
+        for timeout_s in timeouts_s:
+            # In Python 3.11, `asyncio.wait_for` would ignore a cancellation that arrives together with a response.
+            async with asyncio.timeout(timeout_s):
+                data = await call.read()
+            if not isinstance(data, bytes):  # This is gRPC's end-of-stream marker.
+                return
             yield read_answer(data)
     except grpc.aio.AioRpcError as error:
         status = endpoint.reclassify_auth_failure(told_by_error(error), credentials_version)

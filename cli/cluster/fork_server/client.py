@@ -173,7 +173,8 @@ async def fork(server: ForkServer, arguments: list[str], output: Path) -> Forked
     line = b""
     try:
         with contextlib.suppress(TimeoutError):
-            line = await asyncio.wait_for(reader.readline(), FORK_TIMEOUT_S)
+            async with asyncio.timeout(FORK_TIMEOUT_S):
+                line = await reader.readline()
     except asyncio.CancelledError:
         connection.close()  # Tells the fork server that the process is no longer wanted.
         raise

@@ -1,0 +1,21 @@
+"""Tests the cancellation of the client's event stream."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+from postingengine.following import _stream_responses
+from postingengine.v1.event_pb2 import SubscribeRequest
+
+
+async def test_a_cancellation_that_arrives_together_with_a_response_ends_the_stream() -> None:
+    response: asyncio.Future[bytes] = asyncio.Future()
+    call = Mock(read=Mock(return_value=response))
+    responses = _stream_responses(Mock(subscribe=AsyncMock(return_value=call)), SubscribeRequest(), 60)
+    reading = asyncio.ensure_future(anext(responses))
+    while not call.read.called:
+        await asyncio.sleep(0)
+    response.set_result(b"")
+    reading.cancel()
+    await asyncio.wait({reading})
+    assert reading.cancelled()
+    call.cancel.assert_called_once()
