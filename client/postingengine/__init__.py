@@ -4,7 +4,7 @@ A refusal is returned as a `Result`, and a `Fault` is raised only if a request h
 never posts a transfer twice.
 
     async with AsyncClient("127.0.0.1:7400") as client:
-        result = await client.post(alice, shop, Decimal("12.50"), ledger=1)
+        result = await client.post(alice, shop, Decimal("12.50"), ledger=1, id=id_of_name("order-17"))
         if not result.posted:
             print(result.outcome.name)
 
@@ -24,9 +24,9 @@ from postingengine.accounts import (
     Limits,
     ReadPoint,
 )
-from postingengine.aio import AsyncClient
+from postingengine.aio import AsyncClient, original_of
 from postingengine.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
-from postingengine.certificates import token_credentials
+from postingengine.certificates import read_key, read_pem, token_credentials
 from postingengine.events import Event, EventBatch, EventKind
 from postingengine.faults import (
     DeadlineExceeded,
@@ -38,13 +38,23 @@ from postingengine.faults import (
     NotFound,
     Unavailable,
 )
+from postingengine.finding import AccountSearch, Search, TransferPage
 from postingengine.history import Step, TransferEvent, TransferHistory
 from postingengine.ids import Id, IdBytes, as_id, id_of_name, new_id
 from postingengine.reading import Consistency
 from postingengine.refunds import refund_in_proportion
 from postingengine.results import BatchResults, Result
 from postingengine.shares import Share, leg_id, split_by_percentages, split_by_shares
-from postingengine.statements import Basis, ChainState, Entry, PostedBalance, ReservationState, Side, StoredTransfer
+from postingengine.statements import (
+    Basis,
+    ChainState,
+    Entry,
+    Page,
+    PostedBalance,
+    ReservationState,
+    Side,
+    StoredTransfer,
+)
 from postingengine.sync import Client
 from postingengine.totals import AccountTotal, Total, Totals
 from postingengine.transfers import Flag, Kind, Time, Transfer
@@ -55,6 +65,7 @@ __all__ = [
     "NO_LIMIT",
     "Account",
     "AccountFlag",
+    "AccountSearch",
     "AccountState",
     "AccountTotal",
     "AccountUpdate",
@@ -86,10 +97,12 @@ __all__ = [
     "NotAllowed",
     "NotFound",
     "Outcome",
+    "Page",
     "PostedBalance",
     "ReadPoint",
     "ReservationState",
     "Result",
+    "Search",
     "Share",
     "Side",
     "Step",
@@ -100,12 +113,16 @@ __all__ = [
     "Transfer",
     "TransferEvent",
     "TransferHistory",
+    "TransferPage",
     "Unavailable",
     "as_id",
     "id_of_name",
     "leg_id",
     "minor_units",
     "new_id",
+    "original_of",
+    "read_key",
+    "read_pem",
     "refund_in_proportion",
     "split_by_percentages",
     "split_by_shares",

@@ -1,7 +1,7 @@
 """The asyncio client. One instance serves any number of tasks on a single event loop."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Final, Unpack
@@ -47,7 +47,7 @@ from postingengine.sending.endpoints import parse_addresses
 from postingengine.sending.items import CREATE_ACCOUNTS_RPC, UPDATE_ACCOUNTS_RPC, AccountItems, PackedTransfers
 from postingengine.sending.routes import RecentPosts
 from postingengine.shared import flatten_pages
-from postingengine.statements import Basis, Entry, Listed, PostedBalance, StoredTransfer
+from postingengine.statements import Basis, Entry, Listed, Page, PostedBalance, StoredTransfer
 from postingengine.texts import Reference, texts_of
 from postingengine.totals import ACCOUNTS_MAX, Totals, TotalsReader
 from postingengine.tracing import ClientTracing, Tracer
@@ -65,9 +65,10 @@ def not_found(what: str, id: Id) -> NotFound:
 
 
 def original_of(stored: StoredTransfer, debit: Id | None, credit: Id | None, ledger: int | None) -> Transfer:
-    """Select the transfer to reverse from the result of a lookup by id.
+    """Select the transfer to commit, release or reverse from the result of a lookup by id.
 
-    If several transfers share the id, return the transfer that matches `debit`, `credit` and `ledger`.
+    If several transfers share the id, return the transfer that matches `debit`, `credit` and `ledger`, of
+    which each may be None. Raises `Fault` with the reason ID_USED_TWICE if they do not select exactly one.
     """
     candidates = [stored.transfer, *(duplicate.transfer for duplicate in stored.duplicates)]
     matches = [
@@ -412,9 +413,13 @@ class AsyncClient(Posting):
         to_time: Time = 0,
         page_entries: int = PAGE_ENTRIES,
         consistency: Freshness = Consistency.LINEARIZABLE,
+        cursor: str = "",
         timeout_s: float | None = None,
-    ) -> AsyncIterator[list[Entry]]:
-        """Iterate over the entries of `statement` one page at a time, as lists of at most `page_entries`."""
+    ) -> AsyncGenerator[Page[Entry], None]:
+        """Iterate over the entries of `statement` one page at a time. A page has 1 to `page_entries` entries.
+
+        `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
+        """
         reads, deadline_of = self._get_loop_state().reads, partial(self._deadline_s, timeout_s)
         request = api.ListEntriesRequest(
             account=as_id(account, "account"),
@@ -424,10 +429,10 @@ class AsyncClient(Posting):
             page_size=page_entries,
             consistency=reads.consistency(consistency),
         )
-        async for page in reads.pages(wire.LIST_ENTRIES, request, api.ListEntriesResponse, deadline_of):
+        async for page in reads.pages(wire.LIST_ENTRIES, request, api.ListEntriesResponse, deadline_of, cursor):
             scales = await reads.scales({entry.ledger for entry in page.entries}, deadline_of())
             if page.entries:
-                yield [entry_of(entry, scales[entry.ledger]) for entry in page.entries]
+                yield Page((entry_of(entry, scales[entry.ledger]) for entry in page.entries), page.next_page_token)
 
     statement = flatten_pages(
         statement_pages,
@@ -464,17 +469,19 @@ class AsyncClient(Posting):
         return Listed(transfers, tuple(map(read_point, response.read_at)))
 
     async def transfer_pages(
-        self, *, timeout_s: float | None = None, **search: Unpack[Search]
+        self, *, cursor: str = "", timeout_s: float | None = None, **search: Unpack[Search]
     ) -> AsyncGenerator[TransferPage, None]:
-        """Iterate over the results of `find_transfers` one page at a time.
+        """Iterate over the results of `find_transfers` one page at a time. Each page has `read_at`, and may be empty.
 
-        Each page has `read_at`, and may be empty.
+        `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
         """
         reads, deadline_of = self._get_loop_state().reads, partial(self._deadline_s, timeout_s)
         request = transfers_request(search, await self._resolve_ledger(search.get("ledger", 0), timeout_s))
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
-        async for page in reads.pages(wire.LIST_TRANSFERS, request, ListTransfersResponse, deadline_of):
-            yield TransferPage(map(stored_transfer, page.transfers), tuple(map(read_point, page.read_at)))
+        async for page in reads.pages(wire.LIST_TRANSFERS, request, ListTransfersResponse, deadline_of, cursor):
+            transfers = TransferPage(map(stored_transfer, page.transfers), tuple(map(read_point, page.read_at)))
+            transfers.next_cursor = page.next_page_token
+            yield transfers
 
     find_transfers = flatten_pages(
         transfer_pages,
@@ -498,16 +505,20 @@ class AsyncClient(Posting):
     )
 
     async def account_pages(
-        self, *, timeout_s: float | None = None, **search: Unpack[AccountSearch]
-    ) -> AsyncGenerator[list[AccountState], None]:
-        """Iterate over the results of `find_accounts` one page at a time. A page may be empty."""
+        self, *, cursor: str = "", timeout_s: float | None = None, **search: Unpack[AccountSearch]
+    ) -> AsyncGenerator[Page[AccountState], None]:
+        """Iterate over the results of `find_accounts` one page at a time. A page may be empty.
+
+        `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
+        """
         reads, deadline_of = self._get_loop_state().reads, partial(self._deadline_s, timeout_s)
         request = accounts_request(search, await self._resolve_ledger(search.get("ledger", 0), timeout_s))
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
-        async for page in reads.pages(wire.LIST_ACCOUNTS, request, ListAccountsResponse, deadline_of):
+        async for page in reads.pages(wire.LIST_ACCOUNTS, request, ListAccountsResponse, deadline_of, cursor):
             states = await reads.decode_accounts(page.accounts, deadline_of())
             # A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
-            yield [state for state in states if state is not None and (state.name or not request.name)]
+            matches = (state for state in states if state is not None and (state.name or not request.name))
+            yield Page(matches, page.next_page_token)
 
     find_accounts = flatten_pages(
         account_pages,

@@ -195,6 +195,7 @@ class EventBatch:
         self.balances: Mapping[tuple[bytes, int], int] = {}
         """Posted balances by (account, event timestamp), if `balances` was requested."""
         self.group: int = answer.group
+        """The group whose journal holds these events."""
         self.packed = packed
         """The events as 128-byte records. `event.proto` describes the layout."""
         self.as_of: int = answer.as_of

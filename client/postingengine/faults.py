@@ -67,6 +67,8 @@ class Fault(Exception):
         """The gRPC status code."""
         self.reason = told.reason
         """The engine's error reason in UPPER_SNAKE_CASE, or "" if the error did not come from the engine."""
+        self.message = told.message
+        """The description of the error, without the location and the advice that `str` adds."""
         self.item = told.item
         """Index of the failed item in its batch, or None if the error is not about one item."""
         self.field = told.field

@@ -8,7 +8,7 @@ from postingengine.faults import invalid
 from postingengine.ids import NO_ID, Id, as_id
 from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
 from postingengine.reading import Freshness
-from postingengine.statements import Listed, Side, StoredTransfer
+from postingengine.statements import Listed, Page, Side, StoredTransfer
 from postingengine.texts import REFERENCE_BYTES_MAX, Reference, checked, reference_of
 from postingengine.transfers import Kind, Time, time_ns
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
@@ -62,7 +62,7 @@ class AccountSearch(TypedDict, total=False):
     consistency: Freshness
 
 
-class TransferPage(Listed[StoredTransfer]):
+class TransferPage(Listed[StoredTransfer], Page[StoredTransfer]):
     """One page of transfer search results.
 
     `read_at` says how far each group's log had been applied when it was read.

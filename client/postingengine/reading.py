@@ -14,7 +14,7 @@ from google.rpc.status_pb2 import Status
 from postingengine import wire
 from postingengine.accounts import AccountState, Ledger, Ledgers, by_name, measured, no_ledger
 from postingengine.amounts import Amount, LedgerName
-from postingengine.faults import Told, fault_of, told_by
+from postingengine.faults import Told, fault_of, told_by, wrong_type
 from postingengine.ids import Id, as_id
 from postingengine.messages import account_state, at_least
 from postingengine.sending.balancer import Endpoints
@@ -128,9 +128,13 @@ class ClientReader:
             await asyncio.sleep(pause)
 
     async def pages(
-        self, path: str, request: Any, kind: type[ResponseType], deadline_of: Callable[[], float]
+        self, path: str, request: Any, kind: type[ResponseType], deadline_of: Callable[[], float], cursor: str = ""
     ) -> AsyncIterator[ResponseType]:
-        """Yield the pages of a list call. Each page gets a new deadline."""
+        """Yield the pages of a list call, starting at `cursor` if it is not empty. Each page gets a new deadline."""
+        if not isinstance(cursor, str):
+            raise wrong_type(f"cursor is {cursor!r}; it must be the `next_cursor` of a page", "cursor")
+        if cursor:
+            request.page_token = cursor
         while True:
             page: Any = await self.read(path, request, kind, deadline_of())
             yield page

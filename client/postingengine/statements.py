@@ -192,6 +192,17 @@ class Listed(list[T]):
         """
 
 
+class Page(list[T]):
+    """One page of a search or statement: a list that also says where the next page begins."""
+
+    next_cursor: str = ""
+    """The `cursor` that resumes the same search after this page, in any client. It is empty on the last page."""
+
+    def __init__(self, items: Iterable[T] = (), next_cursor: str = "") -> None:
+        super().__init__(items)
+        self.next_cursor = next_cursor
+
+
 class StoredTransfer(Extended, _StoredTransfer):
     """A transfer as recorded in the journal, with its outcome and current state."""
 

@@ -332,6 +332,8 @@ class Client:
     find_accounts = _iterate_pages_on_loop(AsyncClient.account_pages, AsyncClient.find_accounts)
     find_transfers = _iterate_pages_on_loop(AsyncClient.transfer_pages, AsyncClient.find_transfers)
     transfer_pages = _iterate_on_loop(AsyncClient.transfer_pages)
+    account_pages = _iterate_on_loop(AsyncClient.account_pages)
+    statement_pages = _iterate_on_loop(AsyncClient.statement_pages)
     holds = _iterate_pages_on_loop(AsyncClient.hold_pages, AsyncClient.holds)
     history = _run_on_loop(AsyncClient.history)
     chain = _run_on_loop(AsyncClient.chain)

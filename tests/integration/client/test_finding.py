@@ -3,7 +3,9 @@
 import asyncio
 import json
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import pairwise
+from typing import Any
 
 import grpc
 import pytest
@@ -21,6 +23,7 @@ from postingengine import (
     Kind,
     NotFound,
     Outcome,
+    Page,
     Side,
     Step,
     Transfer,
@@ -86,6 +89,28 @@ def test_each_page_says_how_far_it_was(client: Client, shop: uuid.UUID) -> None:
     assert all(one.log_index >= before and one.as_of > 0 for page in pages for one in page.read_at)
     (read,) = (told := client.transfers([pages[0][0].transfer.id], consistency=Consistency.STALE)).read_at
     assert told == pages[0][:1] and read.stale_ms is not None
+
+
+def test_another_client_resumes_after_any_page(posting_engine: Engine, client: Client, shop: uuid.UUID) -> None:
+    ids = [new_id() for _ in range(5)]
+    client.create_accounts([Account(id, 1, reference=ids[0]) for id in ids]).results()
+    searches: list[Callable[[Client, str], Iterator[Page[Any]]]] = [
+        lambda reader, cursor: reader.transfer_pages(account=shop, page_transfers=4, cursor=cursor),
+        lambda reader, cursor: reader.statement_pages(shop, page_entries=4, cursor=cursor),
+        lambda reader, cursor: reader.account_pages(reference=ids[0], page_accounts=2, cursor=cursor),
+    ]
+    with posting_engine.client() as other:
+        for search in searches:
+            pages = list(search(client, ""))
+            assert len(pages) > 1 and not pages[-1].next_cursor
+            for earlier, page in pairwise(pages):
+                resumed = next(search(other, earlier.next_cursor))
+                assert ([item[0] for item in resumed], resumed.next_cursor) == (
+                    [item[0] for item in page],
+                    page.next_cursor,
+                )
+            with pytest.raises(InvalidRequest):
+                next(search(other, "not a cursor"))
 
 
 def test_every_answer_tells_what_a_release_gave_back(posting_engine: Engine, client: Client, shop: uuid.UUID) -> None:
