@@ -109,7 +109,7 @@ class Gateway:
         except ClientDisconnect:
             pass
         except Exception as error:
-            await self._send(name, started_s, _error_reply(error, request.scope["method"]), send)
+            await self._send(name, started_s, _error_reply(error, request, target), send)
         else:
             if isinstance(reply, Reply):
                 await self._send(name, started_s, reply, send)
@@ -191,7 +191,8 @@ def _json_reply(status: int, media_type: str, output: object, *headers: tuple[by
     return Reply(status, media_type, msgspec.json.encode(output) + b"\n", headers)
 
 
-def _error_reply(error: Exception, method: str) -> Reply:
+def _error_reply(error: Exception, request: IncomingRequest, target: Operation | Endpoint | None) -> Reply:
+    method = request.scope["method"]
     headers: dict[str, str] = {}
     if isinstance(error, ProblemError):
         problem, headers = error.problem, dict(error.headers)
@@ -201,6 +202,10 @@ def _error_reply(error: Exception, method: str) -> Reply:
         LOG.error("a %s request failed", method, exc_info=error)
         problem = build_problem(500, "INTERNAL", f"the gateway failed; see its log. {problems.UNKNOWN_OUTCOME_ADVICE}")
         problem.outcome_unknown = method == "POST"
+    is_stream = isinstance(target, Operation) and target.is_stream
+    if problem.retryable and is_stream and (b"accept", events.MEDIA_TYPE.encode()) in request.scope["headers"]:
+        # `EventSource` reconnects after a stream has ended, but gives up permanently after an error status.
+        return Reply(200, events.MEDIA_TYPE, b"retry: %d\n%s" % (1000 * RETRY_AFTER_S, events.format_problem(problem)))
     if problem.retryable:
         headers["Retry-After"] = str(RETRY_AFTER_S)
     if problem.status == 401:

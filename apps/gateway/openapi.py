@@ -122,10 +122,10 @@ def _describe_parameters(operation: Operation) -> list[Json]:
     ]
     if operation.method == "POST":
         description = (
-            "Replaces `id`. A key that is not an id stands for `name:KEY`. In a batch or chain, the ids of all "
+            "Replaces `id`. A key that is not an id stands for `name:KEY`. In a chain, the ids of all "
             "transfers are derived from the key."
         )
-        return [*parameters, _describe_header(IDEMPOTENCY_KEY, description)]
+        return [*parameters, _describe_header(IDEMPOTENCY_KEY, description)] if operation.takes_key else parameters
     query = _build_schemas([operation.input_type])[operation.input_type.__name__]
     for name, field in query["properties"].items():
         # A query string has no null, so an optional parameter is simply left out.

@@ -8,8 +8,7 @@ from msgspec import Struct
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.problems import ProblemError, invalid_field, quote_value
 from apps.gateway.sessions import Session
-from apps.gateway.values import format_id, parse_id
-from postingengine.ids import NAME_PREFIX
+from apps.gateway.values import NAME_PREFIX, format_id, parse_id
 
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 UUID_CHARACTERS: Final = 36
@@ -26,7 +25,7 @@ class Call(NamedTuple):
     def choose_id(self, body_id: str | None, index: int = 0) -> bytes:
         """Return the id of a write, from its `id` field or from the `Idempotency-Key` header.
 
-        `index` is the position of the transfer in a batch or chain. The first transfer gets the key's own id, so that a
+        `index` is the position of the transfer in a chain. The first transfer gets the key's own id, so that a
         key conflicts if it is reused for another kind of request. Raises `ProblemError`.
         """
         key = self.request.header(b"idempotency-key")
@@ -76,3 +75,5 @@ class Operation(NamedTuple):
     status: int = 200
     is_stream: bool = False
     """Whether the handler returns an `EventStream`, whose events have the type `output_type`."""
+    takes_key: bool = True
+    """Whether a POST accepts the `Idempotency-Key` header."""

@@ -127,7 +127,7 @@ def locate_in_item(problem: Problem, index: int) -> Problem:
 
 def problem_of_fault(fault: Fault) -> Problem:
     """Describe a request that has no outcome."""
-    detail = fault.told.message or fault.code.name
+    detail = fault.message or fault.code.name
     if fault.outcome_unknown:
         # This case comes first, because an earlier attempt may have been logged even if the last one was denied.
         status, detail = 504 if isinstance(fault, DeadlineExceeded) else 503, f"{detail}. {UNKNOWN_OUTCOME_ADVICE}"

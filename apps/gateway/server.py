@@ -15,11 +15,9 @@ import uvicorn
 
 from apps.gateway.application import Gateway
 from apps.gateway.monitoring import Readiness
-from apps.gateway.paging import PagingClient
 from apps.gateway.protocol import LimitedProtocol
 from apps.gateway.sessions import SessionPool
-from postingengine import token_credentials
-from postingengine.certificates import read_key, read_pem
+from postingengine import AsyncClient, read_key, read_pem, token_credentials
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -39,10 +37,10 @@ class EngineAddress(NamedTuple):
     ca: Path | None
     """The authority that signed the routers' certificates, or None for the system's authorities."""
 
-    def connect(self, token: str) -> PagingClient:
+    def connect(self, token: str) -> AsyncClient:
         """Build the client for one caller. The CA file is read each time, so that a replaced authority is picked up."""
         credentials = token_credentials(token, self.ca) if self.needs_tokens else None
-        return PagingClient(self.routers, credentials=credentials, timeout_s=self.timeout_s)
+        return AsyncClient(self.routers, credentials=credentials, timeout_s=self.timeout_s)
 
     def anonymous_credentials(self) -> grpc.ChannelCredentials | None:
         """Return the credentials for health checks. Raises ValueError if the CA file cannot be read."""

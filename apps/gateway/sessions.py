@@ -14,9 +14,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from apps.gateway.paging import PagingClient
 from apps.gateway.problems import invalid_field, quote_value, request_error
-from postingengine import Ledger, NotAllowed
+from postingengine import AsyncClient, Ledger, NotAllowed
 
 UNVERIFIED_SESSIONS_MAX: Final = 64
 """Most tokens that the engine is checking at the same time."""
@@ -30,7 +29,7 @@ _BEARER: Final = re.compile(r"bearer +([A-Za-z0-9._~+/=-]{1,8000})", re.IGNORECA
 class Session:
     """One caller's client, and the ledgers that this caller has read. Use it only on the event loop."""
 
-    def __init__(self, client: PagingClient) -> None:
+    def __init__(self, client: AsyncClient) -> None:
         self.client = client
         self.requests = 0
         """The number of requests and event streams that are using the session."""
@@ -104,7 +103,7 @@ class Session:
 class SessionPool:
     """The sessions of all callers. Use it only on the event loop."""
 
-    def __init__(self, connect: Callable[[str], PagingClient], *, needs_tokens: bool, sessions_max: int) -> None:
+    def __init__(self, connect: Callable[[str], AsyncClient], *, needs_tokens: bool, sessions_max: int) -> None:
         """Create an empty pool.
 
         `connect` builds the client for a token. If `needs_tokens` is False, all callers share one session.

@@ -3,7 +3,6 @@
 Each parser takes the name of the field, and raises `ProblemError` with that name if the text is invalid.
 """
 
-import hashlib
 import re
 from datetime import UTC, date, datetime, timedelta
 from functools import lru_cache
@@ -12,7 +11,6 @@ from typing import Final
 from apps.gateway.problems import invalid_field, quote_value
 from apps.gateway.schema_types import AMOUNT_PATTERN, NAME_CHARACTERS_MAX, UUID_PATTERN, KindName
 from postingengine import IdBytes, Kind, Ledger, id_of_name
-from postingengine.ids import NAME_PREFIX, NO_ID, custom
 
 AMOUNT_MAX: Final = (1 << 127) - 1
 """The most minor units that an account can hold. Larger numbers are rejected, because one of them means "all"."""
@@ -20,6 +18,8 @@ NS_PER_S: Final = 10**9
 TIME_NS_MIN: Final = 86_400 * NS_PER_S
 """The earliest accepted time, because the engine gives smaller numbers other meanings."""
 TIME_NS_MAX: Final = (1 << 63) - 1
+NO_ID: Final = bytes(16)
+NAME_PREFIX: Final = "name:"
 TEXT_PREFIX: Final = "text:"
 KIND_NAMES: Final[dict[Kind, KindName]] = {
     Kind.POST: "post",
@@ -32,8 +32,6 @@ KIND_NAMES: Final[dict[Kind, KindName]] = {
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _EPOCH_ORDINAL: Final = _EPOCH.toordinal()
 _UUID: Final = re.compile(UUID_PATTERN)
-_PLAIN_NAME: Final = re.compile(f"{NAME_PREFIX}(?!{NAME_PREFIX})[!-~]{{1,{NAME_CHARACTERS_MAX}}}")
-"""Matches a name that is certainly valid and needs no Unicode normalization."""
 _AMOUNT: Final = re.compile(AMOUNT_PATTERN)
 _TIME: Final = re.compile(
     r"(\d{4}-\d\d-\d\d)[Tt](\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([Zz]|[+-]\d\d:[0-5]\d)",
@@ -43,10 +41,6 @@ _TIME: Final = re.compile(
 
 def parse_id(text: str, field: str) -> bytes:
     """Parse a UUID or `name:TEXT` into 16 bytes."""
-    if _PLAIN_NAME.fullmatch(text):
-        # The hash from docs/reference/ids.md. `id_of_name` also builds a `uuid.UUID`, which triples the cost.
-        name_bytes = text[len(NAME_PREFIX) :].encode()
-        return custom(hashlib.blake2b(name_bytes, digest_size=16, person=b"posting-engine").digest())
     if text.startswith(NAME_PREFIX):
         name = text.removeprefix(NAME_PREFIX)
         if len(name) > NAME_CHARACTERS_MAX:

@@ -6,8 +6,7 @@ from typing import Any
 
 import grpc
 
-from apps.gateway.paging import PagingClient
-from postingengine import Fault, Ledger, Outcome, Result
+from postingengine import AsyncClient, Fault, Ledger, Outcome, Result
 from postingengine.faults import Told, fault_of
 from postingengine.results import result_of
 
@@ -18,7 +17,7 @@ def build_fault(code: str, *, outcome_unknown: bool = False) -> Fault:
     return fault_of(Told(grpc.StatusCode[code], "it failed", "A_REASON"), outcome_unknown=outcome_unknown)
 
 
-class FakeClient(PagingClient):
+class FakeClient(AsyncClient):
     """A client that posts every single transfer, and rejects tokens that start with "bad"."""
 
     def __init__(self, token: str = "") -> None:

@@ -6,10 +6,12 @@ from msgspec import UNSET
 
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation
+from apps.gateway.paging import read_first_page
 from apps.gateway.problems import ProblemError, problem_of_refusal, request_error
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
     KIND_NAMES,
+    NAME_PREFIX,
     format_amount,
     format_id,
     format_optional_amount,
@@ -24,6 +26,7 @@ from postingengine import (
     NO_LIMIT,
     Account,
     AccountFlag,
+    AccountSearch,
     AccountState,
     AccountUpdate,
     Allowance,
@@ -36,8 +39,6 @@ from postingengine import (
     Side,
     id_of_name,
 )
-from postingengine.finding import AccountSearch
-from postingengine.ids import NAME_PREFIX
 
 _FLAG_BY_LIMIT: Final = {
     None: AccountFlag.NONE,
@@ -115,10 +116,11 @@ async def list_accounts(call: Call, query: inputs.AccountQuery) -> outputs.Accou
     search: AccountSearch = {"name": query.name, "codes": query.code, "page_accounts": query.limit}
     if query.reference:
         search["reference"] = parse_reference(query.reference)
-    ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
-    states, cursor = await call.session.client.read_account_page(search, ledger, query.cursor)
-    accounts = [await _render_account(call.session, state) for state in states]
-    return outputs.AccountList(bool(cursor), cursor or None, accounts)
+    if query.ledger is not None:
+        search["ledger"] = (await call.session.ledger_by_code(query.ledger)).ledger
+    page = await read_first_page(call.session.client.account_pages(cursor=query.cursor, **search))
+    accounts = [await _render_account(call.session, state) for state in page]
+    return outputs.AccountList(bool(page.next_cursor), page.next_cursor or None, accounts)
 
 
 async def get_past_balance(call: Call, query: inputs.BalanceQuery) -> outputs.PastBalance:
@@ -134,12 +136,17 @@ async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.Ent
 
     Each entry has the running balance. A hold appears only after it is committed.
     """
-    period_ns = parse_time(query.from_time, "from", is_lower_bound=True), parse_time(query.to_time, "to")
-    entries, cursor = await call.session.client.read_statement_page(
-        call.path_id, Basis[query.basis.upper()], period_ns, query.limit, query.cursor
+    pages = call.session.client.statement_pages(
+        call.path_id,
+        basis=Basis[query.basis.upper()],
+        from_time=parse_time(query.from_time, "from", is_lower_bound=True),
+        to_time=parse_time(query.to_time, "to"),
+        page_entries=query.limit,
+        cursor=query.cursor,
     )
-    data = [_render_entry(entry, await call.session.ledger_by_number(entry.ledger)) for entry in entries]
-    return outputs.EntryList(bool(cursor), cursor or None, data)
+    page = await read_first_page(pages)
+    data = [_render_entry(entry, await call.session.ledger_by_number(entry.ledger)) for entry in page]
+    return outputs.EntryList(bool(page.next_cursor), page.next_cursor or None, data)
 
 
 async def list_ledgers(call: Call, _: inputs.Input) -> outputs.LedgerList:

@@ -5,16 +5,17 @@ The gateway keeps no position. A caller that reconnects to any gateway with its 
 
 import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from functools import partial
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from starlette.types import Receive, Send
 
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation
-from apps.gateway.problems import invalid_field, problem_of_fault, quote_value
+from apps.gateway.problems import ProblemError, invalid_field, problem_of_fault
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
     format_amount,
@@ -26,17 +27,19 @@ from apps.gateway.values import (
     parse_time,
 )
 from postingengine import AMOUNT_ALL, Event, EventBatch, EventKind, Fault, Outcome
-from postingengine.events import places_of
-from postingengine.following import GROUP_MAX, TRANSFER_EVENT_KINDS
 
 LAST_EVENT_ID: Final = "Last-Event-ID"
 MEDIA_TYPE: Final = "text/event-stream"
 RECONNECT_S_MAX: Final = 30.0
 """How long a stream waits for an unavailable cluster before it ends with an error."""
-CANCEL_INTERVAL_S: Final = 0.1
+CURSOR_CHECK_S_MAX: Final = 1.0
+"""How long a stream waits for an unavailable group to accept its cursor before it starts with the other groups."""
 EVENTS_PER_WRITE: Final = 64
 """Most events that are converted before other requests get a turn."""
 
+_TRANSFER_EVENT_KINDS: Final = frozenset(
+    (EventKind.POST, EventKind.RESERVE, EventKind.COMMIT, EventKind.RELEASE, EventKind.REVERSE, EventKind.EXPIRE)
+)
 _ACCOUNT_EVENT_KINDS: Final = (EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT)
 _HEADERS: Final = [
     (b"content-type", MEDIA_TYPE.encode()),
@@ -68,7 +71,9 @@ class EventStream:
             try:
                 await asyncio.wait(tasks, timeout=self._duration_s, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                await _cancel_all(tasks)
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks)
             if not forwarding.cancelled():
                 forwarding.result()
             await send({"type": "http.response.body", "body": b""})
@@ -78,7 +83,7 @@ class EventStream:
             async for batch in self._batches:
                 await self._send_batch(batch, send)
         except Fault as fault:
-            await _write(send, b"event: problem\ndata: %s\n\n" % msgspec.json.encode(problem_of_fault(fault)))
+            await _write(send, format_problem(problem_of_fault(fault)))
 
     async def _send_batch(self, batch: EventBatch, send: Send) -> None:
         events = iter(batch)
@@ -99,19 +104,13 @@ async def stream_events(call: Call, query: inputs.EventQuery) -> EventStream:
     The response is a stream of server-sent events. Each message has a cursor as its `id` and one event as its `data`.
     Messages without `data` only advance the cursor. To resume without a gap, send the last cursor in the
     `Last-Event-ID` header, as `EventSource` does, or in `after`. If the stream fails, its last message has the type
-    `problem`.
+    `problem`. If the request accepts only `text/event-stream`, a retryable error is also sent as such a message with
+    status 200, because `EventSource` never reconnects after another status.
     """
     if query.after is not None and query.from_time is not None:
         raise invalid_field("from", "cannot be combined with after: send only one of them")
-    begin: str | int | None = None
-    if last_event_id := call.request.header(b"last-event-id"):
-        begin = _check_cursor(last_event_id, LAST_EVENT_ID)
-    elif query.after is not None:
-        begin = _check_cursor(query.after, "after")
-    elif query.from_time is not None:
-        begin = parse_time(query.from_time, "from", is_lower_bound=True)
-    batches = call.session.client.event_batches(
-        begin,
+    open_stream = partial(
+        call.session.client.event_batches,
         accounts=[parse_id(account, "account") for account in query.account],
         ledgers=[(await call.session.ledger_by_code(code)).ledger for code in query.ledger],
         kinds=[EventKind[kind.upper()] for kind in query.kind],
@@ -119,30 +118,41 @@ async def stream_events(call: Call, query: inputs.EventQuery) -> EventStream:
         refusals=query.refusals,
         wait_s=RECONNECT_S_MAX,
     )
-    # Wait for the engine's first response, so that a missing role or a bad cursor gets a proper status.
+    last_event_id = call.request.header(b"last-event-id")
+    cursor = last_event_id or query.after
+    if cursor is not None:
+        await _check_cursor(open_stream(cursor), LAST_EVENT_ID if last_event_id else "after")
+        batches = open_stream(cursor)
+    elif query.from_time is not None:
+        batches = open_stream(parse_time(query.from_time, "from", is_lower_bound=True))
+    else:
+        batches = open_stream(None)
+    # Wait for the engine's first response, so that a missing role gets a proper status.
     return EventStream(call.session, await anext(batches), batches, query.duration_s)
 
 
-def _check_cursor(cursor: str, field: str) -> str:
-    try:
-        is_valid = max(places_of(cursor)) <= GROUP_MAX
-    except ValueError:
-        is_valid = False
-    if not is_valid:
-        raise invalid_field(field, f"must be the cursor of an event; got {quote_value(cursor)}")
-    return cursor
+async def _check_cursor(batches: AsyncGenerator[EventBatch, None], field: str) -> None:
+    """Read a trial stream until every group has accepted its cursor. Raises `ProblemError`.
 
-
-async def _cancel_all(tasks: "set[asyncio.Task[Any]]") -> None:
-    """Cancel the tasks until they have ended.
-
-    One request is not enough. In Python 3.11, the client's `asyncio.wait_for` ignores a cancellation that arrives
-    together with a batch of events, and the stream would then never end.
+    A router starts a stream before the groups have seen the cursor, and by then the caller would have got status 200.
     """
-    while tasks:
-        for task in tasks:
-            task.cancel()
-        _, tasks = await asyncio.wait(tasks, timeout=CANCEL_INTERVAL_S)
+    try:
+        async with aclosing(batches):
+            unconfirmed_groups = set((await anext(batches)).places)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CURSOR_CHECK_S_MAX):
+                    while unconfirmed_groups:
+                        unconfirmed_groups.discard((await anext(batches)).group)
+    except Fault as fault:
+        problem = problem_of_fault(fault)
+        if problem.field == "after":
+            problem.field = field
+        raise ProblemError(problem) from None
+
+
+def format_problem(problem: outputs.Problem) -> bytes:
+    """Format the message that ends a failed stream."""
+    return b"event: problem\ndata: %s\n\n" % msgspec.json.encode(problem)
 
 
 async def _write(send: Send, data: bytes) -> None:
@@ -155,7 +165,7 @@ async def _wait_for_disconnect(receive: Receive) -> None:
 
 
 async def _render_event(session: Session, event: Event) -> outputs.Event:
-    is_transfer, is_account = event.kind in TRANSFER_EVENT_KINDS, event.kind in _ACCOUNT_EVENT_KINDS
+    is_transfer, is_account = event.kind in _TRANSFER_EVENT_KINDS, event.kind in _ACCOUNT_EVENT_KINDS
     has_ledger = (is_transfer or is_account) and event.ledger != 0
     ledger = await session.ledger_by_number(
         event.ledger, may_exist=has_ledger and event.outcome is not Outcome.LEDGER_UNKNOWN

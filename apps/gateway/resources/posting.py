@@ -21,6 +21,7 @@ from apps.gateway.problems import (
 from apps.gateway.resources.transfers import read_transfer
 from apps.gateway.values import (
     KIND_NAMES,
+    NO_ID,
     format_id,
     format_optional_amount,
     format_optional_id,
@@ -30,9 +31,19 @@ from apps.gateway.values import (
     parse_reference,
     parse_time,
 )
-from postingengine import AMOUNT_ALL, ChainState, Fault, Flag, Kind, Ledger, Outcome, Result, Transfer, as_id
-from postingengine.aio import original_of
-from postingengine.ids import NO_ID
+from postingengine import (
+    AMOUNT_ALL,
+    ChainState,
+    Fault,
+    Flag,
+    Kind,
+    Ledger,
+    Outcome,
+    Result,
+    Transfer,
+    as_id,
+    original_of,
+)
 
 AMOUNT_LOOKUP_TIMEOUT_S: Final = 1.0
 """Timeout for reading an amount that the engine chose. It is short, because the outcome is already known."""
@@ -169,8 +180,16 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
     """Post several independent transfers.
 
     Status 200 means that every transfer has its final result, which may be a refusal. If any transfer has none, the
-    status is 429, 503 or 504: resend the whole batch, and the finished transfers are replayed.
+    status is 429, 503 or 504: resend the whole batch, and the finished transfers are replayed. Each transfer needs its
+    own `id`, and the `Idempotency-Key` header is rejected.
     """
+    # An id that depends on the position would pay a transfer again if the batch were resent with a row inserted.
+    if call.request.header(b"idempotency-key") is not None:
+        raise invalid_field(IDEMPOTENCY_KEY, "cannot identify the transfers of a batch: give each its own id instead")
+    for index, leg in enumerate(body.transfers):
+        if leg.id is None:
+            message = "is required, so that the batch is safe to resend"
+            raise invalid_field(f"transfers[{index}].id", message, "FIELD_MISSING")
     postings = await _prepare_legs(call, body.transfers)
     try:
         results = list(await call.session.client.post_batch([posting.to_transfer() for posting in postings]))
@@ -200,7 +219,7 @@ def _unfinished_batch(results: Sequence[Result | Fault], unfinished: list[int]) 
         return ProblemError(problem_of_fault(fault))
     # Other transfers may have posted, so the response must not say that the request had no effect.
     message = (
-        f"{len(unfinished)} of {len(results)} transfers have no outcome yet ({fault.told.message}), and the others may"
+        f"{len(unfinished)} of {len(results)} transfers have no outcome yet ({fault.message}), and the others may"
         " have taken effect: resend the batch with the same ids, and each transfer takes effect once"
     )
     problem = build_problem(503, fault.reason or fault.code.name, message)
@@ -352,5 +371,5 @@ OPERATIONS: Final = (
     Operation("POST", "/v1/holds/{hold}/commit", commit_hold, inputs.NewCommit, outputs.Receipt, 201),
     Operation("POST", "/v1/holds/{hold}/release", release_hold, inputs.NewRelease, outputs.Receipt, 201),
     Operation("POST", "/v1/chains", create_chain, inputs.NewTransfers, outputs.ChainReceipt, 201),
-    Operation("POST", "/v1/batches", create_batch, inputs.NewTransfers, outputs.BatchReceipt),
+    Operation("POST", "/v1/batches", create_batch, inputs.NewTransfers, outputs.BatchReceipt, takes_key=False),
 )

@@ -4,6 +4,7 @@ from typing import Final, Literal, cast
 
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation
+from apps.gateway.paging import read_first_page
 from apps.gateway.problems import invalid_field, request_error
 from apps.gateway.resources.accounts import read_account
 from apps.gateway.sessions import Session
@@ -29,11 +30,11 @@ from postingengine import (
     Ledger,
     Outcome,
     ReservationState,
+    Search,
     Side,
     StoredTransfer,
     as_id,
 )
-from postingengine.finding import Search
 
 _HOLD_STATES: Final[dict[ReservationState, Literal["open", "committed", "released", "expired"]]] = {
     ReservationState.OPEN: "open",
@@ -118,12 +119,14 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
             search["amount_min"] = parse_amount(query.amount_min, ledger, "amount_min")
         if query.amount_max is not None:
             search["amount_max"] = parse_amount(query.amount_max, ledger, "amount_max")
-    return await _read_page(call.session, search, 0 if ledger is None else ledger.ledger, query)
+    if ledger is not None:
+        search["ledger"] = ledger.ledger
+    return await _read_page(call.session, search, query)
 
 
 async def list_holds(call: Call, query: inputs.HoldQuery) -> outputs.TransferList:
     """List the open holds of an account."""
-    return await _read_page(call.session, {"account": parse_id(query.account, "account"), "open_holds": True}, 0, query)
+    return await _read_page(call.session, {"account": parse_id(query.account, "account"), "open_holds": True}, query)
 
 
 async def read_transfer(session: Session, id: bytes, noun: str) -> StoredTransfer:
@@ -145,11 +148,11 @@ async def _ledger_of(session: Session, stored: StoredTransfer) -> Ledger:
     return await session.ledger_by_number(int(stored.transfer.ledger), may_exist=may_exist)
 
 
-async def _read_page(session: Session, search: Search, ledger: int, query: inputs.PageQuery) -> outputs.TransferList:
+async def _read_page(session: Session, search: Search, query: inputs.PageQuery) -> outputs.TransferList:
     search["page_transfers"] = query.limit
-    page, cursor = await session.client.read_transfer_page(search, ledger, query.cursor)
+    page = await read_first_page(session.client.transfer_pages(cursor=query.cursor, **search))
     transfers = [await _render_transfer(session, stored) for stored in page]
-    return outputs.TransferList(bool(cursor), cursor or None, transfers)
+    return outputs.TransferList(bool(page.next_cursor), page.next_cursor or None, transfers)
 
 
 async def _render_transfer(session: Session, stored: StoredTransfer) -> outputs.Transfer:

@@ -129,9 +129,18 @@ def test_an_idempotency_key_replaces_the_id(books: Books) -> None:
         assert books.post("/v1/transfers", payment, Idempotency_Key=spelling)["replayed"]
     books.post("/v1/holds", payment, 409, Idempotency_Key=key)
     assert books.post("/v1/transfers", books.payment("other", "1"), 400, Idempotency_Key=key)["field"] == "id"
-    for path in ("/v1/chains", "/v1/chains", "/v1/batches", "/v1/batches"):
-        books.post(path, {"transfers": [payment] * 3}, 201 if "chain" in path else 200, Idempotency_Key=key + path)
-    assert books.balances() == ("93.00", "93.00")
+    for count, status in ((3, 201), (3, 201), (4, 409), (2, 409)):
+        books.post("/v1/chains", {"transfers": [payment] * count}, status, Idempotency_Key=f"{key}.chain")
+    assert books.balances() == ("96.00", "96.00")
+
+
+def test_a_batch_needs_an_id_per_transfer_so_that_a_changed_batch_cannot_pay_twice(books: Books) -> None:
+    batch = {"transfers": [books.payment("unused", "1", id=None)] * 2}
+    assert books.post("/v1/batches", batch, 400, Idempotency_Key=books.id("key"))["field"] == "Idempotency-Key"
+    assert books.post("/v1/batches", batch, 400)["field"] == "transfers[0].id"
+    for names in ("ab", "cab"):
+        books.post("/v1/batches", {"transfers": [books.payment(name, "1") for name in names]}, 200)
+    assert books.balances() == ("97.00", "97.00")
 
 
 def test_an_invalid_request_names_the_field_and_leaves_the_id_unused(books: Books) -> None:
@@ -296,7 +305,9 @@ def test_events_resume_after_the_last_event_id(books: Books) -> None:
     ):
         with books.http.stream("GET", "/v1/events", params=parameters, headers=headers) as response:
             assert [event["id"] for event in islice(read_events(response), 3)] == missed
-    assert books.get("/v1/events", 400, after="0:1")["field"] == "after"
+    for cursor in ("0:1", "", "9999:0:0", "0:1:17983,1:0:0", "0:0:0,1:999999999:5", f"0:{'9' * 19}:{'9' * 19}"):
+        assert books.get("/v1/events", 400, after=cursor, duration_s=0)["field"] == "after"
+    assert books.http.get("/v1/events", headers={"Last-Event-ID": "0:1"}).json()["field"] == "Last-Event-ID"
     assert books.http.get("/v1/events", params={"duration_s": 0}).text.startswith("id: 0:")
 
 

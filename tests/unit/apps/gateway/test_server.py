@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from unittest.mock import AsyncMock
 
 import pytest
 from click.testing import CliRunner
 
 from apps.gateway import protocol, server
 from apps.gateway.decoding import BODY_BYTES_MAX
-from apps.gateway.resources.events import _cancel_all
 from apps.gateway.server import EngineAddress, Listener, ServerCertificate
 from cli.gateway import gateway as gateway_command
 from tests.support.certificates import certificate
@@ -172,16 +172,22 @@ async def test_the_status_says_whether_money_may_have_moved(gateway: RunningGate
         assert "secret" not in problem["detail"]
 
 
-async def test_a_stream_ends_even_if_its_task_ignores_the_first_cancellation() -> None:
-    async def forward() -> None:
-        with suppress(asyncio.CancelledError):
-            await asyncio.Event().wait()
-        await asyncio.Event().wait()
-
-    task = asyncio.create_task(forward())
-    await asyncio.sleep(0)
-    await asyncio.wait_for(_cancel_all({task}), WAIT_S_MAX)
-    assert task.cancelled()
+@pytest.mark.parametrize(
+    ("code", "accept", "status"),
+    [
+        ("UNAVAILABLE", "text/event-stream", 200),
+        ("UNAVAILABLE", "*/*", 503),
+        ("PERMISSION_DENIED", "text/event-stream", 403),
+    ],
+)
+async def test_event_source_gets_a_retryable_error_as_a_stream_so_that_it_reconnects(
+    gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch, code: str, accept: str, status: int
+) -> None:
+    monkeypatch.setattr(gateway.client, "ledgers", AsyncMock(side_effect=build_fault(code)))
+    request = f"GET /v1/events HTTP/1.0\r\nHost: localhost\r\nAccept: {accept}\r\n\r\n"
+    head, _, body = (await gateway.exchange(request.encode())).partition(b"\r\n\r\n")
+    assert int(head[9:12]) == status
+    assert (b"text/event-stream" in head) is body.startswith(b"retry: 1000\nevent: problem\ndata: {") is (status == 200)
 
 
 async def test_a_renewed_certificate_is_used_and_a_mismatched_key_is_ignored(tmp_path: Path) -> None:

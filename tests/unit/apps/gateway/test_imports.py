@@ -1,0 +1,40 @@
+"""Tests that the gateway uses only the client's public interface. Import contracts cannot check individual names."""
+
+import ast
+import re
+from pathlib import Path
+
+import postingengine
+from apps import gateway
+
+
+def find_private_uses(source: str) -> list[str]:
+    uses = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            uses += [alias.name for alias in node.names if alias.name.startswith("postingengine")]
+        elif isinstance(node, ast.ImportFrom) and (node.module or "").startswith("postingengine"):
+            public_names = postingengine.__all__ if node.module == "postingengine" else []
+            uses += [f"{node.module}.{alias.name}" for alias in node.names if alias.name not in public_names]
+        elif isinstance(node, ast.ClassDef):
+            uses += [node.name for base in node.bases if ast.unparse(base) in ("AsyncClient", "Client")]
+        elif isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self":
+            uses += re.findall(r"^_(?!_|fields$).*", node.attr)  # `_fields` is public on a named tuple.
+    return uses
+
+
+def test_the_gateway_uses_only_public_names_of_the_client() -> None:
+    uses = {path: find_private_uses(path.read_text()) for path in Path(gateway.__file__).parent.rglob("*.py")}
+    assert uses
+    assert not {path: names for path, names in uses.items() if names}
+
+
+def test_each_kind_of_private_use_is_detected() -> None:
+    for source in (
+        "import postingengine.wire",
+        "from postingengine import wire",
+        "from postingengine.ids import NO_ID",
+        "class Paging(AsyncClient): ...",
+        "self.client._deadline_s(None)",
+    ):
+        assert find_private_uses(source), source
