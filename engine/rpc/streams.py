@@ -62,7 +62,7 @@ _match_single_transfer: Final = re.compile(
     rb"(\x08[\x80-\xff]{0,8}[\x00-\x7f])\x12\x85\x01(.{133})(\x18[\x80-\xff]{0,4}[\x00-\x7f])", re.DOTALL
 ).fullmatch
 """Splits the usual message of a single transfer into its number field, its batch and its timeout field."""
-PARSED_SUFFIXES_MAX: Final = 256
+CACHED_FIELDS_MAX: Final = 256
 _RESULTS_TAG: Final = b"\x12"
 _REST_FOLLOWS: Final = b"\x20\x01"
 
@@ -412,7 +412,7 @@ def read_numbered_batch(data: bytes) -> NumberedBatch:
     )
 
 
-@lru_cache(PARSED_SUFFIXES_MAX)
+@lru_cache(CACHED_FIELDS_MAX)
 def _decode_timeout_s(timeout_field: bytes) -> float:
     """Return the seconds within which to respond to a message that has this encoded `timeout_ms` field."""
     return time_to_answer_s(read_numbered_batch(timeout_field).timeout_ms / 1000)

@@ -220,6 +220,8 @@ SINGLE_REQUEST_BYTES_MAX: Final = 640
 """Largest log record that counts as holding a single transfer, step or description."""
 FOLLOWER_BURST_RECORDS_MAX: Final = 128
 """Most records that a follower applies on the event loop in one iteration, as it does while it catches up."""
+BURST_YIELD_S_MAX: Final = 0.01
+"""Longest time for which a follower yields between such records, because each yield is slow on a busy machine."""
 
 
 class _UnpackedRecord(NamedTuple):
@@ -498,8 +500,10 @@ class Applier:
         )
         self._delayed = DelayedRecords[CommittedRecord](loop, self._enqueue)
         self._is_leader = self._is_low_priority = False
-        self._burst_end_index, self._is_burst_ending = machine.applied_index, False
-        """The log index from which a follower's event loop must start another iteration soon, and whether it will."""
+        self._burst_records, self._yields_until_s = 0, 0.0
+        """The number of records that a follower has received in this iteration of the event loop, and the time until
+        which it yields the processor between them.
+        """
         self._queued_bytes = 0
         self._paused = False
         self._unsaved, self._unsaved_bytes, self._handled_bytes = 0, 0, 0
@@ -541,7 +545,7 @@ class Applier:
         self._queued_bytes += len(record)
         if len(record) > SINGLE_REQUEST_BYTES_MAX or self._delayed.records:
             self._put_batch(CommittedRecord(log_index, term, record))
-        elif not (self._is_leader or self._has_burst_room(log_index)):
+        elif not (self._is_leader or self._pace_burst()):
             self._enqueue(CommittedRecord(log_index, term, record))
         elif not self._inline.apply_single(log_index, term, record):
             self._put_single_request(CommittedRecord(log_index, term, record))
@@ -569,18 +573,22 @@ class Applier:
         else:
             self._enqueue(committed)
 
-    def _has_burst_room(self, log_index: int) -> bool:
-        """Return whether a follower may apply one more record on the event loop without delaying its messages."""
-        if log_index < self._burst_end_index:
-            return True
-        if not self._is_burst_ending:
-            self._is_burst_ending = True
-            self._loop.call_soon(self._begin_burst)
-        return log_index < self._burst_end_index + FOLLOWER_BURST_RECORDS_MAX // 2
+    def _pace_burst(self) -> bool:
+        """Return whether a follower may apply one more record on the event loop without delaying its messages.
 
-    def _begin_burst(self) -> None:
-        self._burst_end_index = self._delivery.log_index + FOLLOWER_BURST_RECORDS_MAX // 2
-        self._is_burst_ending = False
+        The slower follower receives dozens of single posts with each heartbeat. It yields the processor between them,
+        because the next post would otherwise wait for the whole burst if the replicas share a machine.
+        """
+        if not self._burst_records:
+            self._yields_until_s = time.monotonic() + BURST_YIELD_S_MAX
+            self._loop.call_soon(self._end_burst)
+        elif time.monotonic() < self._yields_until_s:
+            _let_others_run()
+        self._burst_records += 1
+        return self._burst_records <= FOLLOWER_BURST_RECORDS_MAX
+
+    def _end_burst(self) -> None:
+        self._burst_records = 0
 
     def set_single_result_receiver(self, receive: Callable[[int, int, bytes], None]) -> None:
         """Register the callback for the results of single transfers. See `InlineApplier.on_single_result`."""
