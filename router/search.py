@@ -128,7 +128,7 @@ class SearchHandlers:
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
-        by_name = {
+        by_name: dict[str, Handler] = {
             "ListTransfers": self.list_transfers,
             "ListAccounts": self.list_accounts,
             "GetTransferHistory": self.get_history,

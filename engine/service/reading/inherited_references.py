@@ -85,13 +85,15 @@ def find_chains_with_own_originals(machine: StateMachine, until_ns: int) -> Open
     """
     waiting = machine.find_waiting(until_ns)
     leg_counts = (machine.book.tables.transactions[waiting[:, 0], _LEG_COUNT_WORD] & LOW_16_MASK).astype(np.int64)
-    chains, leg_counts = waiting[leg_counts > 1], leg_counts[leg_counts > 1]
+    chains: OpenReferences = waiting[leg_counts > 1]
+    leg_counts = leg_counts[leg_counts > 1]
     if not len(chains):
         return chains
     rows = machine.store.journal.rows_at(concatenate_ranges(chains[:, 1], chains[:, 1] + leg_counts).astype(np.uint64))
     has_own_original = is_dependent(rows) & np.isin(rows[:, FOLLOWED], rows[:, ID])
     has_own_original &= np.isin(rows[:, FOLLOWED + 1], rows[:, ID + 1])
-    return chains[np.unique(np.repeat(np.arange(len(chains)), leg_counts)[has_own_original])]
+    chains = chains[np.unique(np.repeat(np.arange(len(chains)), leg_counts)[has_own_original])]
+    return chains
 
 
 def _find_references(replica: Replica, rows: Words, positions: npt.NDArray[np.uint64]) -> Words:
