@@ -92,8 +92,8 @@ def find_chains_with_own_originals(machine: StateMachine, until_ns: int) -> Open
     rows = machine.store.journal.rows_at(concatenate_ranges(chains[:, 1], chains[:, 1] + leg_counts).astype(np.uint64))
     has_own_original = is_dependent(rows) & np.isin(rows[:, FOLLOWED], rows[:, ID])
     has_own_original &= np.isin(rows[:, FOLLOWED + 1], rows[:, ID + 1])
-    chains = chains[np.unique(np.repeat(np.arange(len(chains)), leg_counts)[has_own_original])]
-    return chains
+    indexes: npt.NDArray[np.int64] = np.unique(np.repeat(np.arange(len(chains)), leg_counts)[has_own_original])
+    return chains[indexes]
 
 
 def _find_references(replica: Replica, rows: Words, positions: npt.NDArray[np.uint64]) -> Words:
