@@ -173,7 +173,8 @@ class RatioBenchmark:
         slice_result = slice_result._replace(seconds=time.perf_counter() - started_s)
         self._moved.add(batches, slice_result.outcomes)
         outcomes = np.concatenate(slice_result.outcomes)
-        allowed_outcomes = (Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS) if may_refuse else (Outcome.POSTED,)
+        refusals = (Outcome.INSUFFICIENT_FUNDS, Outcome.FOLLOWED_MISSING)  # A refused reservation cannot be committed.
+        allowed_outcomes = (Outcome.POSTED, *refusals) if may_refuse else (Outcome.POSTED,)
         wrong_outcomes = outcomes[~np.isin(outcomes, allowed_outcomes)]
         if len(wrong_outcomes):
             raise RuntimeError(
