@@ -27,10 +27,13 @@ class Search(TypedDict, total=False):
     reference: Reference
     """Only transfers with this reference, and their commits, releases and reversals that have none of their own."""
     ledger: LedgerName
+    """Only results in this ledger."""
     side: Side
     """Only transfers that debit, or only transfers that credit, `account`."""
     kinds: Iterable[Kind]
+    """Only transfers of these kinds."""
     codes: Iterable[int]
+    """Only results with one of these codes."""
     from_time: Time
     """Only transfers booked at or after this time."""
     to_time: Time
@@ -42,24 +45,32 @@ class Search(TypedDict, total=False):
     refusals: bool
     """Whether to include refused transfers."""
     newest_first: bool
+    """Whether to reverse the booking order."""
     open_holds: bool
     """Whether to return only the open reservations of `account`."""
     page_transfers: int
+    """Most transfers per page."""
     consistency: Freshness
+    """How up to date the results must be."""
 
 
 class AccountSearch(TypedDict, total=False):
     """Keyword arguments of `find_accounts`. All given filters apply."""
 
     ledger: LedgerName
+    """Only results in this ledger."""
     codes: Iterable[int]
+    """Only results with one of these codes."""
     reference: Reference
+    """Only accounts with this reference."""
     name: str
     """The account name, ignoring case and accents. "zo*" matches a prefix, and "*lee" any word of a name."""
     with_kept: bool
     """Whether to include the accounts that programs own for their own bookkeeping (see `Account.kept_by`)."""
     page_accounts: int
+    """Most accounts per page."""
     consistency: Freshness
+    """How up to date the results must be."""
 
 
 class TransferPage(Listed[StoredTransfer], Page[StoredTransfer]):
