@@ -241,6 +241,10 @@ class BatchDependencies:
         """State that the transfers in the mask `is_prepared` have already reserved the funds that they need."""
         self._needs[is_prepared, 0] = _NONE
 
+    def ignore_supplies(self, is_ignored: Mask) -> None:
+        """State that no transfer waits for the money or room that the transfers in the mask `is_ignored` bring."""
+        self._supplies[is_ignored, :4] = _NONE
+
     def assign_stages(self, *, is_strict: bool = False, is_blocked: Mask | None = None) -> Integers:
         """Return the stage of each transfer, shape (n,).
 

@@ -82,8 +82,8 @@ SLOW_STAGE_S_PER_ROW: Final = 0.0001
 """The additional wait per transfer of the batch, because a large batch is slow even if every group responds."""
 _NO_ROWS: Final = np.empty(0, np.int64)
 
-PostRows = Callable[[RowIndexes], Coroutine[Any, Any, None]]
-"""A function that posts the transfers at some batch indexes without deferring any, and stores their results."""
+PostRows = Callable[[RowIndexes, bool], Coroutine[Any, Any, None]]
+"""A function that posts the transfers at some batch indexes, tentatively if so requested, and stores their results."""
 
 
 def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes | None:
@@ -156,6 +156,8 @@ class DeferredPoster:
         """For the accounts that were read while a transfer was slow, whether their funds and room are limited."""
         self._has_funds = np.zeros(len(context.transfers), np.bool_)
         """For each transfer, whether its payer's group is known to have reserved or refused the amount."""
+        self._was_tried = np.zeros(len(context.transfers), np.bool_)
+        """For each transfer, whether it was sent tentatively because its supplier was slow."""
         self._tasks = set[asyncio.Task[None]]()
         """The tentative pass and the stages that have not ended yet."""
         self._slow_stage_s = SLOW_STAGE_S + SLOW_STAGE_S_PER_ROW * len(context.transfers)
@@ -216,7 +218,9 @@ class DeferredPoster:
         """Post deferred transfers until only those remain that depend on a transfer without an outcome."""
         while self._results.is_deferred.any():
             if self._is_small and not len(self._find_unblocked(is_strict=True)):
-                await self._check_competition(self._find_unblocked(is_strict=False))
+                await self._check_competition(self._find_uncontested(is_strict=False))
+                if not len(self._find_unblocked(is_strict=True)) and await self._try_without_suppliers():
+                    continue
             is_deferred, rows = self._results.is_deferred, self._find_unblocked(is_strict=self._is_small)
             if not len(rows):  # A blocked transfer still gets the outcome that an earlier attempt gave it.
                 if self._may_be_unblocked() or not len(rows := np.flatnonzero(is_deferred & ~self._is_looked_up)):
@@ -237,6 +241,24 @@ class DeferredPoster:
         return np.flatnonzero(
             is_deferred & ~self._find_blocked(is_deferred, self._find_blockers(), is_strict=is_strict)
         )
+
+    def _find_uncontested(self, *, is_strict: bool) -> RowIndexes:
+        """Return the deferred transfers that could be sent first if they needed nothing that a blocker brings."""
+        is_deferred, is_blocker = self._results.is_deferred, self._find_blockers()
+        rows = np.flatnonzero(is_deferred | is_blocker)
+        dependencies = self._analyze(rows)
+        dependencies.ignore_supplies(is_blocker[rows])
+        stages = dependencies.assign_stages(is_strict=is_strict, is_blocked=is_blocker[rows])
+        return rows[(stages == 0) & is_deferred[rows]]
+
+    async def _try_without_suppliers(self) -> bool:
+        """Send the transfers that wait only for slow suppliers tentatively, once each. Return whether any did."""
+        rows = self._find_uncontested(is_strict=True)
+        rows = rows[(_can_be_tentative(self._context) & ~self._was_tried)[rows]]
+        if len(rows):
+            self._was_tried[rows] = True
+            await self._post_stages([rows], is_tentative=True)
+        return bool(len(rows))
 
     async def _check_competition(self, rows: RowIndexes) -> None:
         """Find out whether these deferred transfers really compete with the slow or failed transfers before them.
@@ -271,11 +293,11 @@ class DeferredPoster:
         """
         return asyncio.get_running_loop().time() < self._half_time_s and not all(task.done() for task in self._tasks)
 
-    async def _post_stages(self, stages: list[RowIndexes]) -> None:
+    async def _post_stages(self, stages: list[RowIndexes], *, is_tentative: bool = False) -> None:
         """Post stages in order, until one is slow or leaves a transfer without an outcome."""
         for rows in stages:
             self._results.is_deferred[rows] = False
-            self._tasks.add(task := asyncio.create_task(self._post(rows)))
+            self._tasks.add(task := asyncio.create_task(self._post(rows, is_tentative)))
             await asyncio.wait({task}, timeout=self._slow_stage_s)
             if not self._results.results["outcome"][rows].all():
                 return

@@ -187,7 +187,7 @@ class BatchDispatcher:
             self._results.defer(unsent_rows)
         await self._post_claimed(claim, unsent_rows)
 
-    async def _post_deferred(self, rows: RowIndexes) -> None:
+    async def _post_deferred(self, rows: RowIndexes, is_tentative: bool) -> None:
         """Post deferred transfers through a separate dispatcher, and merge its results."""
         dispatcher = BatchDispatcher(
             self._transfers.take(rows, axis=0),
@@ -203,7 +203,12 @@ class BatchDispatcher:
             dispatcher._groups_to_check = {
                 index: checks[row] for index, row in enumerate(rows.tolist()) if row in checks
             }
-        self._results.merge_resent(rows, await dispatcher._run_at_once())
+        if not is_tentative:
+            self._results.merge_resent(rows, await dispatcher._run_at_once())
+            return
+        await dispatcher._run_tentatively(_NO_ROWS)
+        self._results.merge_resent(rows, dispatcher._results)
+        self._results.is_deferred[rows] = dispatcher._results.is_deferred
 
     async def _post_claimed(self, claim: IdClaim, excluded_rows: RowIndexes) -> None:
         """Post all transfers except `excluded_rows` concurrently, and then release the claim on their ids."""

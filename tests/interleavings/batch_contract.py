@@ -15,13 +15,18 @@ Resource = tuple[str, str]
 """An account, and the side on which a transfer uses it up: "debits" or "credits"."""
 
 
-def are_ordered(limits: Mapping[str, str], earlier: Chain, later: Chain) -> bool:
-    """Return whether either chain can affect the outcome of the other. `limits` holds each account's limited side."""
+def are_ordered(limits: Mapping[str, str], earlier: Chain, later: Chain, *, is_later_posted: bool) -> bool:
+    """Return whether either chain can affect the outcome of the other. `limits` holds each account's limited side.
+
+    A chain that was posted in full does not depend on money that an earlier chain brings, because it had enough.
+    """
     ids = [{name for leg in chain for name in (leg.id, leg.of) if name} for chain in (earlier, later)]
     (earlier_needs, earlier_changes), (later_needs, later_changes) = (
         _list_resources(limits, chain) for chain in (earlier, later)
     )
-    return bool(ids[0] & ids[1] or earlier_needs & later_changes or later_needs & earlier_changes)
+    return bool(
+        ids[0] & ids[1] or earlier_needs & later_changes or (later_needs & earlier_changes and not is_later_posted)
+    )
 
 
 def _list_resources(limits: Mapping[str, str], chain: Chain) -> tuple[set[Resource], set[Resource]]:

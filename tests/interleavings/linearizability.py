@@ -13,7 +13,7 @@ from tests.equality.acts import Read, Statement, Transfer
 from tests.interleavings.batch_contract import are_ordered
 from tests.interleavings.history import History, Step
 from tests.interleavings.known_differences import KnownDifference, Mismatch
-from tests.interleavings.model import OneGroup, agrees
+from tests.interleavings.model import POSTED, OneGroup, agrees
 
 
 class Placement(NamedTuple):
@@ -77,7 +77,8 @@ class OrderSearch:
         for step in remaining:
             earlier = (other for other in remaining if other.request is step.request and other.index < step.index)
             if step.request.start_s < remaining[0].end_s and not any(
-                are_ordered(self._history.limits, other.chain, step.chain) for other in earlier
+                are_ordered(self._history.limits, other.chain, step.chain, is_later_posted=step.response == POSTED)
+                for other in earlier
             ):
                 yield step
 
