@@ -99,7 +99,7 @@ async def test_who_looks_for_a_split_account_gets_a_map_that_has_it_or_a_fault(m
     buckets, told = BucketManager(cast(Any, directory), cast(Any, None), BackgroundCommits()), list[bool]()
     held = SimpleNamespace(presence=AccountPresence.BUCKET)
     monkeypatch.setattr(buckets, "home_group", lambda _: 1)
-    monkeypatch.setattr(buckets, "read_group", lambda *_: _soon(([held], 1)))
+    monkeypatch.setattr(buckets, "read_group", lambda *_: _soon([held]))
     monkeypatch.setattr(buckets, "sync_buckets", lambda *_: _soon(None))
 
     async def read(*_: object) -> SimpleNamespace:
