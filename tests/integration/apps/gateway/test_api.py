@@ -14,6 +14,7 @@ from urllib.parse import quote
 import httpx
 import pytest
 
+from apps.gateway.application import OPERATIONS
 from postingengine import Client, id_of_name
 from tests.support.gateway_cluster import WAIT_S_MAX, GatewayCluster, gateway_cluster, read_events
 
@@ -350,7 +351,7 @@ def test_schemathesis_finds_no_server_error_and_no_departure_from_the_document(t
         configuration = ("--config-file", str(HERE / "schemathesis.toml"), "--no-color")
         url, seed = f"{cluster.url}/openapi.json", str(SCHEMATHESIS_SEED)
         output = run_tool("schemathesis", *configuration, "run", url, "--seed", seed, folder=tmp_path)
-        assert "Tested: 21" in output, output
+        assert f"Tested: {len(OPERATIONS)}" in output, output
         stored = http.get("/v1/transfers", params={"account": "name:alice", "refusals": True}).json()["data"]
         assert len(stored) > 20, "too few generated requests reached the engine"
 
