@@ -39,7 +39,7 @@ def _prefetch(typing_context: Any, array: Any, row: Any, word: Any) -> Any:
     return types.void(array, types.int64, types.int64), generate
 
 
-prefetch: Final[Callable[[Any, np.int64, np.int64], None]] = cast(Any, _prefetch)
+prefetch: Final[Callable[[Any, int | np.int64, int | np.int64], None]] = cast(Any, _prefetch)
 """Prefetch the cache line of `array[row, word]`, or of `array[row]` for a one-dimensional array.
 
 The row must be within the array. Only compiled code can call this.

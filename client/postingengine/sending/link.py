@@ -48,8 +48,8 @@ _MAGIC: Final = b"PE-LINK1"
 _ROUTER: Final = (1 << 32) - 1
 _LENGTH: Final = struct.Struct("<I")
 _RECEIVE_BYTES: Final = 1 << 14
-_TIMEOUT_SHARE: Final = 0.9
-_TIMEOUT_SHARE_MIN: Final = 0.8
+_TIMEOUT_FRACTION: Final = 0.9
+_TIMEOUT_FRACTION_MIN: Final = 0.8
 _LENGTH_IN_BYTE_MAX: Final = 126
 """Largest HPACK string length that fits in one byte. The top bit of that byte marks Huffman coding."""
 
@@ -189,8 +189,8 @@ class BinaryConnection:
         A timeout that is close enough is kept, because setting one costs a system call.
         """
         seconds = left_s(until_s)
-        if not _TIMEOUT_SHARE_MIN * seconds <= self._timeout_s <= seconds:
-            self._timeout_s = _TIMEOUT_SHARE * seconds
+        if not _TIMEOUT_FRACTION_MIN * seconds <= self._timeout_s <= seconds:
+            self._timeout_s = _TIMEOUT_FRACTION * seconds
             self._socket.settimeout(self._timeout_s)
 
     def _take(self, received: bytes) -> None:

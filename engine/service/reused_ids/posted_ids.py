@@ -79,7 +79,8 @@ def _list_ids_to_look_up(block: Block, other: int) -> Words:
     if ((block.rows[first_step_row:, LAST_WORD] >> LEG_SHIFT) & LEG_MASK).any():
         involves_other = _spread_over_chains(block, involves_other)
     is_known_to_other = np.concatenate((np.zeros(first_step_row, np.bool_), involves_other))
-    return posted.ids[~is_known_to_other[posted.positions]]
+    ids: Words = posted.ids[~is_known_to_other[posted.positions]]
+    return ids
 
 
 def _spread_over_chains(block: Block, leg_mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
