@@ -1,7 +1,5 @@
 """No CSV export contains a formula, whichever separator the spreadsheet uses to open it."""
 
-import csv
-import io
 import random
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,19 +16,7 @@ from cli.day.report import TrialBalanceLine, format_report_csv
 from cli.jobs.runner import write_unserved
 from postingengine.v1.statement_pb2 import Entry
 from postingengine.v1.types_pb2 import Ledger
-
-TEXTS = ["=1+1", "a;=1+1;", "a; +1", 'a;"=1+1"', "a;;-1", "a\t=1", "a|@SUM(1)", "a,=1", "a;＝1", "a =1", "a:-cmd|x"]
-TEXTS += [" =1", "   @SUM(1)", "\N{NO-BREAK SPACE} =1", "a;  =1"]
-
-
-def formulas_in(export: str) -> list[str]:
-    cells = (
-        cell.lstrip(' "')
-        for separator in ",;\t|: "
-        for row in csv.reader(io.StringIO(export, newline=""), delimiter=separator)
-        for cell in row
-    )
-    return [cell for cell in cells if cell.startswith(tuple("=+-@＝"))]
+from tests.support.spreadsheet_formulas import TEXTS, formulas_in
 
 
 def unserved_file(folder: Path, text: str) -> str:
