@@ -22,8 +22,8 @@ func main() {
 	ctx, id := context.Background(), pe.MustIDFromName
 	client := must(pe.NewClient(pe.Config{Routers: os.Args[1:]}))
 	defer client.Close()
-	hold := pe.Transfer{ID: id("order-1:hold"), Debit: id("alice"), Credit: id("shop"), Amount: pe.Decimal("30.00"), Ledger: "EUR", ExpiresAfter: time.Hour}
+	hold := pe.Transfer{ID: id("go-order-1:hold"), Debit: id("go-alice"), Credit: id("go-shop"), Amount: pe.Decimal("30.00"), Ledger: "EUR", ExpiresAfter: time.Hour}
 	must(client.Reserve(ctx, hold))
-	must(client.Commit(ctx, id("order-1:charge"), hold, pe.Decimal("24.90")))
-	fmt.Println("the shop has", must(client.GetAccount(ctx, id("shop"))).Balance)
+	must(client.Commit(ctx, id("go-order-1:charge"), hold, pe.Decimal("24.90")))
+	fmt.Println("the shop has", must(client.GetAccount(ctx, id("go-shop"))).Balance)
 }

@@ -26,7 +26,8 @@ async def call(driver: Driver, op: str, **fields: object) -> Json:
 
 async def test_the_checkout_example_charges_once_however_often_it_runs(language: str, tmp_path: Path) -> None:
     command = [str(build_go() / "checkout")] if language == "go" else java_command("Checkout")
-    config, (bank, alice, seller) = two_groups(tmp_path), map(id_of_name, ("bank", "alice", "shop"))
+    config = two_groups(tmp_path)
+    bank, alice, seller = (id_of_name(f"{language}-{name}") for name in ("bank", "alice", "shop"))
     async with running(config), AsyncClient(config.routers[0].grpc, timeout_s=CALL_TIMEOUT_MS / 1000) as client:
         limited = Account(alice, "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
         await client.create_accounts([Account(bank, "EUR"), limited, Account(seller, "EUR")])
