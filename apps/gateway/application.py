@@ -4,7 +4,8 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Final, NamedTuple
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 import msgspec
@@ -23,9 +24,9 @@ from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value, request_error
 from apps.gateway.reference_page import render_reference_page
 from apps.gateway.resources import accounts, events, posting, totals, transfers
-from apps.gateway.sessions import SessionPool
-from apps.gateway.values import parse_id
-from postingengine import Fault
+from apps.gateway.sessions import ROLE_MISSING, Session, SessionPool
+from apps.gateway.values import NAME_PREFIX, parse_id
+from postingengine import Fault, NotAllowed
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -42,6 +43,7 @@ METRICS_MEDIA_TYPE: Final = "text/plain; version=0.0.4"
 
 _COMMON_HEADERS: Final = [(b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")]
 _PAGE_POLICY: Final = b"default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'"
+_LEDGER_FILTER_ADVICE: Final = "If your role is limited to some ledgers, add the parameter `ledger` with one of them"
 _REPLAYED: Final = (REPLAYED_HEADER.lower().encode(), b"true")
 
 
@@ -101,8 +103,8 @@ class Gateway:
             if target is None:
                 raise _no_such_operation(request, methods)
             if isinstance(target, Operation):
-                session = await self._sessions.acquire(request.header(b"authorization"))
-                output = await target.handler(Call(session, request, _path_id(request)), await _input(request, target))
+                session = await self._acquire_session(request, target)
+                output = await _run_handler(target, session, request)
                 reply = output if target.is_stream else _json_reply(target.status, JSON_MEDIA_TYPE, output)
             else:
                 reply = await target(request)
@@ -120,6 +122,19 @@ class Gateway:
         finally:
             if session is not None:
                 session.end_request()
+
+    async def _acquire_session(self, request: IncomingRequest, operation: Operation) -> Session:
+        try:
+            return await self._sessions.acquire(request.header(b"authorization"))
+        except NotAllowed as fault:
+            if fault.reason != ROLE_MISSING:
+                raise
+            # A session starts by reading the ledgers, which any role allows. The engine's message suggests `read`.
+            message = (
+                f"the caller has no role, and this request needs the role {operation.role}: an administrator can grant "
+                f"it to the token's `sub` with `posting-engine roles grant NAME {operation.role}`"
+            )
+            raise request_error(403, "ROLE_MISSING", message) from None
 
     async def _send(self, operation: str, started_s: float, reply: Reply, send: Send) -> None:
         self._metrics.observe(operation, reply.status, time.perf_counter() - started_s)
@@ -161,10 +176,30 @@ class _Resource:
 def _no_such_operation(request: IncomingRequest, methods: Collection[str]) -> ProblemError:
     path = quote_value(request.scope["path"])
     if not methods:
-        return request_error(404, "PATH_UNKNOWN", f"there is no resource at {path}: see /docs")
+        may_be_split_name = "/" in unquote(request.scope["path"]).partition(f"/{NAME_PREFIX}")[2]
+        advice = "write a slash in a name as %2F, or see /docs" if may_be_split_name else "see /docs"
+        return request_error(404, "PATH_UNKNOWN", f"there is no resource at {path}: {advice}")
     allowed = ", ".join(methods)
     problem = build_problem(405, "METHOD_NOT_ALLOWED", f"{path} takes {allowed}; got {request.scope['method']}")
     return ProblemError(problem, {"Allow": allowed})
+
+
+async def _run_handler(operation: Operation, session: Session, request: IncomingRequest) -> Any:
+    """Return the output of an operation. Raises `ProblemError`, which describes a failure in the request's terms."""
+    call, fields = Call(session, request, _path_id(request)), await _input(request, operation)
+    try:
+        return await operation.handler(call, fields)
+    except Fault as fault:
+        omits_ledger_filter = operation.method == "GET" and not getattr(fields, "ledger", True)
+        error = ProblemError(session.describe_fault(fault, _LEDGER_FILTER_ADVICE if omits_ledger_filter else ""))
+    except ProblemError as problem_error:
+        error = problem_error
+    if error.problem.status == HTTPStatus.NOT_FOUND:
+        # The message has only a UUID, which a caller who sent a name has never seen.
+        sent_id = next(map(unquote, request.scope["path_params"].values()), getattr(fields, "account", None))
+        if isinstance(sent_id, str) and sent_id.startswith(NAME_PREFIX):
+            error.problem.detail = f"{quote_value(sent_id)} was not found: {error.problem.detail}"
+    raise error
 
 
 def _path_id(request: IncomingRequest) -> bytes:

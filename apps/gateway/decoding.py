@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar, get_origin
 from urllib.parse import parse_qsl
 
 import msgspec
+from msgspec import inspect
 from starlette.requests import ClientDisconnect
 
 from apps.gateway.incoming import IncomingRequest
@@ -24,6 +25,7 @@ JSON_MEDIA_TYPE: Final = "application/json"
 
 _LOCATED_ERROR: Final = re.compile(r"(.*?)(?: - at `\$\.?([\w.\[\]]*)`)?", re.DOTALL)
 _MEMBER_ERROR: Final = re.compile(r"Object (missing required|contains unknown) field `(.*)`", re.DOTALL)
+_CHOICE_ERROR: Final = "Invalid enum value "
 _AMOUNT_FIELD_ENDINGS: Final = ("amount", "overdraft_limit", "_max")
 
 
@@ -54,7 +56,7 @@ def decode_body(body: bytes, body_type: type[InputType]) -> InputType:
         decoded = msgspec.json.decode(body, type=body_type)
         _DUPLICATE_DETECTOR.decode(body.decode())
     except msgspec.ValidationError as error:
-        raise _explain(error) from None
+        raise _explain(error, body_type) from None
     except ValueError as error:
         raise request_error(400, "JSON_INVALID", f"the body is not valid JSON in UTF-8: {error}") from None
     return decoded
@@ -68,6 +70,9 @@ def decode_query(query_string: bytes, query_type: type[InputType]) -> InputType:
         raise request_error(400, "QUERY_INVALID", f"the query string cannot be read: {error}") from None
     parameters: dict[str, Any] = {}
     for name, value in pairs:
+        if not value and name in query_type.__struct_encode_fields__:
+            # An empty value usually comes from an unset variable, and ignoring the filter would match every row.
+            raise invalid_field(name, "must not be empty: give it a value, or leave the parameter out")
         if name in _list_parameters(query_type):
             parameters.setdefault(name, []).append(value)
         elif name in parameters:
@@ -77,7 +82,7 @@ def decode_query(query_string: bytes, query_type: type[InputType]) -> InputType:
     try:
         return msgspec.convert(parameters, query_type, strict=False)
     except msgspec.ValidationError as error:
-        raise _explain(error) from None
+        raise _explain(error, query_type) from None
 
 
 @cache
@@ -105,7 +110,7 @@ def _body_too_large() -> ProblemError:
     return request_error(413, "BODY_TOO_LARGE", message)
 
 
-def _explain(error: msgspec.ValidationError) -> ProblemError:
+def _explain(error: msgspec.ValidationError, input_type: type[msgspec.Struct]) -> ProblemError:
     """Convert an error of msgspec, such as "Expected `str`, got `int` - at `$.amount`", to a problem."""
     located = _LOCATED_ERROR.fullmatch(str(error))
     message, path = (located[1], located[2] or "") if located else (str(error), "")
@@ -118,4 +123,23 @@ def _explain(error: msgspec.ValidationError) -> ProblemError:
         return request_error(400, "JSON_INVALID", f"the body must be a JSON object: {message}")
     if path.endswith(_AMOUNT_FIELD_ENDINGS) and message.endswith(("got `int`", "got `float`")):
         return invalid_field(path, 'must be a string such as "12.50", because JSON parsers round numbers')
+    if message.startswith(_CHOICE_ERROR):
+        choices = _find_choices(inspect.type_info(input_type), re.findall(r"[a-z_]+", path))
+        value = message.removeprefix(_CHOICE_ERROR)[:QUOTED_CHARACTERS_MAX]
+        return invalid_field(path, f"must be one of {', '.join(map(repr, choices))}; got {value}")
     return invalid_field(path, f"is invalid: {message[: 2 * QUOTED_CHARACTERS_MAX]}")
+
+
+def _find_choices(node: inspect.Type, field_names: list[str]) -> list[object]:
+    """Return the values that a field allows. `field_names` is the path from `node` to the field, without indexes."""
+    match node:
+        case inspect.LiteralType(values=values):
+            return list(values)
+        case inspect.StructType(fields=fields):
+            field = next(field for field in fields if field.encode_name == field_names[0])
+            return _find_choices(field.type, field_names[1:])
+        case inspect.ListType(item_type=inner) | inspect.Metadata(type=inner):
+            return _find_choices(inner, field_names)
+        case inspect.UnionType(types=options):
+            return [choice for option in options for choice in _find_choices(option, field_names)]
+    return []

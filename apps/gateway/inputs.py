@@ -196,14 +196,14 @@ class PageQuery(Input, kw_only=True):
     limit: Annotated[int, Meta(ge=1, le=PAGE_ITEMS_MAX)] = 100
     """Most items to return."""
     cursor: str = ""
-    """The `next_cursor` of the previous page. The other parameters must not change."""
+    """The `next_cursor` of the previous page. Omit it for the first page. The other parameters must not change."""
 
 
 class AccountQuery(PageQuery, kw_only=True):
     """Filters for accounts."""
 
     ledger: LedgerCode | None = None
-    """Only accounts of this ledger."""
+    """Only accounts of this ledger. Send it if your `read` role is limited to some ledgers."""
     name: Text = ""
     """Only accounts with this name. A trailing asterisk matches every name with that prefix."""
     reference: Reference | None = None
@@ -232,11 +232,11 @@ class TransferQuery(PeriodQuery, kw_only=True):
     """Filters for transfers."""
 
     account: Id | None = None
-    """Only transfers of this account. `account` or `reference` is required."""
+    """Only transfers of this account. One of `account`, `reference`, `code`, `from` and `to` is required."""
     reference: Reference | None = None
     """Only transfers with this reference."""
     ledger: LedgerCode | None = None
-    """Only transfers of this ledger."""
+    """Only transfers of this ledger. Send it if your `read` role is limited to some ledgers."""
     side: SideName | None = None
     """Only transfers that debit, or only transfers that credit, `account`."""
     kind: list[KindName] = []

@@ -15,6 +15,7 @@ import msgspec
 from apps.gateway import inputs, outputs, problems
 from apps.gateway.decoding import JSON_MEDIA_TYPE
 from apps.gateway.operations import IDEMPOTENCY_KEY, Operation
+from apps.gateway.problem_codes import PROBLEM_CODES
 from apps.gateway.resources import events
 from apps.gateway.schema_types import Id
 
@@ -27,7 +28,7 @@ INTRODUCTION: Final = """\
 A double-entry ledger over HTTP. Requests and responses are JSON.
 
 An id is a UUID, or `name:TEXT` for a UUID that depends only on the text. A ledger is a code such as `EUR`. An amount \
-is a decimal string such as `"12.50"`. A time is in the format of RFC 3339.
+is a decimal string such as `"12.50"`. A time is in the format of RFC 3339. A query parameter must not be empty.
 
 Every POST needs an id that you choose, in the field `id` or in the header `Idempotency-Key`. After a timeout, a lost \
 connection, or the status 429, 503 or 504, resend the same request: it takes effect once, and the response says \
@@ -35,20 +36,24 @@ connection, or the status 429, 503 or 504, resend the same request: it takes eff
 
 _READ_STATUSES: Final = (400, 401, 403, 404, 421, 429, 431, 500, 503, 504)
 _WRITE_STATUSES: Final = tuple(sorted((*_READ_STATUSES, 409, 413, 415, 422)))
-_EXAMPLE_TRANSFER: Final = {"debit": "name:alice", "credit": "name:shop", "amount": "12.50", "ledger": "EUR"}
-_EXAMPLE_FEE: Final = {"debit": "name:shop", "credit": "name:fees", "amount": "0.30", "ledger": "EUR"}
+_EXAMPLE_TRANSFER: Final = {"debit": "name:dana", "credit": "name:bakery", "amount": "12.50", "ledger": "EUR"}
+_EXAMPLE_FEE: Final = {"debit": "name:bakery", "credit": "name:bakery-fees", "amount": "0.30", "ledger": "EUR"}
 _EXAMPLES: Final[dict[str, Json]] = {
-    "create_account": {"id": "name:alice", "ledger": "EUR"},
+    "create_account": {"id": "name:dana", "ledger": "EUR"},
     "update_account": {"id": "name:freeze-1", "expected_version": 1, "frozen": True, "overdraft_limit": "0"},
-    "create_transfer": {"id": "name:order-1", **_EXAMPLE_TRANSFER},
-    "reverse_transfer": {"id": "name:refund-1", "amount": "2.50"},
-    "create_hold": {"id": "name:hold-1", **_EXAMPLE_TRANSFER, "expires_after_s": 3600},
-    "commit_hold": {"id": "name:capture-1", "amount": "10.00"},
-    "release_hold": {"id": "name:cancel-1"},
-    "create_chain": {"transfers": [{"id": "name:order-2", **_EXAMPLE_TRANSFER}, {"id": "name:fee-2", **_EXAMPLE_FEE}]},
-    "create_batch": {"transfers": [{"id": "name:order-3", **_EXAMPLE_TRANSFER}, {"id": "name:fee-3", **_EXAMPLE_FEE}]},
+    "create_transfer": {"id": "name:sale-1", **_EXAMPLE_TRANSFER},
+    "reverse_transfer": {"id": "name:sale-1-refund", "amount": "2.50"},
+    "create_hold": {"id": "name:deposit-1", **_EXAMPLE_TRANSFER, "expires_after_s": 3600},
+    "commit_hold": {"id": "name:deposit-1-capture", "amount": "10.00"},
+    "release_hold": {"id": "name:deposit-1-cancel"},
+    "create_chain": {
+        "transfers": [{"id": "name:sale-2", **_EXAMPLE_TRANSFER}, {"id": "name:sale-fee-2", **_EXAMPLE_FEE}]
+    },
+    "create_batch": {
+        "transfers": [{"id": "name:sale-3", **_EXAMPLE_TRANSFER}, {"id": "name:sale-fee-3", **_EXAMPLE_FEE}]
+    },
 }
-_EXAMPLE_PATH_IDS: Final = {"account": "name:alice", "transfer": "name:order-1", "hold": "name:hold-1"}
+_EXAMPLE_PATH_IDS: Final = {"account": "name:dana", "transfer": "name:sale-1", "hold": "name:deposit-1"}
 _REPLAYED: Final = {
     "description": "Present if the response is the stored outcome of an earlier request.",
     "schema": {"type": "string", "enum": ["true"]},
@@ -130,6 +135,9 @@ def _describe_parameters(operation: Operation) -> list[Json]:
     for name, field in query["properties"].items():
         # A query string has no null, so an optional parameter is simply left out.
         schema = next((option for option in field.get("anyOf", ()) if option.get("type") != "null"), field)
+        for part in (schema, schema.get("items", {})):
+            if part.get("type") == "string":
+                part["minLength"] = 1
         description, is_required = field.pop("description"), name in query["required"]
         parameters.append(
             {"name": name, "in": "query", "required": is_required, "description": description, "schema": schema}
@@ -145,8 +153,9 @@ def _describe_header(name: str, description: str) -> Json:
 
 def _describe_problem(status: int) -> Json:
     title, advice = problems.PROBLEM_TYPES[status]
+    codes = ", ".join(f"`{name}`" for name, code in PROBLEM_CODES.items() if code.status == status)
     described: Json = {
-        "description": f"{title}. {advice}",
+        "description": f"{title}. {advice}" + (f" The codes include {codes}." if codes else ""),
         "content": {problems.MEDIA_TYPE: {"schema": _reference_to(outputs.Problem)}},
     }
     if status in problems.RETRYABLE_STATUSES:

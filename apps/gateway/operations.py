@@ -77,3 +77,10 @@ class Operation(NamedTuple):
     """Whether the handler returns an `EventStream`, whose events have the type `output_type`."""
     takes_key: bool = True
     """Whether a POST accepts the `Idempotency-Key` header."""
+
+    @property
+    def role(self) -> str:
+        """The role that a caller needs in a secure cluster."""
+        if self.method == "GET":
+            return "read"
+        return "accounts" if self.path.startswith("/v1/accounts") else "post"

@@ -35,9 +35,10 @@ class Problem(Struct):
     detail: str
     """What failed, and what to do next."""
     code: str
-    """The reason for programs, such as `INSUFFICIENT_FUNDS`."""
+    """The reason for programs: a code of the gateway, or an outcome or fault such as `INSUFFICIENT_FUNDS`."""
     field: str | None
-    """The field, parameter or header that caused the error, such as `transfers[2].amount`."""
+    """The field, parameter or header that caused the error, such as `transfers[2].amount`. A conflict names a field
+    that differs from the first request, or `id` if the gateway cannot tell which."""
     id: Uuid | None
     """The id that was refused, or whose outcome is unknown."""
     replayed: bool
@@ -60,9 +61,9 @@ class Receipt(Struct):
     replayed: bool
     """Whether this is the stored outcome of an earlier request. If so, no money moved again."""
     debit: Uuid
-    """The debit account."""
+    """The debit account. A reversal shows the original's debit account, to which the money returns."""
     credit: Uuid
-    """The credit account."""
+    """The credit account. A reversal shows the original's credit account, from which the money is taken."""
     amount: Amount | None
     """The amount moved, reserved or released. Null if the engine chose it and the gateway could not look it up."""
     ledger: LedgerCode
@@ -278,9 +279,9 @@ class Transfer(Struct):
     outcome: str | None
     """`POSTED` or the reason for the refusal. Null while the transfer is pending."""
     debit: Uuid
-    """The debit account."""
+    """The debit account. A reversal shows the original's debit account, to which the money returns."""
     credit: Uuid
-    """The credit account."""
+    """The credit account. A reversal shows the original's credit account, from which the money is taken."""
     amount: Amount
     """The amount moved, reserved or released. Zero for a refused transfer."""
     requested_amount: Amount | None
@@ -358,9 +359,9 @@ class Event(Struct):
     account: Uuid | None
     """The account that was created or updated."""
     debit: Uuid | None
-    """The debit account of a transfer."""
+    """The debit account of a transfer. A reversal shows the original's, to which the money returns."""
     credit: Uuid | None
-    """The credit account of a transfer."""
+    """The credit account of a transfer. A reversal shows the original's, from which the money is taken."""
     amount: Amount | None
     """The amount moved, reserved or released. For a refusal, the requested amount."""
     ledger: LedgerCode | None

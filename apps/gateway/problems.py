@@ -4,6 +4,7 @@ The status tells a caller what to do. HTTP libraries retry 429, 503 and 504, so 
 get those. A refusal is permanent and gets 422.
 """
 
+import re
 from collections.abc import Mapping
 from functools import cache
 from typing import Final, NamedTuple
@@ -66,10 +67,8 @@ _FIELD_BY_OUTCOME_FRAGMENT: Final = {
     "FUNDS": "amount",
     "RESERVATION": "original",
     "LEDGER": "ledger",
-    "FLAGS": "flags",
     "TIMEOUT": "expires_after_s",
     "CODE": "code",
-    "REFERENCE": "reference",
     "EFFECTIVE_AT": "effective_at",
     "DAY_CLOSED": "effective_at",
     "VERSION": "expected_version",
@@ -78,6 +77,19 @@ _FIELD_BY_OUTCOME_FRAGMENT: Final = {
     "ID_": "id",
 }
 """The request field to which an outcome refers, by a part of the outcome's name. The first match wins."""
+_ENGINE_CONSTANT: Final = re.compile(r"\b(POST|RESERVE|COMMIT|RELEASE|REVERSE|LATE)\b")
+_PAGE_TOKEN: Final = re.compile(r"\bpage[_ ]token\b")
+_EVENT_CURSOR_ADVICE: Final = (
+    "the cursor is malformed, belongs to another cluster, or is from before a restore: send the `cursor` of an event "
+    "unchanged, or start at a time with `from`"
+)
+_EXPLANATION_BY_OUTCOME: Final = {
+    "FOLLOWED_OF_WRONG_KIND": (
+        "The original is of the wrong kind. Only a hold can be committed or released, and only a payment can be "
+        "reversed. To refund a hold that was committed, use the capture's id, which is the id of the commit."
+    ),
+}
+"""Explanations that replace the client's, because they need the terms of this API."""
 
 
 class ProblemError(Exception):
@@ -128,6 +140,7 @@ def locate_in_item(problem: Problem, index: int) -> Problem:
 def problem_of_fault(fault: Fault) -> Problem:
     """Describe a request that has no outcome."""
     detail = fault.message or fault.code.name
+    field = _FIELD_BY_ENGINE_FIELD.get(fault.field, fault.field) or None
     if fault.outcome_unknown:
         # This case comes first, because an earlier attempt may have been logged even if the last one was denied.
         status, detail = 504 if isinstance(fault, DeadlineExceeded) else 503, f"{detail}. {UNKNOWN_OUTCOME_ADVICE}"
@@ -139,8 +152,7 @@ def problem_of_fault(fault: Fault) -> Problem:
         status = 429 if isinstance(fault, NotAdmitted) else 504 if isinstance(fault, DeadlineExceeded) else 503
         detail = f"{detail}. This request had no effect: resend it later, with the same id if it has one"
     else:
-        status = 400
-    field = _FIELD_BY_ENGINE_FIELD.get(fault.field, fault.field) or None
+        status, detail = 400, _EVENT_CURSOR_ADVICE if field == "after" else _use_api_names(detail)
     problem = build_problem(status, fault.reason or fault.code.name, detail, field)
     problem.outcome_unknown = fault.outcome_unknown
     problem.id = str(fault.ids[0]) if fault.ids else None
@@ -164,4 +176,10 @@ def problem_of_refusal(result: Result) -> Problem:
 @cache
 def _outcome_explanations() -> dict[str, str]:
     docstrings = read_member_docstrings(Outcome)
-    return {name: text.replace("`followed`", "`original`") for name, text in docstrings.items()}
+    return {name: _use_api_names(text) for name, text in docstrings.items()} | _EXPLANATION_BY_OUTCOME
+
+
+def _use_api_names(text: str) -> str:
+    """Replace the names of the gRPC API in one of the engine's messages with the names of this API."""
+    text = _PAGE_TOKEN.sub("cursor", text).replace("`followed`", "`original`")
+    return _ENGINE_CONSTANT.sub(lambda constant: f"`{constant[0].lower()}`", text)

@@ -8,6 +8,7 @@ from importlib.resources import files
 
 from apps.gateway.decoding import JSON_MEDIA_TYPE
 from apps.gateway.openapi import SCHEMA_PREFIX, Json
+from apps.gateway.problem_codes import PROBLEM_CODES
 from apps.gateway.problems import PROBLEM_TYPES
 from apps.gateway.schema_types import AMOUNT_PATTERN, UUID_PATTERN
 
@@ -34,6 +35,10 @@ def render_reference_page(document: Json) -> str:
         f'<tr id="status-{status}"><td><code>{status}</code> {title}</td><td>{_text(advice)}</td></tr>'
         for status, (title, advice) in PROBLEM_TYPES.items()
     )
+    codes = (
+        f"<tr><td><code>{name}</code><small>{status}</small></td><td>{_text(meaning)}</td></tr>"
+        for name, (status, meaning) in PROBLEM_CODES.items()
+    )
     introduction = "".join(f"<p>{_text(paragraph)}</p>" for paragraph in info["description"].split("\n\n"))
     style = files(__package__).joinpath("reference_page.css").read_text()
     return f"""<!doctype html>
@@ -43,6 +48,8 @@ def render_reference_page(document: Json) -> str:
 <p>Generate a client from <a href="openapi.json">openapi.json</a>. In the examples, <code>$URL</code> is the address of
 this gateway.</p>{"".join(sections)}
 <h2 id="errors">Errors</h2><p>Every error is a <a href="#Problem">Problem</a>.</p><table>{"".join(errors)}</table>
+<p>The gateway reports the following codes itself. Any other <code>code</code> is an outcome or fault of the engine,
+which <code>posting-engine errors</code> explains.</p><table>{"".join(codes)}</table>
 <h2 id="objects">Objects</h2>{"".join(objects)}</main>
 <nav aria-label="Contents">{"".join(navigation)}</nav></body></html>"""
 

@@ -9,14 +9,15 @@ from msgspec import Meta
 
 NAME_CHARACTERS_MAX: Final = 256
 UUID_PATTERN: Final = "[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}"
-AMOUNT_PATTERN: Final = r"[0-9]{1,39}(\.[0-9]{1,39})?"
+AMOUNT_DIGITS_MAX: Final = 39
+AMOUNT_PATTERN: Final = rf"[0-9]{{1,{AMOUNT_DIGITS_MAX}}}(\.[0-9]{{1,{AMOUNT_DIGITS_MAX}}})?"
 
 
 def _string(pattern: str, example: str) -> Meta:
     return Meta(extra_json_schema={"pattern": f"^{pattern}$"}, examples=[example])
 
 
-Id: TypeAlias = Annotated[str, _string(f"({UUID_PATTERN}|name:.+)", "name:alice")]
+Id: TypeAlias = Annotated[str, _string(f"({UUID_PATTERN}|name:.+)", "name:dana")]
 Uuid: TypeAlias = Annotated[str, _string(UUID_PATTERN, "a6d7c987-4b9c-8022-8912-50fd349ace59")]
 Amount: TypeAlias = Annotated[str, _string(AMOUNT_PATTERN, "12.50")]
 SignedAmount: TypeAlias = Annotated[str, _string(f"-?{AMOUNT_PATTERN}", "-12.50")]

@@ -14,15 +14,20 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from apps.gateway.problems import invalid_field, quote_value, request_error
-from postingengine import AsyncClient, Ledger, NotAllowed
+from apps.gateway.outputs import Problem
+from apps.gateway.problems import invalid_field, problem_of_fault, quote_value, request_error
+from postingengine import AsyncClient, Fault, Ledger, NotAllowed
 
 UNVERIFIED_SESSIONS_MAX: Final = 64
 """Most tokens that the engine is checking at the same time."""
 IDLE_S_MAX: Final = 300.0
 LEDGERS_AGE_S_MAX: Final = 10.0
 """Age after which the cached ledgers are read again in the background, because a ledger can be renamed."""
+LISTED_LEDGERS_MAX: Final = 20
+"""Most ledger codes that an error message lists."""
+ROLE_MISSING: Final = "ROLE_MISSING"
 
+_LEDGER_NUMBER: Final = re.compile(r"(?:(?<= in ledger )|(?<= --ledger ))[0-9]+\b")
 _BEARER: Final = re.compile(r"bearer +([A-Za-z0-9._~+/=-]{1,8000})", re.IGNORECASE | re.ASCII)
 
 
@@ -51,7 +56,9 @@ class Session:
         if code not in self._by_code:
             await self.read_ledgers()
         if code not in self._by_code:
-            message = f"must be one of {quote_value(', '.join(self._by_code))}; got {quote_value(code)}"
+            is_listable = 0 < len(self._by_code) <= LISTED_LEDGERS_MAX
+            choices = ", ".join(map(repr, self._by_code)) if is_listable else "the codes at /v1/ledgers"
+            message = f"must be one of {choices}; got {quote_value(code)}"
             raise invalid_field("ledger", message, "LEDGER_UNKNOWN")
         return self._by_code[code]
 
@@ -64,6 +71,20 @@ class Session:
         if may_exist and number not in self._by_number:
             await self.read_ledgers()
         return self._by_number.get(number) or Ledger(number, str(number), 0)
+
+    def describe_fault(self, fault: Fault, role_advice: str = "") -> Problem:
+        """Describe a fault of this session's client.
+
+        A message about a missing role names its ledger by code, and ends with `role_advice`, which says how the caller
+        can do without the role.
+        """
+        problem = problem_of_fault(fault)
+        if fault.reason == ROLE_MISSING:
+            codes = {str(number): ledger.code for number, ledger in self._by_number.items()}
+            problem.detail = _LEDGER_NUMBER.sub(lambda number: codes.get(number[0], number[0]), problem.detail)
+            if role_advice:
+                problem.detail += f". {role_advice}"
+        return problem
 
     def begin_request(self) -> None:
         """Count a request, and refresh old ledgers without delaying it."""

@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import Final
 
 from apps.gateway.problems import invalid_field, quote_value
-from apps.gateway.schema_types import AMOUNT_PATTERN, NAME_CHARACTERS_MAX, UUID_PATTERN, KindName
+from apps.gateway.schema_types import AMOUNT_DIGITS_MAX, AMOUNT_PATTERN, NAME_CHARACTERS_MAX, UUID_PATTERN, KindName
 from postingengine import IdBytes, Kind, Ledger, id_of_name
 
 AMOUNT_MAX: Final = (1 << 127) - 1
@@ -33,6 +33,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _EPOCH_ORDINAL: Final = _EPOCH.toordinal()
 _UUID: Final = re.compile(UUID_PATTERN)
 _AMOUNT: Final = re.compile(AMOUNT_PATTERN)
+_DECIMAL: Final = re.compile(r"[0-9]+(\.[0-9]+)?")
 _TIME: Final = re.compile(
     r"(\d{4}-\d\d-\d\d)[Tt](\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([Zz]|[+-]\d\d:[0-5]\d)",
     re.ASCII,
@@ -71,6 +72,9 @@ def format_optional_id(id: bytes) -> str | None:
 def parse_amount(text: str, ledger: Ledger, field: str) -> int:
     """Parse a decimal string into the minor units of a ledger."""
     if _AMOUNT.fullmatch(text) is None:
+        if _DECIMAL.fullmatch(text):
+            message = f"must have at most {AMOUNT_DIGITS_MAX} digits on each side of the point; got {quote_value(text)}"
+            raise invalid_field(field, message)
         raise invalid_field(field, f'must be a decimal string without a sign, such as "12.50"; got {quote_value(text)}')
     whole, _, fraction = text.partition(".")
     if fraction[ledger.scale :].strip("0"):

@@ -5,6 +5,7 @@ from typing import Final
 from msgspec import UNSET
 
 from apps.gateway import inputs, outputs
+from apps.gateway.conflicts import describe_refused_account
 from apps.gateway.operations import Call, Operation
 from apps.gateway.paging import read_first_page
 from apps.gateway.problems import ProblemError, problem_of_refusal, request_error
@@ -34,6 +35,7 @@ from postingengine import (
     Entry,
     Ledger,
     Limits,
+    NotAllowed,
     Outcome,
     Result,
     Side,
@@ -47,7 +49,6 @@ _FLAG_BY_LIMIT: Final = {
 }
 _FIELD_BY_CONFLICT: Final = {
     Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT: "overdraft_limit",
-    Outcome.ID_REUSED_WITH_DIFFERENT_FLAGS: "id",
     Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT: "id",
 }
 """The conflicts whose names refer to fields of a transfer, with the field to report for an account."""
@@ -74,7 +75,10 @@ async def create_account(call: Call, body: inputs.NewAccount) -> outputs.Account
         credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", None),
         limits_time_zone=body.limits_time_zone or "",
     )
-    return _build_receipt(await call.session.client.create_account(account), id)
+    result = await call.session.client.create_account(account)
+    if result.refused:
+        raise _refusal_error(await describe_refused_account(call.session.client, account, result), result)
+    return _build_receipt(result, id)
 
 
 async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.AccountReceipt:
@@ -84,7 +88,11 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
     """
     id, session = call.choose_id(body.id), call.session
     if body.ledger is None:
-        ledger = await session.ledger_by_number((await read_account(session, call.path_id)).ledger)
+        try:
+            ledger = await session.ledger_by_number((await read_account(session, call.path_id)).ledger)
+        except NotAllowed as fault:
+            advice = "The request needs this role only to look up the account: send `ledger` to skip the lookup"
+            raise ProblemError(session.describe_fault(fault, advice)) from None
     else:
         ledger = await session.ledger_by_code(body.ledger)
     update = AccountUpdate(
@@ -100,7 +108,10 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
         credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", NO_LIMIT),
         limits_time_zone=body.limits_time_zone or "",
     )
-    return _build_receipt(await session.client.update_account(update), call.path_id)
+    result = await session.client.update_account(update)
+    if result.refused:
+        raise _refusal_error(problem_of_refusal(result), result)
+    return _build_receipt(result, call.path_id)
 
 
 async def get_account(call: Call, _: inputs.Input) -> outputs.Account:
@@ -152,7 +163,7 @@ async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.Ent
 async def list_ledgers(call: Call, _: inputs.Input) -> outputs.LedgerList:
     """List the ledgers.
 
-    A ledger is a currency or asset. Operators add ledgers with `posting-engine ledgers add`.
+    A ledger is a currency or asset. Operators add ledgers with `posting-engine ledgers add CODE:SCALE`.
     """
     ledgers = await call.session.read_ledgers()
     return outputs.LedgerList(False, None, [outputs.Ledger(ledger.code, ledger.scale) for ledger in ledgers])
@@ -179,11 +190,12 @@ def _parse_limits(limits: inputs.LimitsInput | None, ledger: Ledger, field: str,
     return Limits(*amounts)
 
 
+def _refusal_error(problem: outputs.Problem, result: Result) -> ProblemError:
+    problem.field = _FIELD_BY_CONFLICT.get(result.outcome, problem.field)
+    return ProblemError(problem)
+
+
 def _build_receipt(result: Result, account: bytes) -> outputs.AccountReceipt:
-    if result.refused:
-        problem = problem_of_refusal(result)
-        problem.field = _FIELD_BY_CONFLICT.get(result.outcome, problem.field)
-        raise ProblemError(problem)
     return outputs.AccountReceipt(
         format_id(result.id), format_id(account), result.outcome.name, result.replayed, format_time(result.timestamp)
     )

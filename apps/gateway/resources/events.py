@@ -83,7 +83,7 @@ class EventStream:
             async for batch in self._batches:
                 await self._send_batch(batch, send)
         except Fault as fault:
-            await _write(send, format_problem(problem_of_fault(fault)))
+            await _write(send, format_problem(self._session.describe_fault(fault)))
 
     async def _send_batch(self, batch: EventBatch, send: Send) -> None:
         events = iter(batch)
@@ -132,7 +132,7 @@ async def stream_events(call: Call, query: inputs.EventQuery) -> EventStream:
 
 
 async def _check_cursor(batches: AsyncGenerator[EventBatch, None], field: str) -> None:
-    """Read a trial stream until every group has accepted its cursor. Raises `ProblemError`.
+    """Read a trial stream until every group has accepted its cursor. Raises `ProblemError` or `Fault`.
 
     A router starts a stream before the groups have seen the cursor, and by then the caller would have got status 200.
     """
@@ -145,8 +145,9 @@ async def _check_cursor(batches: AsyncGenerator[EventBatch, None], field: str) -
                         unconfirmed_groups.discard((await anext(batches)).group)
     except Fault as fault:
         problem = problem_of_fault(fault)
-        if problem.field == "after":
-            problem.field = field
+        if problem.field != "after":
+            raise
+        problem.field = field
         raise ProblemError(problem) from None
 
 

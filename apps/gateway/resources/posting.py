@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from apps.gateway import inputs, outputs
+from apps.gateway.conflicts import describe_refused_transfers
 from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
 from apps.gateway.problems import (
     ProblemError,
@@ -16,7 +17,6 @@ from apps.gateway.problems import (
     invalid_field,
     locate_in_item,
     problem_of_fault,
-    problem_of_refusal,
 )
 from apps.gateway.resources.transfers import read_transfer
 from apps.gateway.values import (
@@ -38,6 +38,7 @@ from postingengine import (
     Flag,
     Kind,
     Ledger,
+    NotAllowed,
     Outcome,
     Result,
     Transfer,
@@ -49,6 +50,7 @@ AMOUNT_LOOKUP_TIMEOUT_S: Final = 1.0
 """Timeout for reading an amount that the engine chose. It is short, because the outcome is already known."""
 
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
+_CAUSED_BY_ANOTHER_LEG: Final = frozenset({Outcome.CHAIN_FAILED, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN})
 
 
 class Parties(NamedTuple):
@@ -151,7 +153,8 @@ async def release_hold(call: Call, body: inputs.NewRelease) -> outputs.Receipt:
 async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Receipt:
     """Reverse a transfer.
 
-    All or part of the money moves back. Several partial reversals may add up to the original amount.
+    All or part of the money moves back. Several partial reversals may add up to the original amount. The receipt
+    shows the original's `debit` and `credit`, although the money moves the other way.
     """
     id, parties = call.choose_id(body.id), await _find_parties(call, body, "transfer")
     return await _post(call, _prepare(id, Kind.REVERSE, parties, body, body.amount, original=call.path_id))
@@ -166,12 +169,13 @@ async def create_chain(call: Call, body: inputs.NewTransfers) -> outputs.ChainRe
     try:
         results = await call.session.client.post_chain([posting.to_transfer() for posting in postings])
     except Fault as fault:
-        raise _locate_fault(fault) from None
+        raise _locate_fault(call, fault) from None
     refused = [index for index, result in enumerate(results) if result.refused]
     if refused:
         # A conflict comes first, because it means that an earlier request with that id may have moved money.
-        cause = min(refused, key=lambda i: (not results[i].conflict, results[i].outcome is Outcome.CHAIN_FAILED))
-        raise ProblemError(locate_in_item(problem_of_refusal(results[cause]), cause))
+        cause = min(refused, key=lambda i: (not results[i].conflict, results[i].outcome in _CAUSED_BY_ANOTHER_LEG))
+        (problem,) = await _describe_refusals(call, [(postings[cause], results[cause])])
+        raise ProblemError(locate_in_item(problem, cause))
     receipts = await _build_receipts(call, list(zip(postings, results, strict=True)))
     return outputs.ChainReceipt(receipts, all(result.replayed for result in results))
 
@@ -181,7 +185,8 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
 
     Status 200 means that every transfer has its final result, which may be a refusal. If any transfer has none, the
     status is 429, 503 or 504: resend the whole batch, and the finished transfers are replayed. Each transfer needs its
-    own `id`, and the `Idempotency-Key` header is rejected.
+    own `id`, and the `Idempotency-Key` header is rejected. One malformed transfer rejects the whole batch with status
+    400, but a missing role fails only the transfers that need it.
     """
     # An id that depends on the position would pay a transfer again if the batch were resent with a row inserted.
     if call.request.header(b"idempotency-key") is not None:
@@ -194,19 +199,21 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
     try:
         results = list(await call.session.client.post_batch([posting.to_transfer() for posting in postings]))
     except Fault as fault:
-        raise _locate_fault(fault) from None
+        raise _locate_fault(call, fault) from None
     unfinished = [index for index, result in enumerate(results) if isinstance(result, Fault) and result.retryable]
     if unfinished:
         raise _unfinished_batch(results, unfinished)
     pairs = list(zip(postings, results, strict=True))
     posted = [(posting, result) for posting, result in pairs if isinstance(result, Result) and result.posted]
-    receipts, items = iter(await _build_receipts(call, posted)), []
+    refused = [(posting, result) for posting, result in pairs if isinstance(result, Result) and not result.posted]
+    receipts, refusals = iter(await _build_receipts(call, posted)), iter(await _describe_refusals(call, refused))
+    items = []
     for index, (posting, result) in enumerate(pairs):
         id = format_id(posting.id)
         if isinstance(result, Result) and result.posted:
             items.append(outputs.BatchItem(id, 201, next(receipts), None))
         else:
-            problem = problem_of_fault(result) if isinstance(result, Fault) else problem_of_refusal(result)
+            problem = call.session.describe_fault(result) if isinstance(result, Fault) else next(refusals)
             items.append(outputs.BatchItem(id, problem.status, None, locate_in_item(problem, index)))
     return outputs.BatchReceipt(items)
 
@@ -227,8 +234,8 @@ def _unfinished_batch(results: Sequence[Result | Fault], unfinished: list[int]) 
     return ProblemError(locate_in_item(problem, unfinished[0]))
 
 
-def _locate_fault(fault: Fault) -> ProblemError:
-    problem = problem_of_fault(fault)
+def _locate_fault(call: Call, fault: Fault) -> ProblemError:
+    problem = call.session.describe_fault(fault)
     return ProblemError(problem if fault.item is None else locate_in_item(problem, fault.item))
 
 
@@ -246,7 +253,14 @@ async def _find_parties(call: Call, body: inputs.DependentTransfer, noun: str) -
     ledger = None if body.ledger is None else await call.session.ledger_by_code(body.ledger)
     if debit and credit and ledger:
         return Parties(debit, credit, ledger)
-    stored = await read_transfer(call.session, call.path_id, noun)
+    try:
+        stored = await read_transfer(call.session, call.path_id, noun)
+    except NotAllowed as fault:
+        advice = (
+            f"The request needs this role only to look up the {noun}: send the {noun}'s `debit`, `credit` and `ledger` "
+            "to skip the lookup"
+        )
+        raise ProblemError(call.session.describe_fault(fault, advice)) from None
     original = original_of(stored, debit, credit, None if ledger is None else ledger.ledger)
     return Parties(
         debit or as_id(original.debit),
@@ -322,10 +336,16 @@ async def _post(call: Call, posting: Posting) -> outputs.Receipt:
 
 async def _require_posted(call: Call, posting: Posting, result: Result) -> outputs.Receipt:
     if not result.posted:
-        raise ProblemError(problem_of_refusal(result))
+        (problem,) = await _describe_refusals(call, [(posting, result)])
+        raise ProblemError(problem)
     if posting.is_amount_exact:
         return _build_receipt(posting, result, posting.amount)
     return (await _build_receipts(call, [(posting, result)]))[0]
+
+
+async def _describe_refusals(call: Call, refused: list[tuple[Posting, Result]]) -> list[outputs.Problem]:
+    transfers = [(posting.to_transfer(), result) for posting, result in refused]
+    return await describe_refused_transfers(call.session.client, transfers)
 
 
 async def _build_receipts(call: Call, posted: list[tuple[Posting, Result]]) -> list[outputs.Receipt]:

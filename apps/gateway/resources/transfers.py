@@ -95,8 +95,9 @@ async def get_chain(call: Call, _: inputs.Input) -> outputs.Chain:
 
 async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.TransferList:
     """Search for transfers."""
-    has_code_or_time = query.reference is None and (query.code or query.from_time or query.to_time)
-    if query.account is None and not query.reference and not has_code_or_time:
+    if query.side is not None and query.account is None:
+        raise invalid_field("account", "is required in a search by side", "FIELD_MISSING")
+    if not (query.account or query.reference or query.code or query.from_time or query.to_time):
         raise invalid_field("account", "or reference, code, from or to is required", "FIELD_MISSING")
     search: Search = {
         "kinds": [Kind[kind.upper()] for kind in query.kind],

@@ -6,7 +6,7 @@ from typing import Any
 
 import schemathesis
 
-EXISTING = {"ledger": "EUR", "debit": "name:alice", "credit": "name:shop"}
+EXISTING = {"ledger": "EUR", "debit": "name:dana", "credit": "name:bakery"}
 
 
 def use_existing_records(fields: dict[str, Any], id: str) -> None:

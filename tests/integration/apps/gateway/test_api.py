@@ -72,12 +72,14 @@ class Books(NamedTuple):
         return account["balance"], account["available"]
 
     def read_all(self, path: str, **parameters: Any) -> list[Any]:
-        items, page = [], {"has_more": True, "next_cursor": ""}
-        while page["has_more"]:
-            page = self.get(path, limit=2, cursor=page["next_cursor"], **parameters)
+        items = []
+        while True:
+            page = self.get(path, limit=2, **parameters)
             assert len(page["data"]) <= 2
             items += page["data"]
-        return items
+            if not page["has_more"]:
+                return items
+            parameters["cursor"] = page["next_cursor"]
 
 
 @pytest.fixture
@@ -111,6 +113,69 @@ def test_a_retry_returns_the_stored_outcome_and_other_fields_conflict(books: Boo
         conflict = books.post("/v1/transfers", books.payment("order", "12.50") | {field: value}, 409)
         assert (conflict["field"], conflict["retryable"]) == (field, False)
     assert books.balances() == ("87.50", "87.50")
+
+
+def test_a_conflict_names_the_field_that_differs(books: Books) -> None:
+    payment = books.payment("order", "1", reference="R1", description="First")
+    books.post("/v1/transfers", payment)
+    changes = [("description", "Other"), ("description", None), ("reference", "R2"), ("flags", ["late"])]
+    for field, value in changes:
+        changed = payment | {field: value}
+        assert books.post("/v1/transfers", changed, 409)["field"] == field
+        batch = {"transfers": [books.payment("too-much", "500"), changed]}
+        problems = [result["problem"] for result in books.post("/v1/batches", batch, 200)["results"]]
+        assert [problem["field"] for problem in problems] == ["transfers[0].amount", f"transfers[1].{field}"]
+
+    books.post("/v1/holds", books.payment("hold", "9", reference="R3", description="Deposit"))
+    path, commit = f"/v1/holds/{books.id('hold')}/commit", {"id": books.id("capture"), "amount": "1"}
+    books.post(path, commit)
+    for field, change in (("keep_rest", True), ("reference", "R4"), ("description", "Deposit")):
+        assert books.post(path, commit | {field: change}, 409)["field"] == field
+
+    account = {"id": books.id("savings"), "ledger": "EUR", "reference": "C1", "description": "First"}
+    books.post("/v1/accounts", account)
+    for field in ("description", "reference"):
+        assert books.post("/v1/accounts", account | {field: "Other"}, 409)["field"] == field
+
+
+def test_a_changed_chain_names_the_leg_that_differs(books: Books) -> None:
+    # With several payees, some chains stay within one group and others cross groups.
+    for payee in map(books.id, "abcdef"):
+        books.post("/v1/accounts", {"id": payee, "ledger": "EUR"})
+        first, second = (books.payment("leg", "1", id=f"{payee}.{leg}", credit=payee) for leg in range(2))
+        books.post("/v1/chains", {"transfers": [first, second]})
+        for field in ("amount", "description"):
+            conflict = books.post("/v1/chains", {"transfers": [first, second | {field: "2"}]}, 409)
+            assert conflict["field"] == f"transfers[1].{field}"
+
+
+def test_errors_use_the_names_of_the_http_api(books: Books) -> None:
+    assert books.get("/v1/accounts", 400, cursor="null")["detail"].startswith("cursor is invalid")
+    assert "open_holds" not in books.get("/v1/transfers", 400, reference="x", side="debit")["detail"]
+    assert "`from`" in books.get("/v1/events", 400, after="0:1:17983,1:0:0", duration_s=0)["detail"]
+    books.post("/v1/holds", books.payment("hold", "1"))
+    refusal = books.post(f"/v1/transfers/{books.id('hold')}/reversals", {"id": books.id("refund")}, 422)
+    assert "use the capture's id" in refusal["detail"]
+    chain = {"transfers": [books.payment("leg", "1", expires_after_s=5)]}
+    assert "Only a `reserve`" in books.post("/v1/chains", chain, 400)["detail"]
+    unknown_ledger = books.post("/v1/transfers", books.payment("order", "1", ledger="XXX"), 400)
+    assert "one of 'EUR', 'JPY'; got 'XXX'" in unknown_ledger["detail"]
+
+
+def test_a_missing_resource_is_reported_by_the_name_that_was_sent(books: Books) -> None:
+    paths = (
+        "accounts/name:nobody",
+        "accounts/name%3Anobody/statement",
+        "accounts/name:nobody/balance?at=2026-01-31T12:00:00Z",
+        "transfers/name:nobody/history",
+        "transfers?account=name:nobody&amount_min=1",
+        "holds/name:nobody",
+    )
+    for path in paths:
+        response = books.http.get(f"/v1/{path}")
+        assert (response.status_code, "'name:nobody'" in response.json()["detail"]) == (404, True), path
+    assert "%2F" in books.get("/v1/accounts/name:a/b", 404)["detail"]
+    assert "%2F" not in books.get("/v1/acounts/name:a", 404)["detail"]
 
 
 def test_a_refusal_is_final_even_after_the_money_has_arrived(books: Books) -> None:
@@ -179,6 +244,7 @@ def test_a_hold_is_committed_in_parts_released_and_reversed(books: Books) -> Non
     for is_replay in (False, True):
         refund = books.post(reversals, {"id": books.id("refund-2")})
         assert (refund["amount"], refund["replayed"]) == ("6.00", is_replay)
+        assert (refund["debit"], refund["credit"]) == (books.uuid("customer"), books.uuid("shop"))
     assert books.get(f"/v1/transfers/{books.id('capture')}")["reversed_amount"] == "10.00"
     assert books.balances() == ("100.00", "100.00")
     steps = books.get(f"/v1/transfers/{books.id('hold')}/history")["steps"]
@@ -342,17 +408,17 @@ def test_a_generated_client_completes_a_checkout(cluster: GatewayCluster, books:
 def test_schemathesis_finds_no_server_error_and_no_departure_from_the_document(tmp_path: Path) -> None:
     # The generated requests create and close arbitrary accounts, so they get a cluster of their own.
     with gateway_cluster(tmp_path, "--groups", "1", "--replicas", "1") as cluster, cluster.connect() as http:
-        payment = {"debit": "name:alice", "credit": "name:shop", "amount": "12.50", "ledger": "EUR"}
-        for name in ("alice", "shop", "fees"):
+        payment = {"debit": "name:dana", "credit": "name:bakery", "amount": "12.50", "ledger": "EUR"}
+        for name in ("dana", "bakery", "bakery-fees"):
             http.post("/v1/accounts", json={"id": f"name:{name}", "ledger": "EUR"}).raise_for_status()
-        http.post("/v1/transfers", json={"id": "name:order-1", **payment}).raise_for_status()
-        http.post("/v1/holds", json={"id": "name:hold-1", **payment, "expires_after_s": 3600}).raise_for_status()
+        http.post("/v1/transfers", json={"id": "name:sale-1", **payment}).raise_for_status()
+        http.post("/v1/holds", json={"id": "name:deposit-1", **payment, "expires_after_s": 3600}).raise_for_status()
         shutil.copy(HERE / "schemathesis_hooks.py", tmp_path)
         configuration = ("--config-file", str(HERE / "schemathesis.toml"), "--no-color")
         url, seed = f"{cluster.url}/openapi.json", str(SCHEMATHESIS_SEED)
         output = run_tool("schemathesis", *configuration, "run", url, "--seed", seed, folder=tmp_path)
         assert f"Tested: {len(OPERATIONS)}" in output, output
-        stored = http.get("/v1/transfers", params={"account": "name:alice", "refusals": True}).json()["data"]
+        stored = http.get("/v1/transfers", params={"account": "name:dana", "refusals": True}).json()["data"]
         assert len(stored) > 20, "too few generated requests reached the engine"
 
 

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.long
 GRANTS: Final = {
     "client/operator": ("admin", "read", "operate"),
     "backoffice": ("accounts", "read"),
+    "onboarding": ("accounts",),
     "till": ("post", "--ledger", "EUR"),
     "webshop": ("post", "read", "--ledger", "EUR"),
 }
@@ -101,6 +102,44 @@ def test_roles_and_their_ledgers_apply(callers: Callers) -> None:
         callers.get("webshop", "/v1/events"),
     )
     assert [(response.status_code, response.json()["code"]) for response in denied] == [(403, "ROLE_MISSING")] * 8
+
+
+def test_a_caller_without_any_role_is_told_the_role_that_its_request_needs(callers: Callers) -> None:
+    denied = {
+        "post": callers.post("stranger", "/v1/transfers", id="name:denied", **PAYMENT),
+        "accounts": callers.post("stranger", "/v1/accounts", id="name:denied", ledger="EUR"),
+        "read": callers.get("stranger", "/v1/accounts"),
+    }
+    for role, response in denied.items():
+        assert (response.status_code, f"needs the role {role}:" in response.json()["detail"]) == (403, True)
+
+
+def test_a_denial_says_how_to_do_without_the_role(callers: Callers) -> None:
+    callers.post("till", "/v1/transfers", id="name:sale", **PAYMENT).raise_for_status()
+    reversal = callers.post("till", "/v1/transfers/name:sale/reversals", id="name:refund")
+    assert "`debit`, `credit` and `ledger`" in reversal.json()["detail"]
+    update = {"id": "name:update", "expected_version": 1, "frozen": False, "overdraft_limit": "0"}
+    assert "send `ledger`" in callers.post("onboarding", "/v1/accounts/name:shop/updates", **update).json()["detail"]
+    for path in ("/v1/accounts", "/v1/totals", "/v1/events"):
+        assert "add the parameter `ledger`" in callers.get("webshop", path).json()["detail"]
+    assert callers.get("webshop", "/v1/accounts?ledger=EUR").status_code == 200
+    detail = callers.get("webshop", "/v1/accounts?ledger=USD").json()["detail"]
+    assert "in ledger USD:" in detail
+    assert detail.endswith("--ledger USD`")
+
+
+def test_a_missing_role_fails_only_its_row_of_a_batch(callers: Callers) -> None:
+    dollars = {"id": "name:row-2", "debit": "name:dollars", "credit": "name:more-dollars", "ledger": "USD"}
+    response = callers.post("till", "/v1/batches", transfers=[PAYMENT | {"id": "name:row-1"}, PAYMENT | dollars])
+    posted, denied = response.json()["results"]
+    assert (posted["status"], denied["status"]) == (201, 403)
+    assert "in ledger USD:" in denied["problem"]["detail"]
+
+
+def test_a_conflict_that_the_caller_may_not_look_up_names_the_id(callers: Callers) -> None:
+    callers.post("till", "/v1/transfers", id="name:described", **PAYMENT).raise_for_status()
+    conflict = callers.post("till", "/v1/transfers", id="name:described", description="New", **PAYMENT)
+    assert (conflict.status_code, conflict.json()["field"]) == (409, "id")
 
 
 def test_a_caller_without_the_read_role_commits_a_hold_by_naming_its_accounts(callers: Callers) -> None:

@@ -38,6 +38,12 @@ def test_an_ambiguous_inexact_or_huge_amount_is_rejected(text: str) -> None:
         values.parse_amount(text, Ledger(1, "JPY", 0), "amount")
 
 
+@pytest.mark.parametrize("text", ["9" * 40, "0." + "1" * 40])
+def test_an_amount_with_too_many_digits_is_told_the_limit(text: str) -> None:
+    with pytest.raises(ProblemError, match="at most 39 digits"):
+        values.parse_amount(text, Ledger(1, "EUR", 2), "amount")
+
+
 @given(st.integers(values.TIME_NS_MIN, values.TIME_NS_MAX))
 def test_a_time_keeps_its_nanoseconds(time_ns: int) -> None:
     assert values.parse_time(values.format_time(time_ns), "at") == time_ns

@@ -1,0 +1,49 @@
+"""The page on the HTTP API agrees with the gateway."""
+
+import re
+from itertools import combinations
+from typing import Final
+
+from apps.gateway.application import OPERATIONS
+from apps.gateway.openapi import build_document
+from apps.gateway.problem_codes import PROBLEM_CODES
+from apps.gateway.reference_page import render_reference_page
+from cli.options import DEADLINE_S_DEFAULT
+from engine.rpc.security.callers import STREAM_RECHECK_INTERVAL_S
+from router.tokens import CLOCK_SKEW_S
+from tests.support.paths import ROOT
+
+PAGE: Final = (ROOT / "docs/http.md").read_text()
+REFERENCE: Final = render_reference_page(build_document(OPERATIONS, needs_tokens=False))
+
+
+def test_every_code_that_the_gateway_reports_is_documented() -> None:
+    source = "".join(path.read_text() for path in (ROOT / "apps/gateway").rglob("*.py"))
+    with_status = set(re.findall(r'\(\s*([45]\d\d),\s+"([A-Z_]+)"', source))
+    of_fields = {("400", name) for name in re.findall(r'invalid_field\(.*"([A-Z]+_[A-Z_]+)"\)', source)}
+    assert {("413", "BODY_TOO_LARGE"), ("400", "AMOUNT_INEXACT")} <= with_status | of_fields
+    assert with_status | of_fields <= {(str(code.status), name) for name, code in PROBLEM_CODES.items()}
+    for name, (status, meaning) in PROBLEM_CODES.items():
+        assert f"| `{name}` | {status} | {meaning} |" in PAGE
+        assert name in REFERENCE
+
+
+def test_the_stated_times_are_those_of_the_code() -> None:
+    text = " ".join(PAGE.split())
+    assert f"(`--deadline`) | {DEADLINE_S_DEFAULT:g} s |" in text
+    assert f"accepts a token for {CLOCK_SKEW_S:g} s after" in text
+    assert f"every {STREAM_RECHECK_INTERVAL_S:g} s" in text
+    assert f"up to {CLOCK_SKEW_S + STREAM_RECHECK_INTERVAL_S:g} s after `exp`" in text
+
+
+def test_the_introductory_examples_share_no_ids_so_that_they_can_run_on_one_cluster() -> None:
+    texts = {page: (ROOT / page).read_text() for page in ("README.md", "client/go/README.md", "client/java/README.md")}
+    code_blocks = {page: "".join(text.split("```")[1::2]) for page, text in (texts | {"docs/http.md": PAGE}).items()}
+    code_blocks["/docs"] = "".join(re.findall(r"<pre.*?</pre>", REFERENCE, re.DOTALL))
+    names = {
+        page: set(re.findall(r'(?:name:|\bid\("|ofName\("|id_of_name\(")([\w:-]+)', code))
+        for page, code in code_blocks.items()
+    }
+    assert all(names.values())
+    for first, second in combinations(names, 2):
+        assert not names[first] & names[second], (first, second)
