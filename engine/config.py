@@ -335,8 +335,8 @@ class LimitsConfig(_Section, frozen=True):
     store_map_bytes_max: int = STORE_MAP_BYTES_MAX
     """Maximum size in bytes of the store, and of the read models.
 
-    The default is the highest value, which means no limit: a replica reserves as much address space as it can get, and
-    the store grows with the disk. Set a lower value only to cap the store.
+    The default is the highest value, which means no limit: a replica reserves address space for several times its disk,
+    and the store grows with the disk. Set a lower value only to cap the store.
     """
     store_resident_bytes_max: int = 256 << 20
     """Maximum bytes of the store's file that stay resident in the process.

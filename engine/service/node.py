@@ -255,10 +255,9 @@ async def serve_node(
         LOG.warning("%s", warning)
     identity = FolderIdentity(replica_identity.config.cluster_id, replica_identity.group, replica_identity.replica.id)
     require_data_present(replica_identity)
-    config = replica_identity.config
-    limits = replace(config.limits, store_map_bytes_max=choose_map_bytes(config.limits.store_map_bytes_max))
+    config, path = replica_identity.config, Path(replica_identity.replica.folder)
+    limits = replace(config.limits, store_map_bytes_max=choose_map_bytes(config.limits.store_map_bytes_max, path))
     replica_identity = replica_identity._replace(config=replace(config, limits=limits))
-    path = Path(replica_identity.replica.folder)
     if group_config(replica_identity.config, replica_identity.group).splits is not None and not has_data(path):
         deprioritize_process()
     with (

@@ -10,6 +10,7 @@ compiled searches hold addresses within it. A replica therefore maps terabytes, 
 import asyncio
 import logging
 import mmap
+import shutil
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -25,6 +26,8 @@ LOG: Final = logging.getLogger(__name__)
 MAPS_PER_REPLICA: Final = 2
 WORKING_BYTES_MIN: Final = 1 << 30
 """Address space that a replica needs for its threads and tables after it has mapped its files."""
+DISK_GROWTH_FACTOR: Final = 8
+PREFERRED_MAP_BYTES_MIN: Final = 1 << 40
 AUTOMATIC_MAP_BYTES_MIN: Final = 64 << 20
 WARNING_SHARE: Final = 0.8
 """The fraction of the store's size limit above which a replica logs a warning.
@@ -34,13 +37,17 @@ The alert `PostingEngineStoreFilling` uses the same fraction.
 POLL_INTERVAL_S: Final = 1.0
 
 
-def choose_map_bytes(configured_bytes: int) -> int:
+def choose_map_bytes(configured_bytes: int, data_folder: Path) -> int:
     """Return the size of each of a replica's two maps. Raises `EngineStopped(CONFIG_INVALID)` if they cannot fit.
 
-    Without a configured limit, that is the largest power of two that leaves as much address space for other uses.
+    Without a configured limit, each map is several times as large as the disk, so that the disk can be enlarged while
+    the replica runs. It is halved until as much address space remains for other uses.
     """
     map_bytes = configured_bytes
     if configured_bytes == STORE_MAP_BYTES_MAX:
+        disk_bytes = shutil.disk_usage(next(filter(Path.exists, (data_folder, *data_folder.parents)))).total
+        wanted_bytes = 1 << (DISK_GROWTH_FACTOR * disk_bytes).bit_length()
+        map_bytes = min(max(wanted_bytes, PREFERRED_MAP_BYTES_MIN), STORE_MAP_BYTES_MAX)
         while map_bytes > AUTOMATIC_MAP_BYTES_MIN and not _can_map(
             (MAPS_PER_REPLICA + 1) * map_bytes + WORKING_BYTES_MIN
         ):

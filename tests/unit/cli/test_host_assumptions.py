@@ -78,11 +78,11 @@ def test_a_replica_with_limited_address_space_suggests_a_setting_that_works(tmp_
 def test_without_a_configured_limit_the_maps_take_what_the_address_space_allows() -> None:
     script = (
         "from engine.config import LimitsConfig; from engine.service.store_size import choose_map_bytes; "
-        "print(choose_map_bytes(LimitsConfig().store_map_bytes_max))"
+        "from pathlib import Path; print(choose_map_bytes(LimitsConfig().store_map_bytes_max, Path()))"
     )
     limited = subprocess.run([*LIMITED_ADDRESS_SPACE, sys.executable, "-c", script], capture_output=True, check=True)
     assert 1 << 30 <= int(limited.stdout) <= 2 << 30
-    assert choose_map_bytes(8 << 20) == 8 << 20
+    assert choose_map_bytes(8 << 20, Path()) == 8 << 20
 
 
 @pytest.mark.long
