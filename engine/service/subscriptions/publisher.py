@@ -287,8 +287,8 @@ class EventPublisher:
         if requested.time and requested.time != cursor.before_ns:
             message = (
                 f"group {self._replica.identity.group} has another history before position "
-                f"{requested.position} than was told: it was restored from a backup, or is another "
-                "cluster's; begin at a time"
+                f"{requested.position} than the cursor records: the group was restored from a backup, or the cursor "
+                "belongs to another cluster; start from a time instead"
             )
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="begin"))
         return cursor

@@ -131,7 +131,7 @@ def test_a_cursor_or_filter_that_cannot_be_is_refused_with_a_sentence(client: Cl
         next(client.events("yesterday"))
     with pytest.raises(InvalidRequest, match="position 99999999 is past the end of group 0"):
         next(client.events("0:99999999:1"))
-    with pytest.raises(InvalidRequest, match="group 0 has another history before position 1 than was told"):
+    with pytest.raises(InvalidRequest, match="group 0 has another history before position 1 than the cursor records"):
         next(itertools.islice(client.event_batches("0:1:1"), 1, None))
     with pytest.raises(InvalidRequest, match="this cluster has no group 9"):
         next(client.events("9:1:1"))
