@@ -134,9 +134,8 @@ class RouterMetrics:
             gauge("router_behind", _BACKGROUND_HELP, self._background.rows),
             counter("router_left_to_couriers", _LEFT_TO_RECOVERY_HELP, self._background.left_to_recovery),
             gauge("router_split_accounts", "Accounts ever split that this router knows.", len(self._buckets.map)),
-            *(
-                counter(name, _RECALLED_HELP, 0)
-                for name in ("router_relief_rounds", "router_pulls", "router_rebalancing_moves")
-            ),
+            counter("router_relief_rounds", _RECALLED_HELP, 0),
+            counter("router_pulls", _RECALLED_HELP, 0),
+            counter("router_rebalancing_moves", _RECALLED_HELP, 0),
             counter("router_splits", "Accounts split by policy.", self._maintenance.splits),
         ]

@@ -249,7 +249,8 @@ class DeferredPoster:
         dependencies = self._analyze(rows)
         dependencies.ignore_supplies(is_blocker[rows])
         stages = dependencies.assign_stages(is_strict=is_strict, is_blocked=is_blocker[rows])
-        return rows[(stages == 0) & is_deferred[rows]]
+        first_rows: RowIndexes = rows[(stages == 0) & is_deferred[rows]]
+        return first_rows
 
     async def _try_without_suppliers(self) -> bool:
         """Send the transfers that wait only for slow suppliers tentatively, once each. Return whether any did."""
