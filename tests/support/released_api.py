@@ -7,7 +7,7 @@ ce02de2, 6013257c and 351d2de2. Those files never change.
 import enum
 import inspect
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, is_typeddict
 
 import click
 
@@ -27,7 +27,7 @@ def _seen(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield name, {member: repr(one.value) for member, one in value.__members__.items()}
         return
     yield f"{name} is a", [base.__name__ for base in value.__mro__ if not base.__name__.startswith("_")]
-    yield name, _parameters(value)
+    yield name, list(value.__annotations__) if is_typeddict(value) else _parameters(value)
     if issubclass(value, tuple):
         yield f"{name} as a tuple", list(value._fields)  # type: ignore[attr-defined]
     for member in dir(value):

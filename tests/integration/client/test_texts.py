@@ -42,12 +42,13 @@ def test_texts_come_back_as_they_were_given(client: Client, accounts: tuple[uuid
     assert client.reverse(began.id, ledger=1, description="sent by mistake").posted
 
     told = [(one.reference.text, one.description) for one in client.statement(shop)]
-    assert told == [(invoice, "rent for March 💶"), ("", LONG), (invoice, "kept"), ("", "sent by mistake")]
+    assert told == [(invoice, "rent for March 💶"), ("", LONG), (invoice, "kept"), (invoice, "sent by mistake")]
     assert [one.reference for one in client.statement(shop)][1] == key
     found = list(client.find_transfers(reference=invoice))
     assert [(one.moved, one.transfer.reference, one.transfer.description) for one in found] == [
         (1, reference_of(invoice), "rent for March 💶"),
         (3, reference_of(invoice), "kept"),
+        (1, bytes(16), "sent by mistake"),  # A refund is found by the reference of the payment.
     ]
     assert client.post_transfer(found[0].transfer).replayed, "what was read is the same body"
     events = client.events(began.timestamp, accounts=[shop])

@@ -24,7 +24,7 @@ from engine.storage.verify.verify import verify
 from tests.support.seeds import seeds
 from tests.support.storage_histories import GENESIS_NS, TINY, History, apply_all, opened
 
-RECORDS = 400
+RECORDS = 800
 KIND_BYTE, FLAGS_BYTE = 122, 123
 
 

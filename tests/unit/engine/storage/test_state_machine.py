@@ -411,7 +411,7 @@ def test_a_start_reads_each_part_of_the_ids_once(tmp_path: Path, monkeypatch: py
     read: list[str] = []
     has_checksum, keys_in = run_store.has_valid_checksum, index.read_part_keys
     monkeypatch.setattr(run_store, "has_valid_checksum", lambda value: (read.append("checked"), has_checksum(value))[1])
-    monkeypatch.setattr(index, "read_part_keys", lambda part: (read.append("known"), keys_in(part))[1])
+    monkeypatch.setattr(index, "read_part_keys", lambda *part: (read.append("known"), keys_in(*part))[1])
     with opened(tmp_path):
         known = read.count("known")
     assert known > 5
