@@ -54,7 +54,8 @@ def test_texts_come_back_as_they_were_given(client: Client, accounts: tuple[uuid
     events = client.events(began.timestamp, accounts=[shop])
     first: list[Event] = [next(events) for _ in range(5)]
     events.close()
-    assert [(one.reference.text, one.description) for one in first] == [*told[:2], ("", "deposit"), *told[2:]]
+    as_sent = [*told[:2], ("", "deposit"), told[2], ("", "sent by mistake")]
+    assert [(one.reference.text, one.description) for one in first] == as_sent
     life = client.history(began.id)
     told_again = "rent for March 💶"  # by the repetition above
     assert [one.description for one in life.events] == ["rent for March 💶", "sent by mistake", told_again]
