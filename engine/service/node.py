@@ -8,8 +8,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
-from msgspec.structs import replace
-
 from engine.config import ClusterConfig, group_config, metrics_address, replica_config, settings_differences
 from engine.core.roles import Roles
 from engine.exit_codes import EngineStopped, ExitCode
@@ -255,9 +253,8 @@ async def serve_node(
         LOG.warning("%s", warning)
     identity = FolderIdentity(replica_identity.config.cluster_id, replica_identity.group, replica_identity.replica.id)
     require_data_present(replica_identity)
-    config, path = replica_identity.config, Path(replica_identity.replica.folder)
-    limits = replace(config.limits, store_map_bytes_max=choose_map_bytes(config.limits.store_map_bytes_max, path))
-    replica_identity = replica_identity._replace(config=replace(config, limits=limits))
+    path = Path(replica_identity.replica.folder)
+    map_bytes = choose_map_bytes(replica_identity.config.limits.store_map_bytes_max, path)
     if group_config(replica_identity.config, replica_identity.group).splits is not None and not has_data(path):
         deprioritize_process()
     with (
@@ -265,23 +262,23 @@ async def serve_node(
         record_fatal_errors(folder),
         watch_certificates(replica_identity.security),
     ):
-        machine = await _recover(folder, replica_identity)
+        machine = await _recover(folder, replica_identity, map_bytes)
         # After a failure the store is not closed, because nothing may be written after a failed sync.
         await _serve(replica_identity, folder, machine, lifetime, clock_ns)
         await asyncio.get_running_loop().run_in_executor(None, machine.close)
 
 
-def _store_limits(replica_identity: ReplicaIdentity) -> StoreLimits:
-    limits = replica_identity.config.limits
-    return StoreLimits(map_bytes_max=limits.store_map_bytes_max, resident_bytes_max=limits.store_resident_bytes_max)
+def _store_limits(replica_identity: ReplicaIdentity, map_bytes: int) -> StoreLimits:
+    resident_bytes = replica_identity.config.limits.store_resident_bytes_max
+    return StoreLimits(map_bytes_max=map_bytes, resident_bytes_max=resident_bytes)
 
 
-async def _recover(folder: DataFolder, replica_identity: ReplicaIdentity) -> StateMachine:
+async def _recover(folder: DataFolder, replica_identity: ReplicaIdentity, map_bytes: int) -> StateMachine:
     """Open and recover the store, log how the recovery went, and check the store against cluster.yml."""
     loop = asyncio.get_running_loop()
     source = group_config(replica_identity.config, replica_identity.group).splits
     machine, recovery = await loop.run_in_executor(
-        None, open_state_machine, folder, replica_identity.group, _store_limits(replica_identity), source
+        None, open_state_machine, folder, replica_identity.group, _store_limits(replica_identity, map_bytes), source
     )
     LOG.info(
         recovery.format_summary(), extra={"log_index": recovery.log_index, "seconds": round(recovery.elapsed_s, 3)}
@@ -336,7 +333,11 @@ async def _serve(
     """
     identity = FolderIdentity(replica_identity.config.cluster_id, replica_identity.group, replica_identity.replica.id)
     snapshots = StoreSnapshots(
-        folder, identity, machine, _store_limits(replica_identity), replica_identity.config.limits.disk_free_bytes_min
+        folder,
+        identity,
+        machine,
+        _store_limits(replica_identity, machine.store.map_bytes_max),
+        replica_identity.config.limits.disk_free_bytes_min,
     )
     disk, clock = TimedDisk(), _make_clock(replica_identity, clock_ns)
     log = make_log(replica_identity, folder, snapshots, lifetime.fail, disk, clock)
@@ -346,7 +347,7 @@ async def _serve(
         AccessControl(replica_identity.config.cluster_id, partial(_applied_roles, replica)),
         CallerLimits(replica_identity.config.limits),
     )
-    store_size = StoreSizeWatch(folder.path, replica_identity.config.limits.store_map_bytes_max)
+    store_size = StoreSizeWatch(folder.path, machine.store.map_bytes_max)
     metrics = _make_metrics(replica, statements, disk, rules, store_size)
     feed = JournalFeed(replica)
     subscriptions = Subscriptions(EventPublisher(replica, feed).publish)

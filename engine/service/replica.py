@@ -10,6 +10,8 @@ from functools import partial
 from math import ceil
 from typing import Final, TypeVar, cast
 
+from msgspec.structs import replace
+
 from engine.config import ClusterConfig, initial_settings
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.log_record import RecordKind, read_record_kind
@@ -106,7 +108,7 @@ class Replica:
         self.started_s = self._loop.time()
         self.batcher = Batcher(
             log,
-            place.config.limits,
+            replace(place.config.limits, store_map_bytes_max=machine.store.map_bytes_max),
             clock_ns=self.clock.stamp_ns,
             loop=self._loop,
             address_of=members.address_of,
