@@ -30,7 +30,7 @@ from tests.support.processes.cluster import HASH_SEED, STOP_S_MAX, VERIFY_S_MAX,
 CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
 OLD_COMMAND: Final = (str(Path(CHECKOUT, ".venv/bin/posting-engine").absolute()),)
 GROUPS: Final = 2
-UNKNOWN_FORMAT: Final = "log record format 8 is unknown"
+UNKNOWN_FORMAT: Final = re.compile(r"log record format (8|9|1[0-3]) is unknown")
 STAGE_TRANSFERS: Final = 20 * BATCH_TRANSFERS
 """The number of transfers that are answered in each stage of an upgrade."""
 
@@ -204,7 +204,7 @@ async def test_a_rolling_upgrade_with_open_transactions_loses_nothing(
     cluster.programs["a"] = OLD_COMMAND
     cluster.start("a")
     assert cluster.running["a"].wait(STOP_S_MAX) != ExitCode.OK
-    assert UNKNOWN_FORMAT in cluster.output("a")
+    assert UNKNOWN_FORMAT.search(cluster.output("a"))
     assert cluster.verify(["a"]) == []
 
 
@@ -243,7 +243,7 @@ async def test_an_old_backup_delays_runs_and_an_old_standby_stops_without_damage
     await check_books(cluster, caller, "router")
     assert all(count_run_records(cluster, group) for group in range(GROUPS))
     back_up(cluster, archive)
-    await wait_until(lambda: all(UNKNOWN_FORMAT in standby.output(name) for name in standby.nodes))
+    await wait_until(lambda: all(UNKNOWN_FORMAT.search(standby.output(name)) for name in standby.nodes))
 
     standby.close()
     await restart(standby, *standby.nodes, "router")
