@@ -10,7 +10,7 @@ import pytest
 from engine import short_path
 from engine.service.writing.batcher import Batcher
 from engine.storage.state_machine import StateMachine
-from postingengine import Account, AccountFlag, AsyncClient, Outcome, new_id
+from postingengine import Account, AccountFlag, AsyncClient, Limits, Outcome, new_id
 from tests.support.running_cluster import GROUPS, routing, two_groups
 from tests.support.running_node import running_node
 from tests.support.secure_cluster import secured, shop
@@ -65,15 +65,18 @@ async def test_card_payments_get_the_same_results_on_every_path(
 
 async def pay_by_card(client: AsyncClient, bank: bytes, card: bytes) -> None:
     limit, top_up_id = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, new_id()
-    await client.create_accounts([Account(id=bank, ledger=1), Account(id=card, ledger=1, flags=limit)])
+    card_account = Account(id=card, ledger=1, flags=limit, debit_limits=Limits(payment_max=70))
+    await client.create_accounts([Account(id=bank, ledger=1), card_account])
     top_up = await client.post(bank, card, 100, ledger=1, id=top_up_id, description="top-up")
     retry = await client.post(bank, card, 100, ledger=1, id=top_up_id, description="top-up")
+    too_large = await client.post(card, bank, 71, ledger=1)
     hold = await client.reserve(card, bank, 60, ledger=1)
     refusal = await client.post(card, bank, 50, ledger=1)
     capture = await client.commit(hold.id, card, bank, 40, ledger=1)
 
     assert top_up.posted and hold.reserved and capture.posted
     assert (retry.replayed, retry.position) == (True, top_up.position)
+    assert too_large.outcome is Outcome.DEBIT_PAYMENT_MAX_EXCEEDED
     assert refusal.outcome is Outcome.INSUFFICIENT_FUNDS
     assert (await client.balance(card)).posted == 60
     assert (await client.transfers([top_up_id]))[0].transfer.description == "top-up"
