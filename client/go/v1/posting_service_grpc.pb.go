@@ -44,6 +44,12 @@ type PostingServiceClient interface {
 	ListEntries(ctx context.Context, in *ListEntriesRequest, opts ...grpc.CallOption) (*ListEntriesResponse, error)
 	// Reads an account's posted balance as of a past time.
 	GetBalanceAt(ctx context.Context, in *GetBalanceAtRequest, opts ...grpc.CallOption) (*GetBalanceAtResponse, error)
+	// Reads the balances of the two accounts of transfers right after each transfer, and returns one result per id, in
+	// order.
+	GetTransferBalances(ctx context.Context, in *GetTransferBalancesRequest, opts ...grpc.CallOption) (*GetTransferBalancesResponse, error)
+	// Adds up the posted balances of many accounts per ledger, at one point in time. Each transfer counts on both sides or
+	// on neither. Totals for a past time cost one read per account, so allow a long deadline for a large selection.
+	GetTotals(ctx context.Context, in *GetTotalsRequest, opts ...grpc.CallOption) (*GetTotalsResponse, error)
 	// Finds transfers by account, by reference, or by code and time.
 	ListTransfers(ctx context.Context, in *ListTransfersRequest, opts ...grpc.CallOption) (*ListTransfersResponse, error)
 	// Finds accounts by ledger, code, reference or name.
@@ -184,6 +190,24 @@ func (c *postingServiceClient) GetBalanceAt(ctx context.Context, in *GetBalanceA
 	return out, nil
 }
 
+func (c *postingServiceClient) GetTransferBalances(ctx context.Context, in *GetTransferBalancesRequest, opts ...grpc.CallOption) (*GetTransferBalancesResponse, error) {
+	out := new(GetTransferBalancesResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/GetTransferBalances", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *postingServiceClient) GetTotals(ctx context.Context, in *GetTotalsRequest, opts ...grpc.CallOption) (*GetTotalsResponse, error) {
+	out := new(GetTotalsResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/GetTotals", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *postingServiceClient) ListTransfers(ctx context.Context, in *ListTransfersRequest, opts ...grpc.CallOption) (*ListTransfersResponse, error) {
 	out := new(ListTransfersResponse)
 	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/ListTransfers", in, out, opts...)
@@ -292,6 +316,12 @@ type PostingServiceServer interface {
 	ListEntries(context.Context, *ListEntriesRequest) (*ListEntriesResponse, error)
 	// Reads an account's posted balance as of a past time.
 	GetBalanceAt(context.Context, *GetBalanceAtRequest) (*GetBalanceAtResponse, error)
+	// Reads the balances of the two accounts of transfers right after each transfer, and returns one result per id, in
+	// order.
+	GetTransferBalances(context.Context, *GetTransferBalancesRequest) (*GetTransferBalancesResponse, error)
+	// Adds up the posted balances of many accounts per ledger, at one point in time. Each transfer counts on both sides or
+	// on neither. Totals for a past time cost one read per account, so allow a long deadline for a large selection.
+	GetTotals(context.Context, *GetTotalsRequest) (*GetTotalsResponse, error)
 	// Finds transfers by account, by reference, or by code and time.
 	ListTransfers(context.Context, *ListTransfersRequest) (*ListTransfersResponse, error)
 	// Finds accounts by ledger, code, reference or name.
@@ -346,6 +376,12 @@ func (UnimplementedPostingServiceServer) ListEntries(context.Context, *ListEntri
 }
 func (UnimplementedPostingServiceServer) GetBalanceAt(context.Context, *GetBalanceAtRequest) (*GetBalanceAtResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method GetBalanceAt not implemented")
+}
+func (UnimplementedPostingServiceServer) GetTransferBalances(context.Context, *GetTransferBalancesRequest) (*GetTransferBalancesResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method GetTransferBalances not implemented")
+}
+func (UnimplementedPostingServiceServer) GetTotals(context.Context, *GetTotalsRequest) (*GetTotalsResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method GetTotals not implemented")
 }
 func (UnimplementedPostingServiceServer) ListTransfers(context.Context, *ListTransfersRequest) (*ListTransfersResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ListTransfers not implemented")
@@ -566,6 +602,42 @@ func _PostingService_GetBalanceAt_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _PostingService_GetTransferBalances_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetTransferBalancesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PostingServiceServer).GetTransferBalances(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.PostingService/GetTransferBalances",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PostingServiceServer).GetTransferBalances(ctx, req.(*GetTransferBalancesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PostingService_GetTotals_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetTotalsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PostingServiceServer).GetTotals(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.PostingService/GetTotals",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PostingServiceServer).GetTotals(ctx, req.(*GetTotalsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _PostingService_ListTransfers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListTransfersRequest)
 	if err := dec(in); err != nil {
@@ -716,6 +788,14 @@ var _PostingService_serviceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetBalanceAt",
 			Handler:    _PostingService_GetBalanceAt_Handler,
+		},
+		{
+			MethodName: "GetTransferBalances",
+			Handler:    _PostingService_GetTransferBalances_Handler,
+		},
+		{
+			MethodName: "GetTotals",
+			Handler:    _PostingService_GetTotals_Handler,
 		},
 		{
 			MethodName: "ListTransfers",

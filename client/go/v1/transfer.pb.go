@@ -558,6 +558,12 @@ type TransferResult struct {
 	Group uint32 `protobuf:"varint,6,opt,name=group,proto3" json:"group,omitempty"`
 	// The gapless position of this event in the group's journal. Omitted for a fault or a reused id, which store nothing.
 	Position *uint64 `protobuf:"varint,7,opt,name=position,proto3,oneof" json:"position,omitempty"`
+	// The amount moved, minor units, as in StoredTransfer.moved; 0 if refused. Omitted for a fault and by older servers.
+	// It is also omitted if the request does not determine the amount and the group that stored it stopped responding
+	// right after the outcome. A retry then returns it.
+	Moved *Uint128 `protobuf:"bytes,8,opt,name=moved,proto3" json:"moved,omitempty"`
+	// The accounts' balances right after this transfer. Set for each outcome if the request has `with_balances`.
+	Balances *TransferBalances `protobuf:"bytes,9,opt,name=balances,proto3" json:"balances,omitempty"`
 }
 
 func (x *TransferResult) Reset() {
@@ -648,6 +654,20 @@ func (x *TransferResult) GetPosition() uint64 {
 	return 0
 }
 
+func (x *TransferResult) GetMoved() *Uint128 {
+	if x != nil {
+		return x.Moved
+	}
+	return nil
+}
+
+func (x *TransferResult) GetBalances() *TransferBalances {
+	if x != nil {
+		return x.Balances
+	}
+	return nil
+}
+
 type isTransferResult_Answer interface {
 	isTransferResult_Answer()
 }
@@ -665,6 +685,78 @@ type TransferResult_Fault struct {
 func (*TransferResult_Outcome) isTransferResult_Answer() {}
 
 func (*TransferResult_Fault) isTransferResult_Answer() {}
+
+// The posted balances (credits - debits) of a transfer's two accounts right after the transfer, in minor units.
+//
+// They are the running balances of the accounts' statements by booking time, so they never change. A split account has
+// the sum of all its buckets. Reserved amounts are not deducted, so a RESERVE or RELEASE reports the posted balances
+// that it left unchanged. A refused transfer has neither balances nor a fault.
+type TransferBalances struct {
+	state         protoimpl.MessageState
+	sizeCache     protoimpl.SizeCache
+	unknownFields protoimpl.UnknownFields
+
+	// The balance of the account in Transfer.debit_account. Both balances are set, or neither.
+	DebitBalance *Int128 `protobuf:"bytes,1,opt,name=debit_balance,json=debitBalance,proto3" json:"debit_balance,omitempty"`
+	// The balance of the account in Transfer.credit_account.
+	CreditBalance *Int128 `protobuf:"bytes,2,opt,name=credit_balance,json=creditBalance,proto3" json:"credit_balance,omitempty"`
+	// The reason that the balances are missing, such as a missing role or an unavailable group. It says nothing about the
+	// outcome of the transfer.
+	Fault *status.Status `protobuf:"bytes,3,opt,name=fault,proto3" json:"fault,omitempty"`
+}
+
+func (x *TransferBalances) Reset() {
+	*x = TransferBalances{}
+	if protoimpl.UnsafeEnabled {
+		mi := &file_postingengine_v1_transfer_proto_msgTypes[3]
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		ms.StoreMessageInfo(mi)
+	}
+}
+
+func (x *TransferBalances) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TransferBalances) ProtoMessage() {}
+
+func (x *TransferBalances) ProtoReflect() protoreflect.Message {
+	mi := &file_postingengine_v1_transfer_proto_msgTypes[3]
+	if protoimpl.UnsafeEnabled && x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TransferBalances.ProtoReflect.Descriptor instead.
+func (*TransferBalances) Descriptor() ([]byte, []int) {
+	return file_postingengine_v1_transfer_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *TransferBalances) GetDebitBalance() *Int128 {
+	if x != nil {
+		return x.DebitBalance
+	}
+	return nil
+}
+
+func (x *TransferBalances) GetCreditBalance() *Int128 {
+	if x != nil {
+		return x.CreditBalance
+	}
+	return nil
+}
+
+func (x *TransferBalances) GetFault() *status.Status {
+	if x != nil {
+		return x.Fault
+	}
+	return nil
+}
 
 // A transfer as recorded in the journal, with its outcome and current state.
 type StoredTransfer struct {
@@ -711,7 +803,7 @@ type StoredTransfer struct {
 func (x *StoredTransfer) Reset() {
 	*x = StoredTransfer{}
 	if protoimpl.UnsafeEnabled {
-		mi := &file_postingengine_v1_transfer_proto_msgTypes[3]
+		mi := &file_postingengine_v1_transfer_proto_msgTypes[4]
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		ms.StoreMessageInfo(mi)
 	}
@@ -724,7 +816,7 @@ func (x *StoredTransfer) String() string {
 func (*StoredTransfer) ProtoMessage() {}
 
 func (x *StoredTransfer) ProtoReflect() protoreflect.Message {
-	mi := &file_postingengine_v1_transfer_proto_msgTypes[3]
+	mi := &file_postingengine_v1_transfer_proto_msgTypes[4]
 	if protoimpl.UnsafeEnabled && x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -737,7 +829,7 @@ func (x *StoredTransfer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredTransfer.ProtoReflect.Descriptor instead.
 func (*StoredTransfer) Descriptor() ([]byte, []int) {
-	return file_postingengine_v1_transfer_proto_rawDescGZIP(), []int{3}
+	return file_postingengine_v1_transfer_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *StoredTransfer) GetTransfer() *Transfer {
@@ -896,7 +988,7 @@ var file_postingengine_v1_transfer_proto_rawDesc = []byte{
 	0x18, 0x03, 0x20, 0x01, 0x28, 0x09, 0x52, 0x0d, 0x72, 0x65, 0x66, 0x65, 0x72, 0x65, 0x6e, 0x63,
 	0x65, 0x54, 0x65, 0x78, 0x74, 0x12, 0x20, 0x0a, 0x0b, 0x64, 0x65, 0x73, 0x63, 0x72, 0x69, 0x70,
 	0x74, 0x69, 0x6f, 0x6e, 0x18, 0x04, 0x20, 0x01, 0x28, 0x09, 0x52, 0x0b, 0x64, 0x65, 0x73, 0x63,
-	0x72, 0x69, 0x70, 0x74, 0x69, 0x6f, 0x6e, 0x22, 0x98, 0x02, 0x0a, 0x0e, 0x54, 0x72, 0x61, 0x6e,
+	0x72, 0x69, 0x70, 0x74, 0x69, 0x6f, 0x6e, 0x22, 0x89, 0x03, 0x0a, 0x0e, 0x54, 0x72, 0x61, 0x6e,
 	0x73, 0x66, 0x65, 0x72, 0x52, 0x65, 0x73, 0x75, 0x6c, 0x74, 0x12, 0x35, 0x0a, 0x07, 0x6f, 0x75,
 	0x74, 0x63, 0x6f, 0x6d, 0x65, 0x18, 0x01, 0x20, 0x01, 0x28, 0x0e, 0x32, 0x19, 0x2e, 0x70, 0x6f,
 	0x73, 0x74, 0x69, 0x6e, 0x67, 0x65, 0x6e, 0x67, 0x69, 0x6e, 0x65, 0x2e, 0x76, 0x31, 0x2e, 0x4f,
@@ -912,9 +1004,28 @@ var file_postingengine_v1_transfer_proto_rawDesc = []byte{
 	0x74, 0x61, 0x6d, 0x70, 0x12, 0x14, 0x0a, 0x05, 0x67, 0x72, 0x6f, 0x75, 0x70, 0x18, 0x06, 0x20,
 	0x01, 0x28, 0x0d, 0x52, 0x05, 0x67, 0x72, 0x6f, 0x75, 0x70, 0x12, 0x1f, 0x0a, 0x08, 0x70, 0x6f,
 	0x73, 0x69, 0x74, 0x69, 0x6f, 0x6e, 0x18, 0x07, 0x20, 0x01, 0x28, 0x04, 0x48, 0x01, 0x52, 0x08,
-	0x70, 0x6f, 0x73, 0x69, 0x74, 0x69, 0x6f, 0x6e, 0x88, 0x01, 0x01, 0x42, 0x08, 0x0a, 0x06, 0x61,
-	0x6e, 0x73, 0x77, 0x65, 0x72, 0x42, 0x0b, 0x0a, 0x09, 0x5f, 0x70, 0x6f, 0x73, 0x69, 0x74, 0x69,
-	0x6f, 0x6e, 0x22, 0xe9, 0x05, 0x0a, 0x0e, 0x53, 0x74, 0x6f, 0x72, 0x65, 0x64, 0x54, 0x72, 0x61,
+	0x70, 0x6f, 0x73, 0x69, 0x74, 0x69, 0x6f, 0x6e, 0x88, 0x01, 0x01, 0x12, 0x2f, 0x0a, 0x05, 0x6d,
+	0x6f, 0x76, 0x65, 0x64, 0x18, 0x08, 0x20, 0x01, 0x28, 0x0b, 0x32, 0x19, 0x2e, 0x70, 0x6f, 0x73,
+	0x74, 0x69, 0x6e, 0x67, 0x65, 0x6e, 0x67, 0x69, 0x6e, 0x65, 0x2e, 0x76, 0x31, 0x2e, 0x55, 0x69,
+	0x6e, 0x74, 0x31, 0x32, 0x38, 0x52, 0x05, 0x6d, 0x6f, 0x76, 0x65, 0x64, 0x12, 0x3e, 0x0a, 0x08,
+	0x62, 0x61, 0x6c, 0x61, 0x6e, 0x63, 0x65, 0x73, 0x18, 0x09, 0x20, 0x01, 0x28, 0x0b, 0x32, 0x22,
+	0x2e, 0x70, 0x6f, 0x73, 0x74, 0x69, 0x6e, 0x67, 0x65, 0x6e, 0x67, 0x69, 0x6e, 0x65, 0x2e, 0x76,
+	0x31, 0x2e, 0x54, 0x72, 0x61, 0x6e, 0x73, 0x66, 0x65, 0x72, 0x42, 0x61, 0x6c, 0x61, 0x6e, 0x63,
+	0x65, 0x73, 0x52, 0x08, 0x62, 0x61, 0x6c, 0x61, 0x6e, 0x63, 0x65, 0x73, 0x42, 0x08, 0x0a, 0x06,
+	0x61, 0x6e, 0x73, 0x77, 0x65, 0x72, 0x42, 0x0b, 0x0a, 0x09, 0x5f, 0x70, 0x6f, 0x73, 0x69, 0x74,
+	0x69, 0x6f, 0x6e, 0x22, 0xbc, 0x01, 0x0a, 0x10, 0x54, 0x72, 0x61, 0x6e, 0x73, 0x66, 0x65, 0x72,
+	0x42, 0x61, 0x6c, 0x61, 0x6e, 0x63, 0x65, 0x73, 0x12, 0x3d, 0x0a, 0x0d, 0x64, 0x65, 0x62, 0x69,
+	0x74, 0x5f, 0x62, 0x61, 0x6c, 0x61, 0x6e, 0x63, 0x65, 0x18, 0x01, 0x20, 0x01, 0x28, 0x0b, 0x32,
+	0x18, 0x2e, 0x70, 0x6f, 0x73, 0x74, 0x69, 0x6e, 0x67, 0x65, 0x6e, 0x67, 0x69, 0x6e, 0x65, 0x2e,
+	0x76, 0x31, 0x2e, 0x49, 0x6e, 0x74, 0x31, 0x32, 0x38, 0x52, 0x0c, 0x64, 0x65, 0x62, 0x69, 0x74,
+	0x42, 0x61, 0x6c, 0x61, 0x6e, 0x63, 0x65, 0x12, 0x3f, 0x0a, 0x0e, 0x63, 0x72, 0x65, 0x64, 0x69,
+	0x74, 0x5f, 0x62, 0x61, 0x6c, 0x61, 0x6e, 0x63, 0x65, 0x18, 0x02, 0x20, 0x01, 0x28, 0x0b, 0x32,
+	0x18, 0x2e, 0x70, 0x6f, 0x73, 0x74, 0x69, 0x6e, 0x67, 0x65, 0x6e, 0x67, 0x69, 0x6e, 0x65, 0x2e,
+	0x76, 0x31, 0x2e, 0x49, 0x6e, 0x74, 0x31, 0x32, 0x38, 0x52, 0x0d, 0x63, 0x72, 0x65, 0x64, 0x69,
+	0x74, 0x42, 0x61, 0x6c, 0x61, 0x6e, 0x63, 0x65, 0x12, 0x28, 0x0a, 0x05, 0x66, 0x61, 0x75, 0x6c,
+	0x74, 0x18, 0x03, 0x20, 0x01, 0x28, 0x0b, 0x32, 0x12, 0x2e, 0x67, 0x6f, 0x6f, 0x67, 0x6c, 0x65,
+	0x2e, 0x72, 0x70, 0x63, 0x2e, 0x53, 0x74, 0x61, 0x74, 0x75, 0x73, 0x52, 0x05, 0x66, 0x61, 0x75,
+	0x6c, 0x74, 0x22, 0xe9, 0x05, 0x0a, 0x0e, 0x53, 0x74, 0x6f, 0x72, 0x65, 0x64, 0x54, 0x72, 0x61,
 	0x6e, 0x73, 0x66, 0x65, 0x72, 0x12, 0x36, 0x0a, 0x08, 0x74, 0x72, 0x61, 0x6e, 0x73, 0x66, 0x65,
 	0x72, 0x18, 0x01, 0x20, 0x01, 0x28, 0x0b, 0x32, 0x1a, 0x2e, 0x70, 0x6f, 0x73, 0x74, 0x69, 0x6e,
 	0x67, 0x65, 0x6e, 0x67, 0x69, 0x6e, 0x65, 0x2e, 0x76, 0x31, 0x2e, 0x54, 0x72, 0x61, 0x6e, 0x73,
@@ -1027,40 +1138,47 @@ func file_postingengine_v1_transfer_proto_rawDescGZIP() []byte {
 }
 
 var file_postingengine_v1_transfer_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_postingengine_v1_transfer_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_postingengine_v1_transfer_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_postingengine_v1_transfer_proto_goTypes = []interface{}{
-	(TransferKind)(0),      // 0: postingengine.v1.TransferKind
-	(TransferFlag)(0),      // 1: postingengine.v1.TransferFlag
-	(ChainState)(0),        // 2: postingengine.v1.ChainState
-	(ReservationState)(0),  // 3: postingengine.v1.ReservationState
-	(*Transfer)(nil),       // 4: postingengine.v1.Transfer
-	(*PackedText)(nil),     // 5: postingengine.v1.PackedText
-	(*TransferResult)(nil), // 6: postingengine.v1.TransferResult
-	(*StoredTransfer)(nil), // 7: postingengine.v1.StoredTransfer
-	(*Uint128)(nil),        // 8: postingengine.v1.Uint128
-	(Outcome)(0),           // 9: postingengine.v1.Outcome
-	(*status.Status)(nil),  // 10: google.rpc.Status
+	(TransferKind)(0),        // 0: postingengine.v1.TransferKind
+	(TransferFlag)(0),        // 1: postingengine.v1.TransferFlag
+	(ChainState)(0),          // 2: postingengine.v1.ChainState
+	(ReservationState)(0),    // 3: postingengine.v1.ReservationState
+	(*Transfer)(nil),         // 4: postingengine.v1.Transfer
+	(*PackedText)(nil),       // 5: postingengine.v1.PackedText
+	(*TransferResult)(nil),   // 6: postingengine.v1.TransferResult
+	(*TransferBalances)(nil), // 7: postingengine.v1.TransferBalances
+	(*StoredTransfer)(nil),   // 8: postingengine.v1.StoredTransfer
+	(*Uint128)(nil),          // 9: postingengine.v1.Uint128
+	(Outcome)(0),             // 10: postingengine.v1.Outcome
+	(*status.Status)(nil),    // 11: google.rpc.Status
+	(*Int128)(nil),           // 12: postingengine.v1.Int128
 }
 var file_postingengine_v1_transfer_proto_depIdxs = []int32{
-	8,  // 0: postingengine.v1.Transfer.amount:type_name -> postingengine.v1.Uint128
+	9,  // 0: postingengine.v1.Transfer.amount:type_name -> postingengine.v1.Uint128
 	0,  // 1: postingengine.v1.Transfer.kind:type_name -> postingengine.v1.TransferKind
 	1,  // 2: postingengine.v1.Transfer.flags:type_name -> postingengine.v1.TransferFlag
-	9,  // 3: postingengine.v1.TransferResult.outcome:type_name -> postingengine.v1.Outcome
-	10, // 4: postingengine.v1.TransferResult.fault:type_name -> google.rpc.Status
-	4,  // 5: postingengine.v1.StoredTransfer.transfer:type_name -> postingengine.v1.Transfer
-	8,  // 6: postingengine.v1.StoredTransfer.moved:type_name -> postingengine.v1.Uint128
-	9,  // 7: postingengine.v1.StoredTransfer.outcome:type_name -> postingengine.v1.Outcome
-	2,  // 8: postingengine.v1.StoredTransfer.chain_state:type_name -> postingengine.v1.ChainState
-	3,  // 9: postingengine.v1.StoredTransfer.reservation_state:type_name -> postingengine.v1.ReservationState
-	8,  // 10: postingengine.v1.StoredTransfer.reversed:type_name -> postingengine.v1.Uint128
-	8,  // 11: postingengine.v1.StoredTransfer.remaining:type_name -> postingengine.v1.Uint128
-	8,  // 12: postingengine.v1.StoredTransfer.committed:type_name -> postingengine.v1.Uint128
-	8,  // 13: postingengine.v1.StoredTransfer.given_back:type_name -> postingengine.v1.Uint128
-	14, // [14:14] is the sub-list for method output_type
-	14, // [14:14] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	10, // 3: postingengine.v1.TransferResult.outcome:type_name -> postingengine.v1.Outcome
+	11, // 4: postingengine.v1.TransferResult.fault:type_name -> google.rpc.Status
+	9,  // 5: postingengine.v1.TransferResult.moved:type_name -> postingengine.v1.Uint128
+	7,  // 6: postingengine.v1.TransferResult.balances:type_name -> postingengine.v1.TransferBalances
+	12, // 7: postingengine.v1.TransferBalances.debit_balance:type_name -> postingengine.v1.Int128
+	12, // 8: postingengine.v1.TransferBalances.credit_balance:type_name -> postingengine.v1.Int128
+	11, // 9: postingengine.v1.TransferBalances.fault:type_name -> google.rpc.Status
+	4,  // 10: postingengine.v1.StoredTransfer.transfer:type_name -> postingengine.v1.Transfer
+	9,  // 11: postingengine.v1.StoredTransfer.moved:type_name -> postingengine.v1.Uint128
+	10, // 12: postingengine.v1.StoredTransfer.outcome:type_name -> postingengine.v1.Outcome
+	2,  // 13: postingengine.v1.StoredTransfer.chain_state:type_name -> postingengine.v1.ChainState
+	3,  // 14: postingengine.v1.StoredTransfer.reservation_state:type_name -> postingengine.v1.ReservationState
+	9,  // 15: postingengine.v1.StoredTransfer.reversed:type_name -> postingengine.v1.Uint128
+	9,  // 16: postingengine.v1.StoredTransfer.remaining:type_name -> postingengine.v1.Uint128
+	9,  // 17: postingengine.v1.StoredTransfer.committed:type_name -> postingengine.v1.Uint128
+	9,  // 18: postingengine.v1.StoredTransfer.given_back:type_name -> postingengine.v1.Uint128
+	19, // [19:19] is the sub-list for method output_type
+	19, // [19:19] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_postingengine_v1_transfer_proto_init() }
@@ -1108,6 +1226,18 @@ func file_postingengine_v1_transfer_proto_init() {
 			}
 		}
 		file_postingengine_v1_transfer_proto_msgTypes[3].Exporter = func(v interface{}, i int) interface{} {
+			switch v := v.(*TransferBalances); i {
+			case 0:
+				return &v.state
+			case 1:
+				return &v.sizeCache
+			case 2:
+				return &v.unknownFields
+			default:
+				return nil
+			}
+		}
+		file_postingengine_v1_transfer_proto_msgTypes[4].Exporter = func(v interface{}, i int) interface{} {
 			switch v := v.(*StoredTransfer); i {
 			case 0:
 				return &v.state
@@ -1124,14 +1254,14 @@ func file_postingengine_v1_transfer_proto_init() {
 		(*TransferResult_Outcome)(nil),
 		(*TransferResult_Fault)(nil),
 	}
-	file_postingengine_v1_transfer_proto_msgTypes[3].OneofWrappers = []interface{}{}
+	file_postingengine_v1_transfer_proto_msgTypes[4].OneofWrappers = []interface{}{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: file_postingengine_v1_transfer_proto_rawDesc,
 			NumEnums:      4,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -29,11 +29,12 @@ from postingengine.v1 import fault_pb2 as postingengine_dot_v1_dot_fault__pb2
 from postingengine.v1 import finding_pb2 as postingengine_dot_v1_dot_finding__pb2
 from postingengine.v1 import history_pb2 as postingengine_dot_v1_dot_history__pb2
 from postingengine.v1 import statement_pb2 as postingengine_dot_v1_dot_statement__pb2
+from postingengine.v1 import totals_pb2 as postingengine_dot_v1_dot_totals__pb2
 from postingengine.v1 import transfer_pb2 as postingengine_dot_v1_dot_transfer__pb2
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&postingengine/v1/posting_service.proto\x12\x10postingengine.v1\x1a\x17google/rpc/status.proto\x1a\x1epostingengine/v1/account.proto\x1a\x1cpostingengine/v1/event.proto\x1a\x1cpostingengine/v1/fault.proto\x1a\x1epostingengine/v1/finding.proto\x1a\x1epostingengine/v1/history.proto\x1a postingengine/v1/statement.proto\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"U\n\x15\x43reateAccountsRequest\x12+\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x19.postingengine.v1.Account\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x80\x01\n\x16\x43reateAccountsResponse\x12\x30\n\x07results\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"Z\n\x15UpdateAccountsRequest\x12\x30\n\x07updates\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountUpdate\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x80\x01\n\x16UpdateAccountsResponse\x12\x30\n\x07results\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"\xa3\x01\n\x14PostTransfersRequest\x12-\n\ttransfers\x18\x01 \x03(\x0b\x32\x1a.postingengine.v1.Transfer\x12\x0e\n\x06packed\x18\x02 \x01(\x0c\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x0e\n\x06shared\x18\x04 \x01(\x08\x12+\n\x05texts\x18\x05 \x03(\x0b\x32\x1c.postingengine.v1.PackedText\"\xc5\x01\n\x15PostTransfersResponse\x12\x31\n\x07results\x18\x01 \x03(\x0b\x32 .postingengine.v1.TransferResult\x12\x16\n\x0epacked_results\x18\x02 \x01(\x0c\x12+\n\x06\x66\x61ults\x18\x03 \x03(\x0b\x32\x1b.postingengine.v1.ItemFault\x12\x34\n\x0blog_indexes\x18\x04 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"\xa0\x01\n\x16StreamTransfersRequest\x12\x14\n\x0c\x62\x61tch_number\x18\x01 \x01(\x04\x12\x35\n\x05\x62\x61tch\x18\x02 \x01(\x0b\x32&.postingengine.v1.PostTransfersRequest\x12\x12\n\ntimeout_ms\x18\x03 \x01(\r\x12\x13\n\x0btraceparent\x18\x04 \x01(\t\x12\x10\n\x08in_parts\x18\x05 \x01(\x08\"\xb0\x01\n\x17StreamTransfersResponse\x12\x14\n\x0c\x62\x61tch_number\x18\x01 \x01(\x04\x12:\n\x07results\x18\x02 \x01(\x0b\x32\'.postingengine.v1.PostTransfersResponseH\x00\x12#\n\x05\x66\x61ult\x18\x03 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\x14\n\x0crest_follows\x18\x04 \x01(\x08\x42\x08\n\x06\x61nswer\"k\n\x12GetAccountsRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x14\n\x0cwith_buckets\x18\x03 \x01(\x08\"H\n\x13GetAccountsResponse\x12\x31\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountAnswer\"V\n\x13GetTransfersRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\"\xa9\x01\n\x0eTransferAnswer\x12\x32\n\x06stored\x18\x01 \x01(\x0b\x32 .postingengine.v1.StoredTransferH\x00\x12#\n\x05\x66\x61ult\x18\x02 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\x34\n\nduplicates\x18\x03 \x03(\x0b\x32 .postingengine.v1.StoredTransferB\x08\n\x06\x61nswer\"y\n\x14GetTransfersResponse\x12\x33\n\ttransfers\x18\x01 \x03(\x0b\x32 .postingengine.v1.TransferAnswer\x12,\n\x07read_at\x18\x02 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\"Q\n\x0fGetChainRequest\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\"p\n\x10GetChainResponse\x12.\n\x04legs\x18\x01 \x03(\x0b\x32 .postingengine.v1.StoredTransfer\x12,\n\x07read_at\x18\x02 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\"\xdc\x01\n\x12ListEntriesRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12&\n\x05\x62\x61sis\x18\x02 \x01(\x0e\x32\x17.postingengine.v1.Basis\x12\x11\n\tfrom_time\x18\x03 \x01(\x06\x12\x0f\n\x07to_time\x18\x04 \x01(\x06\x12\x11\n\tpage_size\x18\x05 \x01(\x05\x12\x12\n\npage_token\x18\x06 \x01(\t\x12\x32\n\x0b\x63onsistency\x18\x07 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x0e\n\x06packed\x18\x08 \x01(\x08\"\xd3\x01\n\x13ListEntriesResponse\x12(\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x17.postingengine.v1.Entry\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12,\n\x07read_at\x18\x03 \x01(\x0b\x32\x1b.postingengine.v1.ReadPoint\x12\x13\n\x06packed\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x12+\n\x05texts\x18\x05 \x03(\x0b\x32\x1c.postingengine.v1.PackedTextB\t\n\x07_packed\"\xa7\x01\n\x13GetBalanceAtRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12&\n\x05\x62\x61sis\x18\x02 \x01(\x0e\x32\x17.postingengine.v1.Basis\x12\x0c\n\x04time\x18\x03 \x01(\x06\x12\x32\n\x0b\x63onsistency\x18\x04 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x15\n\rwith_reserved\x18\x05 \x01(\x08\"v\n\x14GetBalanceAtResponse\x12\x30\n\x07\x62\x61lance\x18\x01 \x01(\x0b\x32\x1f.postingengine.v1.PostedBalance\x12,\n\x07read_at\x18\x02 \x01(\x0b\x32\x1b.postingengine.v1.ReadPoint\"-\n\x0eMakeIdsRequest\x12\x0c\n\x04near\x18\x01 \x01(\x0c\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\x1e\n\x0fMakeIdsResponse\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\";\n\x12ListLedgersRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"Y\n\x13ListLedgersResponse\x12)\n\x07ledgers\x18\x01 \x03(\x0b\x32\x18.postingengine.v1.Ledger\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\xfd\x0b\n\x0ePostingService\x12\x63\n\x0e\x43reateAccounts\x12\'.postingengine.v1.CreateAccountsRequest\x1a(.postingengine.v1.CreateAccountsResponse\x12\x63\n\x0eUpdateAccounts\x12\'.postingengine.v1.UpdateAccountsRequest\x1a(.postingengine.v1.UpdateAccountsResponse\x12`\n\rPostTransfers\x12&.postingengine.v1.PostTransfersRequest\x1a\'.postingengine.v1.PostTransfersResponse\x12j\n\x0fStreamTransfers\x12(.postingengine.v1.StreamTransfersRequest\x1a).postingengine.v1.StreamTransfersResponse(\x01\x30\x01\x12Z\n\x0bGetAccounts\x12$.postingengine.v1.GetAccountsRequest\x1a%.postingengine.v1.GetAccountsResponse\x12]\n\x0cGetTransfers\x12%.postingengine.v1.GetTransfersRequest\x1a&.postingengine.v1.GetTransfersResponse\x12o\n\x12GetTransferHistory\x12+.postingengine.v1.GetTransferHistoryRequest\x1a,.postingengine.v1.GetTransferHistoryResponse\x12Q\n\x08GetChain\x12!.postingengine.v1.GetChainRequest\x1a\".postingengine.v1.GetChainResponse\x12Z\n\x0bListEntries\x12$.postingengine.v1.ListEntriesRequest\x1a%.postingengine.v1.ListEntriesResponse\x12]\n\x0cGetBalanceAt\x12%.postingengine.v1.GetBalanceAtRequest\x1a&.postingengine.v1.GetBalanceAtResponse\x12`\n\rListTransfers\x12&.postingengine.v1.ListTransfersRequest\x1a\'.postingengine.v1.ListTransfersResponse\x12]\n\x0cListAccounts\x12%.postingengine.v1.ListAccountsRequest\x1a&.postingengine.v1.ListAccountsResponse\x12Z\n\x0bListLedgers\x12$.postingengine.v1.ListLedgersRequest\x1a%.postingengine.v1.ListLedgersResponse\x12N\n\x07MakeIds\x12 .postingengine.v1.MakeIdsRequest\x1a!.postingengine.v1.MakeIdsResponse\x12V\n\tSubscribe\x12\".postingengine.v1.SubscribeRequest\x1a#.postingengine.v1.SubscribeResponse0\x01\x12T\n\tKeepPlace\x12\".postingengine.v1.KeepPlaceRequest\x1a#.postingengine.v1.KeepPlaceResponseBK\n\x10postingengine.v1B\x13PostingServiceProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&postingengine/v1/posting_service.proto\x12\x10postingengine.v1\x1a\x17google/rpc/status.proto\x1a\x1epostingengine/v1/account.proto\x1a\x1cpostingengine/v1/event.proto\x1a\x1cpostingengine/v1/fault.proto\x1a\x1epostingengine/v1/finding.proto\x1a\x1epostingengine/v1/history.proto\x1a postingengine/v1/statement.proto\x1a\x1dpostingengine/v1/totals.proto\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"U\n\x15\x43reateAccountsRequest\x12+\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x19.postingengine.v1.Account\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x80\x01\n\x16\x43reateAccountsResponse\x12\x30\n\x07results\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"Z\n\x15UpdateAccountsRequest\x12\x30\n\x07updates\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountUpdate\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x80\x01\n\x16UpdateAccountsResponse\x12\x30\n\x07results\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"\xba\x01\n\x14PostTransfersRequest\x12-\n\ttransfers\x18\x01 \x03(\x0b\x32\x1a.postingengine.v1.Transfer\x12\x0e\n\x06packed\x18\x02 \x01(\x0c\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x0e\n\x06shared\x18\x04 \x01(\x08\x12+\n\x05texts\x18\x05 \x03(\x0b\x32\x1c.postingengine.v1.PackedText\x12\x15\n\rwith_balances\x18\x06 \x01(\x08\"\xdb\x01\n\x15PostTransfersResponse\x12\x31\n\x07results\x18\x01 \x03(\x0b\x32 .postingengine.v1.TransferResult\x12\x16\n\x0epacked_results\x18\x02 \x01(\x0c\x12+\n\x06\x66\x61ults\x18\x03 \x03(\x0b\x32\x1b.postingengine.v1.ItemFault\x12\x34\n\x0blog_indexes\x18\x04 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\x12\x14\n\x0cpacked_moved\x18\x05 \x01(\x0c\"\xa0\x01\n\x16StreamTransfersRequest\x12\x14\n\x0c\x62\x61tch_number\x18\x01 \x01(\x04\x12\x35\n\x05\x62\x61tch\x18\x02 \x01(\x0b\x32&.postingengine.v1.PostTransfersRequest\x12\x12\n\ntimeout_ms\x18\x03 \x01(\r\x12\x13\n\x0btraceparent\x18\x04 \x01(\t\x12\x10\n\x08in_parts\x18\x05 \x01(\x08\"\xb0\x01\n\x17StreamTransfersResponse\x12\x14\n\x0c\x62\x61tch_number\x18\x01 \x01(\x04\x12:\n\x07results\x18\x02 \x01(\x0b\x32\'.postingengine.v1.PostTransfersResponseH\x00\x12#\n\x05\x66\x61ult\x18\x03 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\x14\n\x0crest_follows\x18\x04 \x01(\x08\x42\x08\n\x06\x61nswer\"k\n\x12GetAccountsRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x14\n\x0cwith_buckets\x18\x03 \x01(\x08\"H\n\x13GetAccountsResponse\x12\x31\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountAnswer\"V\n\x13GetTransfersRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\"\xa9\x01\n\x0eTransferAnswer\x12\x32\n\x06stored\x18\x01 \x01(\x0b\x32 .postingengine.v1.StoredTransferH\x00\x12#\n\x05\x66\x61ult\x18\x02 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\x34\n\nduplicates\x18\x03 \x03(\x0b\x32 .postingengine.v1.StoredTransferB\x08\n\x06\x61nswer\"y\n\x14GetTransfersResponse\x12\x33\n\ttransfers\x18\x01 \x03(\x0b\x32 .postingengine.v1.TransferAnswer\x12,\n\x07read_at\x18\x02 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\"Q\n\x0fGetChainRequest\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\"p\n\x10GetChainResponse\x12.\n\x04legs\x18\x01 \x03(\x0b\x32 .postingengine.v1.StoredTransfer\x12,\n\x07read_at\x18\x02 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\"\xdc\x01\n\x12ListEntriesRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12&\n\x05\x62\x61sis\x18\x02 \x01(\x0e\x32\x17.postingengine.v1.Basis\x12\x11\n\tfrom_time\x18\x03 \x01(\x06\x12\x0f\n\x07to_time\x18\x04 \x01(\x06\x12\x11\n\tpage_size\x18\x05 \x01(\x05\x12\x12\n\npage_token\x18\x06 \x01(\t\x12\x32\n\x0b\x63onsistency\x18\x07 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x0e\n\x06packed\x18\x08 \x01(\x08\"\xd3\x01\n\x13ListEntriesResponse\x12(\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x17.postingengine.v1.Entry\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12,\n\x07read_at\x18\x03 \x01(\x0b\x32\x1b.postingengine.v1.ReadPoint\x12\x13\n\x06packed\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x12+\n\x05texts\x18\x05 \x03(\x0b\x32\x1c.postingengine.v1.PackedTextB\t\n\x07_packed\"\xa7\x01\n\x13GetBalanceAtRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12&\n\x05\x62\x61sis\x18\x02 \x01(\x0e\x32\x17.postingengine.v1.Basis\x12\x0c\n\x04time\x18\x03 \x01(\x06\x12\x32\n\x0b\x63onsistency\x18\x04 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x15\n\rwith_reserved\x18\x05 \x01(\x08\"v\n\x14GetBalanceAtResponse\x12\x30\n\x07\x62\x61lance\x18\x01 \x01(\x0b\x32\x1f.postingengine.v1.PostedBalance\x12,\n\x07read_at\x18\x02 \x01(\x0b\x32\x1b.postingengine.v1.ReadPoint\"9\n\x1aGetTransferBalancesRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\x12\x0e\n\x06groups\x18\x02 \x03(\r\"S\n\x1bGetTransferBalancesResponse\x12\x34\n\x08\x62\x61lances\x18\x01 \x03(\x0b\x32\".postingengine.v1.TransferBalances\"-\n\x0eMakeIdsRequest\x12\x0c\n\x04near\x18\x01 \x01(\x0c\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\x1e\n\x0fMakeIdsResponse\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\";\n\x12ListLedgersRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"Y\n\x13ListLedgersResponse\x12)\n\x07ledgers\x18\x01 \x03(\x0b\x32\x18.postingengine.v1.Ledger\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\xc7\r\n\x0ePostingService\x12\x63\n\x0e\x43reateAccounts\x12\'.postingengine.v1.CreateAccountsRequest\x1a(.postingengine.v1.CreateAccountsResponse\x12\x63\n\x0eUpdateAccounts\x12\'.postingengine.v1.UpdateAccountsRequest\x1a(.postingengine.v1.UpdateAccountsResponse\x12`\n\rPostTransfers\x12&.postingengine.v1.PostTransfersRequest\x1a\'.postingengine.v1.PostTransfersResponse\x12j\n\x0fStreamTransfers\x12(.postingengine.v1.StreamTransfersRequest\x1a).postingengine.v1.StreamTransfersResponse(\x01\x30\x01\x12Z\n\x0bGetAccounts\x12$.postingengine.v1.GetAccountsRequest\x1a%.postingengine.v1.GetAccountsResponse\x12]\n\x0cGetTransfers\x12%.postingengine.v1.GetTransfersRequest\x1a&.postingengine.v1.GetTransfersResponse\x12o\n\x12GetTransferHistory\x12+.postingengine.v1.GetTransferHistoryRequest\x1a,.postingengine.v1.GetTransferHistoryResponse\x12Q\n\x08GetChain\x12!.postingengine.v1.GetChainRequest\x1a\".postingengine.v1.GetChainResponse\x12Z\n\x0bListEntries\x12$.postingengine.v1.ListEntriesRequest\x1a%.postingengine.v1.ListEntriesResponse\x12]\n\x0cGetBalanceAt\x12%.postingengine.v1.GetBalanceAtRequest\x1a&.postingengine.v1.GetBalanceAtResponse\x12r\n\x13GetTransferBalances\x12,.postingengine.v1.GetTransferBalancesRequest\x1a-.postingengine.v1.GetTransferBalancesResponse\x12T\n\tGetTotals\x12\".postingengine.v1.GetTotalsRequest\x1a#.postingengine.v1.GetTotalsResponse\x12`\n\rListTransfers\x12&.postingengine.v1.ListTransfersRequest\x1a\'.postingengine.v1.ListTransfersResponse\x12]\n\x0cListAccounts\x12%.postingengine.v1.ListAccountsRequest\x1a&.postingengine.v1.ListAccountsResponse\x12Z\n\x0bListLedgers\x12$.postingengine.v1.ListLedgersRequest\x1a%.postingengine.v1.ListLedgersResponse\x12N\n\x07MakeIds\x12 .postingengine.v1.MakeIdsRequest\x1a!.postingengine.v1.MakeIdsResponse\x12V\n\tSubscribe\x12\".postingengine.v1.SubscribeRequest\x1a#.postingengine.v1.SubscribeResponse0\x01\x12T\n\tKeepPlace\x12\".postingengine.v1.KeepPlaceRequest\x1a#.postingengine.v1.KeepPlaceResponseBK\n\x10postingengine.v1B\x13PostingServiceProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,52 +42,56 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'postingengine.v1.posting_se
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\020postingengine.v1B\023PostingServiceProtoP\001Z postingengine/v1;postingenginev1'
-  _globals['_CREATEACCOUNTSREQUEST']._serialized_start=338
-  _globals['_CREATEACCOUNTSREQUEST']._serialized_end=423
-  _globals['_CREATEACCOUNTSRESPONSE']._serialized_start=426
-  _globals['_CREATEACCOUNTSRESPONSE']._serialized_end=554
-  _globals['_UPDATEACCOUNTSREQUEST']._serialized_start=556
-  _globals['_UPDATEACCOUNTSREQUEST']._serialized_end=646
-  _globals['_UPDATEACCOUNTSRESPONSE']._serialized_start=649
-  _globals['_UPDATEACCOUNTSRESPONSE']._serialized_end=777
-  _globals['_POSTTRANSFERSREQUEST']._serialized_start=780
-  _globals['_POSTTRANSFERSREQUEST']._serialized_end=943
-  _globals['_POSTTRANSFERSRESPONSE']._serialized_start=946
-  _globals['_POSTTRANSFERSRESPONSE']._serialized_end=1143
-  _globals['_STREAMTRANSFERSREQUEST']._serialized_start=1146
-  _globals['_STREAMTRANSFERSREQUEST']._serialized_end=1306
-  _globals['_STREAMTRANSFERSRESPONSE']._serialized_start=1309
-  _globals['_STREAMTRANSFERSRESPONSE']._serialized_end=1485
-  _globals['_GETACCOUNTSREQUEST']._serialized_start=1487
-  _globals['_GETACCOUNTSREQUEST']._serialized_end=1594
-  _globals['_GETACCOUNTSRESPONSE']._serialized_start=1596
-  _globals['_GETACCOUNTSRESPONSE']._serialized_end=1668
-  _globals['_GETTRANSFERSREQUEST']._serialized_start=1670
-  _globals['_GETTRANSFERSREQUEST']._serialized_end=1756
-  _globals['_TRANSFERANSWER']._serialized_start=1759
-  _globals['_TRANSFERANSWER']._serialized_end=1928
-  _globals['_GETTRANSFERSRESPONSE']._serialized_start=1930
-  _globals['_GETTRANSFERSRESPONSE']._serialized_end=2051
-  _globals['_GETCHAINREQUEST']._serialized_start=2053
-  _globals['_GETCHAINREQUEST']._serialized_end=2134
-  _globals['_GETCHAINRESPONSE']._serialized_start=2136
-  _globals['_GETCHAINRESPONSE']._serialized_end=2248
-  _globals['_LISTENTRIESREQUEST']._serialized_start=2251
-  _globals['_LISTENTRIESREQUEST']._serialized_end=2471
-  _globals['_LISTENTRIESRESPONSE']._serialized_start=2474
-  _globals['_LISTENTRIESRESPONSE']._serialized_end=2685
-  _globals['_GETBALANCEATREQUEST']._serialized_start=2688
-  _globals['_GETBALANCEATREQUEST']._serialized_end=2855
-  _globals['_GETBALANCEATRESPONSE']._serialized_start=2857
-  _globals['_GETBALANCEATRESPONSE']._serialized_end=2975
-  _globals['_MAKEIDSREQUEST']._serialized_start=2977
-  _globals['_MAKEIDSREQUEST']._serialized_end=3022
-  _globals['_MAKEIDSRESPONSE']._serialized_start=3024
-  _globals['_MAKEIDSRESPONSE']._serialized_end=3054
-  _globals['_LISTLEDGERSREQUEST']._serialized_start=3056
-  _globals['_LISTLEDGERSREQUEST']._serialized_end=3115
-  _globals['_LISTLEDGERSRESPONSE']._serialized_start=3117
-  _globals['_LISTLEDGERSRESPONSE']._serialized_end=3206
-  _globals['_POSTINGSERVICE']._serialized_start=3209
-  _globals['_POSTINGSERVICE']._serialized_end=4742
+  _globals['_CREATEACCOUNTSREQUEST']._serialized_start=369
+  _globals['_CREATEACCOUNTSREQUEST']._serialized_end=454
+  _globals['_CREATEACCOUNTSRESPONSE']._serialized_start=457
+  _globals['_CREATEACCOUNTSRESPONSE']._serialized_end=585
+  _globals['_UPDATEACCOUNTSREQUEST']._serialized_start=587
+  _globals['_UPDATEACCOUNTSREQUEST']._serialized_end=677
+  _globals['_UPDATEACCOUNTSRESPONSE']._serialized_start=680
+  _globals['_UPDATEACCOUNTSRESPONSE']._serialized_end=808
+  _globals['_POSTTRANSFERSREQUEST']._serialized_start=811
+  _globals['_POSTTRANSFERSREQUEST']._serialized_end=997
+  _globals['_POSTTRANSFERSRESPONSE']._serialized_start=1000
+  _globals['_POSTTRANSFERSRESPONSE']._serialized_end=1219
+  _globals['_STREAMTRANSFERSREQUEST']._serialized_start=1222
+  _globals['_STREAMTRANSFERSREQUEST']._serialized_end=1382
+  _globals['_STREAMTRANSFERSRESPONSE']._serialized_start=1385
+  _globals['_STREAMTRANSFERSRESPONSE']._serialized_end=1561
+  _globals['_GETACCOUNTSREQUEST']._serialized_start=1563
+  _globals['_GETACCOUNTSREQUEST']._serialized_end=1670
+  _globals['_GETACCOUNTSRESPONSE']._serialized_start=1672
+  _globals['_GETACCOUNTSRESPONSE']._serialized_end=1744
+  _globals['_GETTRANSFERSREQUEST']._serialized_start=1746
+  _globals['_GETTRANSFERSREQUEST']._serialized_end=1832
+  _globals['_TRANSFERANSWER']._serialized_start=1835
+  _globals['_TRANSFERANSWER']._serialized_end=2004
+  _globals['_GETTRANSFERSRESPONSE']._serialized_start=2006
+  _globals['_GETTRANSFERSRESPONSE']._serialized_end=2127
+  _globals['_GETCHAINREQUEST']._serialized_start=2129
+  _globals['_GETCHAINREQUEST']._serialized_end=2210
+  _globals['_GETCHAINRESPONSE']._serialized_start=2212
+  _globals['_GETCHAINRESPONSE']._serialized_end=2324
+  _globals['_LISTENTRIESREQUEST']._serialized_start=2327
+  _globals['_LISTENTRIESREQUEST']._serialized_end=2547
+  _globals['_LISTENTRIESRESPONSE']._serialized_start=2550
+  _globals['_LISTENTRIESRESPONSE']._serialized_end=2761
+  _globals['_GETBALANCEATREQUEST']._serialized_start=2764
+  _globals['_GETBALANCEATREQUEST']._serialized_end=2931
+  _globals['_GETBALANCEATRESPONSE']._serialized_start=2933
+  _globals['_GETBALANCEATRESPONSE']._serialized_end=3051
+  _globals['_GETTRANSFERBALANCESREQUEST']._serialized_start=3053
+  _globals['_GETTRANSFERBALANCESREQUEST']._serialized_end=3110
+  _globals['_GETTRANSFERBALANCESRESPONSE']._serialized_start=3112
+  _globals['_GETTRANSFERBALANCESRESPONSE']._serialized_end=3195
+  _globals['_MAKEIDSREQUEST']._serialized_start=3197
+  _globals['_MAKEIDSREQUEST']._serialized_end=3242
+  _globals['_MAKEIDSRESPONSE']._serialized_start=3244
+  _globals['_MAKEIDSRESPONSE']._serialized_end=3274
+  _globals['_LISTLEDGERSREQUEST']._serialized_start=3276
+  _globals['_LISTLEDGERSREQUEST']._serialized_end=3335
+  _globals['_LISTLEDGERSRESPONSE']._serialized_start=3337
+  _globals['_LISTLEDGERSRESPONSE']._serialized_end=3426
+  _globals['_POSTINGSERVICE']._serialized_start=3429
+  _globals['_POSTINGSERVICE']._serialized_end=5164
 # @@protoc_insertion_point(module_scope)

@@ -5,6 +5,7 @@ from postingengine.v1 import fault_pb2 as _fault_pb2
 from postingengine.v1 import finding_pb2 as _finding_pb2
 from postingengine.v1 import history_pb2 as _history_pb2
 from postingengine.v1 import statement_pb2 as _statement_pb2
+from postingengine.v1 import totals_pb2 as _totals_pb2
 from postingengine.v1 import transfer_pb2 as _transfer_pb2
 from postingengine.v1 import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
@@ -48,30 +49,34 @@ class UpdateAccountsResponse(_message.Message):
     def __init__(self, results: _Optional[_Iterable[_Union[_account_pb2.AccountResult, _Mapping]]] = ..., log_indexes: _Optional[_Iterable[_Union[_types_pb2.GroupLogIndex, _Mapping]]] = ...) -> None: ...
 
 class PostTransfersRequest(_message.Message):
-    __slots__ = ("transfers", "packed", "attempt", "shared", "texts")
+    __slots__ = ("transfers", "packed", "attempt", "shared", "texts", "with_balances")
     TRANSFERS_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     SHARED_FIELD_NUMBER: _ClassVar[int]
     TEXTS_FIELD_NUMBER: _ClassVar[int]
+    WITH_BALANCES_FIELD_NUMBER: _ClassVar[int]
     transfers: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.Transfer]
     packed: bytes
     attempt: int
     shared: bool
     texts: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.PackedText]
-    def __init__(self, transfers: _Optional[_Iterable[_Union[_transfer_pb2.Transfer, _Mapping]]] = ..., packed: _Optional[bytes] = ..., attempt: _Optional[int] = ..., shared: _Optional[bool] = ..., texts: _Optional[_Iterable[_Union[_transfer_pb2.PackedText, _Mapping]]] = ...) -> None: ...
+    with_balances: bool
+    def __init__(self, transfers: _Optional[_Iterable[_Union[_transfer_pb2.Transfer, _Mapping]]] = ..., packed: _Optional[bytes] = ..., attempt: _Optional[int] = ..., shared: _Optional[bool] = ..., texts: _Optional[_Iterable[_Union[_transfer_pb2.PackedText, _Mapping]]] = ..., with_balances: _Optional[bool] = ...) -> None: ...
 
 class PostTransfersResponse(_message.Message):
-    __slots__ = ("results", "packed_results", "faults", "log_indexes")
+    __slots__ = ("results", "packed_results", "faults", "log_indexes", "packed_moved")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     PACKED_RESULTS_FIELD_NUMBER: _ClassVar[int]
     FAULTS_FIELD_NUMBER: _ClassVar[int]
     LOG_INDEXES_FIELD_NUMBER: _ClassVar[int]
+    PACKED_MOVED_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.TransferResult]
     packed_results: bytes
     faults: _containers.RepeatedCompositeFieldContainer[_fault_pb2.ItemFault]
     log_indexes: _containers.RepeatedCompositeFieldContainer[_types_pb2.GroupLogIndex]
-    def __init__(self, results: _Optional[_Iterable[_Union[_transfer_pb2.TransferResult, _Mapping]]] = ..., packed_results: _Optional[bytes] = ..., faults: _Optional[_Iterable[_Union[_fault_pb2.ItemFault, _Mapping]]] = ..., log_indexes: _Optional[_Iterable[_Union[_types_pb2.GroupLogIndex, _Mapping]]] = ...) -> None: ...
+    packed_moved: bytes
+    def __init__(self, results: _Optional[_Iterable[_Union[_transfer_pb2.TransferResult, _Mapping]]] = ..., packed_results: _Optional[bytes] = ..., faults: _Optional[_Iterable[_Union[_fault_pb2.ItemFault, _Mapping]]] = ..., log_indexes: _Optional[_Iterable[_Union[_types_pb2.GroupLogIndex, _Mapping]]] = ..., packed_moved: _Optional[bytes] = ...) -> None: ...
 
 class StreamTransfersRequest(_message.Message):
     __slots__ = ("batch_number", "batch", "timeout_ms", "traceparent", "in_parts")
@@ -212,6 +217,20 @@ class GetBalanceAtResponse(_message.Message):
     balance: _statement_pb2.PostedBalance
     read_at: _types_pb2.ReadPoint
     def __init__(self, balance: _Optional[_Union[_statement_pb2.PostedBalance, _Mapping]] = ..., read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ...) -> None: ...
+
+class GetTransferBalancesRequest(_message.Message):
+    __slots__ = ("ids", "groups")
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    ids: _containers.RepeatedScalarFieldContainer[bytes]
+    groups: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, ids: _Optional[_Iterable[bytes]] = ..., groups: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class GetTransferBalancesResponse(_message.Message):
+    __slots__ = ("balances",)
+    BALANCES_FIELD_NUMBER: _ClassVar[int]
+    balances: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.TransferBalances]
+    def __init__(self, balances: _Optional[_Iterable[_Union[_transfer_pb2.TransferBalances, _Mapping]]] = ...) -> None: ...
 
 class MakeIdsRequest(_message.Message):
     __slots__ = ("near", "count")

@@ -7,6 +7,7 @@ from postingengine.v1 import event_pb2 as postingengine_dot_v1_dot_event__pb2
 from postingengine.v1 import finding_pb2 as postingengine_dot_v1_dot_finding__pb2
 from postingengine.v1 import history_pb2 as postingengine_dot_v1_dot_history__pb2
 from postingengine.v1 import posting_service_pb2 as postingengine_dot_v1_dot_posting__service__pb2
+from postingengine.v1 import totals_pb2 as postingengine_dot_v1_dot_totals__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -97,6 +98,16 @@ class PostingServiceStub:
                 '/postingengine.v1.PostingService/GetBalanceAt',
                 request_serializer=postingengine_dot_v1_dot_posting__service__pb2.GetBalanceAtRequest.SerializeToString,
                 response_deserializer=postingengine_dot_v1_dot_posting__service__pb2.GetBalanceAtResponse.FromString,
+                _registered_method=True)
+        self.GetTransferBalances = channel.unary_unary(
+                '/postingengine.v1.PostingService/GetTransferBalances',
+                request_serializer=postingengine_dot_v1_dot_posting__service__pb2.GetTransferBalancesRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_posting__service__pb2.GetTransferBalancesResponse.FromString,
+                _registered_method=True)
+        self.GetTotals = channel.unary_unary(
+                '/postingengine.v1.PostingService/GetTotals',
+                request_serializer=postingengine_dot_v1_dot_totals__pb2.GetTotalsRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_totals__pb2.GetTotalsResponse.FromString,
                 _registered_method=True)
         self.ListTransfers = channel.unary_unary(
                 '/postingengine.v1.PostingService/ListTransfers',
@@ -221,6 +232,22 @@ class PostingServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetTransferBalances(self, request, context):
+        """Reads the balances of the two accounts of transfers right after each transfer, and returns one result per id, in
+        order.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetTotals(self, request, context):
+        """Adds up the posted balances of many accounts per ledger, at one point in time. Each transfer counts on both sides or
+        on neither. Totals for a past time cost one read per account, so allow a long deadline for a large selection.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListTransfers(self, request, context):
         """Finds transfers by account, by reference, or by code and time.
         """
@@ -321,6 +348,16 @@ def add_PostingServiceServicer_to_server(servicer, server):
                     servicer.GetBalanceAt,
                     request_deserializer=postingengine_dot_v1_dot_posting__service__pb2.GetBalanceAtRequest.FromString,
                     response_serializer=postingengine_dot_v1_dot_posting__service__pb2.GetBalanceAtResponse.SerializeToString,
+            ),
+            'GetTransferBalances': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTransferBalances,
+                    request_deserializer=postingengine_dot_v1_dot_posting__service__pb2.GetTransferBalancesRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_posting__service__pb2.GetTransferBalancesResponse.SerializeToString,
+            ),
+            'GetTotals': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTotals,
+                    request_deserializer=postingengine_dot_v1_dot_totals__pb2.GetTotalsRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_totals__pb2.GetTotalsResponse.SerializeToString,
             ),
             'ListTransfers': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTransfers,
@@ -634,6 +671,60 @@ class PostingService:
             '/postingengine.v1.PostingService/GetBalanceAt',
             postingengine_dot_v1_dot_posting__service__pb2.GetBalanceAtRequest.SerializeToString,
             postingengine_dot_v1_dot_posting__service__pb2.GetBalanceAtResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetTransferBalances(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.PostingService/GetTransferBalances',
+            postingengine_dot_v1_dot_posting__service__pb2.GetTransferBalancesRequest.SerializeToString,
+            postingengine_dot_v1_dot_posting__service__pb2.GetTransferBalancesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetTotals(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.PostingService/GetTotals',
+            postingengine_dot_v1_dot_totals__pb2.GetTotalsRequest.SerializeToString,
+            postingengine_dot_v1_dot_totals__pb2.GetTotalsResponse.FromString,
             options,
             channel_credentials,
             insecure,

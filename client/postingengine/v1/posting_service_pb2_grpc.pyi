@@ -22,6 +22,8 @@ class PostingServiceStub:
     GetChain: grpc.UnaryUnaryMultiCallable[messages.GetChainRequest, messages.GetChainResponse]
     ListEntries: grpc.UnaryUnaryMultiCallable[messages.ListEntriesRequest, messages.ListEntriesResponse]
     GetBalanceAt: grpc.UnaryUnaryMultiCallable[messages.GetBalanceAtRequest, messages.GetBalanceAtResponse]
+    GetTransferBalances: grpc.UnaryUnaryMultiCallable[messages.GetTransferBalancesRequest, messages.GetTransferBalancesResponse]
+    GetTotals: grpc.UnaryUnaryMultiCallable[messages.GetTotalsRequest, messages.GetTotalsResponse]
     ListTransfers: grpc.UnaryUnaryMultiCallable[messages.ListTransfersRequest, messages.ListTransfersResponse]
     ListAccounts: grpc.UnaryUnaryMultiCallable[messages.ListAccountsRequest, messages.ListAccountsResponse]
     ListLedgers: grpc.UnaryUnaryMultiCallable[messages.ListLedgersRequest, messages.ListLedgersResponse]
@@ -41,6 +43,8 @@ class PostingServiceAsyncStub:
     GetChain: grpc.aio.UnaryUnaryMultiCallable[messages.GetChainRequest, messages.GetChainResponse]
     ListEntries: grpc.aio.UnaryUnaryMultiCallable[messages.ListEntriesRequest, messages.ListEntriesResponse]
     GetBalanceAt: grpc.aio.UnaryUnaryMultiCallable[messages.GetBalanceAtRequest, messages.GetBalanceAtResponse]
+    GetTransferBalances: grpc.aio.UnaryUnaryMultiCallable[messages.GetTransferBalancesRequest, messages.GetTransferBalancesResponse]
+    GetTotals: grpc.aio.UnaryUnaryMultiCallable[messages.GetTotalsRequest, messages.GetTotalsResponse]
     ListTransfers: grpc.aio.UnaryUnaryMultiCallable[messages.ListTransfersRequest, messages.ListTransfersResponse]
     ListAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.ListAccountsRequest, messages.ListAccountsResponse]
     ListLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ListLedgersRequest, messages.ListLedgersResponse]
@@ -79,6 +83,12 @@ class PostingServiceServicer:
     def GetBalanceAt(
         self, request: messages.GetBalanceAtRequest, context: grpc.aio.ServicerContext[messages.GetBalanceAtRequest, messages.GetBalanceAtResponse]
     ) -> Awaitable[messages.GetBalanceAtResponse]: ...
+    def GetTransferBalances(
+        self, request: messages.GetTransferBalancesRequest, context: grpc.aio.ServicerContext[messages.GetTransferBalancesRequest, messages.GetTransferBalancesResponse]
+    ) -> Awaitable[messages.GetTransferBalancesResponse]: ...
+    def GetTotals(
+        self, request: messages.GetTotalsRequest, context: grpc.aio.ServicerContext[messages.GetTotalsRequest, messages.GetTotalsResponse]
+    ) -> Awaitable[messages.GetTotalsResponse]: ...
     def ListTransfers(
         self, request: messages.ListTransfersRequest, context: grpc.aio.ServicerContext[messages.ListTransfersRequest, messages.ListTransfersResponse]
     ) -> Awaitable[messages.ListTransfersResponse]: ...

@@ -113,7 +113,7 @@ class PackedText(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ...) -> None: ...
 
 class TransferResult(_message.Message):
-    __slots__ = ("outcome", "fault", "replayed", "in_flight", "timestamp", "group", "position")
+    __slots__ = ("outcome", "fault", "replayed", "in_flight", "timestamp", "group", "position", "moved", "balances")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     FAULT_FIELD_NUMBER: _ClassVar[int]
     REPLAYED_FIELD_NUMBER: _ClassVar[int]
@@ -121,6 +121,8 @@ class TransferResult(_message.Message):
     TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
+    MOVED_FIELD_NUMBER: _ClassVar[int]
+    BALANCES_FIELD_NUMBER: _ClassVar[int]
     outcome: _outcome_pb2.Outcome
     fault: _status_pb2.Status
     replayed: bool
@@ -128,7 +130,19 @@ class TransferResult(_message.Message):
     timestamp: int
     group: int
     position: int
-    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., in_flight: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ...) -> None: ...
+    moved: _types_pb2.Uint128
+    balances: TransferBalances
+    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., in_flight: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., moved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., balances: _Optional[_Union[TransferBalances, _Mapping]] = ...) -> None: ...
+
+class TransferBalances(_message.Message):
+    __slots__ = ("debit_balance", "credit_balance", "fault")
+    DEBIT_BALANCE_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_BALANCE_FIELD_NUMBER: _ClassVar[int]
+    FAULT_FIELD_NUMBER: _ClassVar[int]
+    debit_balance: _types_pb2.Int128
+    credit_balance: _types_pb2.Int128
+    fault: _status_pb2.Status
+    def __init__(self, debit_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., credit_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ...) -> None: ...
 
 class StoredTransfer(_message.Message):
     __slots__ = ("transfer", "moved", "outcome", "timestamp", "group", "position", "leg", "chain_state", "reservation_state", "reversed", "remaining", "committed", "coordinator", "given_back", "expired_everywhere")

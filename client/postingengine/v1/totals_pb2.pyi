@@ -1,0 +1,78 @@
+from postingengine.v1 import types_pb2 as _types_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class GetTotalsRequest(_message.Message):
+    __slots__ = ("name", "codes", "ledger", "time", "from_time", "basis", "with_accounts", "accounts_max")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CODES_FIELD_NUMBER: _ClassVar[int]
+    LEDGER_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    FROM_TIME_FIELD_NUMBER: _ClassVar[int]
+    BASIS_FIELD_NUMBER: _ClassVar[int]
+    WITH_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNTS_MAX_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    codes: _containers.RepeatedScalarFieldContainer[int]
+    ledger: int
+    time: int
+    from_time: int
+    basis: _types_pb2.Basis
+    with_accounts: bool
+    accounts_max: int
+    def __init__(self, name: _Optional[str] = ..., codes: _Optional[_Iterable[int]] = ..., ledger: _Optional[int] = ..., time: _Optional[int] = ..., from_time: _Optional[int] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., with_accounts: _Optional[bool] = ..., accounts_max: _Optional[int] = ...) -> None: ...
+
+class LedgerTotal(_message.Message):
+    __slots__ = ("ledger", "accounts", "opening", "debits", "credits", "debit_balance", "credit_balance", "balance")
+    LEDGER_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    OPENING_FIELD_NUMBER: _ClassVar[int]
+    DEBITS_FIELD_NUMBER: _ClassVar[int]
+    CREDITS_FIELD_NUMBER: _ClassVar[int]
+    DEBIT_BALANCE_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_BALANCE_FIELD_NUMBER: _ClassVar[int]
+    BALANCE_FIELD_NUMBER: _ClassVar[int]
+    ledger: _types_pb2.Ledger
+    accounts: int
+    opening: str
+    debits: str
+    credits: str
+    debit_balance: str
+    credit_balance: str
+    balance: str
+    def __init__(self, ledger: _Optional[_Union[_types_pb2.Ledger, _Mapping]] = ..., accounts: _Optional[int] = ..., opening: _Optional[str] = ..., debits: _Optional[str] = ..., credits: _Optional[str] = ..., debit_balance: _Optional[str] = ..., credit_balance: _Optional[str] = ..., balance: _Optional[str] = ...) -> None: ...
+
+class AccountTotal(_message.Message):
+    __slots__ = ("id", "name", "ledger", "code", "opening", "debits", "credits", "balance")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    LEDGER_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    OPENING_FIELD_NUMBER: _ClassVar[int]
+    DEBITS_FIELD_NUMBER: _ClassVar[int]
+    CREDITS_FIELD_NUMBER: _ClassVar[int]
+    BALANCE_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    name: str
+    ledger: int
+    code: int
+    opening: str
+    debits: str
+    credits: str
+    balance: str
+    def __init__(self, id: _Optional[bytes] = ..., name: _Optional[str] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., opening: _Optional[str] = ..., debits: _Optional[str] = ..., credits: _Optional[str] = ..., balance: _Optional[str] = ...) -> None: ...
+
+class GetTotalsResponse(_message.Message):
+    __slots__ = ("time", "ledgers", "accounts")
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    LEDGERS_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    time: int
+    ledgers: _containers.RepeatedCompositeFieldContainer[LedgerTotal]
+    accounts: _containers.RepeatedCompositeFieldContainer[AccountTotal]
+    def __init__(self, time: _Optional[int] = ..., ledgers: _Optional[_Iterable[_Union[LedgerTotal, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[AccountTotal, _Mapping]]] = ...) -> None: ...
