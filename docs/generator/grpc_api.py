@@ -62,16 +62,23 @@ def _render_file(file: FileDescriptorProto) -> Iterator[str]:
 
 def _render_message(message: DescriptorProto, path: tuple[int, ...], comments: Comments) -> Iterator[str]:
     rows = []
+    map_types = {
+        nested.name: f"map<{', '.join(map(_format_field_type, nested.field))}>"
+        for nested in message.nested_type
+        if nested.options.map_entry
+    }
     for index, field in enumerate(message.field):
         meaning = comments[*path, message.FIELD_FIELD_NUMBER, index]
         if field.HasField("oneof_index") and not field.proto3_optional:
             meaning += f" Part of the oneof `{message.oneof_decl[field.oneof_index].name}`."
-        rows.append((f"`{field.name}`", f"`{_format_field_type(field)}`", meaning))
+        field_type = map_types.get(field.type_name.rpartition(".")[2]) or _format_field_type(field)
+        rows.append((f"`{field.name}`", f"`{field_type}`", meaning))
     yield f"### {message.name}"
     yield escape_prose(comments.get(path, ""))
     yield format_table(("field", "type", "meaning"), rows)
     for index, nested in enumerate(message.nested_type):
-        yield from _render_message(nested, (*path, message.NESTED_TYPE_FIELD_NUMBER, index), comments)
+        if nested.name not in map_types:
+            yield from _render_message(nested, (*path, message.NESTED_TYPE_FIELD_NUMBER, index), comments)
     for index, enum in enumerate(message.enum_type):
         yield from _render_enum(enum, (*path, message.ENUM_TYPE_FIELD_NUMBER, index), comments)
 

@@ -61,7 +61,7 @@ const (
 	Outcome_OUTCOME_ID_REUSED_WITH_DIFFERENT_TIMEOUT Outcome = 17
 	// The id was already used for a request with a different code.
 	Outcome_OUTCOME_ID_REUSED_WITH_DIFFERENT_CODE Outcome = 18
-	// The id was already used for a request with a different reference or description.
+	// The id was already used for a request with a different reference or description, or different metadata.
 	Outcome_OUTCOME_ID_REUSED_WITH_DIFFERENT_REFERENCE Outcome = 19
 	// The id was already used for a transfer with a different effective_at.
 	Outcome_OUTCOME_ID_REUSED_WITH_DIFFERENT_EFFECTIVE_AT Outcome = 20

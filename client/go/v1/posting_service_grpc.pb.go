@@ -19,8 +19,8 @@ const _ = grpc.SupportPackageIsVersion7
 type PostingServiceClient interface {
 	// Creates accounts, and returns one result per account, in order. A retry with the same fields is safe.
 	CreateAccounts(ctx context.Context, in *CreateAccountsRequest, opts ...grpc.CallOption) (*CreateAccountsResponse, error)
-	// Changes the limits or name of accounts, or freezes, unfreezes or closes them. Returns one result per update, in
-	// order. A retry with the same update ids is safe.
+	// Changes the limits, name, description or metadata of accounts, or freezes, unfreezes or closes them. Returns one
+	// result per update, in order. A retry with the same update ids is safe.
 	UpdateAccounts(ctx context.Context, in *UpdateAccountsRequest, opts ...grpc.CallOption) (*UpdateAccountsResponse, error)
 	// Posts a batch of transfers, and returns one result per transfer, in order. A retry with the same ids is safe,
 	// because each id takes effect at most once.
@@ -50,9 +50,9 @@ type PostingServiceClient interface {
 	// Adds up the posted balances of many accounts per ledger, at one point in time. Each transfer counts on both sides or
 	// on neither. Totals for a past time cost one read per account, so allow a long deadline for a large selection.
 	GetTotals(ctx context.Context, in *GetTotalsRequest, opts ...grpc.CallOption) (*GetTotalsResponse, error)
-	// Finds transfers by account, by reference, or by code and time.
+	// Finds transfers by account, by reference, by metadata, or by code and time.
 	ListTransfers(ctx context.Context, in *ListTransfersRequest, opts ...grpc.CallOption) (*ListTransfersResponse, error)
-	// Finds accounts by ledger, code, reference or name.
+	// Finds accounts by ledger, code, reference, name or metadata.
 	ListAccounts(ctx context.Context, in *ListAccountsRequest, opts ...grpc.CallOption) (*ListAccountsResponse, error)
 	// Reads the ledgers with their code and scale.
 	ListLedgers(ctx context.Context, in *ListLedgersRequest, opts ...grpc.CallOption) (*ListLedgersResponse, error)
@@ -291,8 +291,8 @@ func (c *postingServiceClient) KeepPlace(ctx context.Context, in *KeepPlaceReque
 type PostingServiceServer interface {
 	// Creates accounts, and returns one result per account, in order. A retry with the same fields is safe.
 	CreateAccounts(context.Context, *CreateAccountsRequest) (*CreateAccountsResponse, error)
-	// Changes the limits or name of accounts, or freezes, unfreezes or closes them. Returns one result per update, in
-	// order. A retry with the same update ids is safe.
+	// Changes the limits, name, description or metadata of accounts, or freezes, unfreezes or closes them. Returns one
+	// result per update, in order. A retry with the same update ids is safe.
 	UpdateAccounts(context.Context, *UpdateAccountsRequest) (*UpdateAccountsResponse, error)
 	// Posts a batch of transfers, and returns one result per transfer, in order. A retry with the same ids is safe,
 	// because each id takes effect at most once.
@@ -322,9 +322,9 @@ type PostingServiceServer interface {
 	// Adds up the posted balances of many accounts per ledger, at one point in time. Each transfer counts on both sides or
 	// on neither. Totals for a past time cost one read per account, so allow a long deadline for a large selection.
 	GetTotals(context.Context, *GetTotalsRequest) (*GetTotalsResponse, error)
-	// Finds transfers by account, by reference, or by code and time.
+	// Finds transfers by account, by reference, by metadata, or by code and time.
 	ListTransfers(context.Context, *ListTransfersRequest) (*ListTransfersResponse, error)
-	// Finds accounts by ledger, code, reference or name.
+	// Finds accounts by ledger, code, reference, name or metadata.
 	ListAccounts(context.Context, *ListAccountsRequest) (*ListAccountsResponse, error)
 	// Reads the ledgers with their code and scale.
 	ListLedgers(context.Context, *ListLedgersRequest) (*ListLedgersResponse, error)

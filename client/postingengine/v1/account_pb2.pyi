@@ -58,7 +58,14 @@ class Allowance(_message.Message):
     def __init__(self, left_today: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., left_this_month: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., spent_today: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., spent_this_month: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., next_day_at: _Optional[int] = ..., next_month_at: _Optional[int] = ..., counts_from: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("id", "ledger", "code", "flags", "overdraft_limit", "reference", "reference_text", "description", "name", "kept_by", "debit_limits", "credit_limits", "limits_time_zone")
+    __slots__ = ("id", "ledger", "code", "flags", "overdraft_limit", "reference", "reference_text", "description", "name", "kept_by", "debit_limits", "credit_limits", "limits_time_zone", "metadata")
+    class MetadataEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
@@ -72,6 +79,7 @@ class Account(_message.Message):
     DEBIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
     CREDIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
     LIMITS_TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     ledger: int
     code: int
@@ -85,10 +93,18 @@ class Account(_message.Message):
     debit_limits: Limits
     credit_limits: Limits
     limits_time_zone: str
-    def __init__(self, id: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., flags: _Optional[_Iterable[_Union[AccountFlag, str]]] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., name: _Optional[str] = ..., kept_by: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ...) -> None: ...
+    metadata: _containers.ScalarMap[str, str]
+    def __init__(self, id: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., flags: _Optional[_Iterable[_Union[AccountFlag, str]]] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., name: _Optional[str] = ..., kept_by: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class AccountUpdate(_message.Message):
-    __slots__ = ("id", "account", "ledger", "expected_version", "overdraft_limit", "frozen", "closed", "reference", "code", "name", "debit_limits", "credit_limits", "limits_time_zone")
+    __slots__ = ("id", "account", "ledger", "expected_version", "overdraft_limit", "frozen", "closed", "reference", "code", "name", "debit_limits", "credit_limits", "limits_time_zone", "description", "metadata", "clear_metadata")
+    class MetadataEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +118,9 @@ class AccountUpdate(_message.Message):
     DEBIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
     CREDIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
     LIMITS_TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
+    DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
+    CLEAR_METADATA_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     account: bytes
     ledger: int
@@ -115,10 +134,13 @@ class AccountUpdate(_message.Message):
     debit_limits: Limits
     credit_limits: Limits
     limits_time_zone: str
-    def __init__(self, id: _Optional[bytes] = ..., account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., expected_version: _Optional[int] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., frozen: _Optional[bool] = ..., closed: _Optional[bool] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ...) -> None: ...
+    description: str
+    metadata: _containers.ScalarMap[str, str]
+    clear_metadata: bool
+    def __init__(self, id: _Optional[bytes] = ..., account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., expected_version: _Optional[int] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., frozen: _Optional[bool] = ..., closed: _Optional[bool] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., clear_metadata: _Optional[bool] = ...) -> None: ...
 
 class AccountResult(_message.Message):
-    __slots__ = ("outcome", "fault", "replayed", "timestamp", "group", "position", "knows_limits", "knows_limits_time_zone")
+    __slots__ = ("outcome", "fault", "replayed", "timestamp", "group", "position", "knows_limits", "knows_limits_time_zone", "knows_metadata")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     FAULT_FIELD_NUMBER: _ClassVar[int]
     REPLAYED_FIELD_NUMBER: _ClassVar[int]
@@ -127,6 +149,7 @@ class AccountResult(_message.Message):
     POSITION_FIELD_NUMBER: _ClassVar[int]
     KNOWS_LIMITS_FIELD_NUMBER: _ClassVar[int]
     KNOWS_LIMITS_TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_METADATA_FIELD_NUMBER: _ClassVar[int]
     outcome: _outcome_pb2.Outcome
     fault: _status_pb2.Status
     replayed: bool
@@ -135,7 +158,8 @@ class AccountResult(_message.Message):
     position: int
     knows_limits: bool
     knows_limits_time_zone: bool
-    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., knows_limits: _Optional[bool] = ..., knows_limits_time_zone: _Optional[bool] = ...) -> None: ...
+    knows_metadata: bool
+    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., knows_limits: _Optional[bool] = ..., knows_limits_time_zone: _Optional[bool] = ..., knows_metadata: _Optional[bool] = ...) -> None: ...
 
 class Balances(_message.Message):
     __slots__ = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "balance", "available", "debits_under_way", "credits_under_way", "debit_allowance", "credit_allowance")

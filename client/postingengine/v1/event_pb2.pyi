@@ -104,14 +104,27 @@ class RequestedAmount(_message.Message):
     def __init__(self, event: _Optional[int] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ...) -> None: ...
 
 class EventTexts(_message.Message):
-    __slots__ = ("event", "reference_text", "description")
+    __slots__ = ("event", "reference_text", "description", "metadata", "replaces_metadata", "new_description")
+    class MetadataEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     EVENT_FIELD_NUMBER: _ClassVar[int]
     REFERENCE_TEXT_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_METADATA_FIELD_NUMBER: _ClassVar[int]
+    NEW_DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     event: int
     reference_text: str
     description: str
-    def __init__(self, event: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ...) -> None: ...
+    metadata: _containers.ScalarMap[str, str]
+    replaces_metadata: bool
+    new_description: str
+    def __init__(self, event: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., replaces_metadata: _Optional[bool] = ..., new_description: _Optional[str] = ...) -> None: ...
 
 class EventLimits(_message.Message):
     __slots__ = ("event", "debit_limits", "credit_limits")

@@ -28,7 +28,7 @@ from postingengine.v1 import transfer_pb2 as postingengine_dot_v1_dot_transfer__
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1epostingengine/v1/finding.proto\x12\x10postingengine.v1\x1a\x1epostingengine/v1/account.proto\x1a postingengine/v1/statement.proto\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"\x9e\x04\n\x14ListTransfersRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12\x11\n\treference\x18\x02 \x01(\x0c\x12\x0e\n\x06ledger\x18\x03 \x01(\r\x12)\n\x04side\x18\x04 \x01(\x0e\x32\x1b.postingengine.v1.EntrySide\x12-\n\x05kinds\x18\x05 \x03(\x0e\x32\x1e.postingengine.v1.TransferKind\x12\r\n\x05\x63odes\x18\x06 \x03(\r\x12\x11\n\tfrom_time\x18\x07 \x01(\x06\x12\x0f\n\x07to_time\x18\x08 \x01(\x06\x12-\n\namount_min\x18\t \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12-\n\namount_max\x18\n \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12\x15\n\rwith_refusals\x18\x0b \x01(\x08\x12\x12\n\nopen_holds\x18\x0c \x01(\x08\x12\x14\n\x0cnewest_first\x18\r \x01(\x08\x12\x11\n\tpage_size\x18\x0e \x01(\x05\x12\x12\n\npage_token\x18\x0f \x01(\t\x12\x32\n\x0b\x63onsistency\x18\x10 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x16\n\x0ereference_text\x18\x11 \x01(\t\x12\x1e\n\x16return_partial_success\x18\x12 \x01(\x08\x12\x13\n\x0bin_place_of\x18\x13 \x03(\r\"\xb7\x01\n\x15ListTransfersResponse\x12\x33\n\ttransfers\x18\x01 \x03(\x0b\x32 .postingengine.v1.StoredTransfer\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12,\n\x07read_at\x18\x03 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\x12\x0f\n\x07missing\x18\x04 \x03(\r\x12\x11\n\tundecided\x18\x05 \x03(\r\"\xfb\x01\n\x13ListAccountsRequest\x12\x0e\n\x06ledger\x18\x01 \x01(\r\x12\r\n\x05\x63odes\x18\x02 \x03(\r\x12\x11\n\treference\x18\x03 \x01(\x0c\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x32\n\x0b\x63onsistency\x18\x06 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x16\n\x0ereference_text\x18\x07 \x01(\t\x12\x1e\n\x16return_partial_success\x18\x08 \x01(\x08\x12\x0c\n\x04name\x18\t \x01(\t\x12\x11\n\twith_kept\x18\n \x01(\x08\"s\n\x14ListAccountsResponse\x12\x31\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountAnswer\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x0f\n\x07missing\x18\x03 \x03(\rBD\n\x10postingengine.v1B\x0c\x46indingProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1epostingengine/v1/finding.proto\x12\x10postingengine.v1\x1a\x1epostingengine/v1/account.proto\x1a postingengine/v1/statement.proto\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"\x97\x05\n\x14ListTransfersRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12\x11\n\treference\x18\x02 \x01(\x0c\x12\x0e\n\x06ledger\x18\x03 \x01(\r\x12)\n\x04side\x18\x04 \x01(\x0e\x32\x1b.postingengine.v1.EntrySide\x12-\n\x05kinds\x18\x05 \x03(\x0e\x32\x1e.postingengine.v1.TransferKind\x12\r\n\x05\x63odes\x18\x06 \x03(\r\x12\x11\n\tfrom_time\x18\x07 \x01(\x06\x12\x0f\n\x07to_time\x18\x08 \x01(\x06\x12-\n\namount_min\x18\t \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12-\n\namount_max\x18\n \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12\x15\n\rwith_refusals\x18\x0b \x01(\x08\x12\x12\n\nopen_holds\x18\x0c \x01(\x08\x12\x14\n\x0cnewest_first\x18\r \x01(\x08\x12\x11\n\tpage_size\x18\x0e \x01(\x05\x12\x12\n\npage_token\x18\x0f \x01(\t\x12\x32\n\x0b\x63onsistency\x18\x10 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x16\n\x0ereference_text\x18\x11 \x01(\t\x12\x1e\n\x16return_partial_success\x18\x12 \x01(\x08\x12\x13\n\x0bin_place_of\x18\x13 \x03(\r\x12\x46\n\x08metadata\x18\x14 \x03(\x0b\x32\x34.postingengine.v1.ListTransfersRequest.MetadataEntry\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xb7\x01\n\x15ListTransfersResponse\x12\x33\n\ttransfers\x18\x01 \x03(\x0b\x32 .postingengine.v1.StoredTransfer\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12,\n\x07read_at\x18\x03 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\x12\x0f\n\x07missing\x18\x04 \x03(\r\x12\x11\n\tundecided\x18\x05 \x03(\r\"\xf3\x02\n\x13ListAccountsRequest\x12\x0e\n\x06ledger\x18\x01 \x01(\r\x12\r\n\x05\x63odes\x18\x02 \x03(\r\x12\x11\n\treference\x18\x03 \x01(\x0c\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x32\n\x0b\x63onsistency\x18\x06 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x16\n\x0ereference_text\x18\x07 \x01(\t\x12\x1e\n\x16return_partial_success\x18\x08 \x01(\x08\x12\x0c\n\x04name\x18\t \x01(\t\x12\x11\n\twith_kept\x18\n \x01(\x08\x12\x45\n\x08metadata\x18\x0b \x03(\x0b\x32\x33.postingengine.v1.ListAccountsRequest.MetadataEntry\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"s\n\x14ListAccountsResponse\x12\x31\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountAnswer\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x0f\n\x07missing\x18\x03 \x03(\rBD\n\x10postingengine.v1B\x0c\x46indingProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,12 +36,20 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'postingengine.v1.finding_pb
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\020postingengine.v1B\014FindingProtoP\001Z postingengine/v1;postingenginev1'
+  _globals['_LISTTRANSFERSREQUEST_METADATAENTRY']._loaded_options = None
+  _globals['_LISTTRANSFERSREQUEST_METADATAENTRY']._serialized_options = b'8\001'
+  _globals['_LISTACCOUNTSREQUEST_METADATAENTRY']._loaded_options = None
+  _globals['_LISTACCOUNTSREQUEST_METADATAENTRY']._serialized_options = b'8\001'
   _globals['_LISTTRANSFERSREQUEST']._serialized_start=182
-  _globals['_LISTTRANSFERSREQUEST']._serialized_end=724
-  _globals['_LISTTRANSFERSRESPONSE']._serialized_start=727
-  _globals['_LISTTRANSFERSRESPONSE']._serialized_end=910
-  _globals['_LISTACCOUNTSREQUEST']._serialized_start=913
-  _globals['_LISTACCOUNTSREQUEST']._serialized_end=1164
-  _globals['_LISTACCOUNTSRESPONSE']._serialized_start=1166
-  _globals['_LISTACCOUNTSRESPONSE']._serialized_end=1281
+  _globals['_LISTTRANSFERSREQUEST']._serialized_end=845
+  _globals['_LISTTRANSFERSREQUEST_METADATAENTRY']._serialized_start=798
+  _globals['_LISTTRANSFERSREQUEST_METADATAENTRY']._serialized_end=845
+  _globals['_LISTTRANSFERSRESPONSE']._serialized_start=848
+  _globals['_LISTTRANSFERSRESPONSE']._serialized_end=1031
+  _globals['_LISTACCOUNTSREQUEST']._serialized_start=1034
+  _globals['_LISTACCOUNTSREQUEST']._serialized_end=1405
+  _globals['_LISTACCOUNTSREQUEST_METADATAENTRY']._serialized_start=798
+  _globals['_LISTACCOUNTSREQUEST_METADATAENTRY']._serialized_end=845
+  _globals['_LISTACCOUNTSRESPONSE']._serialized_start=1407
+  _globals['_LISTACCOUNTSRESPONSE']._serialized_end=1522
 # @@protoc_insertion_point(module_scope)

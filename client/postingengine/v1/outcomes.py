@@ -40,7 +40,7 @@ class Outcome(IntEnum):
     ID_REUSED_WITH_DIFFERENT_CODE = 18
     """The id was already used for a request with a different code."""
     ID_REUSED_WITH_DIFFERENT_REFERENCE = 19
-    """The id was already used for a request with a different reference or description."""
+    """The id was already used for a request with a different reference or description, or different metadata."""
     ID_REUSED_WITH_DIFFERENT_EFFECTIVE_AT = 20
     """The id was already used for a transfer with a different effective_at."""
     ID_REUSED_WITH_DIFFERENT_CHAIN = 21

@@ -163,8 +163,8 @@ class PostingServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def UpdateAccounts(self, request, context):
-        """Changes the limits or name of accounts, or freezes, unfreezes or closes them. Returns one result per update, in
-        order. A retry with the same update ids is safe.
+        """Changes the limits, name, description or metadata of accounts, or freezes, unfreezes or closes them. Returns one
+        result per update, in order. A retry with the same update ids is safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -249,14 +249,14 @@ class PostingServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListTransfers(self, request, context):
-        """Finds transfers by account, by reference, or by code and time.
+        """Finds transfers by account, by reference, by metadata, or by code and time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListAccounts(self, request, context):
-        """Finds accounts by ledger, code, reference or name.
+        """Finds accounts by ledger, code, reference, name or metadata.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -1,5 +1,6 @@
 from postingengine.v1 import transfer_pb2 as _transfer_pb2
 from postingengine.v1 import types_pb2 as _types_pb2
+from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -18,7 +19,14 @@ ENTRY_SIDE_DEBIT: EntrySide
 ENTRY_SIDE_CREDIT: EntrySide
 
 class Entry(_message.Message):
-    __slots__ = ("transfer_id", "kind", "side", "amount", "running_balance", "counter_account", "ledger", "code", "reference", "followed", "timestamp", "effective_at", "group", "position", "reference_text", "description", "reference_inherited")
+    __slots__ = ("transfer_id", "kind", "side", "amount", "running_balance", "counter_account", "ledger", "code", "reference", "followed", "timestamp", "effective_at", "group", "position", "reference_text", "description", "reference_inherited", "metadata")
+    class MetadataEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     TRANSFER_ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     SIDE_FIELD_NUMBER: _ClassVar[int]
@@ -36,6 +44,7 @@ class Entry(_message.Message):
     REFERENCE_TEXT_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     REFERENCE_INHERITED_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
     transfer_id: bytes
     kind: _transfer_pb2.TransferKind
     side: EntrySide
@@ -53,7 +62,8 @@ class Entry(_message.Message):
     reference_text: str
     description: str
     reference_inherited: bool
-    def __init__(self, transfer_id: _Optional[bytes] = ..., kind: _Optional[_Union[_transfer_pb2.TransferKind, str]] = ..., side: _Optional[_Union[EntrySide, str]] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., running_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., counter_account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[bytes] = ..., followed: _Optional[bytes] = ..., timestamp: _Optional[int] = ..., effective_at: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., reference_inherited: _Optional[bool] = ...) -> None: ...
+    metadata: _containers.ScalarMap[str, str]
+    def __init__(self, transfer_id: _Optional[bytes] = ..., kind: _Optional[_Union[_transfer_pb2.TransferKind, str]] = ..., side: _Optional[_Union[EntrySide, str]] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., running_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., counter_account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., reference: _Optional[bytes] = ..., followed: _Optional[bytes] = ..., timestamp: _Optional[int] = ..., effective_at: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., reference_inherited: _Optional[bool] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class PostedBalance(_message.Message):
     __slots__ = ("debits_posted", "credits_posted", "balance", "debits_reserved", "credits_reserved")

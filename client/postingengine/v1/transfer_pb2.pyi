@@ -69,7 +69,14 @@ RESERVATION_STATE_RELEASED: ReservationState
 RESERVATION_STATE_EXPIRED: ReservationState
 
 class Transfer(_message.Message):
-    __slots__ = ("id", "debit_account", "credit_account", "amount", "ledger", "kind", "flags", "followed", "reference", "code", "timeout_s", "effective_at", "reference_text", "description")
+    __slots__ = ("id", "debit_account", "credit_account", "amount", "ledger", "kind", "flags", "followed", "reference", "code", "timeout_s", "effective_at", "reference_text", "description", "metadata")
+    class MetadataEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     DEBIT_ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     CREDIT_ACCOUNT_FIELD_NUMBER: _ClassVar[int]
@@ -84,6 +91,7 @@ class Transfer(_message.Message):
     EFFECTIVE_AT_FIELD_NUMBER: _ClassVar[int]
     REFERENCE_TEXT_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     debit_account: bytes
     credit_account: bytes
@@ -98,19 +106,31 @@ class Transfer(_message.Message):
     effective_at: int
     reference_text: str
     description: str
-    def __init__(self, id: _Optional[bytes] = ..., debit_account: _Optional[bytes] = ..., credit_account: _Optional[bytes] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., ledger: _Optional[int] = ..., kind: _Optional[_Union[TransferKind, str]] = ..., flags: _Optional[_Iterable[_Union[TransferFlag, str]]] = ..., followed: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., timeout_s: _Optional[int] = ..., effective_at: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ...) -> None: ...
+    metadata: _containers.ScalarMap[str, str]
+    def __init__(self, id: _Optional[bytes] = ..., debit_account: _Optional[bytes] = ..., credit_account: _Optional[bytes] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., ledger: _Optional[int] = ..., kind: _Optional[_Union[TransferKind, str]] = ..., flags: _Optional[_Iterable[_Union[TransferFlag, str]]] = ..., followed: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., timeout_s: _Optional[int] = ..., effective_at: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class PackedText(_message.Message):
-    __slots__ = ("key", "reference", "reference_text", "description")
+    __slots__ = ("key", "reference", "reference_text", "description", "metadata", "metadata_key")
+    class MetadataEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     KEY_FIELD_NUMBER: _ClassVar[int]
     REFERENCE_FIELD_NUMBER: _ClassVar[int]
     REFERENCE_TEXT_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
+    METADATA_KEY_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     reference: bytes
     reference_text: str
     description: str
-    def __init__(self, key: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ...) -> None: ...
+    metadata: _containers.ScalarMap[str, str]
+    metadata_key: bytes
+    def __init__(self, key: _Optional[bytes] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., metadata_key: _Optional[bytes] = ...) -> None: ...
 
 class TransferResult(_message.Message):
     __slots__ = ("outcome", "fault", "replayed", "in_flight", "timestamp", "group", "position", "moved", "balances")
