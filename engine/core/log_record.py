@@ -56,6 +56,9 @@ The format version also selects the rules, so that a record has the same outcome
     account, refuses no lower overdraft, and balances no side without a limit (`engine.core.kernel.marks`).
 13. Used only for CLAIMS records (`engine.core.id_claims`), and in place of version 10. A participant that coordinates
     all originals of an outdated resolved plan stores no refusal (`engine.core.cross_group.resolved_plan`).
+14. Used only for records with a balancing leg of a chain or a balancing reservation, which earlier leaders reject
+    (`engine.core.variable_legs`), and for STEPS records that prepare a chain. A participant relies on the amount that a
+    leg returns from a reservation only if a later leg can use it (`engine.core.kernel.prepare`).
 """
 
 import struct
@@ -82,8 +85,9 @@ RULES_10: Final = 10
 RULES_11: Final = 11
 RULES_12: Final = 12
 RULES_13: Final = 13
+RULES_14: Final = 14
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
-READABLE_VERSIONS: Final = range(1, RULES_13 + 1)
+READABLE_VERSIONS: Final = range(1, RULES_14 + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")

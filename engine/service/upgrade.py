@@ -4,7 +4,12 @@ import asyncio
 import logging
 from typing import Final
 
-from engine.replication.interface import LIMITS_FORMAT_LEVEL, RESOLVED_PLANS_FORMAT_LEVEL, RUNS_FORMAT_LEVEL
+from engine.replication.interface import (
+    LIMITS_FORMAT_LEVEL,
+    RESOLVED_PLANS_FORMAT_LEVEL,
+    RUNS_FORMAT_LEVEL,
+    VARIABLE_LEGS_FORMAT_LEVEL,
+)
 from engine.rpc.faults import Fault, Reason, invalid, refused
 from engine.service.replica import Replica
 
@@ -55,6 +60,15 @@ def runs_upgrade_fault(replica: Replica) -> Fault | None:
     if asyncio.get_running_loop().time() < replica.outdated_backup_until_s:
         return refused(Reason.CALL_UNKNOWN, OUTDATED_BACKUP_MESSAGE)
     return upgrade_fault(replica, "runs of plain posts", RUNS_FORMAT_LEVEL)
+
+
+def variable_legs_upgrade_fault(replica: Replica) -> Fault | None:
+    """Return a fault that rejects balancing legs and reservations while a replica could not apply them, or else None.
+
+    The fault calls the request invalid, so that the router sends the other steps of a shared request again separately.
+    """
+    fault = upgrade_fault(replica, "balancing legs and reservations", VARIABLE_LEGS_FORMAT_LEVEL)
+    return None if fault is None else invalid(Reason.STEPS_UNREADABLE, fault.message)
 
 
 def resolved_plans_upgrade_fault(replica: Replica) -> Fault | None:
