@@ -41,6 +41,7 @@ from postingengine.faults import (
 from postingengine.finding import AccountSearch, Search, TransferPage
 from postingengine.history import Step, TransferEvent, TransferHistory
 from postingengine.ids import Id, IdBytes, as_id, id_of_name, new_id
+from postingengine.metadata import Metadata
 from postingengine.reading import Consistency
 from postingengine.refunds import refund_in_proportion
 from postingengine.results import BatchResults, Result
@@ -93,6 +94,7 @@ __all__ = [
     "Ledger",
     "Left",
     "Limits",
+    "Metadata",
     "NotAdmitted",
     "NotAllowed",
     "NotFound",

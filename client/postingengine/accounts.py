@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from postingengine.amounts import AMOUNT_MAX, Amount, LedgerName, minor_units, whole_units
 from postingengine.faults import InvalidItem, invalid
 from postingengine.ids import NO_ID, Id, IdBytes, new_returned_id
+from postingengine.metadata import NO_METADATA, Metadata
 from postingengine.shared import Extended, accept_older_pickles
 from postingengine.texts import Reference
 from postingengine.v1.outcomes import Outcome
@@ -112,6 +113,8 @@ class Account:
     limits_time_zone: str = ""
     """The zone whose calendar days and months the limits count, such as "Europe/Berlin", or "business" for business
     days. The default is the zone of the cluster's calendar, or "business" if no calendar was ever set."""
+    metadata: Mapping[str, str] = field(default=NO_METADATA, hash=False)
+    """Your own searchable pairs of strings, with the limits of `Transfer.metadata`."""
 
 
 @accept_older_pickles
@@ -152,6 +155,10 @@ class AccountUpdate:
 
     Empty keeps the current zone. A change keeps the amounts already counted for the current day and month.
     """
+    description: str | None = None
+    """The new description, or None to keep the current description."""
+    metadata: Mapping[str, str] | None = field(default=None, hash=False)
+    """The new metadata, which replaces all current pairs, or None to keep them. An empty mapping removes them."""
 
 
 class ReadPoint(NamedTuple):
@@ -231,7 +238,7 @@ class AccountState(Extended, _AccountState):
     """An account's settings and balance at the time of a read."""
 
     description: str = ""
-    """Free text given at creation. Not a tuple field, because programs unpack the tuple."""
+    """Free text for people to read. Not a tuple field, because programs unpack the tuple."""
     name: str = ""
     """The account's display name."""
     kept_by: str = ""
@@ -245,6 +252,8 @@ class AccountState(Extended, _AccountState):
 
     Empty if the account has no limits.
     """
+    metadata: Metadata = NO_METADATA
+    """The account's current metadata."""
 
     def changed(self, **changes: Any) -> AccountUpdate:
         """Build an `AccountUpdate` that changes only the given fields, such as `state.changed(frozen=True)`."""

@@ -35,6 +35,7 @@ from postingengine.messages import (
     stored_transfer,
     update_message,
 )
+from postingengine.metadata import NO_METADATA, contains_pairs
 from postingengine.posting import Posting
 from postingengine.reading import PAGE_ENTRIES, ClientReader, Consistency, Freshness
 from postingengine.results import BatchResults, Result, results_of_chain
@@ -199,6 +200,7 @@ class AsyncClient(Posting):
         code: int = 0,
         reference: Reference = NO_ID,
         description: str = "",
+        metadata: Mapping[str, str] = NO_METADATA,
         timeout_s: float | None = None,
     ) -> Result:
         """Move all or part of an earlier POST or COMMIT back, and return the `Result` of the reversal.
@@ -206,7 +208,7 @@ class AsyncClient(Posting):
         - `transfer`: the id of the original transfer.
         - `debit`, `credit`, `ledger`: the same values as in the original, not swapped. Omitted values are looked up.
         - `amount`: the amount to move back. The default is everything that has not been reversed yet.
-        - `id`, `code`, `reference`, `description`: the reversal's own fields, as in `post`.
+        - `id`, `code`, `reference`, `description`, `metadata`: the reversal's own fields, as in `post`.
 
         Raises `NotFound` if the lookup finds no such transfer. Raises `Fault` if several transfers share the id and the
         arguments do not select one, or if there is no outcome. A retry is safe only with the same `id`.
@@ -221,7 +223,9 @@ class AsyncClient(Posting):
             debit = original.debit if debit is None else debit
             credit = original.credit if credit is None else credit
             ledger = original.ledger if ledger is None else ledger
-        reversal = follower(Kind.REVERSE, transfer, debit, credit, amount, ledger, id, code, reference, description)
+        reversal = follower(
+            Kind.REVERSE, transfer, debit, credit, amount, ledger, id, code, reference, description, metadata=metadata
+        )
         return await self.post_transfer(reversal, timeout_s=deadline_s - self._get_loop_state().loop.time())
 
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
@@ -272,8 +276,8 @@ class AsyncClient(Posting):
     ) -> BatchResults:
         """Apply up to 8190 account updates, and return one `Result` or `Fault` per update, in order.
 
-        An update can change limits or the name, and can freeze, unfreeze or close the account. Raises as `post_batch`.
-        A retry with the same `AccountUpdate` objects is safe, because each has its own id.
+        An update can change the limits, name, description or metadata, and can freeze, unfreeze or close the account.
+        Raises as `post_batch`. A retry with the same `AccountUpdate` objects is safe, because each has its own id.
         """
         until_s = self._deadline_s(timeout_s)
         messages = each(update_message, *await self._resolve_items(updates, until_s))
@@ -478,8 +482,11 @@ class AsyncClient(Posting):
         reads, deadline_of = self._get_loop_state().reads, partial(self._deadline_s, timeout_s)
         request = transfers_request(search, await self._resolve_ledger(search.get("ledger", 0), timeout_s))
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
+        wanted_pairs = dict(request.metadata)
         async for page in reads.pages(wire.LIST_TRANSFERS, request, ListTransfersResponse, deadline_of, cursor):
-            transfers = TransferPage(map(stored_transfer, page.transfers), tuple(map(read_point, page.read_at)))
+            # An engine without metadata ignores that filter.
+            matches = [item for item in page.transfers if contains_pairs(item.transfer.metadata, wanted_pairs)]
+            transfers = TransferPage(map(stored_transfer, matches), tuple(map(read_point, page.read_at)))
             transfers.next_cursor = page.next_page_token
             yield transfers
 
@@ -487,10 +494,11 @@ class AsyncClient(Posting):
         transfer_pages,
         "find_transfers",
         """Iterate over transfers in booking order, with their current state. A search needs `account`, `reference`,
-        `codes` or a time range.
+        `metadata`, `codes` or a time range.
 
         - `account`: only transfers with this account on either side.
         - `reference`: only transfers that have this reference, or inherit it from their original transfer.
+        - `metadata`: only transfers whose own metadata contains all of these pairs.
         - `ledger`, `kinds`, `codes`: only transfers with these values.
         - `side`: only debits or only credits of `account`.
         - `from_time`, `to_time`: the booking time, inclusive and exclusive.
@@ -518,16 +526,18 @@ class AsyncClient(Posting):
             states = await reads.decode_accounts(page.accounts, deadline_of())
             # A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
             matches = (state for state in states if state is not None and (state.name or not request.name))
+            matches = (state for state in matches if contains_pairs(state.metadata, request.metadata))
             yield Page(matches, page.next_page_token)
 
     find_accounts = flatten_pages(
         account_pages,
         "find_accounts",
-        """Iterate over the accounts that match `ledger`, `codes`, `reference` and `name`, with their balances.
+        """Iterate over the accounts that match `ledger`, `codes`, `reference`, `name` and `metadata`.
 
         `name` ignores case and accents. It matches by prefix if it ends in an asterisk, and any word if it starts with
         one. `with_kept` includes the accounts that programs own for their own bookkeeping. `consistency` says how up to
-        date the results must be. Pages of `page_accounts` are fetched on demand.
+        date the results must be. `metadata` holds pairs that an account must all have. The accounts come with their
+        balances, and pages of `page_accounts` are fetched on demand.
         """,
     )
 

@@ -15,6 +15,7 @@ from postingengine.amounts import unsigned
 from postingengine.faults import invalid
 from postingengine.ids import IdBytes
 from postingengine.messages import limits_of
+from postingengine.metadata import NO_METADATA, Metadata, decode_metadata
 from postingengine.results import OUTCOMES, TOOK_EFFECT_MAX
 from postingengine.shared import Extended
 from postingengine.texts import reference_told
@@ -154,6 +155,12 @@ class Event(Extended, _Event):
     """For an account event, the debit velocity limits that it sets, in minor units. `NO_LIMIT` removes a limit."""
     credit_limits: Limits | None = None
     """For an account event, the credit velocity limits that it sets, in minor units. `NO_LIMIT` removes a limit."""
+    metadata: Metadata = NO_METADATA
+    """The metadata of the transfer or of the new account. For UPDATE_ACCOUNT, see `replaces_metadata`."""
+    replaces_metadata: bool = False
+    """For UPDATE_ACCOUNT, whether the account's metadata is replaced with `metadata`, which may be empty."""
+    new_description: str | None = None
+    """For UPDATE_ACCOUNT, the account's new description, or None if the update keeps the description."""
 
     __repr__ = _Event.__repr__
 
@@ -300,6 +307,12 @@ class EventBatch:
                 event = event._replace(
                     reference=reference_told(reference, event_texts.reference_text), description=event_texts.description
                 )
+                if event_texts.metadata:
+                    event.metadata = decode_metadata(event_texts.metadata)
+                if event_texts.replaces_metadata:
+                    event.replaces_metadata = True
+                if event_texts.HasField("new_description"):
+                    event.new_description = event_texts.new_description
             event.before = places_before
             if limits and index in limits:
                 event_limits = limits[index]

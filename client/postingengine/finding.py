@@ -1,12 +1,13 @@
 """Search criteria for transfers and accounts, and their conversion to requests."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, Literal, TypedDict
 
 from postingengine.amounts import AMOUNT_MAX, LedgerName, uint128
 from postingengine.faults import invalid
 from postingengine.ids import NO_ID, Id, as_id
 from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
+from postingengine.metadata import NO_METADATA, check_metadata
 from postingengine.reading import Freshness
 from postingengine.statements import Listed, Page, Side, StoredTransfer
 from postingengine.texts import REFERENCE_BYTES_MAX, Reference, checked, reference_of
@@ -19,13 +20,15 @@ PAGE_ITEMS: Final = 1000
 class Search(TypedDict, total=False):
     """Keyword arguments of `find_transfers`. All given filters apply.
 
-    One of `account`, `reference`, `codes`, `from_time` and `to_time` is required.
+    One of `account`, `reference`, `metadata`, `codes`, `from_time` and `to_time` is required.
     """
 
     account: Id
     """Only transfers with this account on either side."""
     reference: Reference
     """Only transfers with this reference, and their commits, releases and reversals that have none of their own."""
+    metadata: Mapping[str, str]
+    """Only transfers whose own metadata contains all of these pairs."""
     ledger: LedgerName
     """Only results in this ledger."""
     side: Side
@@ -65,6 +68,8 @@ class AccountSearch(TypedDict, total=False):
     """Only accounts with this reference."""
     name: str
     """The account name, ignoring case and accents. "zo*" matches a prefix, and "*lee" any word of a name."""
+    metadata: Mapping[str, str]
+    """Only accounts whose current metadata contains all of these pairs."""
     with_kept: bool
     """Whether to include the accounts that programs own for their own bookkeeping (see `Account.kept_by`)."""
     page_accounts: int
@@ -89,6 +94,7 @@ def accounts_request(search: AccountSearch, ledger: int) -> ListAccountsRequest:
         reference=_reference_filter(search.get("reference")),
         reference_text=_reference_text(search.get("reference")),
         name=search.get("name", ""),
+        metadata=check_metadata(search.get("metadata", NO_METADATA)),
         with_kept=search.get("with_kept", False),
         page_size=search.get("page_accounts", PAGE_ITEMS),
     )
@@ -103,6 +109,7 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
         reference=_reference_filter(search.get("reference")),
         reference_text=_reference_text(search.get("reference")),
         ledger=whole(ledger, "ledger", LEDGER_MAX),
+        metadata=check_metadata(search.get("metadata", NO_METADATA)),
         kinds=[f"TRANSFER_KIND_{Kind(kind).name}" for kind in search.get("kinds", ())],
         codes=[whole(code, "codes", CODE_MAX) for code in search.get("codes", ())],
         from_time=time_ns(search.get("from_time", 0), "from_time"),

@@ -18,6 +18,7 @@ from postingengine.accounts import (
 from postingengine.amounts import signed, uint128, unsigned
 from postingengine.faults import Told, told_by, wrong_type
 from postingengine.ids import NO_ID, IdBytes, NameId, as_id
+from postingengine.metadata import check_metadata, decode_metadata
 from postingengine.results import NO_POSITION, OUTCOMES, PACKED_RESULT, REPLAYED, TOOK_EFFECT_MAX
 from postingengine.sending.bulk import AttemptResults
 from postingengine.statements import ChainState, Entry, PostedBalance, ReservationState, Side, StoredTransfer
@@ -60,11 +61,13 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
         debit_limits=_limits_message(account.debit_limits),
         credit_limits=_limits_message(account.credit_limits),
         limits_time_zone=checked(account.limits_time_zone, "limits_time_zone", ZONE_BYTES_MAX),
+        metadata=check_metadata(account.metadata),
     )
 
 
 def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.AccountUpdate:
     """Encode an account update. Raise `InvalidItem` for an invalid field."""
+    description = update.description
     return account_pb2.AccountUpdate(
         id=as_id(update.id),
         account=as_id(update.account, "account"),
@@ -79,6 +82,9 @@ def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.A
         debit_limits=_limits_message(update.debit_limits),
         credit_limits=_limits_message(update.credit_limits),
         limits_time_zone=checked(update.limits_time_zone, "limits_time_zone", ZONE_BYTES_MAX),
+        description=None if description is None else checked(description, "description", DESCRIPTION_BYTES_MAX),
+        metadata=None if update.metadata is None else check_metadata(update.metadata),
+        clear_metadata=update.metadata is not None and not update.metadata,
     )
 
 
@@ -124,6 +130,24 @@ def ignored_limits(asked: account_pb2.Account | account_pb2.AccountUpdate, resul
     return (ignores_zone or (names_any and not result.knows_limits)) and 1 <= result.outcome <= TOOK_EFFECT_MAX
 
 
+METADATA_IGNORED: Final = (
+    "the engine runs a version without metadata and updates of descriptions, and applied this request without them: "
+    "upgrade it, then set them with an account update"
+)
+
+
+def _ignored_metadata(
+    request: account_pb2.Account | account_pb2.AccountUpdate, result: account_pb2.AccountResult
+) -> bool:
+    """Return whether an older engine applied a request but ignored its metadata or its new description."""
+    if result.knows_metadata or not 1 <= result.outcome <= TOOK_EFFECT_MAX:
+        return False
+    is_update = isinstance(request, account_pb2.AccountUpdate) and (
+        request.clear_metadata or request.HasField("description")
+    )
+    return is_update or bool(request.metadata)
+
+
 def account_answers(
     asked: Iterable[account_pb2.Account | account_pb2.AccountUpdate],
     results: Iterable[account_pb2.AccountResult],
@@ -140,6 +164,8 @@ def account_answers(
         elif ignored_limits(request, result):
             # The outcome is not reported as unknown, because a retry with the same id cannot help.
             statuses[index] = Told(grpc.StatusCode.UNIMPLEMENTED, LIMITS_IGNORED, "LIMITS_IGNORED", "no")
+        elif _ignored_metadata(request, result):
+            statuses[index] = Told(grpc.StatusCode.UNIMPLEMENTED, METADATA_IGNORED, "METADATA_IGNORED", "no")
         position = result.position if result.HasField("position") else NO_POSITION
         flags = REPLAYED if result.replayed else 0
         outcome = 0 if index in statuses else result.outcome
@@ -194,6 +220,8 @@ def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, s
         account.name,
         account.kept_by,
     )
+    if account.metadata:
+        decoded_account.metadata = decode_metadata(account.metadata)
     if account.limits_time_zone:
         decoded_account.limits_time_zone = account.limits_time_zone
     if account.HasField("debit_limits"):
@@ -227,6 +255,8 @@ def entry_of(entry: statement_pb2.Entry, scale: int) -> Entry:
         scale,
     )
     decoded_entry.description = entry.description
+    if entry.metadata:
+        decoded_entry.metadata = decode_metadata(entry.metadata)
     if entry.reference_inherited:
         decoded_entry.reference_inherited = True
     return decoded_entry
@@ -260,6 +290,7 @@ def transfer_of(message: transfer_pb2.Transfer) -> Transfer:
         message.timeout_s,
         message.effective_at,
         message.description,
+        decode_metadata(message.metadata),
     )
 
 

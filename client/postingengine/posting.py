@@ -5,7 +5,7 @@
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
@@ -13,6 +13,7 @@ from postingengine.accounts import Account, AccountUpdate, Limits
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.faults import InvalidItem, wrong_type
 from postingengine.ids import NO_ID, Id, new_id_bytes, new_returned_id
+from postingengine.metadata import NO_METADATA
 from postingengine.results import Reserved, Result
 from postingengine.texts import Reference
 from postingengine.transfers import Flag, Kind, Time, Transfer, chain_records, follower, pack, require_chain_end
@@ -50,6 +51,7 @@ class Posting(ABC):
         code: int = 0,
         reference: Reference = NO_ID,
         description: str = "",
+        metadata: Mapping[str, str] = NO_METADATA,
         effective_at: Time = 0,
         flags: Flag = Flag.NONE,
         timeout_s: float | None = None,
@@ -63,6 +65,7 @@ class Posting(ABC):
         - `code`: your category or reason, 0 to 65535.
         - `reference`: a searchable business key, either an id or a text of up to 64 bytes.
         - `description`: one line of up to 256 bytes for people to read.
+        - `metadata`: your own searchable pairs of strings, such as `{"order": "17"}`. A retry must repeat them.
         - `effective_at`: the value date. The default is the booking time.
         - `flags`: see `Flag`. LINKED is not allowed here; use `post_chain`.
         - `timeout_s`: the time limit of this call, including retries.
@@ -91,6 +94,7 @@ class Posting(ABC):
             0,
             effective_at,
             description,
+            metadata,
         )
         require_chain_end(record, 0)
         return await self._post_single(record, deadline_s)
@@ -133,6 +137,7 @@ class Posting(ABC):
         code: int = 0,
         reference: Reference = NO_ID,
         description: str = "",
+        metadata: Mapping[str, str] = NO_METADATA,
         effective_at: Time = 0,
         flags: Flag = Flag.NONE,
         timeout_s: float | None = None,
@@ -159,6 +164,7 @@ class Posting(ABC):
             expires_after_s,
             effective_at,
             description,
+            metadata,
         )
         return await self.post_transfer(transfer, timeout_s=timeout_s)
 
@@ -175,6 +181,7 @@ class Posting(ABC):
         code: int = 0,
         reference: Reference = NO_ID,
         description: str = "",
+        metadata: Mapping[str, str] = NO_METADATA,
         timeout_s: float | None = None,
     ) -> Result:
         """Post all or part of a reservation, such as a card capture, and return the `Result`.
@@ -189,7 +196,18 @@ class Posting(ABC):
         """
         flags = Flag.KEEP_REST if keep_rest else Flag.NONE
         commit = follower(
-            Kind.COMMIT, reservation, debit, credit, amount, ledger, id, code, reference, description, flags
+            Kind.COMMIT,
+            reservation,
+            debit,
+            credit,
+            amount,
+            ledger,
+            id,
+            code,
+            reference,
+            description,
+            flags,
+            metadata=metadata,
         )
         return await self.post_transfer(commit, timeout_s=timeout_s)
 
@@ -204,6 +222,7 @@ class Posting(ABC):
         code: int = 0,
         reference: Reference = NO_ID,
         description: str = "",
+        metadata: Mapping[str, str] = NO_METADATA,
         timeout_s: float | None = None,
     ) -> Result:
         """Cancel a reservation, making its remaining amount available again, and return the `Result`.
@@ -212,7 +231,9 @@ class Posting(ABC):
         key. The other arguments and the errors are those of `post`. A retry with the same `id` returns the original
         outcome.
         """
-        release = follower(Kind.RELEASE, reservation, debit, credit, 0, ledger, id, code, reference, description)
+        release = follower(
+            Kind.RELEASE, reservation, debit, credit, 0, ledger, id, code, reference, description, metadata=metadata
+        )
         return await self.post_transfer(release, timeout_s=timeout_s)
 
     async def _resolve_items(

@@ -9,6 +9,7 @@ from typing import NamedTuple, TypeVar
 from postingengine.accounts import ReadPoint
 from postingengine.amounts import whole_units
 from postingengine.ids import IdBytes
+from postingengine.metadata import NO_METADATA, Metadata
 from postingengine.shared import Extended
 from postingengine.transfers import Kind, Transfer
 from postingengine.v1.outcomes import Outcome
@@ -107,6 +108,8 @@ class Entry(Extended, _Entry):
     """The transfer's description. Not a tuple field, because programs unpack the tuple."""
     reference_inherited: bool = False
     """Whether `reference` comes from the original transfer, because this commit or reversal has none of its own."""
+    metadata: Metadata = NO_METADATA
+    """The transfer's metadata."""
 
     @property
     def booked_at(self) -> datetime:

@@ -1,17 +1,20 @@
-"""Validates and encodes the descriptions and text references of transfers and accounts.
+"""Validates and encodes the descriptions, text references and metadata of transfers and accounts.
 
 A packed record has only 16 bytes for its reference, so it stores a hash in place of these strings. The hash is a
 version 8 UUID (RFC 9562) made from the first 16 bytes of a SHA-256. It never changes, so a retry with the same
-description and reference produces an identical record.
+description, reference and metadata produces an identical record.
 """
 
 import hashlib
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, TypeAlias
 
 from postingengine.faults import invalid, wrong_type
 from postingengine.ids import NO_ID, Id, IdBytes, as_id, custom
+from postingengine.metadata import NO_METADATA, check_metadata, encode_pairs
+from postingengine.text_rules import FORBIDDEN_CATEGORIES
+from postingengine.text_rules import fault_in as fault_in  # noqa: PLC0414 - released programs import it from here
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.v1.transfer_pb2 import PackedText
 
@@ -24,11 +27,10 @@ NAME_BYTES_MAX: Final = 256
 KEPT_BY_BYTES_MAX: Final = 64
 _REFERENCE_HASH_PREFIX: Final = b"posting-engine reference\0"
 _DESCRIPTION_HASH_PREFIX: Final = b"posting-engine description\0"
+_METADATA_HASH_PREFIX: Final = b"posting-engine metadata\0"
+METADATA_TEXT_KIND: Final = 4
+"""The type byte of a stored text that holds the metadata of a transfer or of a new account."""
 _ELLIPSIS: Final = "…"
-_FORBIDDEN_CATEGORIES: Final = frozenset(("Cc", "Zl", "Zp"))
-"""Unicode categories of control characters and line separators, which descriptions, names and references must not
-contain.
-"""
 
 
 def reference_of(text: str) -> bytes:
@@ -44,25 +46,14 @@ def described(reference: bytes, description: str) -> bytes:
     return custom(hashlib.sha256(_DESCRIPTION_HASH_PREFIX + reference + description.encode()).digest())
 
 
-def fault_in(text: str, field: str, bytes_max: int) -> str | None:
-    """Return an error message if a description, name or reference is too long or has invalid characters, or None if it
-    is valid.
-    """
-    try:
-        size = len(text.encode())
-    except UnicodeEncodeError as error:
-        return f"{field} has an unpaired surrogate at index {error.start}, which UTF-8 cannot encode: remove it"
-    if size > bytes_max:
-        return f"{field} has {size} bytes as UTF-8, more than {bytes_max}: shorten it"
-    if text.isprintable():
-        return None
-    for index, character in enumerate(text):
-        if unicodedata.category(character) in _FORBIDDEN_CATEGORIES:
-            return (
-                f"{field} has the control character {character!r} at index {index}: replace it with a space, or "
-                "remove it"
-            )
-    return None
+def encode_metadata_text(kind: int, reference: bytes, description: str, metadata: Mapping[str, str]) -> bytes:
+    """Encode a 16-byte reference, a description and valid metadata as the engine stores them."""
+    return bytes((kind,)) + reference + "\0".join((description, *encode_pairs(metadata))).encode()
+
+
+def compute_metadata_key(encoded_text: bytes) -> bytes:
+    """Return the 16-byte hash that stands in for the result of `encode_metadata_text`."""
+    return custom(hashlib.sha256(_METADATA_HASH_PREFIX + encoded_text).digest())
 
 
 def fitted(text: str, bytes_max: int = DESCRIPTION_BYTES_MAX) -> str:
@@ -71,7 +62,7 @@ def fitted(text: str, bytes_max: int = DESCRIPTION_BYTES_MAX) -> str:
     """
     line = " ".join(
         "".join(
-            " " if unicodedata.category(character) in _FORBIDDEN_CATEGORIES else character for character in text
+            " " if unicodedata.category(character) in FORBIDDEN_CATEGORIES else character for character in text
         ).split()
     )
     data = line.encode(errors="replace")
@@ -155,15 +146,22 @@ def reference_fields(reference: Reference) -> tuple[bytes, str]:
     return b"" if id_bytes == NO_ID else id_bytes, ""
 
 
-def with_texts(reference: Reference, description: str) -> tuple[bytes, bytes]:
-    """Return the 16 bytes for a transfer record's reference field, and the serialized description and text reference
-    that those bytes stand in for.
+def with_texts(
+    reference: Reference, description: str, metadata: Mapping[str, str] = NO_METADATA
+) -> tuple[bytes, bytes]:
+    """Return the 16 bytes for a transfer record's reference field, and the serialized texts that they stand in for.
 
-    Raises `InvalidItem` if the reference or description is invalid.
+    Raises `InvalidItem` if the reference, the description or the metadata is invalid.
     """
     id_bytes, text = reference_fields(reference)
     checked(description, "description", DESCRIPTION_BYTES_MAX)
     key = reference_of(text) if text else id_bytes or NO_ID
+    if metadata is not NO_METADATA and check_metadata(metadata):
+        key = compute_metadata_key(encode_metadata_text(METADATA_TEXT_KIND, key, description, metadata))
+        packed_text = PackedText(
+            metadata_key=key, reference=id_bytes, reference_text=text, description=description, metadata=metadata
+        )
+        return key, PostTransfersRequest(texts=[packed_text]).SerializeToString()
     if description:
         key = described(key, description)
     if key in (id_bytes, NO_ID):

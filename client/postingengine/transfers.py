@@ -2,7 +2,7 @@
 
 import struct
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from enum import IntEnum, IntFlag
@@ -11,6 +11,7 @@ from typing import Final, SupportsIndex, TypeAlias
 from postingengine.amounts import AMOUNT_ALL, AMOUNT_MAX, Amount, LedgerName
 from postingengine.faults import InvalidItem, each, invalid, wrong_type
 from postingengine.ids import NO_ID, Id, as_id, new_returned_id
+from postingengine.metadata import NO_METADATA
 from postingengine.shared import accept_older_pickles
 from postingengine.texts import Record, Reference, is_text, with_texts
 
@@ -124,6 +125,8 @@ class Transfer:
     """The value date; 0 means the booking time."""
     description: str = ""
     """Free text such as payee and purpose: one line of up to 256 bytes."""
+    metadata: Mapping[str, str] = field(default=NO_METADATA, hash=False)
+    """Your own searchable pairs of strings, such as `{"order": "17"}`: up to 20 pairs and 1024 bytes in all."""
 
     def commit(self, amount: Amount = AMOUNT_ALL, *, keep_rest: bool = False, id: Id | None = None) -> "Transfer":
         """Build a COMMIT of this reservation for `amount`, by default all that remains. Nothing is posted yet.
@@ -173,12 +176,13 @@ def follower(
     reference: Reference,
     description: str,
     flags: Flag = Flag.NONE,
+    *,
+    metadata: Mapping[str, str] = NO_METADATA,
 ) -> Transfer:
     """Build a dependent transfer (COMMIT, RELEASE or REVERSE) of the original transfer `followed`."""
     transfer_id = new_returned_id() if id is None else id
-    return Transfer(
-        debit, credit, amount, ledger, kind, transfer_id, flags, followed, reference, code, description=description
-    )
+    fields = (debit, credit, amount, ledger, kind, transfer_id, flags, followed, reference, code)
+    return Transfer(*fields, description=description, metadata=metadata)
 
 
 def pack_transfer(transfer: Transfer, minor: int) -> bytes:
@@ -200,6 +204,7 @@ def pack_transfer(transfer: Transfer, minor: int) -> bytes:
         transfer.expires_after_s,
         transfer.effective_at,
         transfer.description,
+        transfer.metadata,
     )
 
 
@@ -217,10 +222,12 @@ def pack(
     expires_after_s: int = 0,
     effective_at: Time = 0,
     description: str = "",
+    metadata: Mapping[str, str] = NO_METADATA,
 ) -> bytes:
     """Encode one 128-byte record, with `amount` in minor units. Raise `InvalidItem` for an invalid field."""
-    if description or (reference is not NO_ID and is_text(reference)):
-        reference_key, texts = with_texts(reference, description)
+    has_metadata = metadata is not NO_METADATA and metadata != NO_METADATA  # `with_texts` rejects other types.
+    if description or has_metadata or (reference is not NO_ID and is_text(reference)):
+        reference_key, texts = with_texts(reference, description, metadata)
         other_fields = (code, flags, expires_after_s, effective_at)
         return Record(pack(kind, id, debit, credit, amount, ledger, followed, reference_key, *other_fields), texts)
     try:
