@@ -33,7 +33,8 @@ import numpy as np
 from google.protobuf.message import DecodeError
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.records import LINKED_BIT, RECORD_BYTES, RECORD_WORDS
+from engine.core.outcomes import took_effect
+from engine.core.records import LINKED_BIT, RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.validation import faults_of
 from engine.rpc.batch import batch_from_request
 from engine.rpc.checks import refuse_commands
@@ -41,11 +42,13 @@ from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Logged, after_u
 from engine.rpc.group_client import ROW_CALLERS_MAX
 from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.message_parts import encode_varint
-from engine.rpc.responses import BatchResponse, transfer_results
+from engine.rpc.moved_amounts import has_open_amount
+from engine.rpc.responses import BatchResponse, packed_moved_field, transfer_results
 from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.streams import SendPartialResponse
 from engine.rpc.texts import Texts, packed_texts, select_referenced_texts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
+from postingengine.v1.types_pb2 import Uint128
 from router.local_posts import mark_faults_in_doubt, next_attempt
 from router.request_context import GatheredCallers, ServerContext, caller_metadata
 
@@ -191,12 +194,15 @@ class CallGatherer:
         self._latest_batches[key[0]] = calls
         fault = INTERNAL_ERROR
         try:
-            batched_calls, request = _build_batch([call for call in calls if not call.answer.done()])
+            batched_calls, rows, request = _build_batch([call for call in calls if not call.answer.done()])
             if len(batched_calls) < len(calls):
                 batched_answers = {call.answer for call in batched_calls}
                 _answer_rest([call for call in calls if call.answer not in batched_answers], None)
             if batched_calls:
-                deadline_s, answer = min(call.deadline_s for call in batched_calls), partial(_answer, batched_calls)
+                deadline_s, answer = (
+                    min(call.deadline_s for call in batched_calls),
+                    partial(_answer, batched_calls, rows),
+                )
                 answer(await self._post(request, deadline_s, _batch_context(key[0], batched_calls), answer))
         except CallFailed as error:
             fault = error.fault._replace(item=None)
@@ -214,7 +220,7 @@ def _parse_single_transfer(request: bytes) -> PostTransfersRequest | None:
     except DecodeError:
         return None
     is_single = (len(message.transfers), len(message.packed)) in ((1, 0), (0, RECORD_BYTES))
-    return message if is_single and message.attempt <= 1 and not message.shared else None
+    return message if is_single and message.attempt <= 1 and not (message.shared or message.with_balances) else None
 
 
 def _batch_context(identity: str | bytes, calls: list[_Call]) -> ServerContext:
@@ -224,8 +230,8 @@ def _batch_context(identity: str | bytes, calls: list[_Call]) -> ServerContext:
     return cast(ServerContext, GatheredCallers(str(identity), list(map(str, callers))))
 
 
-def _build_batch(calls: list[_Call]) -> tuple[list[_Call], bytes]:
-    """Return the calls whose transfers are valid and unlinked, and the serialized request for those transfers.
+def _build_batch(calls: list[_Call]) -> tuple[list[_Call], Words, bytes]:
+    """Return the calls whose transfers are valid and unlinked, their rows, and the serialized request for them.
 
     The transfers are converted together, because that takes half of the time that separate conversions would.
     """
@@ -245,21 +251,25 @@ def _build_batch(calls: list[_Call]) -> tuple[list[_Call], bytes]:
     rows = rows[is_valid]
     used_texts = packed_texts(select_referenced_texts(rows, texts)) if texts else None
     request = PostTransfersRequest(packed=rows.tobytes(), attempt=1, shared=True, texts=used_texts)
-    return list(compress(calls, is_valid.tolist())), request.SerializeToString()
+    return list(compress(calls, is_valid.tolist())), rows, request.SerializeToString()
 
 
-def _answer(calls: list[_Call], response: bytes) -> None:
+def _answer(calls: list[_Call], rows: Words, response: bytes) -> None:
     """Answer the calls whose transfers have an outcome or a fault in a batch's partial or final response."""
     message = PostTransfersResponse.FromString(response)
     packed, size = message.packed_results, RESULT_DTYPE.itemsize
-    results = transfer_results(BatchResponse(np.frombuffer(packed, RESULT_DTYPE), [], ()))
+    moved = np.frombuffer(message.packed_moved, np.uint64).reshape(-1, 2) if message.packed_moved else None
+    results = transfer_results(BatchResponse(np.frombuffer(packed, RESULT_DTYPE), [], ()), moved)
     log_indexes = PostTransfersResponse(log_indexes=message.log_indexes).SerializeToString()
     for index, (call, result) in enumerate(zip(calls, results, strict=True)):
         if not result.outcome or call.answer.done():
             continue
         if call.message.packed:
-            call.answer.set_result(_PACKED_RESULT_HEAD + packed[index * size : (index + 1) * size] + log_indexes)
+            other_fields = log_indexes if moved is None else log_indexes + packed_moved_field(moved[index].tobytes())
+            call.answer.set_result(_PACKED_RESULT_HEAD + packed[index * size : (index + 1) * size] + other_fields)
         else:
+            if moved is None and not has_open_amount(rows[index].tobytes()):
+                result.moved.CopyFrom(call.message.transfers[0].amount if took_effect(result.outcome) else Uint128())
             serialized = result.SerializeToString()
             call.answer.set_result(_RESULTS_TAG + encode_varint(len(serialized)) + serialized + log_indexes)
     for item in message.faults:

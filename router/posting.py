@@ -8,6 +8,7 @@ from functools import cached_property, partial
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 
 from engine.config import LimitsConfig
 from engine.core.id_tables import RecentIds
@@ -17,12 +18,14 @@ from engine.rpc.batch import SHARED_BATCH_GRACE_S, Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands
 from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
 from engine.rpc.group_client import BULK_CALLS, IDS_CLAIMED, GroupClient, epoch_metadata
+from engine.rpc.moved_amounts import mask_open_amounts
 from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
 from engine.rpc.security.callers import apply_caller_limits, denied_transfers, may_post_anything
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.streams import NumberedBatch, PostBatch, SendPartialResponse, Streams
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.texts import GroupTexts
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from router.cross_group.background_work import GRACE_FACTOR, STILL_IN_PROGRESS, BackgroundWork
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.claims import IdClaimRegistry
@@ -37,8 +40,12 @@ from router.id_claims import IdClaimer
 from router.local_posts import RoutingEpochs, post_local, post_merged_calls, post_with_retries
 from router.metrics import TransferCounters
 from router.request_context import FailureLog, ServerContext, caller_metadata, request_deadline_s
+from router.results import look_up_moved_amounts
 from router.split.buckets import BucketManager
 from router.texts import BatchTextSender
+
+AddBalances = Callable[[bytes, bytes, float, ServerContext], Awaitable[bytes]]
+"""A function that takes a request, its response, a deadline and the context, and adds balances to the response."""
 
 STALE_PAUSE_S: Final = 0.02
 AFTER_REPLY_S: Final = 0.005
@@ -61,6 +68,8 @@ class PostHandlers:
         self.transfer_counters, self._failures = TransferCounters(), failures or FailureLog()
         self.wrap: Callable[[PostBatch], PostBatch] | None = None
         """An optional wrapper around the function that posts each batch of a stream, used for tracing."""
+        self.add_balances: AddBalances | None = None
+        """The function that serves `with_balances`. The server sets it after it has created the read handlers."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
         self._recent, self._claims, self._merge_queue = RecentIds(), IdClaimRegistry(), MergeQueue()
         self._merged_sender = MergedPostSender(
@@ -116,6 +125,8 @@ class PostHandlers:
             self.transfer_counters.count_failed_batch(error.fault, len(read_batch(request).words))
             raise
         self.transfer_counters.count_forwarded(response.message)
+        if response.message.results and self.add_balances and PostTransfersRequest.FromString(request).with_balances:
+            return await self.add_balances(request, response.data, deadline_s, context)
         return response.data
 
     async def _post_over_groups(
@@ -134,10 +145,11 @@ class PostHandlers:
                 key=lambda fault: fault.item or 0,
             )
         await self._directory.wait_until_loaded(deadline_s)
+        is_open = mask_open_amounts(batch.words)
         on_partial = (
             None
             if send_partial is None or item_faults or not batch.is_packed
-            else _partial_response_sender(send_partial)
+            else _partial_response_sender(send_partial, is_open)
         )
         response = await self._post_valid(batch, item_faults, deadline_s, caller_metadata(context), on_partial)
         reportable_faults = [
@@ -146,10 +158,16 @@ class PostHandlers:
         self.transfer_counters.count_results(response.results, reportable_faults)
         if reportable_faults:
             self._failures.log_transfers(batch.words, reportable_faults, context)
+        moved = None
+        if is_open is not None or not batch.is_packed:
+            moved = await look_up_moved_amounts(self._directory.client, batch.words, response, is_open, deadline_s)
+        data = serialize_post_response(response, moved, is_packed=batch.is_packed)
+        if batch.with_balances and self.add_balances:
+            data = await self.add_balances(request, data, deadline_s, context)
         reach(Failpoint.ROUTER_BEFORE_REPLY)
         if is_armed():
             asyncio.get_running_loop().call_later(AFTER_REPLY_S, reach, Failpoint.ROUTER_AFTER_REPLY)
-        return serialize_post_response(response, is_packed=batch.is_packed)
+        return data
 
     async def _post_valid(
         self,
@@ -360,9 +378,19 @@ class PostHandlers:
         )
 
 
-def _partial_response_sender(send_partial: SendPartialResponse) -> PartialResultsCallback:
-    """Return a callback that sends a partial response with the outcomes of the transfers that have finished."""
-    return lambda answers, rows: send_partial(serialize_post_response(answers.partial_response(rows), is_packed=True))
+def _partial_response_sender(
+    send_partial: SendPartialResponse, is_open: npt.NDArray[np.bool_] | None
+) -> PartialResultsCallback:
+    """Return a callback that sends a partial response with the outcomes of the transfers that have finished.
+
+    The transfers marked in `is_open` wait for the final response, which includes the amounts that they moved.
+    """
+
+    def send(answers: BatchResults, rows: RowIndexes) -> None:
+        ready_rows = rows if is_open is None else rows[~is_open[rows]]
+        send_partial(serialize_post_response(answers.partial_response(ready_rows), is_packed=True))
+
+    return send
 
 
 _ROUTER_PLACEMENT_STALE: Final = unavailable(

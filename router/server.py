@@ -41,6 +41,7 @@ from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_s
 from router.metrics import CallerMetrics, RouterMetrics
 from router.reads import ReadHandlers
 from router.request_context import FailureLog, Handler, RequestMetrics
+from router.results import DerivedReads
 from router.search import SearchHandlers
 from router.single_posts import SinglePostHandlers
 from router.split.buckets import BucketManager
@@ -206,7 +207,10 @@ class Router:
         }
         admin_handlers = AdminHandlers(directory, limits).handlers() | split_handlers
         search_handlers["KeepPlace"] = read_handlers.with_placement(CursorHandler(directory, read_handlers).serve)
-        unary_handlers = {"PostTransfers": self._posting.post_transfers, **read_handlers.handlers(), **search_handlers}
+        reads = read_handlers.handlers() | search_handlers
+        derived_reads = DerivedReads(reads, read_handlers.fan_out, limits)
+        self._posting.add_balances = derived_reads.add_balances
+        unary_handlers = {"PostTransfers": self._posting.post_transfers, **reads, **derived_reads.handlers()}
         posting_handlers = self._wrap_unary_handlers(POSTING_SERVICE, unary_handlers)
         stream = wrap_stream_handler(partial(self._posting.stream_transfers, self._streams))
         posting_handlers["StreamTransfers"] = grpc.stream_stream_rpc_method_handler(stream)

@@ -404,6 +404,7 @@ class AsyncClient(Posting):
         ledger_number = await self._resolve_ledger(ledger, timeout_s)
         search = accounts_request({"name": name, "codes": codes, "with_kept": True}, ledger_number)
         reader = TotalsReader(self._get_loop_state().reads, search, accounts_max, partial(self._deadline_s, timeout_s))
+        await reader.require_all_groups()
         return await reader.read(
             time_ns(from_time, "from_time"), None if at is None else time_ns(at, "at"), Basis(basis)
         )

@@ -1,6 +1,7 @@
 """Performs a client's reads, with a concurrency limit, retries and paging. Only the ledgers are cached."""
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -88,44 +89,23 @@ async def _read_slot(slots: asyncio.Semaphore, attempts: Attempts) -> AsyncItera
         leave()
 
 
-class ClientReader:
-    """Runs the reads of one client. Deadlines use the event loop's clock, and failures raise `Fault`."""
+class Reader(ABC):
+    """Pages through lists and decodes accounts and ledgers, on top of a function that calls one read RPC.
 
-    def __init__(self, endpoints: Endpoints, own_writes: Callable[[], Mapping[int, int]]) -> None:
+    Deadlines use the event loop's clock.
+    """
+
+    def __init__(self, own_writes: Callable[[], Mapping[int, int]]) -> None:
         """Create a reader.
 
         The function `own_writes` returns, for each group, the highest log index of a write acknowledged to this client.
         """
-        self._endpoints, self._own_writes = endpoints, own_writes
+        self._own_writes = own_writes
         self.known_ledgers: Ledgers = {}
-        self._slots_by_method = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(CONCURRENT_READS_MAX))
 
+    @abstractmethod
     async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
-        """Call a read RPC, and retry it while any requested account or transfer comes back with a transient error.
-
-        Raise `Fault` for other per-item errors, except NOT_FOUND.
-        """
-        attempts, serialized_request = Attempts(self._endpoints, deadline_s, changes=False), request.SerializeToString()
-        rounds = 0
-        while True:
-            async with _read_slot(self._slots_by_method[path], attempts):
-                response = kind.FromString(await attempts.call(path, serialized_request))
-            status = next(
-                (
-                    item_status
-                    for item_status in map(told_by, _item_faults(response))
-                    if item_status.code != grpc.StatusCode.NOT_FOUND
-                ),
-                None,
-            )
-            if status is None:
-                return response
-            rounds += 1
-            pause = pause_s(status, rounds, 1)
-            if not status.is_transient or pause + ATTEMPT_S_MIN >= attempts.left_s():
-                raise fault_of(status, outcome_unknown=False, attempts=attempts.count)
-            attempts.avoid_last_server()
-            await asyncio.sleep(pause)
+        """Call a read RPC. It fails if any item of the response has an error other than NOT_FOUND."""
 
     async def pages(
         self, path: str, request: Any, kind: type[ResponseType], deadline_of: Callable[[], float], cursor: str = ""
@@ -205,7 +185,43 @@ class ClientReader:
         return at_least(freshness if isinstance(freshness, Mapping) else self._own_writes())
 
 
-def _item_faults(response: Message) -> Iterable[Status]:
+class ClientReader(Reader):
+    """Runs the reads of one client. Failures raise `Fault`."""
+
+    def __init__(self, endpoints: Endpoints, own_writes: Callable[[], Mapping[int, int]]) -> None:
+        super().__init__(own_writes)
+        self._endpoints = endpoints
+        self._slots_by_method = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(CONCURRENT_READS_MAX))
+
+    async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
+        """Call a read RPC, and retry it while any requested account or transfer comes back with a transient error.
+
+        Raise `Fault` for other per-item errors, except NOT_FOUND.
+        """
+        attempts, serialized_request = Attempts(self._endpoints, deadline_s, changes=False), request.SerializeToString()
+        rounds = 0
+        while True:
+            async with _read_slot(self._slots_by_method[path], attempts):
+                response = kind.FromString(await attempts.call(path, serialized_request))
+            status = next(
+                (
+                    item_status
+                    for item_status in map(told_by, item_faults(response))
+                    if item_status.code != grpc.StatusCode.NOT_FOUND
+                ),
+                None,
+            )
+            if status is None:
+                return response
+            rounds += 1
+            pause = pause_s(status, rounds, 1)
+            if not status.is_transient or pause + ATTEMPT_S_MIN >= attempts.left_s():
+                raise fault_of(status, outcome_unknown=False, attempts=attempts.count)
+            attempts.avoid_last_server()
+            await asyncio.sleep(pause)
+
+
+def item_faults(response: Message) -> Iterable[Status]:
     """Return the error statuses of the individual accounts or transfers that a read response could not provide."""
     if isinstance(response, messages.GetAccountsResponse | ListAccountsResponse):
         return (item.fault for item in response.accounts if item.WhichOneof("answer") != "state")

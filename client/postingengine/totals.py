@@ -1,5 +1,7 @@
 """Totals over many accounts at one point in time, computed from ordinary reads.
 
+The Python client runs this module itself. Routers run it for GetTotals, which the other clients call.
+
 Adding up the balances of a search gives a wrong total while payments run, because each page is read at another time. A
 payment between two pages is then counted twice or not at all. By booking time, the reader avoids this as follows:
 
@@ -35,7 +37,7 @@ from postingengine.accounts import Ledger
 from postingengine.amounts import unsigned, whole_units
 from postingengine.faults import InvalidRequest, Told, Unavailable, invalid
 from postingengine.ids import IdBytes, as_id, new_id
-from postingengine.reading import ClientReader, Consistency
+from postingengine.reading import Consistency, Reader
 from postingengine.statements import Basis
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse
@@ -55,6 +57,8 @@ CONCURRENT_READS: Final = 8
 """Past balances that are read at once. A server admits 16, so other callers can still read."""
 VALUE_ROUNDS_MAX: Final = 5
 """How often balances by value date are compared before the reader gives up."""
+INLINE_ACCOUNTS_MAX: Final = 2000
+"""More accounts than this are added up on another thread, so that payments on the event loop need not wait."""
 WILDCARD: Final = "*"
 _END_OF_TIME_NS: Final = (1 << 63) - 1
 
@@ -187,7 +191,7 @@ class TotalsReader:
     """Reads the totals of the accounts that match one search. All methods raise `Fault`."""
 
     def __init__(
-        self, reads: ClientReader, search: ListAccountsRequest, accounts_max: int, next_deadline_s: Callable[[], float]
+        self, reads: Reader, search: ListAccountsRequest, accounts_max: int, next_deadline_s: Callable[[], float]
     ) -> None:
         """Create a reader. `next_deadline_s` returns the deadline for a request that starts now."""
         self._reads, self._search, self._accounts_max = reads, search, accounts_max
@@ -198,16 +202,12 @@ class TotalsReader:
         until_ns = _END_OF_TIME_NS if at_ns is None else at_ns
         if from_ns > until_ns:
             raise invalid("the period starts after it ends: choose an earlier start or a later end", "from_time")
-        await self._require_all_groups()
         read_period = self._read_by_value_date if basis is Basis.VALUE else self._read_by_booking_time
         period = await read_period(from_ns, until_ns)
-        accounts = sorted(_list_account_totals(period), key=lambda account: (account.ledger, account.name, account.id))
-        accounts_by_ledger = defaultdict[int, list[AccountTotal]](list)
-        for account in accounts:
-            accounts_by_ledger[account.ledger].append(account)
         ledgers = await self._reads.ledgers(self._next_deadline_s())
-        totals = (Total.add_up(ledgers[number], members) for number, members in accounts_by_ledger.items())
-        return Totals(period.until_ns, {total.ledger.code: total for total in totals}, accounts)
+        if len(period.accounts) <= INLINE_ACCOUNTS_MAX:
+            return _add_up(period, ledgers)
+        return await asyncio.to_thread(_add_up, period, ledgers)
 
     async def _read_by_booking_time(self, from_ns: int, until_ns: int) -> _Period:
         is_past = until_ns < max(await self._read_group_times())
@@ -259,7 +259,7 @@ class TotalsReader:
         response = await self._reads.read(wire.GET_TRANSFERS, lookup, GetTransfersResponse, self._next_deadline_s())
         return [point.as_of for point in response.read_at]
 
-    async def _require_all_groups(self) -> None:
+    async def require_all_groups(self) -> None:
         """Reject a node that serves only one of several groups, because its accounts would look like all accounts."""
         if len(await self._read_group_times()) > 1:
             return
@@ -308,6 +308,15 @@ class TotalsReader:
             for reader in readers:
                 reader.cancel()
         return sums
+
+
+def _add_up(period: _Period, ledgers: Mapping[int, Ledger]) -> Totals:
+    accounts = sorted(_list_account_totals(period), key=lambda account: (account.ledger, account.name, account.id))
+    accounts_by_ledger = defaultdict[int, list[AccountTotal]](list)
+    for account in accounts:
+        accounts_by_ledger[account.ledger].append(account)
+    totals = (Total.add_up(ledgers[number], members) for number, members in accounts_by_ledger.items())
+    return Totals(period.until_ns, {total.ledger.code: total for total in totals}, accounts)
 
 
 def _round_up(time_ns: int) -> int:

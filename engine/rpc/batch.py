@@ -34,6 +34,8 @@ _SINGLE_RECORD_OFFSET: Final = len(SINGLE_RECORD_PREFIX)
 _SINGLE_RECORD_REQUEST_BYTES: Final = _SINGLE_RECORD_OFFSET + RECORD_BYTES + 2
 _WORD: Final = np.dtype("<u8")
 ATTEMPT_MAX: Final = 65535
+BALANCES_TRANSFERS_MAX: Final = 1000
+"""The most transfers whose balances one call may request, because each costs reads of two statements."""
 SHARED_BATCH_GRACE_S: Final = 0.05
 """Minimum time for which finished transfers wait for delayed ones before a partial response is sent.
 
@@ -63,6 +65,8 @@ class Batch(msgspec.Struct, frozen=True):
     """Whether the batch's transfers are independent, so that a delayed one must not hold up the others' response."""
     texts: Texts = {}
     """The text references and descriptions that belong to the batch's transfers."""
+    with_balances: bool = False
+    """Whether the caller wants the accounts' balances after each transfer."""
 
 
 def read_batch(data: bytes) -> Batch:
@@ -90,6 +94,12 @@ def batch_from_request(request: PostTransfersRequest) -> Batch:
         raise CallFailed(
             invalid(Reason.BATCH_BOTH_FORMS, "a batch is either typed or packed, not both", field="transfers")
         )
+    if request.with_balances and (request.packed or len(request.transfers) > BALANCES_TRANSFERS_MAX):
+        message = (
+            f"with_balances is allowed for at most {BALANCES_TRANSFERS_MAX} typed transfers; post this batch without"
+            " it, and then call GetTransferBalances"
+        )
+        raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="with_balances"))
     if request.packed:
         rows = rows_from_packed(request.packed)
         texts = attach_packed_texts(rows, request.texts) if request.texts else {}
@@ -97,7 +107,7 @@ def batch_from_request(request: PostTransfersRequest) -> Batch:
     require_count(len(request.transfers), "transfers")
     texts = Texts()
     rows, faults = transfers_to_rows(request.transfers, texts)
-    return Batch(rows, False, clamp_attempt(request.attempt), faults, request.shared, texts)
+    return Batch(rows, False, clamp_attempt(request.attempt), faults, request.shared, texts, request.with_balances)
 
 
 def rows_from_packed(packed: bytes | memoryview) -> Words:

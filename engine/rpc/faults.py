@@ -139,6 +139,10 @@ class Reason(StrEnum):
 
     Nothing was logged. Post the chain in parts.
     """
+    ROUTER_REQUIRED = "ROUTER_REQUIRED"
+    """The request needs all groups, but this node has only some of the accounts. Send it to a router."""
+    TOO_MANY_ACCOUNTS = "TOO_MANY_ACCOUNTS"
+    """The search for totals finds more accounts than allowed. Narrow it by name, code or ledger."""
     NOT_A_MEMBER = "NOT_A_MEMBER"
     """In a secure cluster, only nodes and routers may make this call to a node."""
     CERTIFICATE_REVOKED = "CERTIFICATE_REVOKED"

@@ -27,7 +27,10 @@ Clients retry after 3 s without a response, so the read is rejected earlier, wit
 RETRY_DELAY_MS: Final = 500
 RETRY_DELAY_STEPS: Final = 6
 """Number of different retry delays given to callers whose reads are rejected, so that they do not retry together."""
-_SEARCHES: Final = ("GetBalanceAt", "GetChain", "GetTransferHistory", "ListAccounts", "ListEntries", "ListTransfers")
+_SEARCHES: Final = (
+    *("GetBalanceAt", "GetChain", "GetTotals", "GetTransferBalances", "GetTransferHistory"),
+    *("ListAccounts", "ListEntries", "ListTransfers"),
+)
 _CONCURRENT_READS_MAX: Final = {
     **dict.fromkeys(("GetAccounts", "GetTransfers"), LOOKUPS_MAX),
     **dict.fromkeys(_SEARCHES, SEARCHES_MAX),

@@ -11,8 +11,10 @@ import numpy.typing as npt
 from engine.core import outcomes
 from engine.core.batch_io import NO_POSITION, RESULT_DTYPE
 from engine.core.outcomes import ResultFlag
+from engine.core.records import Words
 from engine.rpc.faults import Fault, fault_to_status
 from engine.rpc.message_parts import encode_varint
+from engine.rpc.moved_amounts import UNKNOWN_AMOUNT
 from postingengine.v1.account_pb2 import AccountResult
 from postingengine.v1.fault_pb2 import ItemFault
 from postingengine.v1.outcome_pb2 import Outcome
@@ -26,6 +28,7 @@ Results = npt.NDArray[np.void]
 _PACKED_RESULTS_TAG: Final = b"\x12"
 _SINGLE_RESULT_PREFIX: Final = _PACKED_RESULTS_TAG + encode_varint(RESULT_DTYPE.itemsize)
 _LOG_INDEXES_TAG: Final = b"\x22"
+_PACKED_MOVED_TAG: Final = b"\x2a"
 _EMPTY_RESULT: Final = bytearray(np.array([(NO_POSITION, 0, 0, 0, 0)], RESULT_DTYPE).tobytes())
 
 
@@ -47,11 +50,14 @@ def empty_results(items: int) -> Results:
     return np.frombuffer(_EMPTY_RESULT * items, RESULT_DTYPE)
 
 
-def serialize_post_response(batch_result: BatchResponse, *, is_packed: bool) -> bytes:
-    """Serialize a `PostTransfersResponse`, with results as packed binary records or as one protobuf message each."""
+def serialize_post_response(batch_result: BatchResponse, moved: Words | None = None, *, is_packed: bool) -> bytes:
+    """Serialize a `PostTransfersResponse`, with results as packed binary records or as one protobuf message each.
+
+    `moved` holds the amounts moved, shape (n, 2), if the response reports them (see `engine.rpc.moved_amounts`).
+    """
     if not is_packed:
         return PostTransfersResponse(
-            results=transfer_results(batch_result), log_indexes=log_indexes(batch_result.log_indexes)
+            results=transfer_results(batch_result, moved), log_indexes=log_indexes(batch_result.log_indexes)
         ).SerializeToString()
     other_fields = b""
     for group, index in batch_result.log_indexes:
@@ -60,6 +66,8 @@ def serialize_post_response(batch_result: BatchResponse, *, is_packed: bool) -> 
     if batch_result.faults:
         faults = [ItemFault(index=fault.item or 0, status=fault_to_status(fault)) for fault in batch_result.faults]
         other_fields += PostTransfersResponse(faults=faults).SerializeToString()
+    if moved is not None:
+        other_fields += packed_moved_field(moved.tobytes())
     packed_results = batch_result.results.tobytes()
     # Protobuf fields may come in any order, so the packed results are written unchanged and the other fields follow.
     return b"".join((_PACKED_RESULTS_TAG, encode_varint(len(packed_results)), packed_results, other_fields))
@@ -68,6 +76,11 @@ def serialize_post_response(batch_result: BatchResponse, *, is_packed: bool) -> 
 def serialize_single_result(packed_result: bytes | bytearray, group: int, log_index: int) -> bytes:
     """Serialize a `PostTransfersResponse` with one packed result, which `group` applied at `log_index`."""
     return _SINGLE_RESULT_PREFIX + packed_result + _packed_log_index(group, log_index)
+
+
+def packed_moved_field(amounts: bytes) -> bytes:
+    """Serialize the `packed_moved` field of a `PostTransfersResponse`."""
+    return _PACKED_MOVED_TAG + encode_varint(len(amounts)) + amounts
 
 
 def _packed_log_index(group: int, log_index: int) -> bytes:
@@ -90,9 +103,9 @@ def log_indexes(pairs: Iterable[tuple[int, int]]) -> list[GroupLogIndex]:
     return [GroupLogIndex(group=group, log_index=index) for group, index in pairs if index]
 
 
-def transfer_results(batch_result: BatchResponse) -> list[TransferResult]:
-    """Return one `TransferResult` message per transfer in the batch."""
-    return [
+def transfer_results(batch_result: BatchResponse, moved: Words | None = None) -> list[TransferResult]:
+    """Return one `TransferResult` message per transfer in the batch. `moved` holds their amounts, shape (n, 2)."""
+    results = [
         TransferResult(fault=fault_to_status(fault))
         if fault is not None
         else TransferResult(
@@ -105,6 +118,11 @@ def transfer_results(batch_result: BatchResponse) -> list[TransferResult]:
         )
         for fault, position, timestamp, outcome, flags, group in _iterate_results(batch_result)
     ]
+    for result, (low, high) in () if moved is None else zip(results, moved.tolist(), strict=True):
+        if result.outcome and low | high << 64 != UNKNOWN_AMOUNT:
+            amount = result.moved
+            amount.low, amount.high = low, high
+    return results
 
 
 _LIMIT_CONFLICT_OUTCOMES: Final = dict.fromkeys(

@@ -31,6 +31,7 @@ from postingengine.v1.entry_sums_pb2 import SumEntriesRequest
 from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscribeRequest, SubscriptionAction
 from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
 from postingengine.v1.history_pb2 import GetTransferHistoryResponse
+from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -174,6 +175,12 @@ class AccessControl:
         if len(faults) == len(transfers):
             raise CallFailed(faults[0]._replace(item=None))
         return [faults[item] for item in sorted(faults)]
+
+    def denied_read(self, name: str, ledger: int) -> Fault | None:
+        """Return the fault for a caller who may not read the ledger, or None if the caller may."""
+        if self.policy is Policy.OFF or _has_role_in_ledger(self._get_grants(name), Role.READ, ledger):
+            return None
+        return self._record_denial(name, Role.READ, ledger)
 
     # -- internals
 
@@ -321,6 +328,15 @@ def _chain_ledgers(response: bytes) -> Iterator[int]:
     return (leg.transfer.ledger for leg in _parse_or_empty(posting.GetChainResponse, response).legs)
 
 
+def _totals_ledgers(response: bytes) -> Iterator[int]:
+    return (total.ledger.ledger for total in _parse_or_empty(GetTotalsResponse, response).ledgers)
+
+
+def _totals_request_ledgers(request: bytes) -> Iterable[int]:
+    ledger = _parse_or_empty(GetTotalsRequest, request).ledger
+    return (ledger,) if ledger else ()
+
+
 def _subscribe_ledgers(request: bytes) -> Iterable[int]:
     return _parse_or_empty(SubscribeRequest, request).ledgers or (ALL_LEDGERS,)
 
@@ -413,6 +429,9 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
     _POSTING + "GetBalanceAt": RoleRequirement(
         (Role.READ,), build_account_lookup=_make_account_lookup(posting.GetBalanceAtRequest)
     ),
+    # The handler checks the ledger of each transfer (`AccessControl.denied_read`).
+    _POSTING + "GetTransferBalances": RoleRequirement((Role.READ,)),
+    _POSTING + "GetTotals": RoleRequirement((Role.READ,), _totals_request_ledgers, _totals_ledgers),
     _POSTING + "ListTransfers": RoleRequirement((Role.READ,), response_ledgers=_list_transfers_ledgers),
     _POSTING + "ListAccounts": RoleRequirement((Role.READ,), response_ledgers=_list_accounts_ledgers),
     _POSTING + "ListLedgers": RoleRequirement(_ANY_ROLE),

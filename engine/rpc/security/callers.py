@@ -222,6 +222,11 @@ def denied_transfers(context: object, transfers: Words) -> list[Fault]:
     return context.denied_transfers(transfers) if isinstance(context, _AuthenticatedContext) else []
 
 
+def denied_read(context: object, ledger: int) -> Fault | None:
+    """Return the fault for a caller who may not read the ledger, or None if the caller may."""
+    return context.denied_read(ledger) if isinstance(context, _AuthenticatedContext) else None
+
+
 def apply_caller_limits(context: object, post: PostBatch) -> PostBatch:
     """Wrap the function that posts a stream's batches, so that each batch counts against the caller's limits.
 
@@ -321,6 +326,9 @@ class _AuthenticatedContext:
 
     def denied_transfers(self, transfers: Words) -> list[Fault]:
         return [] if self.identity.is_member else self._access.denied_transfers(self.identity.name, transfers)
+
+    def denied_read(self, ledger: int) -> Fault | None:
+        return None if self.identity.is_member else self._access.denied_read(self.identity.name, ledger)
 
     if not TYPE_CHECKING:
 

@@ -15,6 +15,7 @@ from engine.rpc.group_client import (
     SPLIT_EPOCH_KEY,
     is_read_only,
 )
+from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.server import Context, HandlerDecorator, UnaryHandler
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.replica import Replica
@@ -67,6 +68,12 @@ def parse_request_metadata(context: Context) -> RequestMetadata:
 def caller_identity(context: Context) -> str:
     """Return the caller that the router named, or else the call's peer address."""
     return parse_request_metadata(context).identity or peer_address(context)
+
+
+def is_forwarded(sender: RequestMetadata, context: Context) -> bool:
+    """Return whether a router of any release sent the request on behalf of its own caller."""
+    identity = get_caller_identity(context)
+    return bool(sender.identity) if identity is None else identity.is_member
 
 
 def peer_address(context: Context) -> str:

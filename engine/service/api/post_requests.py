@@ -14,6 +14,7 @@ from engine.rpc.batch import Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
 from engine.rpc.faults import CallFailed, Fault, with_item_index
 from engine.rpc.group_client import BULK_CALLS, MERGED_CALLS, ROW_CALLERS_KEY, ROW_CALLERS_MAX, TENTATIVE_POST
+from engine.rpc.moved_amounts import mask_open_amounts
 from engine.rpc.responses import (
     BatchResponse,
     Results,
@@ -27,10 +28,12 @@ from engine.service.api.buckets import defer_cross_group_retries, missing_bucket
 from engine.service.api.callers import (
     RequestMetadata,
     check_routing_epoch,
+    owns_all_slots,
     parse_request_metadata,
     peer_address,
     truncate_identity,
 )
+from engine.service.reading.moved_amounts import read_moved_amounts
 from engine.service.replica import Replica
 from engine.service.upgrade import runs_upgrade_fault, upgrade_fault
 from engine.service.writing.submission import Caller, Priority, Submission, words_of_results
@@ -119,7 +122,16 @@ async def _serialize_response(
         response = await defer_cross_group_retries(replica, request.batch.words, response, deadline_s)
     if count is not None:
         count(response.results, response.faults)
-    return serialize_post_response(response, is_packed=request.batch.is_packed)
+    batch, moved = request.batch, None
+    is_open = mask_open_amounts(batch.words)
+    if not batch.is_packed or (is_open is not None and reports_amounts(request.sender, replica)):
+        moved = await read_moved_amounts(replica, batch.words, response.results, is_open, deadline_s)
+    return serialize_post_response(response, moved, is_packed=batch.is_packed)
+
+
+def reports_amounts(sender: RequestMetadata, replica: Replica) -> bool:
+    """Return whether a sender needs the amounts moved. A router of several groups looks them up itself."""
+    return sender.epoch is None or owns_all_slots(replica.settings(), replica.identity.group)
 
 
 async def post(

@@ -3,16 +3,29 @@
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable
+from functools import partial
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
+from google.protobuf.message import Message
 
 from engine.core.outcomes import Outcome
 from engine.core.records import ACCOUNT_DTYPE, RECORD_DTYPE, AccountFlag, Words
 from engine.core.velocity_limits import find_limit_commands
 from engine.rpc.batch import clamp_attempt, require_count
-from engine.rpc.faults import NOT_FROZEN, CallFailed, Fault, Logged, outcome_unknown, time_to_answer_s, with_item_index
+from engine.rpc.faults import (
+    NOT_FROZEN,
+    CallFailed,
+    Fault,
+    Logged,
+    Reason,
+    outcome_unknown,
+    refused,
+    time_to_answer_s,
+    with_item_index,
+)
+from engine.rpc.internal_reads import InternalContext, Response
 from engine.rpc.message_codec import accounts_to_rows, updates_to_rows
 from engine.rpc.near_ids import make_ids
 from engine.rpc.responses import (
@@ -21,13 +34,17 @@ from engine.rpc.responses import (
     empty_results,
     log_indexes,
 )
-from engine.rpc.security.callers import apply_caller_limits, limit_short_calls
+from engine.rpc.security.callers import apply_caller_limits, denied_read, limit_short_calls
 from engine.rpc.server import Context, deadline_s
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.rpc.texts import NO_TEXTS, Texts
+from engine.rpc.totals import TotalsHandler
+from engine.rpc.transfer_balances import add_balances, check_balances_request, get_transfer_balances
 from engine.service.account_metadata import log_created_metadata, log_updated_names, require_upgraded
 from engine.service.api.callers import (
     caller_identity,
+    is_forwarded,
+    owns_all_slots,
     parse_request_metadata,
     require_placement,
 )
@@ -73,6 +90,8 @@ from postingengine.v1.posting_service_pb2 import (
     GetBalanceAtResponse,
     GetChainRequest,
     GetChainResponse,
+    GetTransferBalancesRequest,
+    GetTransferBalancesResponse,
     GetTransfersRequest,
     GetTransfersResponse,
     ListEntriesRequest,
@@ -84,6 +103,7 @@ from postingengine.v1.posting_service_pb2 import (
     UpdateAccountsRequest,
     UpdateAccountsResponse,
 )
+from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
 from postingengine.v1.types_pb2 import Basis, GroupLogIndex
 
 # A successful response to a freeze or close promises that nothing more is booked on the account.
@@ -214,6 +234,9 @@ def _freeze_pending_fault(still_open: OpenReferences) -> Fault:
     return outcome_unknown(_FREEZE_PENDING_MESSAGE.format(groups))
 
 
+_ROUTER_REQUIRED: Final = refused(
+    Reason.ROUTER_REQUIRED, "this node has only some of the accounts: connect to a router for balances and totals"
+)
 RAW_METHODS: Final = frozenset({"PostTransfers"})
 
 
@@ -223,6 +246,7 @@ class PostingServicer:
     def __init__(self, replica: Replica, statements: StatementReader, streams: Streams) -> None:
         self._replica, self._statements, self._streams = replica, statements, streams
         self._freezes, self._cursors = FreezeWaiter(replica), SubscriptionCursors(replica)
+        self._totals = TotalsHandler(self._read)
         limits = replica.identity.config.limits
         self._post_timeout_s, self._read_timeout_s = (
             limits.post_deadline_ms_default / 1000,
@@ -316,6 +340,19 @@ class PostingServicer:
         snapshot_ns = parse_request_metadata(context).snapshot_ns
         return await self._statements.balance_at(request, deadline_s(context, self._read_timeout_s), snapshot_ns)
 
+    async def GetTransferBalances(  # noqa: N802
+        self, request: GetTransferBalancesRequest, context: Context
+    ) -> GetTransferBalancesResponse:
+        """Read the balances right after transfers, if this is the cluster's only group."""
+        check_balances_request(request)
+        deadline = deadline_s(context, self._read_timeout_s)
+        lookup = await self._read("GetTransfers", GetTransfersRequest(ids=request.ids), GetTransfersResponse, deadline)
+        return await get_transfer_balances(lookup.transfers, self._read, partial(denied_read, context), deadline)
+
+    async def GetTotals(self, request: GetTotalsRequest, context: Context) -> GetTotalsResponse:  # noqa: N802
+        """Add up the balances of many accounts, if this is the cluster's only group."""
+        return await self._totals.get_totals(request, deadline_s(context, self._read_timeout_s))
+
     async def ListTransfers(self, request: ListTransfersRequest, context: Context) -> ListTransfersResponse:  # noqa: N802
         """Search for transfers in the read models."""
         deadline, snapshot_ns = deadline_s(context, self._read_timeout_s), parse_request_metadata(context).snapshot_ns
@@ -344,7 +381,22 @@ class PostingServicer:
         self, data: bytes, context: Context, deadline: float, priority: Priority | None, count: CountResults | None
     ) -> bytes:
         request = read_post_request(self._replica, data, context, priority)
-        return await serve_post(self._replica, request, deadline, count)
+        response = await serve_post(self._replica, request, deadline, count)
+        # A router reads the balances itself, because only the router can check its caller's roles.
+        if request.batch.with_balances and not is_forwarded(request.sender, context):
+            return await add_balances(data, response, self._read, partial(denied_read, context), deadline)
+        return response
+
+    async def _read(self, rpc: str, request: Message, _type: type[Response], deadline: float, /) -> Response:
+        """Serve a read for a computation over the whole cluster. Implements `ReadRpc`."""
+        self._require_all_accounts()
+        response: Response = await getattr(self, rpc)(request, InternalContext(deadline))
+        self._require_all_accounts()  # A cutover during the read may have left the response incomplete.
+        return response
+
+    def _require_all_accounts(self) -> None:
+        if not owns_all_slots(self._replica.settings(), self._replica.identity.group):
+            raise CallFailed(_ROUTER_REQUIRED)
 
     async def _post_accounts(
         self, rows: Words, faults: list[Fault], attempt: int, context: Context, texts: Texts = NO_TEXTS

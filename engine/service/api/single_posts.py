@@ -21,6 +21,7 @@ from engine.rpc.batch import SINGLE_RECORD_PREFIX, Batch
 from engine.rpc.checks import find_item_faults
 from engine.rpc.faults import CALLER_CANCELLED, DEADLINE_MARGIN_S_MAX, INTERNAL_ERROR, CallFailed, Fault
 from engine.rpc.group_client import TENTATIVE_POST
+from engine.rpc.moved_amounts import has_open_amount
 from engine.rpc.responses import serialize_single_result
 from engine.rpc.security.callers import may_post_anything
 from engine.rpc.server import Context
@@ -34,6 +35,7 @@ from engine.service.api.post_requests import (
     build_caller,
     finish_post,
     read_post_request,
+    reports_amounts,
     serve_post,
 )
 from engine.service.replica import Replica
@@ -135,9 +137,13 @@ class SinglePost(SingleSubmission):
             self.abort(CALLER_CANCELLED)
 
     def on_end(self, fault: Fault | None) -> None:
-        """Respond, or continue in a task if the transfer has no plain outcome."""
+        """Respond, or continue in a task if the transfer has no plain outcome or its amount needs a lookup."""
         handler = self._handler
-        if fault is None and (self.missing or self.packed_results[RESULT_FLAGS_OFFSET]):
+        if fault is None and (
+            self.missing
+            or self.packed_results[RESULT_FLAGS_OFFSET]
+            or (has_open_amount(self.row) and reports_amounts(self._metadata, handler.replica))
+        ):
             batch = Batch(as_words(bytearray(self.row)), True, self.caller.attempt, [])
             request = PostRequest(batch, [], self.caller, self._metadata)
             self._continue_in_task(finish_post(handler.replica, request, self, self.deadline_s, handler.count))

@@ -23,16 +23,16 @@ from engine.rpc.security.access import ROLE_REQUIREMENTS
 from engine.rpc.security.callers import CALLER_KEY
 from engine.rpc.security.certificates import client_name, router_name, spiffe_uri
 from postingengine.v1 import admin_service_pb2 as admin
-from postingengine.v1 import day_report_pb2, entry_sums_pb2, event_pb2, finding_pb2, history_pb2
+from postingengine.v1 import day_report_pb2, entry_sums_pb2, event_pb2, finding_pb2, history_pb2, totals_pb2
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
-from postingengine.v1.transfer_pb2 import TransferFlag, TransferKind
+from postingengine.v1.transfer_pb2 import TransferFlag, TransferKind, TransferResult
 from postingengine.v1.types_pb2 import Consistency
 from tests.support.roles import FOR_TOOLS, NODES_ONLY, served_at
 from tests.support.running_cluster import Running, running, two_groups
-from tests.support.running_node import CLUSTER_ID, channel_to, identity, transfer
+from tests.support.running_node import CLUSTER_ID, Node, channel_to, identity, transfer
 from tests.support.secure_cluster import DAYS, secured, shown_by
 
 WAIT_S = 20.0
@@ -64,6 +64,8 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
     "PostingService/GetChain": (posting.GetChainRequest(id=identity(99)), {Role.READ}),
     "PostingService/ListEntries": (posting.ListEntriesRequest(account=ALICE, basis=1), {Role.READ}),
     "PostingService/GetBalanceAt": (posting.GetBalanceAtRequest(account=ALICE, basis=1, time=1), {Role.READ}),
+    "PostingService/GetTransferBalances": (posting.GetTransferBalancesRequest(ids=[identity(99)]), {Role.READ}),
+    "PostingService/GetTotals": (totals_pb2.GetTotalsRequest(ledger=HERE), {Role.READ}),
     "PostingService/ListTransfers": (finding_pb2.ListTransfersRequest(account=ALICE), {Role.READ}),
     "PostingService/ListAccounts": (finding_pb2.ListAccountsRequest(ledger=HERE), {Role.READ}),
     "PostingService/ListLedgers": (posting.ListLedgersRequest(), set(Role)),
@@ -97,7 +99,7 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
 """Each call of the public contract, and who may make it."""
 
 
-ROUTERS_ONLY = {"AdminService/SplitAccount", "AdminService/MergeAccount"}
+ROUTERS_ONLY = {"AdminService/SplitAccount", "AdminService/MergeAccount", "PostingService/GetTransferBalances"}
 FOR_ANYBODY = {
     *("PostingService/ListLedgers", "PostingService/MakeIds"),
     *("AdminService/DescribeCluster", "AdminService/ReadDays"),
@@ -278,6 +280,33 @@ async def test_only_who_may_force_skips_limits(cluster: Running) -> None:
             for who in (Role.POST, Role.FORCE)
         ]
         assert told == [Reason.ROLE_MISSING, ""]
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_who_may_post_but_not_read_gets_the_outcome_without_balances(cluster: Running) -> None:
+    name = spiffe_uri(cluster.config.cluster_id, client_name(here(Role.POST)))
+    request = posting.PostTransfersRequest(transfers=[transfer(102, ALICE, BOB, 3)], with_balances=True)
+
+    async def post(address: str) -> TransferResult:
+        async with channel_to(address, shown_by(cluster.config, client_name(here(Role.POST))).credentials) as channel:
+            result: TransferResult = (await Node(address, channel).posting.PostTransfers(request)).results[0]
+            return result
+
+    router = cluster.config.routers[0].grpc
+    for ledger in (ELSEWHERE, HERE):
+        for address in (router, cluster.config.groups[0].replicas[0].grpc) if ledger == ELSEWHERE else (router,):
+            result = await post(address)
+            fault = fault_from_status(result.balances.fault)
+            assert (result.moved.low, result.balances.HasField("debit_balance")) == (3, False)
+            assert fault is not None
+            assert fault.reason == Reason.ROLE_MISSING
+        grant = [RoleGrant(name=name, role=Role.READ, ledger=ledger)]
+        await cluster.node.admin.ChangeRoles(ChangeRolesRequest(grant=grant), timeout=WAIT_S)
+        await cluster.router._directory.refresh()
+    assert (await post(router)).balances.HasField("credit_balance")
+    grants = [RoleGrant(name=name, role=Role.READ, ledger=ledger) for ledger in (HERE, ELSEWHERE)]
+    await cluster.node.admin.ChangeRoles(ChangeRolesRequest(revoke=grants), timeout=WAIT_S)
+    await cluster.router._directory.refresh()
 
 
 async def asked(config: ClusterConfig, who: str, *words: str) -> Any:

@@ -1,0 +1,54 @@
+"""Lets a handler call other read handlers of its own server, so that nodes and routers can share its code."""
+
+import asyncio
+from typing import Final, NamedTuple, Protocol, TypeVar
+
+from google.protobuf.message import Message
+
+from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed
+from engine.rpc.tcp_transport.frames import Metadata
+
+Response = TypeVar("Response", bound=Message)
+
+OVERLOAD_PAUSE_S: Final = 0.05
+
+
+class ReadRpc(Protocol):
+    """A function that serves a PostingService read inside this server. It does not check the caller's roles."""
+
+    async def __call__(
+        self, rpc: str, request: Message, response_type: type[Response], deadline_s: float, /
+    ) -> Response:
+        """Return the response of the named RPC by a deadline in event loop time. Raises `CallFailed`."""
+
+
+class InternalContext(NamedTuple):
+    """Takes the place of a call's context for a read that a server makes for itself."""
+
+    deadline_s: float
+
+    def time_remaining(self) -> float:
+        """Return the seconds until the deadline."""
+        return max(0.0, self.deadline_s - asyncio.get_running_loop().time())
+
+    def invocation_metadata(self) -> Metadata:
+        """Return no metadata, so that a caller's headers cannot change the read."""
+        return ()
+
+    def peer(self) -> str:
+        """Return the name under which the read appears as a caller."""
+        return "internal"
+
+
+async def read_when_admitted(
+    read: ReadRpc, rpc: str, request: Message, response_type: type[Response], deadline_s: float
+) -> Response:
+    """Call `read`, and retry until the deadline while a server has too many reads. Raises `CallFailed`."""
+    while True:
+        try:
+            return await read(rpc, request, response_type, deadline_s)
+        except CallFailed as error:
+            is_late = asyncio.get_running_loop().time() + OVERLOAD_PAUSE_S >= deadline_s
+            if error.fault.code != RESOURCE_EXHAUSTED or is_late:
+                raise
+        await asyncio.sleep(OVERLOAD_PAUSE_S)

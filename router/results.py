@@ -1,0 +1,137 @@
+"""Completes the results of a batch with the amounts moved and the balances, and serves GetTransferBalances."""
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final, cast
+
+import numpy as np
+import numpy.typing as npt
+from google.protobuf.message import Message
+
+from engine.config import LimitsConfig
+from engine.core.records import ID, Words, copy_word_pairs
+from engine.rpc.faults import CallFailed
+from engine.rpc.group_client import GroupClient
+from engine.rpc.internal_reads import InternalContext, Response
+from engine.rpc.message_codec import ID_BYTES
+from engine.rpc.moved_amounts import ItemIndexes, copy_stored_amounts, start_moved_amounts
+from engine.rpc.responses import BatchResponse
+from engine.rpc.security.callers import denied_read
+from engine.rpc.totals import TotalsHandler
+from engine.rpc.transfer_balances import add_balances, check_balances_request, get_transfer_balances
+from postingengine.v1 import posting_service_pb2 as api
+from postingengine.v1.totals_pb2 import GetTotalsRequest
+from postingengine.v1.types_pb2 import Consistency, GroupLogIndex
+from router.fan_out import POSTING_METHOD_PREFIX, CallerContext, GroupFanOut, gather_responses, require_all
+from router.merge_responses import to_group_record
+from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
+
+LOG: Final = logging.getLogger(__name__)
+
+
+async def look_up_moved_amounts(
+    client_of: Callable[[int], GroupClient],
+    rows: Words,
+    response: BatchResponse,
+    is_open: npt.NDArray[np.bool_] | None,
+    deadline_s: float,
+) -> Words:
+    """Return the amounts, shape (n, 2), that the transfers `rows` moved (see `engine.rpc.moved_amounts`).
+
+    Each open amount comes from the group that stored the outcome. An amount that cannot be read by the deadline is left
+    unknown, because the caller must still get its outcome.
+    """
+    moved, open_items = start_moved_amounts(rows, response.results, is_open)
+    if not len(open_items):
+        return moved
+    log_indexes, groups = dict(response.log_indexes), response.results["group"][open_items]
+
+    async def look_up(group: int, items: ItemIndexes, consistency: Consistency) -> ItemIndexes:
+        packed_ids = copy_word_pairs(rows[items], ID).tobytes()
+        ids = [packed_ids[start : start + ID_BYTES] for start in range(0, len(packed_ids), ID_BYTES)]
+        request = api.GetTransfersRequest(ids=ids, consistency=consistency).SerializeToString()
+        data = await client_of(group).call(POSTING_METHOD_PREFIX + "GetTransfers", request, deadline_s)
+        lookups = api.GetTransfersResponse.FromString(data).transfers
+        return copy_stored_amounts(moved, response.results, items, (lookup.stored for lookup in lookups))
+
+    async def look_up_in_group(group: int) -> None:
+        items = open_items[groups == group]
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                if log_index := log_indexes.get(group):  # This read needs no replication round trip.
+                    at_least = Consistency.AtLeast(log_indexes=[GroupLogIndex(group=group, log_index=log_index)])
+                    items = await look_up(group, items, Consistency(at_least=at_least))
+                if len(items):
+                    await look_up(group, items, Consistency())
+        except (CallFailed, TimeoutError) as error:
+            LOG.debug("group %d did not report the amounts that it moved: %s", group, error)
+
+    await asyncio.gather(*map(look_up_in_group, set(groups.tolist())))
+    return moved
+
+
+class DerivedReads:
+    """Serves the reads that a router computes from its other reads: balances after transfers, and totals."""
+
+    def __init__(self, handlers: Mapping[str, Handler], fan_out: GroupFanOut, limits: LimitsConfig) -> None:
+        """Create the reads on top of the router's read `handlers`, by RPC name."""
+        self._handlers, self._fan_out, self._limits = handlers, fan_out, limits
+        self._totals = TotalsHandler(self._read)
+
+    def handlers(self) -> dict[str, Handler]:
+        """Return the request handlers by RPC name."""
+        return {"GetTransferBalances": self.get_transfer_balances, "GetTotals": self.get_totals}
+
+    async def add_balances(self, request: bytes, response: bytes, deadline_s: float, context: ServerContext) -> bytes:
+        """Add the balances to the serialized response of a PostTransfers request that has `with_balances`."""
+        return await add_balances(request, response, self._read, partial(denied_read, context), deadline_s)
+
+    async def get_totals(self, request: bytes, context: ServerContext) -> bytes:
+        """Serve GetTotals."""
+        deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
+        return (await self._totals.get_totals(parse_request(GetTotalsRequest, request), deadline_s)).SerializeToString()
+
+    async def get_transfer_balances(self, request: bytes, context: ServerContext) -> bytes:
+        """Serve GetTransferBalances."""
+        query = parse_request(api.GetTransferBalancesRequest, request)
+        check_balances_request(query)
+        deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
+        lookups = await self._look_up(query, deadline_s)
+        response = await get_transfer_balances(lookups, self._read, partial(denied_read, context), deadline_s)
+        return response.SerializeToString()
+
+    async def _look_up(self, query: api.GetTransferBalancesRequest, deadline_s: float) -> list[api.TransferAnswer]:
+        """Read each transfer from the group that the caller named, or from all groups if that group has no outcome."""
+        call_group, items_by_group = (
+            self._fan_out.bind_caller(CallerContext(deadline_s)),
+            defaultdict[int, list[int]](list),
+        )
+        for item, group in enumerate(query.groups):
+            items_by_group[group].append(item)
+        calls = {
+            group: call_group(
+                "GetTransfers",
+                group,
+                api.GetTransfersRequest(ids=[query.ids[item] for item in items]),
+                api.GetTransfersResponse,
+            )
+            for group, items in items_by_group.items()
+        }
+        lookups: dict[int, api.TransferAnswer] = {
+            item: lookup
+            for group, group_response in require_all(await gather_responses(calls)).items()
+            for item, lookup in zip(items_by_group[group], group_response.transfers, strict=True)
+            if to_group_record(lookup.stored).is_final
+        }
+        if items := [item for item in range(len(query.ids)) if item not in lookups]:
+            request = api.GetTransfersRequest(ids=[query.ids[item] for item in items])
+            response = await self._read("GetTransfers", request, api.GetTransfersResponse, deadline_s)
+            lookups.update(zip(items, response.transfers, strict=True))
+        return [lookups[item] for item in range(len(query.ids))]
+
+    async def _read(self, rpc: str, request: Message, response_type: type[Response], deadline_s: float, /) -> Response:
+        context = cast(ServerContext, InternalContext(deadline_s))
+        return response_type.FromString(await self._handlers[rpc](request.SerializeToString(), context))
