@@ -26,7 +26,7 @@ JSON_MEDIA_TYPE: Final = "application/json"
 _LOCATED_ERROR: Final = re.compile(r"(.*?)(?: - at `\$\.?([\w.\[\]]*)`)?", re.DOTALL)
 _MEMBER_ERROR: Final = re.compile(r"Object (missing required|contains unknown) field `(.*)`", re.DOTALL)
 _CHOICE_ERROR: Final = "Invalid enum value "
-_AMOUNT_FIELD_ENDINGS: Final = ("amount", "overdraft_limit", "_max")
+_AMOUNT_FIELD_ENDINGS: Final = ("amount", "overdraft_limit", "_max", "share", "refunded_before")
 
 
 async def read_body(request: IncomingRequest, body_type: type[InputType]) -> InputType:

@@ -1,6 +1,6 @@
 """The request bodies and query parameters of the API. Their docstrings appear in the OpenAPI document."""
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
@@ -190,6 +190,43 @@ class NewTransfers(Input):
     """The transfers, in the order in which they are applied."""
 
 
+class SplitPart(Input):
+    """One recipient of a split payment."""
+
+    credit: Id
+    """The account that receives the part."""
+    share: Amount
+    """The recipient's weight or percentage, as a decimal string."""
+
+
+class NewSplit(TransferInput, kw_only=True):
+    """A payment that is divided among several accounts. The other fields apply to every part."""
+
+    debit: Id
+    """The account that pays."""
+    amount: Amount
+    """The amount to divide."""
+    ledger: LedgerCode
+    """The ledger of all accounts."""
+    parts: Annotated[list[SplitPart], Meta(min_length=1, max_length=TRANSFERS_PER_REQUEST_MAX)]
+    """The recipients. A retry must list them in the same order."""
+    by: Literal["shares", "percentages"] = "shares"
+    """Whether each `share` is a relative weight or a percentage."""
+    remainder_to: Id | None = None
+    """The account that receives the rest if the percentages add up to less than 100."""
+
+
+class NewRefund(Input, kw_only=True):
+    """A request to reverse every leg of a chain in the same proportion."""
+
+    id: Id | None = None
+    """The id of this refund, which makes it safe to resend. Required unless the `Idempotency-Key` header is sent."""
+    amount: Amount
+    """The part to refund of the money that entered the chain."""
+    refunded_before: Amount = "0"
+    """The sum of the chain's earlier refunds. Send it so that rounding differences do not add up."""
+
+
 class PageQuery(Input, kw_only=True):
     """The parameters that every list has."""
 
@@ -205,7 +242,7 @@ class AccountQuery(PageQuery, kw_only=True):
     ledger: LedgerCode | None = None
     """Only accounts of this ledger. Send it if your `read` role is limited to some ledgers."""
     name: Text = ""
-    """Only accounts with this name. A trailing asterisk matches every name with that prefix."""
+    """Only accounts with this name, ignoring case and accents. `zo*` matches a prefix, and `*lee` any word."""
     reference: Reference | None = None
     """Only accounts with this reference."""
     code: list[Code] = []
@@ -234,7 +271,7 @@ class TransferQuery(PeriodQuery, kw_only=True):
     account: Id | None = None
     """Only transfers of this account. One of `account`, `reference`, `code`, `from` and `to` is required."""
     reference: Reference | None = None
-    """Only transfers with this reference."""
+    """Only transfers with this reference, and their commits, releases and reversals that have none of their own."""
     ledger: LedgerCode | None = None
     """Only transfers of this ledger. Send it if your `read` role is limited to some ledgers."""
     side: SideName | None = None

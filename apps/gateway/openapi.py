@@ -23,7 +23,7 @@ Json = dict[str, Any]
 
 REPLAYED_HEADER: Final = "Idempotent-Replayed"
 SCHEMA_PREFIX: Final = "#/components/schemas/"
-TAGS: Final = ("accounts", "transfers", "holds", "chains", "batches", "events", "totals", "ledgers")
+TAGS: Final = ("accounts", "transfers", "holds", "chains", "splits", "batches", "events", "totals", "ledgers")
 INTRODUCTION: Final = """\
 A double-entry ledger over HTTP. Requests and responses are JSON.
 
@@ -49,6 +49,16 @@ _EXAMPLES: Final[dict[str, Json]] = {
     "create_chain": {
         "transfers": [{"id": "name:sale-2", **_EXAMPLE_TRANSFER}, {"id": "name:sale-fee-2", **_EXAMPLE_FEE}]
     },
+    "create_split": {
+        "id": "name:sale-4",
+        "debit": "name:dana",
+        "amount": "12.50",
+        "ledger": "EUR",
+        "by": "percentages",
+        "parts": [{"credit": "name:bakery-fees", "share": "2.9"}],
+        "remainder_to": "name:bakery",
+    },
+    "refund_chain": {"id": "name:sale-1-refund-2", "amount": "1.00"},
     "create_batch": {
         "transfers": [{"id": "name:sale-3", **_EXAMPLE_TRANSFER}, {"id": "name:sale-fee-3", **_EXAMPLE_FEE}]
     },

@@ -8,7 +8,8 @@ from msgspec import Struct
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.problems import ProblemError, invalid_field, quote_value
 from apps.gateway.sessions import Session
-from apps.gateway.values import NAME_PREFIX, format_id, parse_id
+from apps.gateway.values import NAME_PREFIX, parse_id
+from postingengine import leg_id
 
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 UUID_CHARACTERS: Final = 36
@@ -25,8 +26,7 @@ class Call(NamedTuple):
     def choose_id(self, body_id: str | None, index: int = 0) -> bytes:
         """Return the id of a write, from its `id` field or from the `Idempotency-Key` header.
 
-        `index` is the position of the transfer in a chain. The first transfer gets the key's own id, so that a
-        key conflicts if it is reused for another kind of request. Raises `ProblemError`.
+        `index` is the position of the transfer in a chain. Raises `ProblemError`.
         """
         key = self.request.header(b"idempotency-key")
         if key is None:
@@ -34,14 +34,20 @@ class Call(NamedTuple):
                 message = f"is required, so that the request is safe to resend: send it or the {IDEMPOTENCY_KEY} header"
                 raise invalid_field("id", message, "FIELD_MISSING")
             return parse_id(body_id, "id")
-        id = _parse_key(key)
-        if index:
-            id = parse_id(f"{NAME_PREFIX}{format_id(id)}/{index}", IDEMPOTENCY_KEY)
+        id = derive_leg_id(_parse_key(key), index)
         # The gateway stores nothing, so it can honor only one of the two. Ignoring either could post a retry twice.
         if body_id is not None and parse_id(body_id, "id") != id:
             message = f"and the {IDEMPOTENCY_KEY} header name different ids: send only one of them"
             raise invalid_field("id", message)
         return id
+
+
+def derive_leg_id(request_id: bytes, index: int) -> bytes:
+    """Return the id of a chain's transfer by position.
+
+    The first transfer gets the request's own id, so that the id conflicts if it is reused for another request.
+    """
+    return leg_id(request_id, str(index)).bytes if index else request_id
 
 
 def _parse_key(header: str) -> bytes:

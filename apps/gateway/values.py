@@ -5,6 +5,7 @@ Each parser takes the name of the field, and raises `ProblemError` with that nam
 
 import re
 from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
 from functools import lru_cache
 from typing import Final
 
@@ -84,6 +85,13 @@ def parse_amount(text: str, ledger: Ledger, field: str) -> int:
     if minor_units > AMOUNT_MAX:
         raise invalid_field(field, f"is more than an account can hold; got {quote_value(text)}")
     return minor_units
+
+
+def parse_share(text: str, field: str) -> Decimal:
+    """Parse a weight or a percentage, which has the format of an amount."""
+    if _AMOUNT.fullmatch(text) is None:
+        raise invalid_field(field, f'must be a decimal string without a sign, such as "2.9"; got {quote_value(text)}')
+    return Decimal(text)
 
 
 def format_amount(minor_units: int, scale: int) -> str:

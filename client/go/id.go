@@ -83,6 +83,17 @@ func MustIDFromName(name string) ID {
 	return id
 }
 
+// LegID returns the id of the leg of an order that label names, such as "fee". Every client derives the same id.
+func LegID(order ID, label string) (ID, error) {
+	if order.IsZero() {
+		return ID{}, invalid("order", "order is required, and must not be all zeros")
+	}
+	if label == "" || label != strings.TrimFunc(label, isSpace) {
+		return ID{}, invalid("label", "a label must not be empty, or begin or end with white space; got %q", label)
+	}
+	return IDFromName(order.String() + "/" + label)
+}
+
 // isSpace includes the four ASCII separators, because the other clients count them as white space.
 func isSpace(character rune) bool {
 	return unicode.IsSpace(character) || 0x1C <= character && character <= 0x1F

@@ -33,7 +33,7 @@ type TransferQuery struct {
 // AccountQuery selects accounts. An account must pass every filter that is set.
 type AccountQuery struct {
 	Ledger string
-	// Name selects the accounts with this name, or with this prefix if it ends in an asterisk.
+	// Name selects by name, ignoring case and accents. "zo*" matches a prefix, and "*lee" any word of a name.
 	Name        string
 	Reference   string
 	ReferenceID ID

@@ -3,14 +3,16 @@
 import itertools
 import math
 import uuid
+from decimal import Decimal
 from typing import Any, Final
 
 import pytest
 
-from postingengine import Account, Client, id_of_name, new_id
+from postingengine import Account, Client, Transfer, id_of_name, leg_id, new_id, refund_in_proportion, whole_units
 from tests.conformance.conftest import Accounts
 from tests.conformance.driver import Driver, Json
 from tests.conformance.proxy import LossyProxy
+from tests.conformance.vectors import REFUNDS, SPLITS
 from tests.support.ports import free_address
 from tests.support.processes.cluster import Cluster
 
@@ -249,6 +251,77 @@ def test_any_leg_leads_to_its_chain(driver: Driver, accounts: Accounts) -> None:
     for leg in legs:
         check(driver.call("lookup_chain", id=leg["id"]), {"transfers": expected})
     assert driver.call("lookup_chain", id=str(new_id())) == {"transfers": None}
+
+
+def test_a_name_search_ignores_case_and_accents_and_finds_any_word(driver: Driver, observer: Client) -> None:
+    word = f"w{new_id().hex}"
+    names = {"zoe": f"Zo\u00eb {word}", "shop": f"{word} Caf\u00e9"}
+    ids = {key: new_id() for key in names}
+    observer.create_accounts(Account(ids[key], "EUR", name=name) for key, name in names.items()).results()
+    for pattern, keys in ((f"ZOE {word}", ["zoe"]), (f"{word} cafe*", ["shop"]), (f"*{word}", ["zoe", "shop"])):
+        expected = [{"id": str(ids[key]), "name": names[key]} for key in keys]
+        found = driver.call("find_accounts", name=pattern)["accounts"]
+        check({"accounts": sorted(found, key=lambda account: account["id"])}, {"accounts": expected})
+
+
+def list_legs(observer: Client, response: Json) -> list[tuple[str, str]]:
+    """Return the credit account and the amount of each transfer that a command has posted."""
+    assert {result["outcome"] for result in response.get("results", ())} == {"POSTED"}, response
+    stored = observer.transfers([uuid.UUID(result["id"]) for result in response["results"]])
+    return [(str(leg.transfer.credit), str(whole_units(leg.moved, 2))) for leg in stored]
+
+
+def split(debit: str, amount: str, shares: dict[str, str], by: str = "shares", **fields: str) -> Json:
+    """Return the fields of a split payment."""
+    parts = [{"credit": credit, "share": share} for credit, share in shares.items()]
+    return {"id": str(new_id()), "debit": debit, "amount": amount, "ledger": "EUR", "parts": parts, "by": by, **fields}
+
+
+def test_a_split_payment_is_rounded_the_same_way_in_every_client(
+    driver: Driver, accounts: Accounts, observer: Client
+) -> None:
+    payees = [str(new_id()) for _ in range(3)]
+    observer.create_accounts(Account(uuid.UUID(payee), "EUR") for payee in payees).results()
+    for vector in SPLITS:
+        remainder = {} if vector.remainder_to is None else {"remainder_to": payees[vector.remainder_to]}
+        shares = dict(zip(payees, vector.shares, strict=False))
+        request = split(accounts.bank, vector.amount, shares, vector.by, **remainder)
+        response = driver.call("split", **request)
+        if vector.parts is None:
+            check(response, {"error": "invalid"})
+            continue
+        expected = [(payees[index], amount) for index, amount in vector.parts.items()]
+        assert list_legs(observer, response) == expected, vector
+        order = uuid.UUID(request["id"])
+        ids = [order, *(leg_id(order, str(index)) for index in range(1, len(expected)))]
+        check(driver.call("split", **request), {"results": [result({"id": str(id)}, replayed=True) for id in ids]})
+
+
+def test_a_proportional_refund_is_the_same_chain_in_every_client(
+    driver: Driver, accounts: Accounts, observer: Client
+) -> None:
+    for vector in REFUNDS:
+        ids = {name: new_id() for leg in vector.legs for name in leg[:2]}
+        observer.create_accounts(Account(id, "EUR") for id in ids.values()).results()
+        references = itertools.cycle([f"Bestellung M\u00e4rz {accounts.bank}", new_id(), ""])
+        legs = [
+            Transfer(ids[debit], ids[credit], Decimal(amount), "EUR", reference=next(references))
+            for debit, credit, amount in vector.legs
+        ]
+        any_leg, refunded = observer.post_chain(legs)[-1].uuid, Decimal(0)
+        for amount, expected in vector.refunds:
+            id = new_id()
+            response = driver.call("refund", id=str(id), leg=str(any_leg), amount=amount, refunded_before=str(refunded))
+            if expected is None:
+                check(response, {"error": "invalid"})
+                continue
+            assert [moved for _, moved in list_legs(observer, response)] == expected, (vector, amount)
+            # The Python client's retry is a replay only if every field of every reversal is equal.
+            stored = observer.chain(any_leg)
+            retry = refund_in_proportion(stored, Decimal(amount), id=id, refunded_before=refunded, scale=2)
+            assert {(leg.outcome.name, leg.replayed) for leg in observer.post_chain(retry)} == {("POSTED", True)}
+            refunded += Decimal(amount)
+        assert {balance.posted for balance in observer.balances(list(ids.values()))} == {0}
 
 
 def test_searches_and_statements_continue_on_the_next_page(driver: Driver, accounts: Accounts) -> None:

@@ -104,7 +104,7 @@ async def create_transfer(call: Call, body: inputs.NewTransfer) -> outputs.Recei
     The money moves immediately. The response is sent after a majority of replicas has synced the transfer to disk.
     """
     id, parties = call.choose_id(body.id), await _parse_parties(call, body)
-    posting = _prepare(id, Kind.POST, parties, body, body.amount)
+    posting = prepare_posting(id, Kind.POST, parties, body, body.amount)
     # `post` costs much less CPU time than `post_transfer`.
     result = await call.session.client.post(
         parties.debit,
@@ -127,7 +127,9 @@ async def create_hold(call: Call, body: inputs.NewHold) -> outputs.Receipt:
     The hold reduces the debit account's available balance until it is committed, released or expires.
     """
     id, parties = call.choose_id(body.id), await _parse_parties(call, body)
-    return await _post(call, _prepare(id, Kind.RESERVE, parties, body, body.amount, expires_s=body.expires_after_s))
+    return await _post(
+        call, prepare_posting(id, Kind.RESERVE, parties, body, body.amount, expires_s=body.expires_after_s)
+    )
 
 
 async def commit_hold(call: Call, body: inputs.NewCommit) -> outputs.Receipt:
@@ -137,7 +139,9 @@ async def commit_hold(call: Call, body: inputs.NewCommit) -> outputs.Receipt:
     hold's, to reverse the payment.
     """
     id, parties = call.choose_id(body.id), await _find_parties(call, body, "hold")
-    posting = _prepare(id, Kind.COMMIT, parties, body, body.amount, original=call.path_id, keep_rest=body.keep_rest)
+    posting = prepare_posting(
+        id, Kind.COMMIT, parties, body, body.amount, original=call.path_id, keep_rest=body.keep_rest
+    )
     return await _post(call, posting)
 
 
@@ -147,7 +151,7 @@ async def release_hold(call: Call, body: inputs.NewRelease) -> outputs.Receipt:
     The remaining amount becomes available again.
     """
     id, parties = call.choose_id(body.id), await _find_parties(call, body, "hold")
-    return await _post(call, _prepare(id, Kind.RELEASE, parties, body, None, original=call.path_id))
+    return await _post(call, prepare_posting(id, Kind.RELEASE, parties, body, None, original=call.path_id))
 
 
 async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Receipt:
@@ -157,7 +161,7 @@ async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Rece
     shows the original's `debit` and `credit`, although the money moves the other way.
     """
     id, parties = call.choose_id(body.id), await _find_parties(call, body, "transfer")
-    return await _post(call, _prepare(id, Kind.REVERSE, parties, body, body.amount, original=call.path_id))
+    return await _post(call, prepare_posting(id, Kind.REVERSE, parties, body, body.amount, original=call.path_id))
 
 
 async def create_chain(call: Call, body: inputs.NewTransfers) -> outputs.ChainReceipt:
@@ -165,17 +169,23 @@ async def create_chain(call: Call, body: inputs.NewTransfers) -> outputs.ChainRe
 
     Either all transfers take effect or none does. If the chain is refused, `field` names the transfer that caused this.
     """
-    postings = await _prepare_legs(call, body.transfers)
+    return await post_chain(call, await _prepare_legs(call, body.transfers), has_listed_legs=True)
+
+
+async def post_chain(call: Call, postings: list[Posting], *, has_listed_legs: bool) -> outputs.ChainReceipt:
+    """Post a chain. `has_listed_legs` says whether the request has a list `transfers` to which errors can refer."""
     try:
         results = await call.session.client.post_chain([posting.to_transfer() for posting in postings])
     except Fault as fault:
-        raise _locate_fault(call, fault) from None
+        if has_listed_legs:
+            raise _locate_fault(call, fault) from None
+        raise
     refused = [index for index, result in enumerate(results) if result.refused]
     if refused:
         # A conflict comes first, because it means that an earlier request with that id may have moved money.
         cause = min(refused, key=lambda i: (not results[i].conflict, results[i].outcome in _CAUSED_BY_ANOTHER_LEG))
         (problem,) = await _describe_refusals(call, [(postings[cause], results[cause])])
-        raise ProblemError(locate_in_item(problem, cause))
+        raise ProblemError(locate_in_item(problem, cause) if has_listed_legs else problem)
     receipts = await _build_receipts(call, list(zip(postings, results, strict=True)))
     return outputs.ChainReceipt(receipts, all(result.replayed for result in results))
 
@@ -273,7 +283,7 @@ async def _prepare_legs(call: Call, legs: list[inputs.Leg]) -> list[Posting]:
     postings = []
     for index, leg in enumerate(legs):
         try:
-            posting = _prepare(
+            posting = prepare_posting(
                 call.choose_id(leg.id, index),
                 Kind[leg.kind.upper()],
                 await _parse_parties(call, leg),
@@ -291,7 +301,7 @@ async def _prepare_legs(call: Call, legs: list[inputs.Leg]) -> list[Posting]:
     return postings
 
 
-def _prepare(
+def prepare_posting(
     id: bytes,
     kind: Kind,
     parties: Parties,
@@ -301,6 +311,7 @@ def _prepare(
     original: bytes = NO_ID,
     keep_rest: bool = False,
     expires_s: int = 0,
+    copied_reference: bytes | None = None,
 ) -> Posting:
     """Convert a request to a transfer. The engine checks which fields and flags suit the kind."""
     if amount_text is not None:
@@ -321,7 +332,7 @@ def _prepare(
         amount,
         flags,
         original,
-        parse_reference(body.reference),
+        parse_reference(body.reference) if copied_reference is None else copied_reference,
         body.code,
         expires_s,
         parse_time(body.effective_at, "effective_at"),

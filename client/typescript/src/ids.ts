@@ -26,6 +26,14 @@ export function idOfName(name: string): string {
   return idOf(markAsVersion8(blake2b(name.normalize("NFC"), { dkLen: 16, personalization: NAME_PERSON })));
 }
 
+/** Returns the id of the leg of an order that `label` names, such as "fee". Every client derives the same id. */
+export function legId(order: string, label: string): string {
+  if (typeof label !== "string" || label === "" || label !== label.trim()) {
+    throw new TypeError(`a leg's label must not be empty or have surrounding whitespace; got ${JSON.stringify(label)}`);
+  }
+  return idOfName(`${idOf(bytesOf(order, "order"))}/${label}`);
+}
+
 /** Marks 16 bytes as a UUID of version 8. */
 function markAsVersion8(digest: Uint8Array): Buffer {
   const bytes = Buffer.from(digest);

@@ -9,11 +9,14 @@ import (
 	"io"
 	"log"
 	"os"
+	"strconv"
 	"strings"
 	"time"
 
 	pe "postingengine"
 )
+
+const scale = 2
 
 type object = map[string]any
 
@@ -29,18 +32,25 @@ type transferFields struct {
 type command struct {
 	Op, Ledger, Amount, Reference, Cursor, Name, Text string
 	CA, Cert, Key, Token                              string
-	ID, Account                                       pe.ID
-	Servers                                           []string
-	Transfer, Original                                transferFields
-	Transfers                                         []transferFields
-	Count                                             int
-	Code                                              uint16
-	Since                                             time.Time
-	Refusals                                          bool
-	AmountMin                                         string `json:"amount_min"`
-	TimeoutMs                                         int64  `json:"timeout_ms"`
-	CancelAfterMs                                     int64  `json:"cancel_after_ms"`
-	NoOverdraft                                       bool   `json:"no_overdraft"`
+	ID, Account, Debit, Leg                           pe.ID
+	By                                                string
+	Parts                                             []struct {
+		Credit pe.ID
+		Share  pe.Decimal
+	}
+	RemainderTo        *pe.ID     `json:"remainder_to"`
+	RefundedBefore     pe.Decimal `json:"refunded_before"`
+	Servers            []string
+	Transfer, Original transferFields
+	Transfers          []transferFields
+	Count              int
+	Code               uint16
+	Since              time.Time
+	Refusals           bool
+	AmountMin          string `json:"amount_min"`
+	TimeoutMs          int64  `json:"timeout_ms"`
+	CancelAfterMs      int64  `json:"cancel_after_ms"`
+	NoOverdraft        bool   `json:"no_overdraft"`
 }
 
 var (
@@ -103,14 +113,47 @@ func (c command) run(ctx context.Context) (object, error) {
 		results, err := client.PostBatch(ctx, convert(c.Transfers, transferFields.parse))
 		return object{"results": convert(results, formatResult)}, err
 	case "chain":
-		results, err := client.PostChain(ctx, convert(c.Transfers, transferFields.parse)...)
-		response := object{"results": convert(results, formatResult)}
-		if hasOutcome(err) {
-			response["cause"], err = formatError(err), nil
-		}
-		return response, err
+		return formatChain(client.PostChain(ctx, convert(c.Transfers, transferFields.parse)...))
+	case "split":
+		return c.split(ctx)
+	case "refund":
+		return c.refund(ctx)
 	}
 	return c.read(ctx)
+}
+
+func (c command) split(ctx context.Context) (object, error) {
+	shares := make([]pe.Share[pe.ID], len(c.Parts))
+	for index, part := range c.Parts {
+		shares[index] = pe.Share[pe.ID]{Key: part.Credit, Weight: part.Share}
+	}
+	parts, err := pe.SplitByShares(pe.Decimal(c.Amount), scale, shares)
+	if c.By == "percentages" {
+		parts, err = pe.SplitByPercentages(pe.Decimal(c.Amount), scale, shares, c.RemainderTo)
+	}
+	legs := make([]pe.Transfer, len(parts))
+	for index, part := range parts {
+		legs[index] = pe.Transfer{ID: c.ID, Debit: c.Debit, Credit: part.Key, Amount: part.Amount, Ledger: c.Ledger}
+		if index > 0 && err == nil {
+			legs[index].ID, err = pe.LegID(c.ID, strconv.Itoa(index))
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	return formatChain(client.PostChain(ctx, legs...))
+}
+
+func (c command) refund(ctx context.Context) (object, error) {
+	legs, err := client.GetChain(ctx, c.Leg)
+	if err != nil {
+		return nil, err
+	}
+	reversals, err := pe.RefundInProportion(c.ID, legs, pe.Decimal(c.Amount), c.RefundedBefore)
+	if err != nil {
+		return nil, err
+	}
+	return formatChain(client.PostChain(ctx, reversals...))
 }
 
 func (c command) read(ctx context.Context) (object, error) {
@@ -230,6 +273,14 @@ func formatCall(result pe.Result, err error) (object, error) {
 	}
 	result.Err = err // The response must show the error that the call returned.
 	return formatResult(result), nil
+}
+
+func formatChain(results []pe.Result, err error) (object, error) {
+	response := object{"results": convert(results, formatResult)}
+	if hasOutcome(err) {
+		response["cause"], err = formatError(err), nil
+	}
+	return response, err
 }
 
 func formatResult(result pe.Result) object {

@@ -116,6 +116,12 @@ class Commands:
         others = refusal | {"outcome": "CHAIN_FAILED"}
         return {"results": [refusal if leg["id"] == refusal["id"] else others | {"id": leg["id"]} for leg in transfers]}
 
+    def split(self, **fields: object) -> Json:
+        return {"results": self._call("/v1/splits", fields)["transfers"]}
+
+    def refund(self, leg: str, **fields: str) -> Json:
+        return {"results": self._call(f"/v1/transfers/{quote(leg, safe='')}/refunds", fields)["transfers"]}
+
     def commit(self, original: Json, **fields: str) -> Json:
         return self._call(f"/v1/holds/{quote(original['id'], safe='')}/commit", fields)
 
@@ -140,6 +146,9 @@ class Commands:
     def search(self, since: str = "", **criteria: str) -> Json:
         criteria |= {"from": since} if since else {}
         return {"transfers": [format_stored(item) for item in self._list("/v1/transfers", criteria)]}
+
+    def find_accounts(self, name: str) -> Json:
+        return {"accounts": list(self._list("/v1/accounts", {"name": name}))}
 
     def statement(self, account: str) -> Json:
         entries = self._list(f"/v1/accounts/{quote(account, safe='')}/statement", {})

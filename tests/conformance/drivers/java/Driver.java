@@ -12,10 +12,12 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.time.Instant;
 import java.time.temporal.ChronoUnit;
+import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.function.Supplier;
@@ -31,6 +33,8 @@ import postingengine.v1.TransferFlag;
  * fields.
  */
 public class Driver {
+  private static final int SCALE = 2;
+
   private static PostingClient client;
 
   static class TransferFields {
@@ -48,8 +52,17 @@ public class Driver {
     }
   }
 
+  static class Part {
+    String credit;
+    BigDecimal share;
+  }
+
   static class Command {
     String op, id, account, ledger, reference, since, cursor, name, text, ca, cert, key, token;
+    String debit, leg, by;
+    List<Part> parts;
+    @SerializedName("remainder_to") String remainderTo;
+    @SerializedName("refunded_before") BigDecimal refundedBefore;
     String[] servers;
     BigDecimal amount;
     TransferFields transfer, original;
@@ -85,14 +98,16 @@ public class Driver {
             ? client.reverse(Ids.parse(id), Ids.parse(original.id))
             : client.reverse(Ids.parse(id), Ids.parse(original.id), amount));
         case "batch" -> object("results", formatResults(client.postBatch(parseTransfers())));
-        case "chain" -> postChain();
+        case "chain" -> formatChain(() -> client.postChain(parseTransfers()));
+        case "split" -> formatChain(() -> client.postChain(split()));
+        case "refund" -> formatChain(() -> client.postChain(
+            Refunds.inProportion(Ids.parse(id), client.getChain(Ids.parse(leg)), amount, refundedBefore)));
         case "balance" -> object("balance", client.getAccount(Ids.parse(account))
             .map(state -> object("posted", state.balance(), "available", state.available())).orElse(null));
         case "lookup" -> object("transfer", client.getTransfer(Ids.parse(id)).map(Driver::formatStored).orElse(null));
         case "lookup_chain" -> lookUpChain();
         case "search" -> object("transfers", search().map(Driver::formatStored).toList());
-        case "find_accounts" -> object("accounts", client
-            .findAccounts(new AccountQuery().name(name).ledger(ledger).pageSize(1)).map(Driver::formatAccount).toList());
+        case "find_accounts" -> object("accounts", findAccounts().map(Driver::formatAccount).toList());
         case "statement" -> object("entries",
             client.statement(new StatementQuery(Ids.parse(account))).map(Driver::formatEntry).toList());
         case "events" -> events();
@@ -124,9 +139,22 @@ public class Driver {
       return transfers.stream().map(TransferFields::parse).toList();
     }
 
-    Map<String, Object> postChain() {
+    List<Transfer> split() {
+      List<Map.Entry<String, BigDecimal>> shares = parts.stream().map(part -> Map.entry(part.credit, part.share)).toList();
+      Map<String, BigDecimal> amounts = by.equals("shares")
+          ? Shares.split(amount, SCALE, shares)
+          : Shares.splitByPercentages(amount, SCALE, shares, remainderTo);
+      List<Transfer> legs = new ArrayList<>();
+      amounts.forEach((credit, part) -> {
+        UUID legId = legs.isEmpty() ? Ids.parse(id) : Ids.ofLeg(Ids.parse(id), String.valueOf(legs.size()));
+        legs.add(Transfer.of(legId, Ids.parse(debit), Ids.parse(credit), part, ledger));
+      });
+      return legs;
+    }
+
+    Map<String, Object> formatChain(Supplier<List<Result>> call) {
       try {
-        return object("results", formatResults(client.postChain(parseTransfers())));
+        return object("results", formatResults(call.get()));
       } catch (OutcomeException rejection) {
         return object("results", formatResults(rejection.results()), "cause", formatError(rejection));
       }
@@ -147,6 +175,11 @@ public class Driver {
       query = code == 0 ? query : query.code(code).from(Instant.parse(since));
       query = ledger == null ? query : query.ledger(ledger);
       return client.findTransfers(refusals ? query.withRefusals() : query);
+    }
+
+    Stream<AccountState> findAccounts() {
+      AccountQuery query = new AccountQuery().name(name).pageSize(1);
+      return client.findAccounts(ledger == null ? query : query.ledger(ledger));
     }
 
     Map<String, Object> events() {

@@ -23,6 +23,10 @@ from postingengine import (
     StoredTransfer,
     Transfer,
     id_of_name,
+    leg_id,
+    refund_in_proportion,
+    split_by_percentages,
+    split_by_shares,
     whole_units,
 )
 
@@ -88,8 +92,29 @@ class Commands:
         return {"results": [format_result(result) for result in results]}
 
     def chain(self, transfers: list[Json]) -> Json:
-        results = self.client.post_chain([Transfer(**parse_transfer(fields)) for fields in transfers])
-        return {"results": [format_result(result) for result in results]}
+        return self._post_chain([Transfer(**parse_transfer(fields)) for fields in transfers])
+
+    def split(self, id: str, debit: str, amount: str, ledger: str, parts: list[Json], **options: str) -> Json:
+        order, shares = parse_id(id), {parse_id(part["credit"]): Decimal(part["share"]) for part in parts}
+        if options["by"] == "shares":
+            amounts = split_by_shares(Decimal(amount), shares, scale=SCALE)
+        else:
+            remainder_to = parse_id(options["remainder_to"]) if "remainder_to" in options else None
+            amounts = split_by_percentages(Decimal(amount), shares, remainder_to=remainder_to, scale=SCALE)
+        legs = [
+            Transfer(parse_id(debit), credit, part, ledger, id=leg_id(order, str(index)) if index else order)
+            for index, (credit, part) in enumerate(amounts.items())
+        ]
+        return self._post_chain(legs)
+
+    def refund(self, id: str, leg: str, amount: str, refunded_before: str) -> Json:
+        legs, before = self.client.chain(parse_id(leg)), Decimal(refunded_before)
+        return self._post_chain(
+            refund_in_proportion(legs, Decimal(amount), id=parse_id(id), refunded_before=before, scale=SCALE)
+        )
+
+    def _post_chain(self, legs: list[Transfer]) -> Json:
+        return {"results": [format_result(result) for result in self.client.post_chain(legs)]}
 
     def commit(self, id: str, original: Json, amount: str | None = None) -> Json:
         return self._post_dependent(self.client.commit, id, original, Decimal(amount) if amount else AMOUNT_ALL)
@@ -125,6 +150,11 @@ class Commands:
         if code:
             criteria = {"codes": [code], "from_time": datetime.fromisoformat(since)}
         return {"transfers": [format_stored(stored) for stored in self.client.find_transfers(**criteria)]}
+
+    def find_accounts(self, name: str) -> Json:
+        return {
+            "accounts": [{"id": str(state.id), "name": state.name} for state in self.client.find_accounts(name=name)]
+        }
 
     def statement(self, account: str) -> Json:
         entries = [

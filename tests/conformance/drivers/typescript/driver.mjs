@@ -3,7 +3,8 @@
 import { createInterface } from "node:readline";
 
 import { status } from "@grpc/grpc-js";
-import { Fault, formatAmount, idOfName, minorUnits, PostingClient } from "posting-engine-client";
+import { Fault, formatAmount, idOfName, legId, minorUnits, PostingClient } from "posting-engine-client";
+import { refundInProportion, splitByPercentages, splitByShares } from "posting-engine-client";
 
 const LEDGERS = { EUR: 1 };
 const SCALE = 2;
@@ -77,6 +78,18 @@ const commands = {
     return { results: results.map((result) => (result instanceof Fault ? formatError(result) : result)) };
   },
   chain: async ({ transfers }) => ({ results: await client.postChain(transfers.map(parseTransfer)) }),
+  async split({ id, debit, amount, ledger, parts, by, remainder_to }) {
+    const shares = parts.map(({ credit, share }) => [credit, share]);
+    const amounts = (by === "shares" ? splitByShares : splitByPercentages)(minorUnits(amount, SCALE), shares, { remainderTo: remainder_to });
+    const legs = [...amounts].map(([credit, part], index) => {
+      return { id: index ? legId(id, String(index)) : id, debit, credit, amount: part, ledger: LEDGERS[ledger] };
+    });
+    return { results: await client.postChain(legs) };
+  },
+  async refund({ id, leg, amount, refunded_before }) {
+    const options = { id, refundedBefore: minorUnits(refunded_before, SCALE) };
+    return { results: await client.postChain(refundInProportion(await client.chain(leg), minorUnits(amount, SCALE), options)) };
+  },
   async balance({ account }) {
     const [balance] = await client.balances([parseId(account)]);
     return { balance: balance ? { posted: format(balance.posted), available: format(balance.available) } : null };
@@ -94,6 +107,7 @@ const commands = {
     const criteria = code ? { codes: [code], from: new Date(since) } : byKey;
     return { transfers: await collect(client.findTransfers(criteria), formatStored) };
   },
+  find_accounts: async ({ name }) => ({ accounts: await collect(client.findAccounts({ name }), ([id, , account]) => ({ id, name: account.name })) }),
   statement: async ({ account }) => ({ entries: await collect(client.statement(parseId(account)), formatEntry) }),
   async events({ account, count, cursor }) {
     const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: ["POST"] });

@@ -282,6 +282,30 @@ def test_a_chain_posts_all_or_nothing_and_a_batch_posts_each_transfer_alone(book
     assert books.balances() == ("90.00", "90.00")
 
 
+def test_a_changed_split_or_refund_conflicts_and_errors_name_the_field(books: Books) -> None:
+    parts = [{"credit": books.id("shop"), "share": "9"}, {"credit": books.id("bank"), "share": "1"}]
+    split = {"id": books.id("order"), "debit": books.id("customer"), "amount": "10", "ledger": "EUR", "parts": parts}
+    mistakes: dict[str, dict[str, object]] = {
+        "amount": {"amount": "0"},
+        "parts": {"by": "percentages"},
+        "parts[0].share": {"parts": [parts[0] | {"share": 2.9}]},
+        "parts[2].credit": {"parts": parts * 2},
+        "remainder_to": {"remainder_to": books.id("bank")},
+    }
+    for field, mistake in mistakes.items():
+        assert books.post("/v1/splits", split | mistake, 400)["field"] == field
+    assert [leg["amount"] for leg in books.post("/v1/splits", split)["transfers"]] == ["9.00", "1.00"]
+    books.post("/v1/splits", split | {"parts": parts[:1]}, 409)
+    assert books.post("/v1/splits", split | {"id": books.id("big"), "amount": "500"}, 422)["field"] == "amount"
+
+    path, refund = f"/v1/transfers/{books.id('order')}/refunds", {"id": books.id("refund"), "amount": "5"}
+    assert [leg["amount"] for leg in books.post(path, refund)["transfers"]] == ["0.50", "4.50"]
+    assert books.post(path, refund | {"amount": "4"}, 409)["field"] == "amount"
+    assert books.post(f"/v1/transfers/{books.id('big')}/refunds", refund, 400)["field"] == "transfer"
+    books.post(f"/v1/transfers/{books.id('missing')}/refunds", refund, 404)
+    assert books.balances() == ("95.00", "95.00")
+
+
 def test_concurrent_requests_get_their_own_outcomes(books: Books) -> None:
     variants: list[tuple[dict[str, object], int]] = [
         ({}, 201),

@@ -8,7 +8,7 @@ public final class AccountQuery {
   final ListAccountsRequest.Builder request = ListAccountsRequest.newBuilder();
   String ledger;
 
-  /** Selects the accounts with this name, or with this prefix if it ends in an asterisk. */
+  /** Selects by name, ignoring case and accents. "zo*" matches a prefix, and "*lee" any word of a name. */
   public AccountQuery name(String name) {
     request.setName(Fields.text("name", name));
     return this;

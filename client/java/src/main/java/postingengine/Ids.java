@@ -41,10 +41,7 @@ public final class Ids {
    * @throws InvalidRequestException if the name is empty, begins or ends with white space, or begins with "name:"
    */
   public static UUID ofName(String name) {
-    if (Fields.text("name", name).isEmpty() || isSpace(name.charAt(0)) || isSpace(name.charAt(name.length() - 1))) {
-      throw Fields.invalid("name", "must not be empty, or begin or end with white space", '"' + name + '"');
-    }
-    if (name.startsWith(NAME_PREFIX)) {
+    if (requireTrimmed("name", name).startsWith(NAME_PREFIX)) {
       throw Fields.invalid("name", "must not begin with the command line's prefix " + NAME_PREFIX, name);
     }
     byte[] text = Normalizer.normalize(name, Normalizer.Form.NFC).getBytes(StandardCharsets.UTF_8);
@@ -52,6 +49,16 @@ public final class Ids {
     digest[6] = (byte) (digest[6] & 0x0F | 0x80);
     digest[8] = (byte) (digest[8] & 0x3F | 0x80);
     return ofBytes(digest);
+  }
+
+  /**
+   * Returns the id of the leg of an order that a label names, such as "fee". Every client derives the same id.
+   *
+   * @throws InvalidRequestException if the label is empty, or begins or ends with white space
+   */
+  public static UUID ofLeg(UUID order, String label) {
+    Fields.id("order", order);
+    return ofName(order + "/" + requireTrimmed("label", label));
   }
 
   /**
@@ -72,6 +79,13 @@ public final class Ids {
   static UUID ofBytes(byte[] bytes) {
     ByteBuffer buffer = ByteBuffer.wrap(bytes);
     return new UUID(buffer.getLong(), buffer.getLong());
+  }
+
+  private static String requireTrimmed(String field, String text) {
+    if (Fields.text(field, text).isEmpty() || isSpace(text.charAt(0)) || isSpace(text.charAt(text.length() - 1))) {
+      throw Fields.invalid(field, "must not be empty, or begin or end with white space", '"' + text + '"');
+    }
+    return text;
   }
 
   /** Includes non-breaking spaces and U+0085, because the other clients count them as white space. */

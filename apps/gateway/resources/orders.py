@@ -1,0 +1,114 @@
+"""Operations whose chain the gateway computes: split payments and proportional refunds.
+
+The chain depends only on the request and on immutable facts, so a resent request gives the same chain on any gateway.
+"""
+
+from decimal import Decimal
+from typing import Final, cast
+
+from apps.gateway import inputs, outputs
+from apps.gateway.operations import Call, Operation, derive_leg_id
+from apps.gateway.problems import invalid_field, request_error
+from apps.gateway.resources.posting import Parties, post_chain, prepare_posting
+from apps.gateway.values import format_amount, format_id, parse_amount, parse_id, parse_share
+from postingengine import (
+    ChainState,
+    IdBytes,
+    InvalidItem,
+    Kind,
+    Outcome,
+    StoredTransfer,
+    as_id,
+    refund_in_proportion,
+    split_by_percentages,
+    split_by_shares,
+)
+
+
+async def create_split(call: Call, body: inputs.NewSplit) -> outputs.ChainReceipt:
+    """Divide a payment among several accounts.
+
+    The parts add up to the amount exactly, and are posted as one chain. Each part is rounded down, and the remaining
+    minor units go to the parts that lost the most, or to the earlier part if two lost the same. A part of zero is
+    omitted. The first transfer gets the request's id, from which the other ids derive.
+    """
+    id, debit = call.choose_id(body.id), parse_id(body.debit, "debit")
+    ledger = await call.session.ledger_by_code(body.ledger)
+    amount = parse_amount(body.amount, ledger, "amount")
+    if not amount:
+        raise invalid_field("amount", "must be more than zero")
+    postings = [
+        prepare_posting(
+            derive_leg_id(id, index), Kind.POST, Parties(debit, credit, ledger), body, format_amount(part, ledger.scale)
+        )
+        for index, (credit, part) in enumerate(_divide(body, debit, amount).items())
+    ]
+    return await post_chain(call, postings, has_listed_legs=False)
+
+
+async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainReceipt:
+    """Refund part of a chain in proportion.
+
+    The id in the path can be that of any leg. Every leg is reversed in the same proportion, atomically and in reverse
+    order. The ids of the reversals derive from the request's id and the ids of the legs. The request also needs the
+    `read` role.
+    """
+    id, legs = call.choose_id(body.id), await call.session.client.chain(call.path_id)
+    _require_refundable(legs)
+    ledger = await call.session.ledger_by_number(int(legs[0].transfer.ledger))
+    amount = parse_amount(body.amount, ledger, "amount")
+    refunded_before = parse_amount(body.refunded_before, ledger, "refunded_before")
+    # The reversals take only their accounts, amounts and references from the legs.
+    details = inputs.TransferInput()
+    postings = [
+        prepare_posting(
+            as_id(reversal.id),
+            Kind.REVERSE,
+            Parties(as_id(reversal.debit), as_id(reversal.credit), ledger),
+            details,
+            format_amount(int(reversal.amount), ledger.scale),
+            original=as_id(reversal.followed),
+            copied_reference=cast(IdBytes, reversal.reference),
+        )
+        for reversal in refund_in_proportion(legs, amount, id=id, refunded_before=refunded_before)
+    ]
+    return await post_chain(call, postings, has_listed_legs=False)
+
+
+def _divide(body: inputs.NewSplit, debit: bytes, amount: int) -> dict[bytes, int]:
+    """Return the minor units of each credit account."""
+    shares: dict[bytes, Decimal] = {}
+    for index, part in enumerate(body.parts):
+        credit = parse_id(part.credit, f"parts[{index}].credit")
+        if credit == debit or credit in shares:
+            raise invalid_field(f"parts[{index}].credit", "must differ from debit and from the other parts")
+        shares[credit] = parse_share(part.share, f"parts[{index}].share")
+    remainder_to = None if body.remainder_to is None else parse_id(body.remainder_to, "remainder_to")
+    if remainder_to is not None and (body.by != "percentages" or remainder_to == debit):
+        raise invalid_field("remainder_to", 'must differ from debit, and needs "by": "percentages"')
+    try:
+        if body.by == "shares":
+            return split_by_shares(amount, shares)
+        return split_by_percentages(amount, shares, remainder_to=remainder_to)
+    except InvalidItem as fault:
+        raise invalid_field("parts", f"cannot be used: {fault.message}") from None
+
+
+def _require_refundable(legs: list[StoredTransfer]) -> None:
+    if any(leg.chain_state is ChainState.OPEN for leg in legs):
+        raise request_error(503, "NOT_READY", "the chain has no outcome yet: resend the refund later with the same id")
+    for leg in legs:
+        transfer = leg.transfer
+        is_payment = leg.outcome is Outcome.POSTED and transfer.kind in (Kind.POST, Kind.COMMIT)
+        if not is_payment or transfer.ledger != legs[0].transfer.ledger:
+            message = (
+                "must belong to a chain of successful payments and commits in one ledger, but the leg "
+                f"{format_id(as_id(transfer.id))} is not: refund the legs with /v1/chains instead"
+            )
+            raise invalid_field("transfer", message)
+
+
+OPERATIONS: Final = (
+    Operation("POST", "/v1/splits", create_split, inputs.NewSplit, outputs.ChainReceipt, 201),
+    Operation("POST", "/v1/transfers/{transfer}/refunds", refund_chain, inputs.NewRefund, outputs.ChainReceipt, 201),
+)

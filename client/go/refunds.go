@@ -1,0 +1,105 @@
+package postingengine
+
+import "math/big"
+
+// RefundInProportion returns the reversals that refund an amount of a posted chain, for PostChain. It posts nothing.
+//
+// legs are the chain's posts and commits, as GetChain returns them. amount is part of the money that entered the chain,
+// and every leg is reversed in that proportion. The ids of the reversals derive from id, so a retry with the same
+// arguments refunds once. refundedBefore is the sum of the chain's earlier refunds, or nil for the first refund. It
+// keeps rounding differences from adding up.
+func RefundInProportion(id ID, legs []*StoredTransfer, amount, refundedBefore Amount) (reversals []Transfer, err error) {
+	isRefundable := len(legs) > 0
+	for _, leg := range legs {
+		isRefundable = isRefundable && leg != nil && leg.Ledger == legs[0].Ledger && (leg.Kind == KindPost || leg.Kind == KindCommit)
+	}
+	if !isRefundable {
+		return nil, invalid("legs", "legs must be one or more posts and commits of a single ledger")
+	}
+	if refundedBefore == nil {
+		refundedBefore = MinorUnits(0)
+	}
+	scale := legs[0].Moved.Scale
+	before, err := exactUnits("refunded_before", refundedBefore, scale)
+	if err != nil {
+		return nil, err
+	}
+	refund, err := exactUnits("amount", amount, scale)
+	if err != nil {
+		return nil, err
+	}
+	fromOutside := listAmountsFromOutside(legs)
+	if rest := new(big.Int).Sub(sum(fromOutside), before); refund.Sign() == 0 || refund.Cmp(rest) > 0 {
+		return nil, invalid("amount", "amount must be above zero and at most %v; got %v", Money{rest, scale}, Money{refund, scale})
+	}
+	earlierTotals := distribute(legs, fromOutside, before)
+	newTotals := distribute(legs, fromOutside, new(big.Int).Add(before, refund))
+	for index := len(legs) - 1; index >= 0; index-- { // An account gets its fee back before it returns the sale.
+		leg, part := legs[index], new(big.Int).Sub(newTotals[index], earlierTotals[index])
+		if part.Sign() > 0 {
+			reversalID, err := LegID(id, leg.ID.String())
+			if err != nil {
+				return nil, err
+			}
+			reversal := leg.NewReversal(reversalID, Money{part, scale})
+			reversal.Reference, reversal.ReferenceID = leg.Reference, leg.ReferenceID
+			reversals = append(reversals, reversal)
+		}
+	}
+	return reversals, nil
+}
+
+// pool holds money that later legs may take, and the part of it that is refunded. The Python client's refunds.py
+// explains the method.
+type pool struct{ amount, refund big.Int }
+
+// take removes an amount, and returns its share of the refund, rounded half up.
+func (p *pool) take(amount *big.Int) *big.Int {
+	share := new(big.Int)
+	if amount.Sign() > 0 {
+		share.Mul(&p.refund, amount).Lsh(share, 1).Add(share, &p.amount).Quo(share, new(big.Int).Lsh(&p.amount, 1))
+	}
+	p.amount.Sub(&p.amount, amount)
+	p.refund.Sub(&p.refund, share)
+	return share
+}
+
+func (p *pool) add(amount, refund *big.Int) {
+	p.amount.Add(&p.amount, amount)
+	p.refund.Add(&p.refund, refund)
+}
+
+func newPools(legs []*StoredTransfer) map[ID]*pool {
+	pools := map[ID]*pool{}
+	for _, leg := range legs {
+		pools[leg.Debit], pools[leg.Credit] = new(pool), new(pool)
+	}
+	return pools
+}
+
+// listAmountsFromOutside returns the part of each leg that its debit account had not received from earlier legs.
+func listAmountsFromOutside(legs []*StoredTransfer) (fromOutside []*big.Int) {
+	pools := newPools(legs)
+	for _, leg := range legs {
+		moved, passedOn := leg.Moved.units(), new(big.Int).Set(&pools[leg.Debit].amount)
+		if passedOn.Cmp(moved) > 0 {
+			passedOn = moved
+		}
+		pools[leg.Credit].add(moved, pools[leg.Debit].take(passedOn))
+		fromOutside = append(fromOutside, new(big.Int).Sub(moved, passedOn))
+	}
+	return fromOutside
+}
+
+// distribute returns how much of each leg is reversed after refund has been refunded in total.
+func distribute(legs []*StoredTransfer, fromOutside []*big.Int, refund *big.Int) (shares []*big.Int) {
+	outside, pools := new(pool), newPools(legs)
+	outside.add(sum(fromOutside), refund)
+	for index, leg := range legs {
+		share := outside.take(fromOutside[index])
+		share.Add(share, pools[leg.Debit].take(new(big.Int).Sub(leg.Moved.units(), fromOutside[index])))
+		pools[leg.Credit].add(leg.Moved.units(), share)
+		shares = append(shares, share)
+	}
+	return shares
+}

@@ -1,0 +1,106 @@
+package postingengine;
+
+import static postingengine.v1.TransferKind.TRANSFER_KIND_COMMIT;
+import static postingengine.v1.TransferKind.TRANSFER_KIND_POST;
+
+import java.math.BigDecimal;
+import java.math.BigInteger;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.UUID;
+
+/** Builds the chain that refunds part of an earlier chain. The Python client's refunds.py explains the method. */
+public final class Refunds {
+  private Refunds() {}
+
+  /**
+   * Returns the reversals that refund an amount of a posted chain, for {@link PostingClient#postChain}.
+   *
+   * @param id the refund's id, from which the ids of the reversals derive, so that a retry refunds once
+   * @param legs the chain's posts and commits, as {@link PostingClient#getChain} returns them
+   * @param amount a part of the money that entered the chain. Every leg is reversed in that proportion.
+   * @param refundedBefore the sum of the chain's earlier refunds, which keeps rounding differences from adding up
+   * @throws InvalidRequestException if the legs cannot be refunded, or the amount does not fit
+   */
+  public static List<Transfer> inProportion(
+      UUID id, List<StoredTransfer> legs, BigDecimal amount, BigDecimal refundedBefore) {
+    List<Transfer> originals = legs.stream().map(StoredTransfer::transfer).toList();
+    if (originals.stream().map(Transfer::ledger).distinct().count() != 1
+        || originals.stream().anyMatch(leg -> leg.kind() != TRANSFER_KIND_POST && leg.kind() != TRANSFER_KIND_COMMIT)) {
+      throw Fields.invalid("legs", "must be one or more posts and commits of a single ledger", originals);
+    }
+    int scale = legs.get(0).moved().scale();
+    BigInteger before = Shares.toMinorUnits("refunded_before", refundedBefore, scale);
+    BigInteger refund = Shares.toMinorUnits("amount", amount, scale);
+    List<BigInteger> fromOutside = listAmountsFromOutside(legs);
+    BigInteger rest = Shares.sum(fromOutside).subtract(before);
+    if (refund.signum() == 0 || refund.compareTo(rest) > 0) {
+      throw Fields.invalid("amount", "must be above zero and at most " + new BigDecimal(rest, scale), amount);
+    }
+    List<BigInteger> earlierTotals = distribute(legs, fromOutside, before);
+    List<BigInteger> newTotals = distribute(legs, fromOutside, before.add(refund));
+    List<Transfer> reversals = new ArrayList<>();
+    for (int index = legs.size() - 1; index >= 0; index--) { // An account gets its fee back before it returns the sale.
+      Transfer original = originals.get(index);
+      BigDecimal part = new BigDecimal(newTotals.get(index).subtract(earlierTotals.get(index)), scale);
+      if (part.signum() > 0) {
+        Transfer reversal = original.newReversal(Ids.ofLeg(id, original.id().toString()), part);
+        reversals.add(original.referenceId().map(reversal::withReference)
+            .orElseGet(() -> reversal.withReference(original.reference())));
+      }
+    }
+    return reversals;
+  }
+
+  /** Returns the part of each leg that its debit account had not received from earlier legs. */
+  private static List<BigInteger> listAmountsFromOutside(List<StoredTransfer> legs) {
+    Map<UUID, BigInteger> received = new HashMap<>();
+    List<BigInteger> fromOutside = new ArrayList<>();
+    for (StoredTransfer leg : legs) {
+      BigInteger moved = leg.moved().unscaledValue();
+      BigInteger passedOn = moved.min(received.getOrDefault(leg.transfer().debit(), BigInteger.ZERO));
+      received.merge(leg.transfer().debit(), passedOn.negate(), BigInteger::add);
+      received.merge(leg.transfer().credit(), moved, BigInteger::add);
+      fromOutside.add(moved.subtract(passedOn));
+    }
+    return fromOutside;
+  }
+
+  /** Returns how much of each leg is reversed after the given amount has been refunded in total. */
+  private static List<BigInteger> distribute(List<StoredTransfer> legs, List<BigInteger> fromOutside, BigInteger refund) {
+    Pool outside = new Pool();
+    outside.add(Shares.sum(fromOutside), refund);
+    Map<UUID, Pool> pools = new HashMap<>();
+    List<BigInteger> shares = new ArrayList<>();
+    for (StoredTransfer leg : legs) {
+      BigInteger moved = leg.moved().unscaledValue();
+      BigInteger outsideAmount = fromOutside.get(shares.size());
+      Pool debitPool = pools.computeIfAbsent(leg.transfer().debit(), account -> new Pool());
+      BigInteger share = outside.take(outsideAmount).add(debitPool.take(moved.subtract(outsideAmount)));
+      pools.computeIfAbsent(leg.transfer().credit(), account -> new Pool()).add(moved, share);
+      shares.add(share);
+    }
+    return shares;
+  }
+
+  /** Money that later legs may take, and the part of it that is refunded. */
+  private static final class Pool {
+    private BigInteger amount = BigInteger.ZERO;
+    private BigInteger refund = BigInteger.ZERO;
+
+    void add(BigInteger addedAmount, BigInteger addedRefund) {
+      amount = amount.add(addedAmount);
+      refund = refund.add(addedRefund);
+    }
+
+    /** Removes a part of the money, and returns its share of the refund, rounded half up. */
+    BigInteger take(BigInteger part) {
+      BigInteger share =
+          part.signum() == 0 ? part : refund.multiply(part).shiftLeft(1).add(amount).divide(amount.shiftLeft(1));
+      add(part.negate(), share.negate());
+      return share;
+    }
+  }
+}

@@ -1,0 +1,68 @@
+"""Splits and refunds in euros, with the results that every client must compute."""
+
+from typing import Final, NamedTuple
+
+
+class SplitVector(NamedTuple):
+    """An amount to divide. Recipients are identified by their position in `shares`."""
+
+    amount: str
+    shares: list[str]
+    parts: dict[int, str] | None
+    """The amount of each recipient, or None if the split is invalid."""
+    by: str = "shares"
+    remainder_to: int | None = None
+
+
+class RefundVector(NamedTuple):
+    """A chain, and a series of refunds that together reverse all of it."""
+
+    legs: list[tuple[str, str, str]]
+    """The debit account, credit account and amount of each leg."""
+    refunds: list[tuple[str, list[str] | None]]
+    """The amount of each refund with the amounts of its reversals, or None if the refund is invalid."""
+
+
+SPLITS: Final = (
+    SplitVector("1.00", ["1", "1", "1"], {0: "0.34", 1: "0.33", 2: "0.33"}),
+    SplitVector("0.05", ["3", "7"], {0: "0.02", 1: "0.03"}),
+    SplitVector("0.10", ["0.5", "1.000"], {0: "0.03", 1: "0.07"}),
+    SplitVector("0.01", ["0", "1", "1"], {1: "0.01"}),
+    # A float cannot tell these shares apart, and cannot hold the next amount.
+    SplitVector("0.01", ["1", "1.000000000000000000000000000001"], {1: "0.01"}),
+    SplitVector("184467440737095516.17", ["1", "2"], {0: "61489146912365172.06", 1: "122978293824730344.11"}),
+    SplitVector("1.00", ["0", "0"], None),
+    SplitVector("1.00", ["2", "-1"], None),
+    SplitVector("0.001", ["1"], None),
+    SplitVector("2.00", ["25", "75"], {0: "0.50", 1: "1.50"}, "percentages"),
+    SplitVector("64.95", ["2.9"], {0: "1.88", 2: "63.07"}, "percentages", 2),
+    SplitVector("0.03", ["10", "50"], {0: "0.02", 1: "0.01"}, "percentages", 0),
+    SplitVector("1.00", ["99.99"], None, "percentages"),
+    SplitVector("1.00", ["60", "41"], None, "percentages", 2),
+)
+
+REFUNDS: Final = (
+    RefundVector(
+        [("buyer", "escrow", "1.00"), ("escrow", "ann", "0.60"), ("escrow", "ben", "0.40"), ("ann", "fees", "0.06")],
+        [
+            ("1.01", None),
+            ("0", None),
+            ("0.01", ["0.01", "0.01"]),
+            ("0.49", ["0.03", "0.20", "0.29", "0.49"]),
+            ("0.51", None),
+            ("0.50", ["0.03", "0.20", "0.30", "0.50"]),
+        ],
+    ),
+    # The seller passes on more than it received, so part of the last leg comes from outside the chain.
+    RefundVector(
+        [("promo", "seller", "0.05"), ("buyer", "seller", "0.05"), ("seller", "courier", "0.20")],
+        [("0.02", ["0.02", "0.01"]), ("0.18", ["0.18", "0.05", "0.04"])],
+    ),
+    RefundVector(
+        [("buyer", "seller", "184467440737095516.16"), ("seller", "fees", "0.03")],
+        [
+            ("92233720368547758.08", ["0.02", "92233720368547758.08"]),
+            ("92233720368547758.08", ["0.01", "92233720368547758.08"]),
+        ],
+    ),
+)
