@@ -160,7 +160,12 @@ class Gateway:
 
     async def _get_metrics(self, request: IncomingRequest) -> Reply:
         if self._sessions.needs_tokens:  # The metrics reveal the volume of payments.
-            (await self._sessions.acquire(request.header(b"authorization"))).end_request()
+            session = await self._sessions.acquire(request.header(b"authorization"))
+            try:
+                # A session outlives its token, so the engine must check the token for every request.
+                await session.read_ledgers()
+            finally:
+                session.end_request()
         return Reply(200, METRICS_MEDIA_TYPE, self._metrics.render())
 
 

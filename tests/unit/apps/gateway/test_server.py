@@ -49,7 +49,9 @@ class RunningGateway(NamedTuple):
 
 
 @asynccontextmanager
-async def running_gateway(tls: ServerCertificate | None = None) -> AsyncIterator[RunningGateway]:
+async def running_gateway(
+    tls: ServerCertificate | None = None, *, needs_tokens: bool = False
+) -> AsyncIterator[RunningGateway]:
     client, listening_socket, stop = FakeClient(), socket.create_server(("127.0.0.1", 0)), asyncio.Event()
 
     class FakeEngine(EngineAddress):
@@ -61,7 +63,7 @@ async def running_gateway(tls: ServerCertificate | None = None) -> AsyncIterator
 
     listener = Listener([listening_socket], tls, ["ledger.example"])
     serving = asyncio.create_task(
-        server.serve(FakeEngine((), 1, False, None), listener, 1, lambda: None, wait_for_stop)
+        server.serve(FakeEngine((), 1, needs_tokens, None), listener, 1, lambda: None, wait_for_stop)
     )
     try:
         yield RunningGateway(listening_socket.getsockname()[1], client)
@@ -92,6 +94,14 @@ async def test_a_page_of_another_site_cannot_post(gateway: RunningGateway) -> No
     assert not gateway.client.posted_ids
     for headers in ({"Host": "[::1]:80"}, {"Host": "Ledger.example", "Origin": "https://ledger.example"}):
         assert (await gateway.post(Content_Type="application/json; charset=utf-8", **headers))[0] == 201
+
+
+async def test_a_token_that_has_expired_since_its_last_request_cannot_read_the_metrics() -> None:
+    request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer a\r\nConnection: close\r\n\r\n"
+    async with running_gateway(needs_tokens=True) as gateway:
+        assert (await gateway.exchange(request)).startswith(b"HTTP/1.1 200")
+        gateway.client.token = "bad"
+        assert (await gateway.exchange(request)).startswith(b"HTTP/1.1 401")
 
 
 async def test_malformed_bodies_are_rejected(gateway: RunningGateway) -> None:
