@@ -26,6 +26,7 @@ from postingengine.accounts import (
 )
 from postingengine.aio import AsyncClient, original_of
 from postingengine.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
+from postingengine.balances import TransferBalances
 from postingengine.certificates import read_key, read_pem, token_credentials
 from postingengine.events import Event, EventBatch, EventKind
 from postingengine.faults import (
@@ -113,6 +114,7 @@ __all__ = [
     "Total",
     "Totals",
     "Transfer",
+    "TransferBalances",
     "TransferEvent",
     "TransferHistory",
     "TransferPage",

@@ -20,6 +20,7 @@ from postingengine.accounts import (
     left_after,
 )
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
+from postingengine.balances import TransferBalances, add_balances, read_balances
 from postingengine.certificates import Pem, Shown, chosen
 from postingengine.events import Event, EventBatch
 from postingengine.faults import Fault, NotFound, Told, each, invalid, wrong_type
@@ -201,6 +202,7 @@ class AsyncClient(Posting):
         reference: Reference = NO_ID,
         description: str = "",
         metadata: Mapping[str, str] = NO_METADATA,
+        balances: bool = False,
         timeout_s: float | None = None,
     ) -> Result:
         """Move all or part of an earlier POST or COMMIT back, and return the `Result` of the reversal.
@@ -209,6 +211,7 @@ class AsyncClient(Posting):
         - `debit`, `credit`, `ledger`: the same values as in the original, not swapped. Omitted values are looked up.
         - `amount`: the amount to move back. The default is everything that has not been reversed yet.
         - `id`, `code`, `reference`, `description`, `metadata`: the reversal's own fields, as in `post`.
+        - `balances`: as in `post`. `Result.debit_balance` belongs to `debit`, which receives the money.
 
         Raises `NotFound` if the lookup finds no such transfer. Raises `Fault` if several transfers share the id and the
         arguments do not select one, or if there is no outcome. A retry is safe only with the same `id`.
@@ -226,7 +229,9 @@ class AsyncClient(Posting):
         reversal = follower(
             Kind.REVERSE, transfer, debit, credit, amount, ledger, id, code, reference, description, metadata=metadata
         )
-        return await self.post_transfer(reversal, timeout_s=deadline_s - self._get_loop_state().loop.time())
+        return await self.post_transfer(
+            reversal, balances=balances, timeout_s=deadline_s - self._get_loop_state().loop.time()
+        )
 
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
         loop_state = self._get_loop_state()
@@ -237,26 +242,32 @@ class AsyncClient(Posting):
         loop_state.coalescer.submit_chain(records, futures, deadline_s)
         return results_of_chain(await asyncio.gather(*futures, return_exceptions=True))
 
+    async def _add_balances(self, results: Sequence[Result], deadline_s: float) -> None:
+        await add_balances(self._get_loop_state().reads, results, deadline_s)
+
     async def post_batch(
-        self, batch: bytes | bytearray | Iterable[Transfer], *, timeout_s: float | None = None
+        self, batch: bytes | bytearray | Iterable[Transfer], *, balances: bool = False, timeout_s: float | None = None
     ) -> BatchResults:
         """Post up to 8190 transfers in one call, and return one `Result` or `Fault` per transfer, in order.
 
         `batch` holds `Transfer` objects or packed 128-byte records. Transfers succeed or fail independently, unless
         they are linked with `Flag.LINKED`. A transfer can spend money that an earlier one brings, and can commit,
-        release or reverse an earlier one.
+        release or reverse an earlier one. `balances` is as in `post`, and reads two statements per transfer.
 
         Raises `InvalidItem` before sending anything if a transfer cannot be encoded, such as a tenth of a cent. Raises
         another `Fault` if the batch as a whole got no response. Sending the same batch again is safe, because each id
         takes effect at most once.
         """
         deadline_s = self._deadline_s(timeout_s)
-        if not isinstance(batch, bytes | bytearray):
+        if isinstance(batch, bytes | bytearray):
+            items = PackedTransfers(batch, texts_of([batch]), self._recent_posts)
+        else:
             records = each(pack_transfer, *await self._resolve_items(batch, deadline_s))
-            return await self._send_batch(
-                PackedTransfers(b"".join(records), texts_of(records), self._recent_posts), deadline_s
-            )
-        return await self._send_batch(PackedTransfers(batch, texts_of([batch]), self._recent_posts), deadline_s)
+            items = PackedTransfers(b"".join(records), texts_of(records), self._recent_posts)
+        results = await self._send_batch(items, deadline_s)
+        if balances:
+            await self._add_balances(results._keep_results(), deadline_s)
+        return results
 
     async def create_accounts(self, accounts: Iterable[Account], *, timeout_s: float | None = None) -> BatchResults:
         """Create up to 8190 accounts, and return one `Result` or `Fault` per account, in order.
@@ -374,6 +385,20 @@ class AsyncClient(Posting):
                 [account], {response.read_at.group: response.read_at.log_index}, deadline_s
             )
         return posted_balance(response, 0 if state is None else state.balance.scale)
+
+    async def transfer_balances(
+        self, ids: Iterable[Id], *, timeout_s: float | None = None
+    ) -> list[TransferBalances | None]:
+        """Read the balances of each transfer's two accounts right after that transfer, in the order of `ids`.
+
+        These are the values that `balances=True` returns. A transfer that was refused or is unknown gives None.
+        """
+        id_bytes, balances = [as_id(transfer_id) for transfer_id in ids], list[TransferBalances | None]()
+        for after in await read_balances(self._get_loop_state().reads, id_bytes, (), self._deadline_s(timeout_s)):
+            if isinstance(after, Fault) and not isinstance(after, NotFound):
+                raise after
+            balances.append(after if isinstance(after, TransferBalances) else None)
+        return balances
 
     async def totals(
         self,

@@ -176,7 +176,9 @@ def account_answers(
 def post_answers(response: posting_service_pb2.PostTransfersResponse) -> AttemptResults:
     """Extract the packed results, item faults and log indexes from a `PostTransfersResponse`."""
     statuses = {fault.index: told_by(fault.status) for fault in response.faults}
-    return AttemptResults(response.packed_results, statuses, log_index_pairs(response.log_indexes))
+    return AttemptResults(
+        response.packed_results, statuses, log_index_pairs(response.log_indexes), response.packed_moved
+    )
 
 
 def log_index_pairs(log_indexes: Iterable[types_pb2.GroupLogIndex]) -> tuple[tuple[int, int], ...]:

@@ -6,15 +6,16 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
 from postingengine.accounts import Account, AccountUpdate, Limits
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
-from postingengine.faults import InvalidItem, wrong_type
+from postingengine.faults import Fault, InvalidItem, wrong_type
 from postingengine.ids import NO_ID, Id, new_id_bytes, new_returned_id
 from postingengine.metadata import NO_METADATA
-from postingengine.results import Reserved, Result
+from postingengine.results import TOOK_EFFECT_MAX, UNREPORTED, Result, as_reserved, stated_amount
 from postingengine.texts import Reference
 from postingengine.transfers import Flag, Kind, Time, Transfer, chain_records, follower, pack, require_chain_end
 
@@ -40,6 +41,10 @@ class Posting(ABC):
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
         """Post the packed transfers of one chain and return their results."""
 
+    @abstractmethod
+    async def _add_balances(self, results: Sequence[Result], deadline_s: float) -> None:
+        """Give each result that took effect its balances, or else its `balances_fault`."""
+
     async def post(
         self,
         debit: Id,
@@ -54,6 +59,7 @@ class Posting(ABC):
         metadata: Mapping[str, str] = NO_METADATA,
         effective_at: Time = 0,
         flags: Flag = Flag.NONE,
+        balances: bool = False,
         timeout_s: float | None = None,
     ) -> Result:
         """Move `amount` from the `debit` account to the `credit` account, and return the `Result`.
@@ -68,6 +74,8 @@ class Posting(ABC):
         - `metadata`: your own searchable pairs of strings, such as `{"order": "17"}`. A retry must repeat them.
         - `effective_at`: the value date. The default is the booking time.
         - `flags`: see `Flag`. LINKED is not allowed here; use `post_chain`.
+        - `balances`: also read the accounts' balances right after the transfer, into `Result.debit_balance` and
+          `Result.credit_balance`. It costs a second request, and needs the role `read`.
         - `timeout_s`: the time limit of this call, including retries.
 
         A refusal is returned, not raised, so check `Result.posted`. Raises `InvalidItem` for an invalid argument, and
@@ -97,14 +105,21 @@ class Posting(ABC):
             metadata,
         )
         require_chain_end(record, 0)
-        return await self._post_single(record, deadline_s)
+        result = await self._post_single(record, deadline_s)
+        if flags or balances:
+            await self._complete([record], [result], deadline_s, with_balances=balances)
+        else:
+            result.moved = minor if result.outcome <= TOOK_EFFECT_MAX else 0
+        return result
 
-    async def post_chain(self, transfers: Sequence[Transfer], *, timeout_s: float | None = None) -> list[Result]:
+    async def post_chain(
+        self, transfers: Sequence[Transfer], *, balances: bool = False, timeout_s: float | None = None
+    ) -> list[Result]:
         """Post up to 8190 transfers atomically, and return one `Result` per leg, in order.
 
         Either all legs take effect or none does. If a leg is refused, its result gives the reason and the other legs
         report CHAIN_FAILED. The method sets LINKED on every leg but the last, and raises `InvalidItem` if the last leg
-        has that flag.
+        has that flag. With `balances`, each result has the balances right after its own leg, as in `post`.
 
         Raises `Fault` if there is no outcome. A retry with the same `Transfer` objects in the same order is safe.
         """
@@ -112,17 +127,20 @@ class Posting(ABC):
         records = chain_records(*await self._resolve_items(transfers, deadline_s))
         require_chain_end(records[-1], len(records) - 1)
         results = await self._post_records(records, deadline_s)
+        await self._complete(records, results, deadline_s, with_balances=balances)
         return [
-            Reserved(*result) if leg.kind == Kind.RESERVE and result.posted else result
+            as_reserved(result) if leg.kind == Kind.RESERVE and result.posted else result
             for leg, result in zip(transfers, results, strict=True)
         ]
 
-    async def post_transfer(self, transfer: Transfer, *, timeout_s: float | None = None) -> Result:
-        """Post one `Transfer` of any kind and return its `Result`.
+    async def post_transfer(
+        self, transfer: Transfer, *, balances: bool = False, timeout_s: float | None = None
+    ) -> Result:
+        """Post one `Transfer` of any kind and return its `Result`. `balances` is as in `post`.
 
         Raises `Fault` if there is no outcome. A retry with the same `Transfer` is safe, because it carries its id.
         """
-        (result,) = await self.post_chain([transfer], timeout_s=timeout_s)
+        (result,) = await self.post_chain([transfer], balances=balances, timeout_s=timeout_s)
         return result
 
     async def reserve(
@@ -140,6 +158,7 @@ class Posting(ABC):
         metadata: Mapping[str, str] = NO_METADATA,
         effective_at: Time = 0,
         flags: Flag = Flag.NONE,
+        balances: bool = False,
         timeout_s: float | None = None,
     ) -> Result:
         """Reserve `amount` for a later transfer from `debit` to `credit`, such as a card authorization.
@@ -166,7 +185,7 @@ class Posting(ABC):
             description,
             metadata,
         )
-        return await self.post_transfer(transfer, timeout_s=timeout_s)
+        return await self.post_transfer(transfer, balances=balances, timeout_s=timeout_s)
 
     async def commit(
         self,
@@ -182,6 +201,7 @@ class Posting(ABC):
         reference: Reference = NO_ID,
         description: str = "",
         metadata: Mapping[str, str] = NO_METADATA,
+        balances: bool = False,
         timeout_s: float | None = None,
     ) -> Result:
         """Post all or part of a reservation, such as a card capture, and return the `Result`.
@@ -209,7 +229,7 @@ class Posting(ABC):
             flags,
             metadata=metadata,
         )
-        return await self.post_transfer(commit, timeout_s=timeout_s)
+        return await self.post_transfer(commit, balances=balances, timeout_s=timeout_s)
 
     async def release(
         self,
@@ -223,6 +243,7 @@ class Posting(ABC):
         reference: Reference = NO_ID,
         description: str = "",
         metadata: Mapping[str, str] = NO_METADATA,
+        balances: bool = False,
         timeout_s: float | None = None,
     ) -> Result:
         """Cancel a reservation, making its remaining amount available again, and return the `Result`.
@@ -234,7 +255,23 @@ class Posting(ABC):
         release = follower(
             Kind.RELEASE, reservation, debit, credit, 0, ledger, id, code, reference, description, metadata=metadata
         )
-        return await self.post_transfer(release, timeout_s=timeout_s)
+        return await self.post_transfer(release, balances=balances, timeout_s=timeout_s)
+
+    async def _complete(
+        self, records: Sequence[bytes], results: Sequence[Result], deadline_s: float, *, with_balances: bool
+    ) -> None:
+        """Fill in the amounts that a chain's response left out, and the balances if they were requested."""
+        reported = [result.moved for result in results]
+        if UNREPORTED in reported:  # The outcome is stored, so a retry only fetches the amounts.
+            with suppress(Fault):
+                reported = [result.moved for result in await self._post_records(records, deadline_s)]
+        for record, result, moved in zip(records, results, reported, strict=True):
+            if moved is None or moved == UNREPORTED:
+                result.moved = stated_amount(record) if result.posted else 0
+            else:
+                result.moved = moved
+        if with_balances:
+            await self._add_balances(results, deadline_s)
 
     async def _resolve_items(
         self, items: Iterable[RequestItem], deadline_s: float

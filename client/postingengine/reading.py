@@ -227,4 +227,7 @@ def item_faults(response: Message) -> Iterable[Status]:
         return (item.fault for item in response.accounts if item.WhichOneof("answer") != "state")
     if isinstance(response, messages.GetTransfersResponse):
         return (item.fault for item in response.transfers if item.WhichOneof("answer") != "stored")
+    if isinstance(response, messages.GetTransferBalancesResponse):  # A permanent fault concerns only its own transfer.
+        faults = (item.fault for item in response.balances if item.HasField("fault"))
+        return (fault for fault in faults if told_by(fault).is_transient)
     return ()

@@ -5,8 +5,11 @@ import uuid
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, overload
 
+from postingengine.amounts import AMOUNT_ALL
 from postingengine.faults import Fault
 from postingengine.ids import IdBytes
+from postingengine.shared import Extended
+from postingengine.transfers import RECORD_BYTES, Flag, Kind
 from postingengine.v1.outcomes import Outcome
 
 PACKED_RESULT: Final = struct.Struct("<QQHHI")
@@ -20,11 +23,19 @@ TOOK_EFFECT_MAX: Final = 9
 CONFLICT_MIN: Final = 10
 CONFLICT_MAX: Final = 39
 
+MOVED_BYTES: Final = 16
+UNREPORTED: Final = AMOUNT_ALL
+"""The amount in `packed_moved` of a transfer whose group stopped responding right after the outcome."""
+_AMOUNT_KIND_AND_FLAGS: Final = struct.Struct("<48xQQ58xBB")
+_STATED_KINDS: Final = frozenset({Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.REVERSE})
+_STATED_FLAGS: Final = int(Flag.LINKED | Flag.FORCE | Flag.KEEP_REST | Flag.LATE | Flag.LIMIT_EXEMPT)
+"""The flags that have no influence on the amount."""
+
 OUTCOMES: Final = {member.value: member for member in Outcome}
 
 
-class Result(NamedTuple):
-    """The permanent outcome of a transfer or account request. A retry with the same id returns the same outcome."""
+class _Result(NamedTuple):
+    """The tuple fields of `Result`."""
 
     id: IdBytes
     """The request's id as 16 bytes.
@@ -41,6 +52,28 @@ class Result(NamedTuple):
     """Position of the outcome in the journal of `group`, or 2^64-1 if nothing was stored. Prefer `position`."""
     result_flags: int
     """Bit flags from which the properties `replayed` (1) and `in_flight` (2) are read."""
+
+
+class Result(Extended, _Result):
+    """The permanent outcome of a transfer or account request. A retry with the same id returns the same outcome.
+
+    The amount and the balances are attributes outside the tuple, because programs unpack the tuple.
+    """
+
+    moved: int | None = None
+    """For a transfer, the minor units that it moved, reserved or released; 0 if it was refused.
+
+    It is None if the request does not determine the amount and the engine did not report it, as older engines do not.
+    """
+    debit_balance: int | None = None
+    """With `balances=True`, the debit account's posted balance right after this transfer, in minor units.
+
+    Reserved amounts are not deducted. It is None if the transfer was refused, or if `balances_fault` is set.
+    """
+    credit_balance: int | None = None
+    """With `balances=True`, the credit account's posted balance right after this transfer, like `debit_balance`."""
+    balances_fault: Fault | None = None
+    """The reason that requested balances are missing, such as a missing role. It does not affect the outcome."""
 
     @property
     def posted(self) -> bool:
@@ -96,8 +129,6 @@ class Result(NamedTuple):
 class Reserved(Result):
     """The result of a successful reservation. Its outcome is POSTED, as for every transfer that takes effect."""
 
-    __slots__ = ()
-
     @property
     def reserved(self) -> bool:
         """Always True, because the amount was reserved."""
@@ -107,6 +138,25 @@ class Reserved(Result):
 def result_of(id: bytes, position: int, timestamp: int, outcome: int, flags: int, group: int) -> Result:
     """Build a `Result` from an id and the fields of a packed result."""
     return Result(IdBytes(id), OUTCOMES.get(outcome) or Outcome(outcome), timestamp, group, position, flags)
+
+
+def as_reserved(result: Result) -> Reserved:
+    """Return the result of a successful reservation as `Reserved`."""
+    reserved = Reserved(*result)
+    reserved.__dict__.update(result.__dict__)
+    return reserved
+
+
+def read_moved(packed_moved: bytes, index: int) -> int:
+    """Return one transfer's amount from `PostTransfersResponse.packed_moved`, which may be `UNREPORTED`."""
+    return int.from_bytes(packed_moved[index * MOVED_BYTES : (index + 1) * MOVED_BYTES], "little")
+
+
+def stated_amount(record: bytes | bytearray, offset: int = 0) -> int | None:
+    """Return what the packed transfer at `offset` moves if it takes effect, or None if only the engine knows."""
+    low, high, kind, flags = _AMOUNT_KIND_AND_FLAGS.unpack_from(record, offset)
+    amount: int = low | high << 64
+    return None if kind not in _STATED_KINDS or flags & ~_STATED_FLAGS or amount == AMOUNT_ALL else amount
 
 
 def require_answers(packed: bytes, faults: int) -> None:
@@ -126,8 +176,11 @@ class BatchResults(Sequence[Result | Fault]):
     Results are decoded on access, so a bulk caller that reads only `packed` creates no objects.
     """
 
-    def __init__(self, ids: Sequence[bytes], packed: bytes, faults: dict[int, Fault]) -> None:
-        self._ids = ids
+    def __init__(
+        self, ids: Sequence[bytes], packed: bytes, faults: dict[int, Fault], packed_moved: bytes = b""
+    ) -> None:
+        self._ids, self._packed_moved = ids, packed_moved
+        self._kept: dict[int, Result] = {}
         self.packed = packed
         """24 bytes per item: position 8, timestamp 8, outcome 2, flags 2, group 4. The outcome is 0 for a fault."""
         self.faults = faults
@@ -177,19 +230,32 @@ class BatchResults(Sequence[Result | Fault]):
         return self.faults.get(index) or self._result(index)
 
     def _result(self, index: int) -> Result:
-        fields = PACKED_RESULT.unpack_from(self.packed, index * PACKED_RESULT.size)
-        return result_of(self._ids[index], *fields)
+        if index in self._kept:
+            return self._kept[index]
+        result = result_of(self._ids[index], *PACKED_RESULT.unpack_from(self.packed, index * PACKED_RESULT.size))
+        if isinstance(self._ids, PackedIds):  # The items are transfers.
+            moved = read_moved(self._packed_moved, index) if self._packed_moved else UNREPORTED
+            if moved != UNREPORTED:
+                result.moved = moved
+            else:
+                result.moved = stated_amount(self._ids.records, index * RECORD_BYTES) if result.posted else 0
+        return result
+
+    def _keep_results(self) -> list[Result]:
+        """Decode the results now and return the same objects from then on, so that balances can be added to them."""
+        self._kept = {index: self._result(index) for index in range(len(self)) if index not in self.faults}
+        return [*self._kept.values()]
 
 
 class PackedIds(Sequence[bytes]):
     """A lazy sequence of the ids in a buffer of packed records."""
 
     def __init__(self, packed: bytes | bytearray, record_bytes: int) -> None:
-        self._packed, self._record_bytes = packed, record_bytes
+        self.records, self._record_bytes = packed, record_bytes
 
     def __len__(self) -> int:
         """Return the number of items."""
-        return len(self._packed) // self._record_bytes
+        return len(self.records) // self._record_bytes
 
     @overload
     def __getitem__(self, index: int) -> bytes: ...
@@ -202,7 +268,7 @@ class PackedIds(Sequence[bytes]):
         if isinstance(index, slice):
             return [self[position] for position in range(*index.indices(len(self)))]
         start = range(len(self))[index] * self._record_bytes
-        return bytes(self._packed[start : start + 16])
+        return bytes(self.records[start : start + 16])
 
 
 def results_of_chain(answers: Sequence[Result | BaseException]) -> list[Result]:

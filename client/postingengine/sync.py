@@ -23,7 +23,7 @@ from postingengine.aio import TIMEOUT_S, TIMEOUT_S_MAX, AsyncClient, limit_of
 from postingengine.amounts import Amount, LedgerName
 from postingengine.certificates import Pem, Shown, chosen
 from postingengine.events import Event, EventBatch
-from postingengine.faults import DeadlineExceeded, Told, Unavailable
+from postingengine.faults import DeadlineExceeded, Fault, Told, Unavailable
 from postingengine.following import Begin, Wanted
 from postingengine.ids import ID_BYTES
 from postingengine.posting import Posting
@@ -324,6 +324,7 @@ class Client:
     balances = _run_on_loop(AsyncClient.balances)
     what_is_left = _run_on_loop(AsyncClient.what_is_left)
     balance_at = _run_on_loop(AsyncClient.balance_at)
+    transfer_balances = _run_on_loop(AsyncClient.transfer_balances)
     totals = _run_on_loop(AsyncClient.totals, timeout_is_per_request=True)
     statement = _iterate_pages_on_loop(AsyncClient.statement_pages, AsyncClient.statement)
     transfers = _run_on_loop(AsyncClient.transfers)
@@ -518,3 +519,15 @@ class _BlockingPosting(Posting):
 
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
         return self._client._post_and_wait(records, deadline_s)
+
+    async def _add_balances(self, results: Sequence[Result], deadline_s: float) -> None:
+        client, left_s = self._client._client, max(deadline_s - time.monotonic(), 0.0)
+
+        async def add_on_loop() -> None:
+            await client._add_balances(results, client._deadline_s(left_s))
+
+        try:
+            self._client._call(add_on_loop(), left_s)
+        except Fault as fault:  # The client was closed after the outcomes arrived.
+            for result in results:
+                result.balances_fault = fault if result.posted and result.debit_balance is None else None

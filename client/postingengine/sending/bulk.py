@@ -10,13 +10,14 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from postingengine.faults import Fault, Told, fault_of
-from postingengine.results import PACKED_RESULT, BatchResults, require_answers
+from postingengine.results import MOVED_BYTES, PACKED_RESULT, UNREPORTED, BatchResults, require_answers
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import ATTEMPT_S_MIN, Attempts, pause_s
 from postingengine.sending.stream import AttemptFailed
 
 RESULT_BYTES: Final = PACKED_RESULT.size
+_UNREPORTED: Final = UNREPORTED.to_bytes(MOVED_BYTES, "little")
 
 
 class AttemptResults(NamedTuple):
@@ -28,6 +29,8 @@ class AttemptResults(NamedTuple):
     """Status of each item without an outcome, by its index in the attempt."""
     log_indexes: tuple[tuple[int, int], ...]
     """The (group, log index) pairs at which the outcomes were applied."""
+    moved: bytes = b""
+    """16 bytes per item or none, as in `PostTransfersResponse.packed_moved`."""
 
 
 class BatchItems(Protocol):
@@ -54,6 +57,7 @@ class BatchCall:
             Attempts(endpoints, deadline_s, changes=True, is_small_post=items.is_small_post),
         )
         self._packed = bytearray(len(items.ids) * RESULT_BYTES)
+        self._moved = bytearray()
         self._statuses: dict[int, Told] = {}
         self._maybe_logged: set[int] = set()
         self.log_indexes: dict[int, int] = {}
@@ -81,13 +85,16 @@ class BatchCall:
             status = next((self._statuses[item] for item in pending_items if item in self._statuses), None)
             if status is None or not await self._back_off(status, rounds):
                 break
-        return BatchResults(self._items.ids, bytes(self._packed), self._faults())
+        return BatchResults(self._items.ids, bytes(self._packed), self._faults(), bytes(self._moved))
 
     async def _send_pending(self, pending: Sequence[int]) -> None:
         results = await self._attempts.run(
             lambda endpoint, attempt, timeout_s: self._attempt(endpoint, pending, attempt, timeout_s)
         )
-        self._store_results(pending, results.packed)
+        _store_items(self._packed, pending, results.packed, RESULT_BYTES)
+        if results.moved or self._moved:
+            self._moved = self._moved or bytearray(_UNREPORTED * len(self._items.ids))
+            _store_items(self._moved, pending, results.moved or _UNREPORTED * len(pending), MOVED_BYTES)
         for item in pending if self._statuses else ():
             self._statuses.pop(item, None)
         for index, status in results.statuses.items():
@@ -112,14 +119,6 @@ class BatchCall:
         except (ValueError, DecodeError) as error:
             raise AttemptFailed(Told(grpc.StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")) from None
         return results
-
-    def _store_results(self, pending: Sequence[int], packed: bytes) -> None:
-        if len(packed) == len(self._packed):
-            self._packed[:] = packed
-            return
-        for index, item in enumerate(pending):
-            result = packed[index * RESULT_BYTES : (index + 1) * RESULT_BYTES]
-            self._packed[item * RESULT_BYTES : (item + 1) * RESULT_BYTES] = result
 
     def _retryable_items(self) -> list[int]:
         """Return the sorted indexes of the batch items to retry. Linked transfers are only retried together."""
@@ -150,3 +149,12 @@ class BatchCall:
             )
             for item in sorted(self._statuses)
         }
+
+
+def _store_items(target: bytearray, items: Sequence[int], packed: bytes, item_bytes: int) -> None:
+    """Copy the packed values of one attempt to the places of its `items` in the whole batch."""
+    if len(packed) == len(target):
+        target[:] = packed
+        return
+    for index, item in enumerate(items):
+        target[item * item_bytes : (item + 1) * item_bytes] = packed[index * item_bytes : (index + 1) * item_bytes]

@@ -22,7 +22,7 @@ import grpc
 
 from postingengine.faults import NotAdmitted, Told, Unavailable, told_by
 from postingengine.ids import ID_BYTES
-from postingengine.results import PACKED_RESULT, require_answers, result_of
+from postingengine.results import PACKED_RESULT, read_moved, require_answers, result_of
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.batch import Batch, Waiter
 from postingengine.sending.endpoints import Endpoint
@@ -371,14 +371,17 @@ class Coalescer:
         Raise ValueError if the response has the wrong length.
         """
         results, ids, offset = response.packed_results, bytes(batch.packed), 0
-        rows = len(batch.waiters)
+        rows, packed_moved = len(batch.waiters), response.packed_moved
         if len(results) != rows * PACKED_RESULT.size:
             raise ValueError(f"{rows} transfers were answered with {len(results)} bytes of results")
         for (position, timestamp, outcome, flags, group), waiter in zip(
             PACKED_RESULT.iter_unpack(results), batch.waiters, strict=True
         ):
             if outcome and not waiter.done():
-                waiter.set_result(result_of(ids[offset : offset + 16], position, timestamp, outcome, flags, group))
+                result = result_of(ids[offset : offset + 16], position, timestamp, outcome, flags, group)
+                if packed_moved:
+                    result.moved = read_moved(packed_moved, offset // RECORD_BYTES)
+                waiter.set_result(result)
             offset += RECORD_BYTES
         self.record_log_indexes([(entry.group, entry.log_index) for entry in response.log_indexes])
 

@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 from postingengine.certificates import Shown
 from postingengine.faults import Told, told_by
 from postingengine.ids import ID_BYTES
-from postingengine.results import PACKED_RESULT, Result, result_of
+from postingengine.results import PACKED_RESULT, Result, read_moved, result_of
 from postingengine.sending import forking
 from postingengine.sending.balancer import MoveSchedule, pick_index
 from postingengine.sending.batch import Waiter
@@ -343,7 +343,10 @@ class DirectSender:
             return None
         for entry in response.log_indexes:
             self._record_log_index(entry.group, entry.log_index)
-        return [result_of(record[:ID_BYTES], *fields) for record, fields in zip(records, results, strict=True)]
+        decoded = [result_of(record[:ID_BYTES], *fields) for record, fields in zip(records, results, strict=True)]
+        for index, result in enumerate(decoded) if response.packed_moved else ():
+            result.moved = read_moved(response.packed_moved, index)
+        return decoded
 
     def _move_if_due(self) -> bool:
         """Move to a random router now and then, so that clients with the same addresses do not all use the first.

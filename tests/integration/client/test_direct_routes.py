@@ -111,10 +111,13 @@ async def test_a_card_payment_within_a_group_goes_directly_to_its_leader(
             top_up, _ = await current.post(bank, card, 100, description="top-up")
             hold = await current.call("reserve", card, bank, 60, ledger=1)
             refusal, _ = await current.post(card, bank, 50)
-            capture = await current.call("commit", hold.id, card, bank, 40, ledger=1)
+            capture = await current.call("commit", hold.id, card, bank, 40, ledger=1, keep_rest=True, balances=True)
+            release = await current.call("release", hold.id, card, bank, ledger=1)
+            assert [result.moved for result in (top_up, hold, refusal, capture, release)] == [100, 60, 0, 40, 20]
+            assert capture.debit_balance == 60
             assert (top_up.group, hold.reserved, capture.posted) == (group, True, True)
             assert refusal.outcome is Outcome.INSUFFICIENT_FUNDS
-            assert current.leaders.count == count_before + 4
+            assert current.leaders.count == count_before + 5
             assert (await current.call("balance", card)).posted == 60
             assert (await current.call("transfers", [top_up.id]))[0].transfer.description == "top-up"
         (bank, other, _), (abroad, _, _) = current.accounts

@@ -72,11 +72,13 @@ async def pay_by_card(client: AsyncClient, bank: bytes, card: bytes) -> None:
     too_large = await client.post(card, bank, 71, ledger=1)
     hold = await client.reserve(card, bank, 60, ledger=1)
     refusal = await client.post(card, bank, 50, ledger=1)
-    capture = await client.commit(hold.id, card, bank, 40, ledger=1)
+    capture = await client.commit(hold.id, card, bank, 40, ledger=1, keep_rest=True)
+    rest = await client.commit(hold.id, card, bank, ledger=1)
 
+    assert [result.moved for result in (top_up, retry, hold, refusal, capture, rest)] == [100, 100, 60, 0, 40, 20]
     assert top_up.posted and hold.reserved and capture.posted
     assert (retry.replayed, retry.position) == (True, top_up.position)
     assert too_large.outcome is Outcome.DEBIT_PAYMENT_MAX_EXCEEDED
     assert refusal.outcome is Outcome.INSUFFICIENT_FUNDS
-    assert (await client.balance(card)).posted == 60
+    assert (await client.balance(card)).posted == 40
     assert (await client.transfers([top_up_id]))[0].transfer.description == "top-up"

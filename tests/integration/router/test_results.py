@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import pytest_asyncio
 
+import postingengine
 from apps.common.connection import status_of
 from engine.config import RouterConfig
 from engine.rpc.faults import CallFailed, Reason, fault_from_status, unavailable
@@ -156,6 +157,27 @@ async def test_concurrent_payments_each_see_their_own_step_of_the_balance(server
     results = await asyncio.gather(*(post(server, payment) for payment in payments))
     assert sorted(signed(result.balances.credit_balance) for (result,) in results) == [*range(1, 25)]
     assert [*map(summarize, await post(server, *payments))] == [summarize(result) for (result,) in results]
+
+
+@pytest.mark.parametrize("layout", ["one group", "split"])
+async def test_the_python_client_reports_amounts_and_balances_for_batches_and_concurrent_posts(
+    servers: Servers, layout: str
+) -> None:
+    server, bank, payer, shop = await servers.accounts(layout)
+    sweep = postingengine.Flag.BALANCING_DEBIT
+    batch = [
+        postingengine.Transfer(bank, payer, 50, 1),
+        postingengine.Transfer(payer, shop, 51, 1),
+        postingengine.Transfer(payer, shop, 20, 1, kind=postingengine.Kind.RESERVE),
+    ]
+    async with postingengine.AsyncClient(server.address, timeout_s=CALL_S) as client:
+        results = (await client.post_batch([*batch, batch[2].commit()], balances=True)).results()
+        expected = [(50, -50, 50), (0, None, None), (20, 50, 0), (20, 30, 20)]
+        assert [(result.moved, result.debit_balance, result.credit_balance) for result in results] == expected
+        sweeps = await asyncio.gather(*(client.post(payer, shop, 8, ledger=1, flags=sweep) for _ in range(6)))
+        assert sorted(result.moved or 0 for result in sweeps) == [0, 0, 6, 8, 8, 8]
+        ids = [results[3].id, results[1].id, identity(next(NUMBERS))]
+        assert await client.transfer_balances(ids) == [(30, 20), None, None]
 
 
 @pytest.mark.parametrize("layout", ["one group", "two groups"])
