@@ -69,7 +69,9 @@ def _read_original(leg: Transfer | StoredTransfer, scale: int | None) -> tuple[T
         raise invalid(f"only posts and commits can be refunded; got {transfer!r}", "legs")
     if isinstance(leg, StoredTransfer):
         return transfer, leg.moved
-    if transfer.amount == AMOUNT_ALL or transfer.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT):
+    if transfer.amount == AMOUNT_ALL or transfer.flags & (
+        Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.REMAINDER
+    ):
         raise invalid("a leg does not state the amount that it moved; pass the result of `transfers` instead", "legs")
     return transfer, to_minor_units(transfer.amount, scale)
 

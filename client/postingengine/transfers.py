@@ -84,6 +84,8 @@ class Flag(IntFlag):
     """Book the transfer in the open business day even if `effective_at` lies in a closed day."""
     LIMIT_EXEMPT = 64
     """POST only, for the bank's own fees and interest: payment, day and month limits neither check nor count it."""
+    REMAINDER = 128
+    """In a chain: pay the part of the amount that the preceding balancing legs left unpaid. `post_from` sets it."""
 
 
 _LINKED: Final = int(Flag.LINKED)
@@ -144,7 +146,9 @@ class Transfer:
 
         The default is the full amount, or for a balancing transfer the amount that actually moved.
         """
-        full_amount = AMOUNT_ALL if self.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) else self.amount
+        full_amount = (
+            AMOUNT_ALL if self.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.REMAINDER) else self.amount
+        )
         return self._build_dependent(Kind.REVERSE, full_amount if amount is None else amount, id)
 
     def _build_dependent(self, kind: Kind, amount: Amount, id: Id | None, flags: Flag = Flag.NONE) -> "Transfer":

@@ -9,7 +9,9 @@ import numpy.typing as npt
 
 from engine.core.batch_io import NO_POSITION
 from engine.core.records import Words
+from engine.core.variable_legs import find_variable_legs, has_variable_leg
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
+from engine.replication.interface import LIMITS_FORMAT_LEVEL, VARIABLE_LEGS_FORMAT_LEVEL
 from engine.rpc.batch import Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
 from engine.rpc.faults import CallFailed, Fault, with_item_index
@@ -134,6 +136,13 @@ def reports_amounts(sender: RequestMetadata, replica: Replica) -> bool:
     return sender.epoch is None or owns_all_slots(replica.settings(), replica.identity.group)
 
 
+_GATED_FEATURES = (
+    ("LIMIT_EXEMPT", LIMITS_FORMAT_LEVEL, has_exempt_row, find_exempt_rows),
+    ("balancing legs and reservations", VARIABLE_LEGS_FORMAT_LEVEL, has_variable_leg, find_variable_legs),
+)
+"""The transfers that get a fault until every replica supports them: a name, a format level, a test and a row mask."""
+
+
 async def post(
     replica: Replica, rows: Words, faults: list[Fault], caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS
 ) -> BatchResponse:
@@ -143,8 +152,10 @@ async def post(
     refer to. Raises `CallFailed` if the batch was not admitted or no item got a result.
     """
     all_faults = find_item_faults(rows, faults)
-    if has_exempt_row(rows) and (version_fault := upgrade_fault(replica, "LIMIT_EXEMPT")):
-        items = np.flatnonzero(spread_over_chains(rows, find_exempt_rows(rows))).tolist()
+    for feature, format_level, is_used, find_rows in _GATED_FEATURES:
+        if not is_used(rows) or not (version_fault := upgrade_fault(replica, feature, format_level)):
+            continue
+        items = np.flatnonzero(spread_over_chains(rows, find_rows(rows))).tolist()
         all_faults = sorted(
             (
                 {item: with_item_index(version_fault, item) for item in items} | index_faults_by_item(all_faults)
