@@ -13,6 +13,9 @@ grouped by account, and are stored in up to three orders:
 An account without a list in one order uses the order listed before it. For an account with 16 entries or more, the run
 stores the total debits and credits of the first 256, 512, ... entries and of all entries. Shorter lists are summed from
 the journal.
+
+After bulk traffic between groups, a run stores *booking ranges* (`booking_ranges`) instead of most lists in booked
+order, and those lists are computed when they are read. The run stores them only for callers' busiest accounts.
 """
 
 from collections.abc import Callable
@@ -27,13 +30,21 @@ from engine.core.prefetch import prefetch
 from engine.core.records import Words
 from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper
 from engine.storage.read_ahead import preload_if_small
+from engine.storage.views.booking_ranges import BookingRanges, find_booking_ranges
 from engine.storage.views.tail import Movements
 
 SUMMED_ENTRIES_MIN: Final = 16
 ENTRIES_PER_SUM: Final = 256
+COMPUTED_ENTRIES_MAX: Final = 4096
+"""The longest list of a caller's account whose booked order is computed from booking ranges when it is read.
+
+Stored runs depend on this value.
+"""
 
 U32Array = npt.NDArray[np.uint32]
 U64Array = npt.NDArray[np.uint64]
+SystemAccountCheck: TypeAlias = Callable[[U32Array], npt.NDArray[np.bool_]]
+"""A function that returns a mask of the system-owned accounts among some rows of the account table."""
 
 
 class RunSection(IntEnum):
@@ -62,6 +73,10 @@ class RunSection(IntEnum):
     BOOKED_SUM_STARTS = 25
     BOOKED_SUMS = 26
     BOOKED_TIMES = 27
+    BOOKED_RANGE_STARTS = 28
+    BOOKED_RANGE_TIMES = 29
+    BOOKED_RANGE_ACCOUNTS = 30
+    """The system-owned accounts whose booked order is computed although they exceed `COMPUTED_ENTRIES_MAX`."""
     MENTIONS = 31
     """The search index (`engine.storage.views.search_index`). Runs from the first release have none."""
     MENTION_TIMES = 32
@@ -99,34 +114,92 @@ class AccountEntries(NamedTuple):
     """The ascending booking or value times of the account's `c` entries, or empty for journal order. Shape (c,)."""
 
 
-def build_run(movements: Movements, pause: Callable[[], None] = lambda: None) -> RunSections:
+def build_run(
+    movements: Movements, pause: Callable[[], None] = lambda: None, is_system_owned: SystemAccountCheck | None = None
+) -> RunSections:
     """Build the per-account entry lists and running sums of one statement index run from its posted transfers.
 
-    `pause` is called between steps to yield the processor.
+    `pause` is called between steps to yield the processor. Without `is_system_owned`, the run has no booking ranges.
     """
     keys = _sort_by_account(movements, pause)
     sections = _build_sections(keys, movements, JOURNAL_ORDER)
     pause()
-    for order, order_times, is_reordered in (
-        (VALUE_ORDER, movements.value_ns, movements.dated),
-        (BOOKED_ORDER, movements.booked_ns, movements.late),
+    range_sections, booked_keys = _build_range_sections(keys, movements, sections, is_system_owned)
+    for order, order_keys, order_times, is_reordered in (
+        (VALUE_ORDER, keys, movements.value_ns, movements.dated),
+        (BOOKED_ORDER, booked_keys, movements.booked_ns, movements.late),
     ):
-        in_order, times = _sort_by_time(*_select_reordered_accounts(is_reordered, order_times, keys, movements))
+        selected_keys, times = _select_reordered_accounts(is_reordered, order_times, order_keys, movements)
+        in_order, times = _sort_by_time(selected_keys, times)
         sections |= _build_sections(in_order, movements, order)
         sections[RunSection(_TIMES_SECTION + order)] = times
-    return sections
+    return sections | range_sections
+
+
+def _build_range_sections(
+    keys: U64Array, movements: Movements, sections: RunSections, is_system_owned: SystemAccountCheck | None
+) -> tuple[RunSections, U64Array]:
+    """Return the sections of the booking ranges, and the keys of the accounts whose booked order they do not replace.
+
+    `sections` holds the lists in journal order. Transit accounts have up to half of all entries but are rarely read, so
+    their order is computed however long their lists are.
+    """
+    ranges, system_accounts = BookingRanges(_NO_ACCOUNTS, _NO_TIMES), _NO_ACCOUNTS
+    if (
+        is_system_owned is not None
+        and movements.late.any()
+        and (found_ranges := find_booking_ranges(movements.offsets, movements.booked_ns)) is not None
+    ):
+        accounts, starts = sections[RunSection.ACCOUNTS], sections[RunSection.STARTS]
+        busy_indexes = np.flatnonzero(np.diff(starts) > COMPUTED_ENTRIES_MAX)
+        is_computed = is_system_owned(accounts[busy_indexes])
+        ranges, system_accounts = found_ranges, accounts[busy_indexes[is_computed]]
+        stored_lists = [keys[starts[index] : starts[index + 1]] for index in busy_indexes[~is_computed].tolist()]
+        keys = np.concatenate([keys[:0], *stored_lists])
+    return {
+        RunSection.BOOKED_RANGE_STARTS: ranges.starts,
+        RunSection.BOOKED_RANGE_TIMES: ranges.times,
+        RunSection.BOOKED_RANGE_ACCOUNTS: system_accounts,
+    }, keys
 
 
 def find_account_entries(sections: RunSections, account: int, order: int) -> AccountEntries:
     """Return one account's entries in a run of the statement index, in journal, booking time or value date order.
 
-    The arrays are not copied. The result is empty if the account has no list in that order.
+    The arrays are not copied. The result is empty if the run stores no list of the account in that order.
     """
     start, end = _find_account_range(sections, RunSection.ACCOUNTS + order, account)
     sums_start, sums_end = _find_account_range(sections, RunSection.SUM_ACCOUNTS + order, account)
     times = sections[RunSection(_TIMES_SECTION + order)][start:end] if order != JOURNAL_ORDER else _NO_TIMES
     sums = sections[RunSection(RunSection.SUMS + order)].reshape(-1, 4)[sums_start:sums_end]
     return AccountEntries(sections[RunSection(RunSection.ENTRIES + order)][start:end], sums, times)
+
+
+def compute_booking_times(sections: RunSections, account: int, entries: U32Array) -> U64Array | None:
+    """Return the booking times of all of an account's `entries` in journal order, if booking ranges describe them.
+
+    Otherwise the run stores the account's booked order, or every entry is booked at its row's timestamp.
+    """
+    if not len(entries) or not len(starts := sections[RunSection.BOOKED_RANGE_STARTS]):
+        return None
+    if len(entries) > COMPUTED_ENTRIES_MAX and account not in sections[RunSection.BOOKED_RANGE_ACCOUNTS]:
+        return None
+    return BookingRanges(starts, sections[RunSection.BOOKED_RANGE_TIMES]).look_up(entries >> np.uint32(1))
+
+
+def find_booked_entries(sections: RunSections, account: int) -> AccountEntries:
+    """Return an account's entries in booked order with their times, whether that order is stored or computed.
+
+    A computed list has no sums. The result is empty if the journal order and the rows' timestamps apply.
+    """
+    stored = find_account_entries(sections, account, BOOKED_ORDER)
+    if len(stored.entries) or not len(sections[RunSection.BOOKED_RANGE_STARTS]):
+        return stored
+    entries = find_account_entries(sections, account, JOURNAL_ORDER).entries
+    if (times := compute_booking_times(sections, account, entries)) is None:
+        return stored
+    order = times.argsort(kind="stable")
+    return AccountEntries(entries[order], stored.sums, times[order])
 
 
 def _find_account_range(sections: RunSections, accounts_section: int, account: int) -> tuple[int, int]:
@@ -143,6 +216,7 @@ _PREFETCH_DISTANCE: Final = 24
 _DIGIT_BITS: Final = 11
 _DIGIT_MASK: Final = np.uint64((1 << _DIGIT_BITS) - 1)
 _NO_TIMES: Final = np.empty(0, np.uint64)
+_NO_ACCOUNTS: Final = np.empty(0, np.uint32)
 _MOVES_PER_ENTRY: Final = 8
 _MOVES_MIN: Final = 64
 _INDIVIDUALLY_SORTED_MAX: Final = 1024
@@ -245,9 +319,9 @@ def _select_reordered_accounts(
     is_reordered: npt.NDArray[np.bool_], order_times: U64Array, keys: U64Array, movements: Movements
 ) -> tuple[U64Array, U64Array]:
     """Return new arrays with the keys and times of all entries of the accounts that have a reordered transfer."""
-    if not is_reordered.any():
+    if not len(keys) or not is_reordered.any():
         return keys[:0], order_times[:0]
-    is_selected = np.zeros(int(keys[-1] >> SHIFT_32) + 1, np.bool_)
+    is_selected = np.zeros(int(max(movements.debited.max(), movements.credited.max())) + 1, np.bool_)
     _mark_accounts(is_reordered, movements.debited, movements.credited, is_selected)
     selected_keys, times = np.empty(len(keys), np.uint64), np.empty(len(keys), np.uint64)
     count = _copy_selected_entries(keys, is_selected, order_times, selected_keys, times)

@@ -34,7 +34,9 @@ from engine.storage.views.run import (
     U32Array,
     U64Array,
     add_to_side,
+    compute_booking_times,
     find_account_entries,
+    find_booked_entries,
 )
 from engine.storage.views.run_store import ViewRunInfo, ViewRunReader
 from engine.storage.views.tail import Movements
@@ -130,7 +132,10 @@ class BalanceAccumulator:
         elif count >= ENTRIES_PER_SUM:
             full_sums = count // ENTRIES_PER_SUM
             begin = self._add_sum(account_entries.sums[full_sums - 1], full_sums * ENTRIES_PER_SUM)
-        entries = account_entries.entries[begin:count]
+        self.add_entries(run, account_entries.entries[begin:count])
+
+    def add_entries(self, run: ViewRunInfo, entries: U32Array) -> None:
+        """Add some of an account's entries in one statement index run to its totals, by reading their journal rows."""
         self._positions.append((entries >> np.uint32(1)).astype(np.uint64) + np.uint64(run.first_position))
         self._debited.append((entries & np.uint32(1)).astype(np.bool_))
 
@@ -246,7 +251,7 @@ class StatementReader:
     def _find_timed_entries(self, sections: RunSections, account: int, time_basis: _TimeBasis) -> AccountEntries | None:
         """Return an account's entries in one statement index run, sorted by booking or value time, with those times.
 
-        Returns None if the run lists the account's entries only in journal order.
+        Returns None if the run stores the account's entries only in journal order.
         """
         for order in time_basis.orders:
             account_entries = find_account_entries(sections, account, order)
@@ -268,14 +273,16 @@ class StatementReader:
             sums.add_first(run, account_entries, int(np.searchsorted(account_entries.times, np.uint64(time_ns))))
             return
         account_entries = find_account_entries(sections, account, JOURNAL_ORDER)
-        is_entire_run = last_ns < time_ns
-        sums.add_first(
-            run,
-            account_entries,
-            len(account_entries.entries)
-            if is_entire_run
-            else _count_entries_before(account_entries.entries, run, self._position_at(time_ns)),
-        )
+        entries = account_entries.entries
+        if last_ns < time_ns:
+            count = len(entries)
+        elif (times := compute_booking_times(sections, account, entries)) is None:
+            count = _count_entries_before(entries, run, self._position_at(time_ns))
+        else:
+            is_earlier = times < np.uint64(time_ns)
+            count = len(entries) if is_earlier.all() else int(is_earlier.argmin())
+            sums.add_entries(run, entries[count:][is_earlier[count:]])  # This group learned of these decisions later.
+        sums.add_first(run, account_entries, count)
 
     # Statement lines.
 
@@ -304,6 +311,8 @@ class StatementReader:
         sections = self._reader.sections(run)
         account_entries = self._find_timed_entries(sections, query.account, time_basis)
         if account_entries is None:
+            account_entries = find_booked_entries(sections, query.account)
+        if not len(account_entries.entries):
             entries = find_account_entries(sections, query.account, JOURNAL_ORDER).entries
             start, end = self._position_at(after[0]), min(self._position_at(query.to_ns), end_position)
             # A row at exactly the cursor's time may precede the cursor, so read one extra row and then filter.

@@ -10,6 +10,8 @@ In a cross-group transaction, the rows of the DECIDE, COMMIT and HOLD steps are 
 leg's accounts. The other group's account is replaced with the transit account for that group.
 """
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
 import numpy as np
@@ -23,7 +25,8 @@ from engine.core.kernel.tables import find_hashed, prefetch_matching_id, prefetc
 from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.core.placement import hash_id
-from engine.core.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
+from engine.core.records import ID, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
+from engine.core.runs.request import is_run_payload
 from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import read_block_sides, read_booking_times
@@ -234,6 +237,11 @@ def collect_movements(
     )
 
 
+def _is_system_owned(book: LedgerState, account_rows: npt.NDArray[np.uint32]) -> npt.NDArray[np.bool_]:
+    is_system_owned: npt.NDArray[np.bool_] = book.tables.accounts[account_rows, ID] == ALL_ONES
+    return is_system_owned
+
+
 class ViewsTail:
     """The in-memory part of the statement and search indexes, which covers the journal from `first_position` on.
 
@@ -247,6 +255,11 @@ class ViewsTail:
         self.end_position = first_position
         self.first_ns = NEVER_NS
         """A lower bound on the booking times of the transfers that are indexed in memory."""
+        self.is_system_owned: Callable[[npt.NDArray[np.uint32]], npt.NDArray[np.bool_]] | None = None
+        """The argument with which `build_run` may store booking ranges, or None until a block has runs or settlements.
+
+        Releases that would ignore booking ranges cannot read such a block either.
+        """
         self._movements = allocate_movements(rows)
         self._search_entries = SearchIndexTail(rows)
         self._count = 0
@@ -266,6 +279,8 @@ class ViewsTail:
         if count < 0:
             return False
         self._search_entries.append(block, offset, book, sides, times)
+        if self.is_system_owned is None and sides is not None and is_run_payload(block.extra):
+            self.is_system_owned = partial(_is_system_owned, book)
         self._count = count
         self.end_position += len(rows)
         return True

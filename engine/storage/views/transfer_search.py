@@ -45,7 +45,7 @@ from engine.storage.journal.texts import StoredTexts
 from engine.storage.read_ahead import preload_if_small
 from engine.storage.views.dependents import NO_DEPENDENTS, DependentFinder, Dependents
 from engine.storage.views.query_types import TIME_MAX, ViewsProgress, ViewsSnapshot
-from engine.storage.views.run import BOOKED_ORDER, JOURNAL_ORDER, RunSection, U64Array, find_account_entries
+from engine.storage.views.run import JOURNAL_ORDER, RunSection, U64Array, find_account_entries, find_booked_entries
 from engine.storage.views.run_store import SEARCH_INDEX_VERSION, ViewRunInfo, ViewRunReader
 from engine.storage.views.search_index import (
     ACCOUNT_REFERENCE_SALT,
@@ -366,7 +366,7 @@ class TransferSearcher:
                 tail.offsets[indexes] + np.uint64(self._snapshot.tail_position), tail.booked_ns[indexes]
             )
         sections = self._reader.sections(segment.run)
-        account_entries, times = find_account_entries(sections, account_row, BOOKED_ORDER), None
+        account_entries, times = find_booked_entries(sections, account_row), None
         if len(account_entries.entries):
             times = account_entries.times
         else:

@@ -629,7 +629,7 @@ def make_run(
     run = ViewRunInfo(tail.first_position, tail.end_position, *value_bounds, last_ns, *booking_bounds)
     run, search_entries = add_search_index(run, tail.snapshot_search_entries())
     pause()
-    return run, build_run(movements, pause) | search_entries
+    return run, build_run(movements, pause, tail.is_system_owned) | search_entries
 
 
 def add_search_index(run: ViewRunInfo, search_entries: SearchEntries) -> tuple[ViewRunInfo, RunSections]:

@@ -1,0 +1,146 @@
+"""Tests that a view run with booking ranges gives the same responses as one that stores every list in booked order."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from random import Random
+from typing import Final, NamedTuple
+
+import numpy as np
+import pytest
+
+from engine.core.cross_group.states import Step
+from engine.core.record_objects import Event, pack
+from engine.core.records import Flag, Kind
+from engine.storage.state_machine import StateMachine
+from engine.storage.views import run
+from engine.storage.views.booking_ranges import TRANSFERS_PER_RANGE_MIN, find_booking_ranges
+from engine.storage.views.query_types import TIME_MAX, StatementBasis
+from engine.storage.views.run import RunSection
+from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
+from engine.storage.views.views import Views
+from tests.support.core_histories import HERE, name, settings
+from tests.support.core_run_histories import RunHistory
+from tests.support.core_step_histories import FAR_ACCOUNTS, OURS
+from tests.support.run_requests import Run, Settlement, build_request, encode_run_record
+from tests.support.storage_histories import ROOMY
+from tests.support.stored_twins import StoredTwins
+from tests.support.views import covering, views_of
+
+RUN_ROWS: Final = 700
+POSTS_PER_RUN: Final = 60
+COMPUTED_ENTRIES_MAX: Final = 150
+BUSY_ACCOUNT, QUIET_ACCOUNT = HERE[3], HERE[4]
+
+
+class Sample(NamedTuple):
+    with_ranges: Views
+    without_ranges: Views
+    accounts: list[bytes]
+    """The busy account, the quiet account, and their transit account."""
+
+
+def post_between_groups(machine: StateMachine, random: Random, time_ns: int) -> None:
+    """Apply runs whose settlements arrive two records later, and were decided before those records."""
+    ids, settlements = map(name, range(5_000_000, 6_000_000)), list[Settlement]()
+
+    def draw_run(step: Step) -> Run:
+        rows = []
+        for account in random.choices((BUSY_ACCOUNT, QUIET_ACCOUNT), (6, 1), k=POSTS_PER_RUN):
+            debit, credit = (account, FAR_ACCOUNTS[0]) if step is Step.RESERVE else (FAR_ACCOUNTS[0], account)
+            rows.append(
+                pack(Event(next(ids), Kind.POST, debit, credit, random.randint(1, 9), ledger=1, flags=Flag.FORCE))
+            )
+        return Run(step, *((OURS, 1) if step is Step.RESERVE else (1, OURS)), rows)
+
+    for _ in range(18):
+        time_ns += 1000
+        due_settlements = [settlements.pop(0)] if len(settlements) > 1 else []
+        request = build_request(draw_run(Step.RESERVE), draw_run(Step.DECIDE), *due_settlements)
+        results = machine.apply(machine.applied_index + 1, 1, encode_run_record(request, time_ns))
+        assert not len(results.skipped)
+        decided_ns = results.first_timestamp_ns + random.randrange(30, 1100)
+        settlements.append(Settlement(results.first_position, results.first_timestamp_ns, decided_ns, POSTS_PER_RUN))
+
+
+@pytest.fixture(scope="module")
+def sample(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sample]:
+    folder, random = tmp_path_factory.mktemp("ranges"), Random(3)
+    with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
+        patch.setattr(run, "COMPUTED_ENTRIES_MAX", COMPUTED_ENTRIES_MAX)
+        twins = StoredTwins(folder / "group", ROOMY, random)
+        stack.callback(twins.release)
+        history, machine = RunHistory(random, twins.model), twins.machine
+        twins.settings(settings(), history.next_time())
+        twins.apply(history.opening(), history.next_time())
+        twins.apply_steps(history.opening_steps(), history.next_time())
+        transit_account = next(row[:2].tobytes() for row in machine.book.account_rows() if row[0] == 2**64 - 1)
+        post_between_groups(machine, random, twins.model.last_timestamp)
+        with_ranges = covering(stack.enter_context(views_of(machine, folder / "ranges", RUN_ROWS)), machine)
+        patch.setattr(run, "find_booking_ranges", lambda *_: None)
+        without_ranges = covering(stack.enter_context(views_of(machine, folder / "lists", RUN_ROWS)), machine)
+        yield Sample(with_ranges, without_ranges, [BUSY_ACCOUNT, QUIET_ACCOUNT, transit_account])
+
+
+def list_booking_times(sample: Sample, account: bytes) -> list[int]:
+    page = sample.without_ranges.list_entries(account, StatementBasis.BOOKED, 0, TIME_MAX, 8190)
+    assert page is not None and page.positions.tolist() != sorted(page.positions.tolist())
+    times: list[int] = page.rows[:, 13].tolist()
+    return times
+
+
+def test_only_the_busy_account_of_a_caller_has_a_stored_list(sample: Sample) -> None:
+    views = sample.with_ranges
+    busy_row, _, transit_row = map(views._find_account_row, sample.accounts)
+    assert len(views._runs) >= 3
+    with views._store.open_reader() as reader:
+        for sections in map(reader.sections, views._runs[:3]):
+            assert sections[RunSection.BOOKED_ACCOUNTS].tolist() == [busy_row]
+            assert sections[RunSection.BOOKED_RANGE_ACCOUNTS].tolist() == [transit_row]
+    with sample.without_ranges._store.open_reader() as reader:
+        assert len(reader.sections(sample.without_ranges._runs[1])[RunSection.BOOKED_ACCOUNTS]) == 3
+
+
+@pytest.mark.parametrize("basis", StatementBasis)
+def test_past_balances_are_the_same(sample: Sample, basis: StatementBasis) -> None:
+    for account in sample.accounts:
+        for time_ns in list_booking_times(sample, account)[::23]:
+            expected = sample.without_ranges.balance_at(account, basis, time_ns)
+            assert sample.with_ranges.balance_at(account, basis, time_ns) == expected
+
+
+@pytest.mark.parametrize("basis", StatementBasis)
+def test_statement_pages_are_the_same(sample: Sample, basis: StatementBasis) -> None:
+    def read_statement(views: Views, account: bytes, from_ns: int, to_ns: int) -> list[tuple[int, list[int]]]:
+        lines, cursor = list[tuple[int, list[int]]](), None
+        while page := views.list_entries(account, basis, from_ns, to_ns, 97, cursor):
+            lines += zip(page.positions.tolist(), page.posted.tolist(), strict=True)
+            if (cursor := page.next_cursor) is None:
+                break
+        return lines
+
+    for account in sample.accounts:
+        times = list_booking_times(sample, account)
+        query = account, times[len(times) // 7], times[-len(times) // 3]
+        assert read_statement(sample.with_ranges, *query) == read_statement(sample.without_ranges, *query) != []
+
+
+def test_searches_by_account_are_the_same(sample: Sample) -> None:
+    for account in sample.accounts[:2]:
+        times = list_booking_times(sample, account)
+        query = TransferSearchQuery(account=account, from_ns=times[20], to_ns=times[-90])
+        found, expected = (views.find_transfers(query, SearchPageRequest(False, 1000)) for views in sample[:2])
+        assert found.positions.tolist() == expected.positions.tolist() != []
+
+
+def test_ranges_restore_every_booking_time_across_rows_that_posted_nothing() -> None:
+    offsets = np.delete(np.arange(200, dtype=np.uint32), slice(40, 70))
+    booked_ns = np.where(offsets < 100, 5000, 3900).astype(np.uint64) + offsets
+    ranges = find_booking_ranges(offsets, booked_ns)
+    assert ranges is not None and (ranges.starts.tolist(), ranges.times.tolist()) == ([0, 100], [5000, 4000])
+    assert ranges.look_up(offsets).tolist() == booked_ns.tolist()
+
+
+def test_short_ranges_are_not_used() -> None:
+    offsets = np.arange(1000, dtype=np.uint32)
+    booked_ns = offsets + (offsets // (TRANSFERS_PER_RANGE_MIN - 1)).astype(np.uint64)
+    assert find_booking_ranges(offsets, booked_ns) is None
