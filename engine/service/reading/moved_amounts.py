@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
-from engine.core.records import ID, LAST_WORD, Kind, Words, copy_word_pairs, extract_kinds
+from engine.core.records import FOLLOWED, ID, LAST_WORD, Kind, Words, copy_word_pairs, extract_kinds
 from engine.exit_codes import EngineStopped
 from engine.rpc.faults import CallFailed
 from engine.rpc.moved_amounts import AMOUNT_WORDS, ItemIndexes, copy_stored_amounts, start_moved_amounts
@@ -19,9 +19,11 @@ from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.transfers import read_transfers
 from engine.service.replica import Replica
 from engine.storage.journal.step_rows import read_row_steps
+from engine.storage.state_machine import StateMachine
+from engine.storage.sums.day_reservations import COMMITTED_TOTALS_VERSION
 
-_ROW_HOLDS_AMOUNT: Final = np.isin(np.arange(256), (Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.REVERSE))
-"""Whether the journal row of each kind holds the amount moved, if this group decided the transfer alone."""
+_HAS_SHORTCUT: Final = np.isin(np.arange(256), (Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kind.REVERSE))
+"""Whether `_read_local_amounts` handles each kind."""
 
 
 async def read_moved_amounts(
@@ -35,7 +37,7 @@ async def read_moved_amounts(
     if len(items):
         with suppress(CallFailed, EngineStopped, TimeoutError):
             async with asyncio.timeout_at(deadline_s):
-                items = await _copy_from_journal_rows(replica, rows, results, items, moved)
+                items = await _copy_local_amounts(replica, rows, results, items, moved)
                 if len(items):
                     ids = copy_word_pairs(rows[items], ID)
                     transfers, _ = await read_transfers(replica, ids, CURRENT_STATE, deadline_s)
@@ -43,21 +45,48 @@ async def read_moved_amounts(
     return moved
 
 
-async def _copy_from_journal_rows(
+async def _copy_local_amounts(
     replica: Replica, rows: Words, results: Results, items: ItemIndexes, moved: Words
 ) -> ItemIndexes:
-    """Copy the amounts that the results' own journal rows hold, and return the items that need a full lookup."""
-    is_candidate = _ROW_HOLDS_AMOUNT[extract_kinds(rows[items, LAST_WORD])]
+    """Copy the amounts of the transfers that this group decided alone, and return the items that need a full lookup.
+
+    This shortcut builds no messages, because every release and every commit of all that is left takes it.
+    """
+    is_candidate = _HAS_SHORTCUT[extract_kinds(rows[items, LAST_WORD])]
     is_candidate &= results["group"][items] == replica.identity.group
     candidates = items[is_candidate]
     if not len(candidates):
         return items
-    job = partial(_read_journal_rows, replica, results["position"][candidates])
-    stored_rows = await replica.applier.run(job, is_short=len(candidates) <= SHORT_IDS_MAX)
-    is_local = read_row_steps(stored_rows) == Step.NONE
-    moved[candidates[is_local]] = stored_rows[is_local, AMOUNT_WORDS]
-    return np.concatenate((items[~is_candidate], candidates[~is_local]))
+    job = partial(_read_local_amounts, replica.machine, results["position"][candidates])
+    amounts, is_known = await replica.applier.run(job, is_short=len(candidates) <= SHORT_IDS_MAX)
+    moved[candidates[is_known]] = amounts[is_known]
+    return np.concatenate((items[~is_candidate], candidates[~is_known]))
 
 
-def _read_journal_rows(replica: Replica, positions: npt.NDArray[np.uint64]) -> Words:
-    return replica.machine.store.journal.rows_at(positions)
+def _read_local_amounts(
+    machine: StateMachine, positions: npt.NDArray[np.uint64]
+) -> tuple[Words, npt.NDArray[np.bool_]]:
+    """Return the amounts, shape (m, 2), of the journal rows at `positions`, and which of them are valid.
+
+    A RELEASE row stores no amount. It released the reserved amount minus the commits. Runs on the apply thread.
+    """
+    journal, loader = machine.store.journal, machine.loader
+    rows = journal.rows_at(positions)
+    amounts, is_known = rows[:, AMOUNT_WORDS], read_row_steps(rows) == Step.NONE
+    releases = np.flatnonzero(is_known & (extract_kinds(rows[:, LAST_WORD]) == Kind.RELEASE))
+    if len(releases):
+        reservation_ids = copy_word_pairs(rows[releases], FOLLOWED)
+        found_positions = loader.find_positions(reservation_ids)
+        if (found_positions < 0).any():
+            is_known[releases] = False
+            return amounts, is_known
+        reservation_positions = found_positions.astype(np.uint64)
+        reservations = journal.rows_at(reservation_positions)
+        reserved, committed = reservations[:, AMOUNT_WORDS], loader.ids.read_committed_amounts(reservation_ids)
+        difference = reserved - committed
+        difference[:, 1] -= reserved[:, 0] < committed[:, 0]
+        amounts[releases] = difference
+        order = np.argsort(reservation_positions)
+        is_known[releases[order]] = journal.versions_at(reservation_positions[order]) >= COMMITTED_TOTALS_VERSION
+        is_known[releases] &= read_row_steps(reservations) == Step.NONE
+    return amounts, is_known

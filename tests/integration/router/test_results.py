@@ -18,6 +18,7 @@ from engine.config import RouterConfig
 from engine.rpc.faults import CallFailed, Reason, fault_from_status, unavailable
 from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.texts import Texts
+from engine.service.reading import moved_amounts
 from engine.service.reading import transfers as transfer_reads
 from engine.service.reading.statements import StatementReader
 from postingengine.amounts import AMOUNT_ALL, signed, unsigned
@@ -149,6 +150,16 @@ async def test_every_kind_reports_its_amount_and_balances_and_a_late_retry_repea
         assert [*map(decode, response.balances)] == [*balances]
 
 
+@pytest.mark.parametrize("layout", ["node", "two groups"])
+async def test_releases_in_any_order_report_amounts_beyond_64_bits(servers: Servers, layout: str) -> None:
+    server, bank, _, shop = await servers.accounts(layout)
+    holds = [pay(bank, shop, amount, kind=transfers.TRANSFER_KIND_RESERVE) for amount in (1 << 64, 7, 3 << 64)]
+    keep_rest = [transfers.TRANSFER_FLAG_KEEP_REST]
+    await server.post(*holds, follow(holds[0], transfers.TRANSFER_KIND_COMMIT, 1, flags=keep_rest))
+    releases = [follow(hold, transfers.TRANSFER_KIND_RELEASE, 0) for hold in reversed(holds)]
+    assert await post_packed(server, *releases) == [3 << 64, 7, (1 << 64) - 1]
+
+
 @pytest.mark.parametrize("layout", ["one group", "two groups", "split"])
 async def test_concurrent_payments_each_see_their_own_step_of_the_balance(servers: Servers, layout: str) -> None:
     server, bank, payer, shop = await servers.accounts(layout)
@@ -208,6 +219,7 @@ async def test_a_failed_read_never_hides_the_outcome(
     with monkeypatch.context() as patch:
         patch.setattr(StatementReader, "list_entries", fail)
         patch.setattr(transfer_reads, "_build_transfers", fail)
+        patch.setattr(moved_amounts, "_copy_local_amounts", fail)
         request = api.PostTransfersRequest(transfers=batch, with_balances=True)
         payment, release = (await server.posting.PostTransfers(request, timeout=1.5)).results
     assert (payment.outcome, release.outcome) == (OUTCOME_POSTED, OUTCOME_POSTED)
