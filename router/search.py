@@ -17,9 +17,10 @@ from engine.core.outcomes import took_effect
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
-from engine.rpc.read_checks import require_search_filter
-from engine.rpc.texts import resolve_search_reference
+from engine.rpc.read_checks import require_search_filter, select_accounts_with_pairs
+from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
 from postingengine.amounts import uint128, unsigned
+from postingengine.metadata import contains_pairs
 from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, transfer_pb2
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.types_pb2 import Consistency
@@ -147,6 +148,7 @@ class SearchHandlers:
         text = query.reference_text
         resolve_search_reference(query)
         require_search_filter(query)  # The groups cannot check this, because their requests end at the snapshot time.
+        parse_metadata_filter(query.metadata)
         del query.in_place_of[:]  # The router sets this field for unavailable groups.
         size, arguments = resolve_page_size(query.page_size), token_arguments(query)
         query.reference_text = text  # Groups also search for the text's other Unicode forms.
@@ -377,7 +379,8 @@ class SearchHandlers:
                     group, group_request, _bind_snapshot_time(call_group, snapshot_ns), self._reading.fan_out.has_leader
                 )
                 response.missing.extend(page.missing)
-                response.accounts.extend(page.accounts)
+                # A group of an earlier release ignores the metadata filter.
+                response.accounts.extend(select_accounts_with_pairs(page.accounts, query.metadata))
                 if page.next_page_token:
                     remaining_groups[group] = page.next_page_token
                     break
@@ -556,8 +559,8 @@ async def _fetch_pages(
 ) -> list[finding_pb2.ListTransfersResponse]:
     """Fetch each group's page of transfers.
 
-    In a search by reference, a transfer is listed by its coordinator. The participants list it instead if the
-    coordinator is unavailable now or is in `missed`, the groups that were unavailable for an earlier page.
+    In a search by reference or metadata, a transfer is listed by its coordinator. The participants list it instead if
+    the coordinator is unavailable now or is in `missed`, the groups that were unavailable for an earlier page.
     """
     if not query.return_partial_success:
         requests = {group: _fetch_page(group, cursor, query, size, call_group) for group, cursor in open_cursors}
@@ -566,7 +569,7 @@ async def _fetch_pages(
         *(_fetch_page_or_partial(group, cursor, query, size, call_group, has_leader) for group, cursor in open_cursors)
     )
     missing_groups = {*missed, *(group for page in pages for group in page.missing)}
-    if not missing_groups or _is_search_by_account(query) or not query.reference:
+    if not missing_groups or _is_search_by_account(query) or not (query.reference or query.metadata):
         return pages
     stand_in_query = finding_pb2.ListTransfersRequest()
     stand_in_query.CopyFrom(query)
@@ -593,11 +596,15 @@ async def _fetch_page(
         page: finding_pb2.ListTransfersResponse = await call_group(
             "ListTransfers", group, group_request, finding_pb2.ListTransfersResponse
         )
-        return page
     except CallFailed as error:
         if error.fault.reason == Reason.PLACED_ELSEWHERE:
             return finding_pb2.ListTransfersResponse()
         raise
+    if wanted_pairs := dict(query.metadata):  # A group of an earlier release ignores this filter.
+        for index in reversed(range(len(page.transfers))):
+            if not contains_pairs(page.transfers[index].transfer.metadata, wanted_pairs):
+                del page.transfers[index]
+    return page
 
 
 async def _fetch_page_or_partial(
@@ -846,5 +853,5 @@ def _pack_cursors(cursors: Mapping[int, _TransferCursor]) -> tuple[object, ...]:
 
 
 def _is_search_by_account(query: finding_pb2.ListTransfersRequest) -> bool:
-    """Return whether the request searches by account, and not by reference or only by code and time."""
+    """Return whether the request searches by account, and not by reference or only by metadata, code and time."""
     return bool(query.account) and (not query.reference or query.open_holds)

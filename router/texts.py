@@ -2,6 +2,10 @@
 
 A post to a single group carries these *texts* in the request. Cross-group steps do not, because any router or recovery
 worker may repeat them. Each group therefore receives the texts once and keeps them for later steps.
+
+A group refuses metadata until all of its replicas are upgraded. If another group had already prepared the transfer, its
+money would stay reserved until the end of the upgrade. No group therefore gets a step with metadata before every group
+of that step has accepted metadata once.
 """
 
 import asyncio
@@ -14,7 +18,7 @@ from engine.core.records import Words
 from engine.core.runs.request import RunRequest
 from engine.rpc.faults import CallFailed
 from engine.rpc.steps import RunReplies, StepReplies, StepRequestOptions, has_reserve_step
-from engine.rpc.texts import GroupTexts, Texts, select_referenced_texts
+from engine.rpc.texts import GroupTexts, Texts, has_metadata, select_referenced_texts
 from router.cross_group.general_driver import SenderLookup
 from router.cross_group.step_sender import Sender
 
@@ -48,11 +52,17 @@ class BatchTextSender:
 
         Raises `CallFailed`.
         """
-        texts = select_referenced_texts(record.rows, self._texts)
+        texts, frees = select_referenced_texts(record.rows, self._texts), not has_reserve_step(record)
+        if not frees and has_metadata(texts):
+            for other_group in sorted(set(np.unique(record.sides).tolist()) - self._groups.groups_with_metadata):
+                await self._deliver(other_group, texts, deadline_s, frees=False)
+        await self._deliver(group, texts, deadline_s, frees=frees)
+
+    async def _deliver(self, group: int, texts: Texts, deadline_s: float, *, frees: bool) -> None:
         if self._groups.select_missing(group, texts) and group in self._early_sends:
             await asyncio.wait((self._early_sends[group],))
         if missing_texts := self._groups.select_missing(group, texts):
-            await self._groups.store(group, missing_texts, deadline_s, frees=not has_reserve_step(record))
+            await self._groups.store(group, missing_texts, deadline_s, frees=frees)
 
     async def _try_send(self, group: int, rows: Words, deadline_s: float) -> None:
         try:

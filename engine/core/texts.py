@@ -1,12 +1,13 @@
-"""Encodes the descriptions and reference texts of transfers and accounts.
+"""Encodes the descriptions, reference texts and metadata of transfers and accounts, which are all called texts.
 
 A row has 16 bytes for a reference, and no room for text. Each text is therefore stored once, outside the rows, under a
 16-byte key derived from it. The row holds that key, so comparing two rows also compares their texts. Rows without texts
 are unaffected.
 
 The key of a reference text acts like a 16-byte reference chosen by the caller. The key of a description is derived from
-the description and the transfer's reference, and replaces the reference in the row. `postingengine.texts` generates
-both as version 8 UUIDs, so that readers can skip the lookup for all other references.
+the description and the transfer's reference, and replaces the reference in the row. Metadata is stored together with
+the description, under one key that is derived from both and from the reference. `postingengine.texts` generates all
+keys as version 8 UUIDs, so that readers can skip the lookup for all other references.
 
 Log records and journal blocks store texts one after another, little-endian::
 
@@ -14,13 +15,16 @@ Log records and journal blocks store texts one after another, little-endian::
     0       16    key
     16      2     number of bytes that follow
     18      1     `TextKind`
-    19            for DESCRIPTION_WITH_REFERENCE, the 16-byte reference; then the text in UTF-8
+    19            from DESCRIPTION_WITH_REFERENCE on, the 16-byte reference; then the text in UTF-8
+
+From METADATA on, the text is the description, followed by a zero byte and `key=value` for each pair, in sorted order.
+This is unambiguous, because no text contains a zero byte and no key contains "=".
 """
 
 import struct
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -43,15 +47,36 @@ class TextKind(IntEnum):
     REFERENCE = 1
     DESCRIPTION = 2
     DESCRIPTION_WITH_REFERENCE = 3
+    METADATA = 4
+    """The metadata and the description of a transfer or a new account. Older engines stop at this kind and above."""
+    NEW_DESCRIPTION = 5
+    """The description that an account update sets. It may be empty."""
+    NEW_METADATA = 6
+    """The metadata that an account update sets. It may be empty."""
+    NEW_DESCRIPTION_AND_METADATA = 7
+
+
+_FIRST_KIND_WITH_REFERENCE: Final = int(TextKind.DESCRIPTION_WITH_REFERENCE)
+FIRST_METADATA_KIND: Final = int(TextKind.METADATA)
+_UPDATE_KINDS_WITH_DESCRIPTION: Final = frozenset((TextKind.NEW_DESCRIPTION, TextKind.NEW_DESCRIPTION_AND_METADATA))
+_UPDATE_KINDS_WITH_METADATA: Final = frozenset((TextKind.NEW_METADATA, TextKind.NEW_DESCRIPTION_AND_METADATA))
+
+Pairs: TypeAlias = tuple[tuple[str, str], ...]
+"""Metadata as pairs of key and value."""
 
 
 class ResolvedReference(NamedTuple):
-    """A transfer's reference, reference text and description, looked up from the 16-byte reference field of its row."""
+    """The reference and the texts of a transfer or an account command, looked up by the key in its row."""
 
     reference: bytes
     """The caller's 16-byte reference, the key of the reference text, or zeros if the transfer has no reference."""
     reference_text: str
     description: str
+    metadata: Pairs = ()
+    replaces_metadata: bool = False
+    """Whether an account update replaces the account's metadata with `metadata`."""
+    new_description: str | None = None
+    """The description that an account update sets, if any."""
 
 
 class TextsDamaged(ValueError):
@@ -133,22 +158,45 @@ def list_text_keys(rows: Words) -> list[bytes]:
 
 def extract_reference(value: bytes) -> bytes:
     """Return the 16-byte transfer reference that is stored with an encoded description, or zeros if there is none."""
-    return value[1 : 1 + ID_BYTES] if value[0] == TextKind.DESCRIPTION_WITH_REFERENCE else NO_ID
+    return value[1 : 1 + ID_BYTES] if value[0] >= _FIRST_KIND_WITH_REFERENCE else NO_ID
 
 
 def extract_text(value: bytes) -> str:
     """Decode the string from a stored description or reference text."""
-    return value[1 + ID_BYTES if value[0] == TextKind.DESCRIPTION_WITH_REFERENCE else 1 :].decode()
+    return value[1 + ID_BYTES if value[0] >= _FIRST_KIND_WITH_REFERENCE else 1 :].decode().partition("\0")[0]
+
+
+def extract_encoded_pairs(value: bytes) -> list[bytes]:
+    """Return the metadata in a stored text as `key=value` in UTF-8, which is the form that searches compare."""
+    return value[1 + ID_BYTES :].split(b"\0")[1:] if value[0] >= FIRST_METADATA_KIND else []
+
+
+def decode_pairs(encoded_pairs: Iterable[bytes]) -> Pairs:
+    """Split each `key=value` into its key and its value."""
+    return tuple([pair.decode().partition("=")[::2] for pair in encoded_pairs])
 
 
 def resolve_reference(key: bytes, values: Mapping[bytes, bytes]) -> ResolvedReference:
-    """Look up the reference, reference text and description for the 16-byte key in a transfer's reference field.
+    """Look up the reference and the texts for the 16-byte key in a transfer's reference field.
 
     `values` maps keys to the encoded descriptions and reference texts.
     """
-    value, description = values[key], ""
-    if value[0] != TextKind.REFERENCE:
-        key, description = extract_reference(value), extract_text(value)
-        value = values.get(key, b"")
-    is_text = value[:1] == bytes((TextKind.REFERENCE,))
-    return ResolvedReference(key, extract_text(value) if is_text else "", description)
+    value = values[key]
+    kind, text = value[0], extract_text(value)
+    if kind == TextKind.REFERENCE:
+        return ResolvedReference(key, text, "")
+    reference = extract_reference(value)
+    reference_value = values.get(reference)
+    reference_text = (
+        extract_text(reference_value) if reference_value and reference_value[0] == TextKind.REFERENCE else ""
+    )
+    if kind < FIRST_METADATA_KIND:
+        return ResolvedReference(reference, reference_text, text)
+    return ResolvedReference(
+        reference,
+        reference_text,
+        text if kind == FIRST_METADATA_KIND else "",
+        decode_pairs(extract_encoded_pairs(value)),
+        kind in _UPDATE_KINDS_WITH_METADATA,
+        text if kind in _UPDATE_KINDS_WITH_DESCRIPTION else None,
+    )

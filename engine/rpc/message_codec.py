@@ -13,7 +13,7 @@ from engine.core.record_objects import NO_ID, RECORD_STRUCT, pack, unpack
 from engine.core.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words, as_words
 from engine.core.velocity_limits import DIGITS_MAX, NO_LIMIT, is_encodable_limit, with_limits
 from engine.rpc.faults import Fault, Reason, invalid
-from engine.rpc.texts import TextRefused, Texts, register_item_texts
+from engine.rpc.texts import TextRefused, Texts, register_item_texts, register_update_texts
 from postingengine.amounts import int128, unsigned
 from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX, fault_in
 from postingengine.v1.account_pb2 import Account, AccountUpdate
@@ -60,12 +60,12 @@ def accounts_to_rows(accounts: Sequence[Account], texts: Texts, zones: ZoneNumbe
     return _items_to_rows(accounts, lambda account: _encode_account(account, texts, zones), lambda _: 0)
 
 
-def updates_to_rows(updates: Sequence[AccountUpdate], zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
+def updates_to_rows(updates: Sequence[AccountUpdate], zones: ZoneNumbers, texts: Texts) -> tuple[Words, list[Fault]]:
     """Convert `n` account updates to 128-byte UPDATE_ACCOUNT rows, and return them with any conversion faults.
 
-    The rows have shape (n, 16).
+    The rows have shape (n, 16). New descriptions and metadata are added to `texts`.
     """
-    return _items_to_rows(updates, lambda update: _encode_update(update, zones), lambda _: 0)
+    return _items_to_rows(updates, lambda update: _encode_update(update, texts, zones), lambda _: 0)
 
 
 def ids_to_words(ids: Sequence[bytes]) -> Words:
@@ -146,9 +146,13 @@ def _encode_account(account: Account, texts: Texts, zones: ZoneNumbers) -> bytes
     return _with_limits(record, account, zones)
 
 
-def _encode_update(update: AccountUpdate, zones: ZoneNumbers) -> bytes:
+def _encode_update(update: AccountUpdate, texts: Texts, zones: ZoneNumbers) -> bytes:
     overdraft = update.overdraft_limit
     _check_name(update.name)
+    try:
+        reference = register_update_texts(_optional_id(update.reference, "reference"), update, texts)
+    except TextRefused as error:
+        raise _UnencodableField(Reason.TEXT_INVALID, error.field, str(error)) from error
     flags = update.frozen * AccountFlag.FROZEN | update.closed * AccountFlag.CLOSED
     record = RECORD_STRUCT.pack(
         _require_id(update.id, "id"),
@@ -157,7 +161,7 @@ def _encode_update(update: AccountUpdate, zones: ZoneNumbers) -> bytes:
         overdraft.low,
         overdraft.high,
         NO_ID,
-        _optional_id(update.reference, "reference"),
+        reference,
         0,
         0,
         update.ledger,
@@ -204,7 +208,7 @@ def _linked_flag(transfer: Transfer) -> int:
 
 def _encode_reference(item: Transfer | Account, texts: Texts) -> bytes:
     reference = _optional_id(item.reference, "reference")
-    if not (item.reference_text or item.description):
+    if not (item.reference_text or item.description or item.metadata):
         return reference
     try:
         return register_item_texts(reference, item, texts)

@@ -153,6 +153,7 @@ def account_results(batch_result: BatchResponse) -> list[AccountResult]:
             position=None if position == NO_POSITION else position,
             knows_limits=True,
             knows_limits_time_zone=True,
+            knows_metadata=True,
         )
         for fault, position, timestamp, outcome, flags, group in _iterate_results(batch_result)
     ]

@@ -1,12 +1,12 @@
-"""Converts between descriptions or text references and the 16-byte keys that stand for them in stored records.
+"""Converts between descriptions, text references or metadata and the 16-byte keys that stand for them in stored rows.
 
-Callers send text references and descriptions in full. The 128-byte row of a transfer or account has only 16 bytes for
+Callers send these texts in full. The 128-byte row of a transfer or account has only 16 bytes for all of
 them, so it stores a key that is derived from the texts. Responses expand the key to the full texts again.
 """
 
 import unicodedata
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from typing import Final, Literal, Protocol, TypeAlias
 
 import numpy as np
@@ -14,12 +14,15 @@ import numpy as np
 from engine.core.record_objects import NO_ID
 from engine.core.records import REFERENCE, Words
 from engine.core.texts import (
+    FIRST_METADATA_KIND,
     ResolvedReference,
     TextKind,
+    decode_pairs,
     decode_texts,
     encode_description,
     encode_reference_text,
     encode_texts,
+    extract_encoded_pairs,
     extract_reference,
     extract_text,
     list_text_keys,
@@ -27,7 +30,17 @@ from engine.core.texts import (
 from engine.peer.v1.peer_service_pb2 import KeepTextsRequest
 from engine.rpc.faults import CallFailed, Logged, Reason, invalid
 from engine.rpc.group_client import GroupClient
-from postingengine.texts import DESCRIPTION_BYTES_MAX, REFERENCE_BYTES_MAX, described, fault_in, reference_of
+from postingengine.metadata import encode_pairs, metadata_fault
+from postingengine.texts import (
+    DESCRIPTION_BYTES_MAX,
+    REFERENCE_BYTES_MAX,
+    compute_metadata_key,
+    described,
+    encode_metadata_text,
+    fault_in,
+    reference_of,
+)
+from postingengine.v1.account_pb2 import AccountUpdate
 from postingengine.v1.transfer_pb2 import PackedText
 
 Texts: TypeAlias = dict[bytes, bytes]
@@ -41,11 +54,15 @@ UNICODE_FORMS: Final[tuple[Literal["NFC", "NFD"], ...]] = ("NFC", "NFD")
 
 
 class MessageWithTexts(Protocol):
-    """Any message that has a reference and may have a reference text and a description."""
+    """Any message that has a reference and may have a reference text, a description and metadata."""
 
     reference: bytes
     reference_text: str
     description: str
+
+    @property
+    def metadata(self) -> MutableMapping[str, str]:
+        """The protobuf map of the caller's own pairs."""
 
 
 class ReferenceSearch(Protocol):
@@ -56,7 +73,7 @@ class ReferenceSearch(Protocol):
 
 
 class TextRefused(Exception):
-    """Raised if a description or text reference is invalid, or contradicts the binary reference sent with it."""
+    """Raised if a text is invalid, or if a text reference contradicts the binary reference sent with it."""
 
     def __init__(self, field: str, message: str) -> None:
         super().__init__(message)
@@ -64,20 +81,53 @@ class TextRefused(Exception):
 
 
 def register_item_texts(raw_reference: bytes, item: MessageWithTexts, texts: Texts) -> bytes:
-    """Return the 16-byte key that stands for a transfer's or account's reference and description in its stored row.
+    """Return the 16-byte key that stands for a transfer's or account's reference and texts in its stored row.
 
-    The text reference and description are added to `texts`. `raw_reference` is the item's binary reference, or zeros.
+    The texts are added to `texts`. `raw_reference` is the item's binary reference, or zeros.
     Raises `TextRefused`.
     """
     reference, text, description = raw_reference, item.reference_text, item.description
     if text:
         reference = _reference_text_key(raw_reference, text)
         texts[reference] = encode_reference_text(text)
+    if item.metadata:
+        return _register_metadata(TextKind.METADATA, reference, description, item.metadata, texts)
     if description:
         _check_text(description, "description", DESCRIPTION_BYTES_MAX)
         inner_reference, reference = reference, described(reference, description)
         texts[reference] = encode_description(inner_reference, description)
     return reference
+
+
+def register_update_texts(raw_reference: bytes, update: AccountUpdate, texts: Texts) -> bytes:
+    """Do the work of `register_item_texts` for the description and the metadata that an account update sets."""
+    sets_description, sets_metadata = update.HasField("description"), bool(update.metadata) or update.clear_metadata
+    if sets_metadata:
+        kind = TextKind.NEW_DESCRIPTION_AND_METADATA if sets_description else TextKind.NEW_METADATA
+    elif sets_description:
+        kind = TextKind.NEW_DESCRIPTION
+    else:
+        return raw_reference
+    return _register_metadata(kind, raw_reference, update.description, update.metadata, texts)
+
+
+def _register_metadata(
+    kind: TextKind, reference: bytes, description: str, protobuf_map: Mapping[str, str], texts: Texts
+) -> bytes:
+    metadata = {key: protobuf_map[key] for key in protobuf_map}  # Each pass over a protobuf map is slow.
+    if description:
+        _check_text(description, "description", DESCRIPTION_BYTES_MAX)
+    if (fault := metadata_fault(metadata)) is not None:
+        raise TextRefused("metadata", fault)
+    value = encode_metadata_text(kind, reference, description, metadata)
+    key = compute_metadata_key(value)
+    texts[key] = value
+    return key
+
+
+def has_metadata(texts: Texts) -> bool:
+    """Return whether any of the texts has a kind that engines without metadata cannot read."""
+    return any(value[0] >= FIRST_METADATA_KIND for value in texts.values())
 
 
 def attach_packed_texts(rows: Words, packed: Iterable[PackedText]) -> Texts:
@@ -91,8 +141,9 @@ def attach_packed_texts(rows: Words, packed: Iterable[PackedText]) -> Texts:
         try:
             raw_reference = _require_id(packed_text.reference, "reference") if packed_text.reference else NO_ID
             key = register_item_texts(raw_reference, packed_text, texts)
-            if _require_id(packed_text.key, "key") != key:
-                replacements[packed_text.key] = key
+            sent_key = _require_id(packed_text.metadata_key or packed_text.key, "key")
+            if sent_key != key:
+                replacements[sent_key] = key
         except TextRefused as error:
             message = f"texts[{index}]: {error}"
             raise CallFailed(invalid(Reason.TEXT_INVALID, message, field="texts")) from error
@@ -119,14 +170,17 @@ def packed_texts(texts: Texts) -> list[PackedText]:
 
     This is the inverse of `attach_packed_texts`.
     """
-    return [
-        PackedText(key=key, reference_text=extract_text(value))
-        if value[0] == TextKind.REFERENCE
-        else PackedText(
-            key=key, reference=_reference_or_empty(extract_reference(value)), description=extract_text(value)
-        )
-        for key, value in texts.items()
-    ]
+    return [_build_packed_text(key, value) for key, value in texts.items()]
+
+
+def _build_packed_text(key: bytes, value: bytes) -> PackedText:
+    text, reference = extract_text(value), _reference_or_empty(extract_reference(value))
+    if value[0] == TextKind.REFERENCE:
+        return PackedText(key=key, reference_text=text)
+    if value[0] < FIRST_METADATA_KIND:
+        return PackedText(key=key, reference=reference, description=text)
+    metadata = dict(decode_pairs(extract_encoded_pairs(value)))
+    return PackedText(metadata_key=key, reference=reference, description=text, metadata=metadata)
 
 
 def read_texts(payload: bytes) -> Texts:
@@ -145,21 +199,25 @@ def read_texts(payload: bytes) -> Texts:
 
 
 def compute_text_key(value: bytes) -> bytes:
-    """Compute the 16-byte key under which an encoded description or text reference is stored."""
+    """Compute the 16-byte key under which an encoded text is stored. Raises ValueError for invalid UTF-8."""
     text = extract_text(value)
+    if value[0] >= FIRST_METADATA_KIND:
+        return compute_metadata_key(value)
     return reference_of(text) if value[0] == TextKind.REFERENCE else described(extract_reference(value), text)
 
 
 def expand_texts(message: MessageWithTexts, texts_by_key: Mapping[bytes, ResolvedReference]) -> None:
-    """Fill in the text reference and description of a response message, in place.
+    """Fill in the text reference, description and metadata of a response message, in place.
 
-    If the message's 16-byte `reference` is a key in `texts_by_key`, both are copied from that entry, and `reference`
+    If the message's 16-byte `reference` is a key in `texts_by_key`, they are copied from that entry, and `reference`
     gets the original binary reference back. Otherwise the message is unchanged.
     """
     texts = texts_by_key.get(message.reference)
     if texts is not None:
         message.reference = _reference_or_empty(texts.reference)
         message.reference_text, message.description = texts.reference_text, texts.description
+        for key, value in texts.metadata:
+            message.metadata[key] = value
 
 
 def resolve_search_reference(request: ReferenceSearch) -> tuple[bytes, ...]:
@@ -178,6 +236,13 @@ def resolve_search_reference(request: ReferenceSearch) -> tuple[bytes, ...]:
     request.reference_text = ""
     forms = {unicodedata.normalize(form, text): None for form in UNICODE_FORMS}
     return tuple(reference_of(variant) for variant in forms if variant != text)
+
+
+def parse_metadata_filter(metadata: Mapping[str, str]) -> frozenset[bytes]:
+    """Return the pairs of a search request in their stored form. Raises `CallFailed` (INVALID_ARGUMENT)."""
+    if (fault := metadata_fault(metadata)) is not None:
+        raise CallFailed(invalid(Reason.TEXT_INVALID, fault, field="metadata"))
+    return frozenset(pair.encode() for pair in encode_pairs(metadata))
 
 
 def _reference_or_empty(reference: bytes) -> bytes:
@@ -221,6 +286,8 @@ class GroupTexts:
         """Start with an empty cache. `get_client` returns the client for a group, and may raise `CallFailed`."""
         self._cluster_id, self._get_client = cluster_id, get_client
         self._stored_keys: dict[int, OrderedDict[bytes, None]] = {}
+        self.groups_with_metadata = set[int]()
+        """The groups that have accepted metadata, which shows that their replicas are upgraded."""
 
     def select_missing(self, group: int, texts: Texts) -> Texts:
         """Return the descriptions and text references in `texts` that the group may not have stored yet."""
@@ -245,6 +312,8 @@ class GroupTexts:
                 message = f"group {group} did not answer within the deadline; try again shortly"
                 fault = fault._replace(reason=Reason.GROUP_UNREACHABLE, message=message)
             raise CallFailed(fault) from error
+        if group not in self.groups_with_metadata and has_metadata(texts):
+            self.groups_with_metadata.add(group)
         stored_keys = self._stored_keys.setdefault(group, OrderedDict())
         stored_keys.update(dict.fromkeys(texts))
         while len(stored_keys) > CACHED_KEYS_MAX:

@@ -24,6 +24,7 @@ from engine.rpc.texts import NO_TEXTS, Texts, select_referenced_texts
 from engine.service.background_tasks import start_shared_task
 from engine.service.health_monitors import ClockMonitor, QuorumMonitor
 from engine.service.hot_accounts.statistics import HotAccountStatistics
+from engine.service.metadata_gate import require_metadata_support
 from engine.service.recall.recalls import Recalls
 from engine.service.recovery.outbox import DeadlockDetector
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
@@ -253,6 +254,8 @@ class Replica:
         await self.wait_for_accounts(deadline_s)
         self.settings()
         own_texts = select_referenced_texts(rows, texts) if texts else texts
+        if own_texts:
+            require_metadata_support(self.log, own_texts)
         if self.recalls.needs_attention(rows):
             submission = await self._in_doubt.post_on_buckets(rows, caller, deadline_s, own_texts)
             self.note_duplicates(count_duplicate_transfers(rows, submission.results))
@@ -288,6 +291,7 @@ class Replica:
         """
         if not self.is_leader:
             raise CallFailed(self.not_leader_fault())
+        require_metadata_support(self.log, texts)
         try:
             async with asyncio.timeout_at(deadline_s):
                 await self.batcher.log_texts(texts, frees=frees)

@@ -35,7 +35,8 @@ from engine.core.log_record import RecordKind, read_record_kind
 from engine.core.name_pattern import NamePattern
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.environment import RecordPayloadStore
+from engine.storage.account_texts import AccountTextStore
+from engine.storage.environment import RecordPayloadStore, read_prefixed_items
 from engine.storage.journal.block import HEADER_BYTES, Block, peek_header
 from engine.storage.journal.rows import PackedBlock
 
@@ -61,6 +62,18 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
 
     def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
         super().__init__(environment, DATABASE, folder)
+        self.texts = AccountTextStore(environment, DATABASE, folder)
+        """The accounts' current descriptions and the callers' own pairs, which are saved with the names."""
+
+    def begin_save(self) -> None:
+        """Mark all changes so far as part of the background write to disk that is about to start."""
+        super().begin_save()
+        self.texts.begin_save()
+
+    def end_save(self) -> None:
+        """Drop the in-memory copies of the changes that the finished background write stored on disk."""
+        super().end_save()
+        self.texts.end_save()
 
     def add_change(self, change: object) -> None:
         """Keep the account metadata that a log record sets in memory until it is saved.
@@ -76,6 +89,7 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Write the account metadata changes in the given journal blocks, within the caller's LMDB transaction."""
+        self.texts.save(transaction)
         for block in blocks:
             if read_record_kind(memoryview(block.data)[HEADER_BYTES:]) == RecordKind.CHANGE:
                 change = decode_change(bytes(memoryview(block.data)[peek_header(block.data).extra_offset :]))
@@ -119,8 +133,8 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         if self._database is None:
             return not expected_metadata
         with self._environment.begin(db=self._database) as transaction:
-            saved_metadata = {key[1:]: self._decode(value) for key, value in _items(transaction, _BY_ID)}
-            names = [key for key, _ in _items(transaction, _BY_NAME)]
+            saved_metadata = {key[1:]: self._decode(value) for key, value in read_prefixed_items(transaction, _BY_ID)}
+            names = [key for key, _ in read_prefixed_items(transaction, _BY_NAME)]
         expected_names = sorted(_name_key(account, value) for account, value in expected_metadata.items() if value.name)
         return saved_metadata == expected_metadata and names == expected_names
 
@@ -213,14 +227,3 @@ def _scan_names(
             has_entry = cursor.set_range(index + prefix.encode() + b"\xff")  # UTF-8 never contains this byte.
         else:
             has_entry = cursor.set_range(index + name.encode() + b"\x01")
-
-
-def _items(transaction: lmdb.Transaction, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the LMDB key-value pairs whose keys start with `prefix`, in key order."""
-    cursor = transaction.cursor()
-    if not cursor.set_range(prefix):
-        return  # An unpositioned cursor would iterate from the first key.
-    for key, value in cursor:
-        if key[: len(prefix)] != prefix:
-            return
-        yield bytes(key), bytes(value)

@@ -180,6 +180,17 @@ def open_optional_database(environment: lmdb.Environment, name: bytes) -> "_Data
     return None
 
 
+def read_prefixed_items(transaction: lmdb.Transaction, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the LMDB key-value pairs whose keys start with `prefix`, in key order."""
+    cursor = transaction.cursor()
+    if not cursor.set_range(prefix):
+        return  # An unpositioned cursor would iterate from the first key.
+    for key, value in cursor:
+        if key[: len(prefix)] != prefix:
+            return
+        yield bytes(key), bytes(value)
+
+
 Value = TypeVar("Value")
 
 

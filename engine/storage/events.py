@@ -10,8 +10,9 @@ on one earlier block, so every replica reports it identically every time.
 """
 
 import contextlib
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from time import monotonic
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -36,7 +37,7 @@ from engine.core.records import (
     extract_kinds,
     extract_outcomes,
 )
-from engine.core.texts import may_have_texts
+from engine.core.texts import ResolvedReference, may_have_texts
 from engine.core.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
@@ -126,8 +127,8 @@ class JournalEvents(NamedTuple):
     """Whether the read reached the end of the journal."""
     kinds: frozenset[int]
     """A superset of the kinds of event in this batch."""
-    texts: tuple[tuple[int, str, str], ...] = ()
-    """The (event index, text reference, description) of each event that has a text reference or a description."""
+    texts: Mapping[int, ResolvedReference] = MappingProxyType({})
+    """The texts of each event that has any, by event index."""
     limit_commands: tuple[tuple[int, Event], ...] = ()
     """(event index, stored row) for each account command that sets velocity limits, because `packed` omits the
     limits.
@@ -260,7 +261,7 @@ def _last_words(rows: Words) -> npt.NDArray[np.uint64]:
 
 
 def attach_texts(events: JournalEvents, texts: StoredTexts) -> JournalEvents:
-    """Return the events with their descriptions and text references attached.
+    """Return the events with their descriptions, text references and metadata attached.
 
     The reference field of each event is also restored to the value that the caller sent.
     """
@@ -268,12 +269,12 @@ def attach_texts(events: JournalEvents, texts: StoredTexts) -> JournalEvents:
     texts_by_reference = texts.read_row_texts(rows)
     if not texts_by_reference:
         return events
-    references, event_texts = rows[:, REFERENCE : REFERENCE + 2], list[tuple[int, str, str]]()
+    references, event_texts = rows[:, REFERENCE : REFERENCE + 2], dict[int, ResolvedReference]()
     for event in np.flatnonzero(may_have_texts(references)).tolist():
         text = texts_by_reference.get(references[event].tobytes())
         if text is not None:
-            event_texts.append((event, text.reference_text, text.description))
-    return events._replace(packed=texts.restore_references(rows).tobytes(), texts=tuple(event_texts))
+            event_texts[event] = text
+    return events._replace(packed=texts.restore_references(rows).tobytes(), texts=event_texts)
 
 
 class _EventCollector:

@@ -73,7 +73,10 @@ def open_state_machine(
     (`engine.core.reshard_history`).
     """
     state, summary = open_state(folder, group, limits, source)
-    return StateMachine(state), summary
+    machine = StateMachine(state)
+    # The store is looked up on each call, because installing a snapshot replaces it.
+    machine.on_rows.append(lambda rows: machine.store.note_applied_rows(rows))  # noqa: PLW0108
+    return machine, summary
 
 
 def open_state(

@@ -6,8 +6,8 @@ database        contents
 `journal`       the journal's blocks, which are the source of truth (`journal/journal.py`)
 `page-sums`     per-page checksums of large and compact blocks (`journal/page_checksums.py`)
 `runs`          the parts of the id index's sorted runs (`ids/run_store.py`)
-`texts`         descriptions and text references (`journal/texts.py`)
-`beside`        account metadata, such as names (`account_metadata.py`)
+`texts`         descriptions, text references and metadata (`journal/texts.py`)
+`beside`        account names (`account_metadata.py`), descriptions and metadata (`account_texts.py`)
 `checkpoint`    chunks of accounts, open reservations and open transactions (`checkpoint.py`)
 `state`         the journal head, the store's origin, and the manifests of the id runs and the checkpoint
 ==============  ==========================================================================================
@@ -23,14 +23,23 @@ import lmdb
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.log_record import RecordKind, read_record_kind
 from engine.core.records import Words
 from engine.core.settings import Settings
 from engine.exit_codes import ExitCode, require
 from engine.storage.account_metadata import AccountMetadataStore
 from engine.storage.environment import disk_bytes_free, open_environment, translate_storage_errors, write_transaction
 from engine.storage.ids.run_store import IdRunStore
-from engine.storage.journal.block import EXTRA_SIZE_BYTES, NO_EXTRA
-from engine.storage.journal.journal import Journal, JournalHead, StoreOrigin, read_head, read_origin, write_origin
+from engine.storage.journal.block import EXTRA_SIZE_BYTES, HEADER_BYTES, NO_EXTRA, decode_block
+from engine.storage.journal.journal import (
+    Journal,
+    JournalHead,
+    StoreOrigin,
+    read_head,
+    read_origin,
+    write_head,
+    write_origin,
+)
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.read_ahead import advise, find_mapped_range
@@ -182,6 +191,25 @@ class Store:
         blocks_with_payload = [block for block in blocks if block.data[EXTRA_SIZE_BYTES] != NO_EXTRA]
         self.texts.save(transaction, blocks_with_payload)
         self.account_metadata.save(transaction, blocks_with_payload)
+
+    def note_applied_rows(self, rows: Words) -> None:
+        """Update the accounts' texts in memory for newly applied journal rows, shape (n, 16)."""
+        self.account_metadata.texts.add_rows(rows, self.texts)
+
+    def append_archived(self, blocks: Sequence[PackedBlock], head: JournalHead) -> None:
+        """Write journal blocks that no state machine has applied to this store, and the journal's new end."""
+        for packed_block in blocks:
+            if read_record_kind(memoryview(packed_block.data)[HEADER_BYTES:]) == RecordKind.TEXTS:
+                self.texts.add_payload(decode_block(packed_block.data).extra)
+            elif self.texts.has_any and packed_block.data[EXTRA_SIZE_BYTES] == NO_EXTRA:
+                self.note_applied_rows(decode_block(packed_block.data).rows)
+        self.texts.begin_save()
+        self.account_metadata.begin_save()
+        with write_transaction(self.environment, self.folder) as transaction:
+            self.append(transaction, blocks)
+            write_head(transaction, self.state, head)
+        self.texts.end_save()
+        self.account_metadata.end_save()
 
     def delete_unlisted_runs(self) -> None:
         """Delete the partly written sorted runs of the id index that a crash left behind and the manifest does not

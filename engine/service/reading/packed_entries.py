@@ -68,5 +68,9 @@ def _mask_internal_fields(rows: Words) -> Words:
 def _build_packed_text(key: bytes, texts: ResolvedReference) -> PackedText:
     raw_reference = b"" if texts.reference_text or texts.reference == NO_ID else texts.reference
     return PackedText(
-        key=key, reference=raw_reference, reference_text=texts.reference_text, description=texts.description
+        key=key,
+        reference=raw_reference,
+        reference_text=texts.reference_text,
+        description=texts.description,
+        metadata=dict(texts.metadata),
     )

@@ -28,8 +28,8 @@ from engine.core.records import (
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
-from engine.rpc.read_checks import require_search_filter
-from engine.rpc.texts import resolve_search_reference
+from engine.rpc.read_checks import require_search_filter, select_accounts_with_pairs
+from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, get_accounts
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.inherited_references import find_chains_with_own_originals, read_inherited_references
@@ -132,6 +132,7 @@ def parse_transfer_criteria(request: ListTransfersRequest) -> TransferSearchQuer
         request.with_refusals,
         request.open_holds,
         frozenset(request.in_place_of),
+        metadata=parse_metadata_filter(request.metadata),
     )
 
 
@@ -258,8 +259,8 @@ async def _load_matching_transfers(
     return results
 
 
-# ListAccounts. A search by reference uses the read models, and a search by name uses the name index. Any other search
-# scans the account table, which only grows.
+# ListAccounts. A search by reference uses the read models, and a search by name or by metadata uses its own index.
+# Any other search scans the account table, which only grows.
 #
 # The matching accounts are then read as GetAccounts reads them.
 
@@ -282,10 +283,10 @@ class _AccountMatches(NamedTuple):
 
 
 class _NameCursor(NamedTuple):
-    """The state in the page token of a search by name."""
+    """The state in the page token of a search by name or by metadata."""
 
     key: bytes = b""
-    """The last key of the name index that was read; empty on the first page."""
+    """The key of the index at which the search continues; empty on the first page."""
     log_index: int | None = None
     """The log index at which the search began, so that every page sorts accounts by the names that they had then.
 
@@ -308,8 +309,9 @@ async def list_accounts(
     request.name = normalize_account_name(request.name)
     state = read_token(request.page_token, arguments) if request.page_token else []
     job: Callable[[Views, int], tuple[list[bytes], int | _NameCursor | None]]
-    if request.name and not request.reference:
-        job = partial(_find_by_name, replica, request, _name_cursor(state), resolve_page_size(request.page_size))
+    parse_metadata_filter(request.metadata)
+    if (request.name or request.metadata) and not request.reference:
+        job = partial(_find_in_index, replica, request, _name_cursor(state), resolve_page_size(request.page_size))
     else:
         (cursor,) = parse_integer_cursor(state, 1) if state else (-1,)
         job = partial(_find_accounts, replica, request, reference_forms, cursor, resolve_page_size(request.page_size))
@@ -329,7 +331,8 @@ async def list_accounts(
             if moment_ns
             else get_accounts(replica, lookup, deadline_s)
         )
-        response.accounts.extend((await pending_response).accounts)
+        # An update may have changed an account's metadata since the index was read.
+        response.accounts.extend(select_accounts_with_pairs((await pending_response).accounts, request.metadata))
     return response
 
 
@@ -363,18 +366,24 @@ def _find_accounts(
     return _filter_by_metadata(replica, ids, request), matches.resume_after
 
 
-def _find_by_name(
+def _find_in_index(
     replica: Replica, request: ListAccountsRequest, cursor: _NameCursor, limit: int, _: Views, __: int
 ) -> tuple[list[bytes], _NameCursor | None]:
-    """Return one page of account ids from a search by name, and the next cursor. Runs on a reader thread.
+    """Return one page of account ids from a search by name or by metadata, and the next cursor.
 
-    An account is returned if its name matched when the search began and still matches now.
+    A search by name returns an account if its name matched when the search began and still matches now. Runs on a
+    reader thread.
     """
     book, metadata_store = replica.machine.book, replica.machine.store.account_metadata
-    pattern = NamePattern(request.name)
-    # `read_views` has saved every acknowledged rename, unless the read is stale.
+    # `read_views` has saved every acknowledged update, unless the read is stale.
     log_index = replica.machine.synced_log_index if cursor.log_index is None else cursor.log_index
-    ids, next_key = metadata_store.find(pattern, cursor=cursor.key, count=limit, log_index=log_index)
+    if request.name:
+        ids, next_key = metadata_store.find(
+            NamePattern(request.name), cursor=cursor.key, count=limit, log_index=log_index
+        )
+    else:
+        pairs = parse_metadata_filter(request.metadata)
+        ids, next_key = metadata_store.texts.find(pairs, cursor=cursor.key, count=limit)
     id_words = ids_to_words(ids)
     row_indexes = book.locate_accounts(id_words)
     is_match = (row_indexes >= 0) & _are_at_home(book, id_words)  # This also drops accounts whose creation was refused.

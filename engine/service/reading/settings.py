@@ -9,9 +9,11 @@ from typing import Final
 import numpy as np
 
 from engine.core.log_record import read_callers
+from engine.core.record_objects import NO_ID
 from engine.core.records import Kind, as_words, extract_kinds
 from engine.core.settings import Settings
 from engine.core.settings_change import describe_settings
+from engine.core.texts import ResolvedReference
 from engine.core.velocity_limits import NO_LIMIT, decode_limits
 from engine.formatting import format_amount
 from engine.service.replica import Replica
@@ -97,8 +99,11 @@ class SettingsEventDescriber:
         indexes = np.flatnonzero(extract_kinds(as_words(events.packed)[:, 15]) == Kind.SETTINGS).tolist()
         with self._lock:
             self._read_new_records(journal, settings)
-            descriptions = [(index, "", self._descriptions.get(int(events.positions[index]), "")) for index in indexes]
-        return events._replace(texts=tuple(sorted((*events.texts, *descriptions))))
+            descriptions = {
+                index: _NO_TEXTS._replace(description=self._descriptions.get(int(events.positions[index]), ""))
+                for index in indexes
+            }
+        return events._replace(texts={**events.texts, **descriptions})
 
     def _read_new_records(self, journal: Journal, settings: Settings) -> None:
         positions = [candidate for candidate in (0, *settings.changes) if candidate not in self._descriptions]
@@ -113,6 +118,7 @@ class SettingsEventDescriber:
             self._latest_settings = change.settings_after
 
 
+_NO_TEXTS: Final = ResolvedReference(NO_ID, "", "")
 _LIMIT_NAMES: Final = [f"{side}{span}-max" for side in ("", "credit-") for span in ("payment", "day", "month")]
 
 
@@ -123,7 +129,7 @@ def describe_limit_updates(events: JournalEvents, settings: Settings | None) -> 
     """
     if settings is None or not events.limit_commands:
         return events
-    scales, texts = {ledger.ledger: ledger.scale for ledger in settings.ledgers}, list(events.texts)
+    scales, texts = {ledger.ledger: ledger.scale for ledger in settings.ledgers}, dict(events.texts)
     for index, command in events.limit_commands:
         if command.kind == Kind.UPDATE_ACCOUNT:
             limits = [
@@ -135,5 +141,5 @@ def describe_limit_updates(events: JournalEvents, settings: Settings | None) -> 
             phrases = (
                 f"{name} {'none' if maximum == NO_LIMIT else format_amount(maximum, scale)}" for name, maximum in limits
             )
-            texts.append((index, "", ", ".join(phrases)))
-    return events._replace(texts=tuple(sorted(texts)))
+            texts[index] = texts.get(index, _NO_TEXTS)._replace(description=", ".join(phrases))
+    return events._replace(texts=texts)

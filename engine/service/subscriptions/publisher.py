@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from engine.core.record_objects import Event
+from engine.core.texts import ResolvedReference
 from engine.core.velocity_limits import decode_limits
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.message_codec import ID_BYTES
@@ -322,10 +323,7 @@ class EventPublisher:
             ],
             next=[self._to_group_position(events.cursor)],
             as_of=as_of_ns,
-            texts=[
-                EventTexts(event=event_index, reference_text=reference, description=description)
-                for event_index, reference, description in events.texts
-            ],
+            texts=[_build_event_texts(event_index, texts) for event_index, texts in sorted(events.texts.items())],
             limits=[_build_event_limits(event_index, command) for event_index, command in events.limit_commands],
         ).SerializeToString()
         if not events.packed:
@@ -342,6 +340,17 @@ class EventPublisher:
         if stale_s is None or stale_s > STALE_S_MAX:
             message = "this replica has lost contact with its group's leader; retry on another replica"
             raise CallFailed(unavailable(Reason.NOT_READY, message))
+
+
+def _build_event_texts(event_index: int, texts: ResolvedReference) -> EventTexts:
+    return EventTexts(
+        event=event_index,
+        reference_text=texts.reference_text,
+        description=texts.description,
+        metadata=dict(texts.metadata) if texts.metadata else None,
+        replaces_metadata=texts.replaces_metadata,
+        new_description=texts.new_description,
+    )
 
 
 def _build_event_limits(event_index: int, command: Event) -> EventLimits:

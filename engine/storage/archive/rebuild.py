@@ -19,9 +19,9 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import ArchivedGroup
 from engine.storage.archive.reader import BlockIterator, head_after_block
 from engine.storage.archive.tail import TailRecord
-from engine.storage.environment import address_space_bytes_max, write_transaction
+from engine.storage.environment import address_space_bytes_max
 from engine.storage.folder import DataFolder
-from engine.storage.journal.journal import JournalHead, StoreOrigin, write_head
+from engine.storage.journal.journal import JournalHead, StoreOrigin
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.recovery import DEFAULT_LIMITS, StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
@@ -82,19 +82,13 @@ def _write_portion(folder: DataFolder, blocks: BlockIterator, limits: StoreLimit
             batch_bytes += len(data)
             head = head_after_block(header)
             if batch_bytes >= TRANSACTION_BYTES:
-                _write_blocks(store, batch, head)
+                store.append_archived(batch, head)
                 written_bytes, batch_bytes = written_bytes + batch_bytes, 0
                 batch.clear()
             if written_bytes >= REBUILD_PORTION_BYTES:
                 return True
-        _write_blocks(store, batch, head)
+        store.append_archived(batch, head)
         return False
-
-
-def _write_blocks(store: Store, blocks: Sequence[PackedBlock], head: JournalHead) -> None:
-    with write_transaction(store.environment, store.folder) as transaction:
-        store.append(transaction, blocks)
-        write_head(transaction, store.state, head)
 
 
 class StoreProgress(NamedTuple):

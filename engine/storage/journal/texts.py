@@ -1,11 +1,11 @@
-"""Stores transfer descriptions and text references (`engine.core.texts`) by their 16-byte reference.
+"""Stores descriptions, text references and metadata (`engine.core.texts`) by their 16-byte key.
 
 The journal holds each text in the block of the log record that introduced it. The transaction that appends the block
 also writes the texts to this database, so the two always agree. Texts that are applied but not yet saved are in memory.
 Any thread may read.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -88,23 +88,19 @@ class StoredTexts(RecordPayloadStore[bytes]):
         A transfer with a description stores the key of that description in its reference field. Searches use the
         caller's value.
         """
-        values = self._read_values(list_text_keys(rows)) if self.has_any else {}
-        caller_references = {
-            text_key: extract_reference(value) for text_key, value in values.items() if value[0] != TextKind.REFERENCE
-        }
-        if not caller_references:
-            return rows
-        restored_rows, references = rows.copy(), rows[:, REFERENCE : REFERENCE + 2]
-        for row in np.flatnonzero(may_have_texts(references)).tolist():
-            text_key = references[row].tobytes()
-            if text_key in caller_references:
-                restored_rows[row, REFERENCE : REFERENCE + 2] = np.frombuffer(caller_references[text_key], np.uint64)
-        return restored_rows
+        return restore_references(rows, self.read_row_values(rows))
 
-    def restore_block_references(self, block: Block) -> Block:
-        """Return the journal block with each transfer's reference field restored to the value that the caller sent."""
-        rows = self.restore_references(block.rows)
-        return block if rows is block.rows else block._replace(rows=rows)
+    def read_row_values(self, rows: Words) -> dict[int, bytes]:
+        """Return the encoded text of each row that has one, by ascending row index. `rows` has shape (n, 16)."""
+        if not self.has_any:
+            return {}
+        references = rows[:, REFERENCE : REFERENCE + 2]
+        indexes = np.flatnonzero(may_have_texts(references))
+        if not len(indexes):
+            return {}
+        keys = references[indexes].view("V16").reshape(-1).tolist()
+        values = self._read_values(set(keys))
+        return {index: values[key] for index, key in zip(indexes.tolist(), keys, strict=True) if key in values}
 
     def has_block_texts(self, block: Block) -> bool:
         """Return whether every description and text reference that a journal block introduced is stored here
@@ -130,3 +126,13 @@ class StoredTexts(RecordPayloadStore[bytes]):
             return decode_texts(payload)
         except TextsDamaged as error:
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{self._folder}: {error}") from error
+
+
+def restore_references(rows: Words, values: Mapping[int, bytes]) -> Words:
+    """Do the work of `StoredTexts.restore_references`, given the result of `StoredTexts.read_row_values`."""
+    indexes = [index for index, value in values.items() if value[0] != TextKind.REFERENCE]
+    if not indexes:
+        return rows
+    restored_rows, references = rows.copy(), b"".join([extract_reference(values[index]) for index in indexes])
+    restored_rows[indexes, REFERENCE : REFERENCE + 2] = np.frombuffer(references, np.uint64).reshape(-1, 2)
+    return restored_rows

@@ -28,7 +28,7 @@ from engine.storage.store import Store
 from engine.storage.verify.report import build_mismatch_error, expect
 from engine.storage.views.run import RunSection
 from engine.storage.views.run_store import NOT_RECORDED, ViewRunInfo, ViewRunReader, ViewsManifest, ViewStore
-from engine.storage.views.tail import ViewsTail
+from engine.storage.views.text_index import ViewsTailWithTexts
 from engine.storage.views.transfer_search import has_search_index
 from engine.storage.views.views import make_run
 
@@ -263,15 +263,12 @@ def _check_origin(manifest: ViewsManifest, journal: Journal) -> None:
 
 def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, book: LedgerState) -> None:
     subject = f"the views of positions {run.first_position} to {run.end_position - 1}"
-    tail, last_ns = ViewsTail(run.first_position), 0
+    tail, last_ns = ViewsTailWithTexts(run.first_position, store.texts), 0
     for block in store.journal.blocks_from(run.first_position):
         if block.header.first_position >= run.end_position:
             break
         if block.header.row_count:
-            expect(
-                tail.append(store.texts.restore_block_references(block), book),
-                f"{subject} name an account that is not there",
-            )
+            expect(tail.append(block, book), f"{subject} name an account that is not there")
             last_ns = int(block.rows[-1, 13])
     info, sections = make_run(tail, last_ns)
     if run.first_booked_ns == NOT_RECORDED:

@@ -9,6 +9,7 @@ from engine.core.ledger_state import LedgerState
 from engine.core.reshard_history import LOG_INDEX_SHIFT, to_own_log_index
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.account_metadata import MetadataByAccount, apply_metadata_change
+from engine.storage.account_texts import AccountTexts, compute_account_texts
 from engine.storage.checkpoint import Checkpoints
 from engine.storage.cross_group.open_transactions import OpenTransaction, list_open_transactions
 from engine.storage.cross_group.transaction_states import TransactionStateReader
@@ -115,6 +116,7 @@ def _verify_store(
     book, outcome_checker = LedgerState(role.group, future_groups=role.becomes), OutcomeChecker(*role)
     checkpoints = Checkpoints(store)
     checkpoint, block_count, metadata = checkpoints.manifest, 0, MetadataByAccount()
+    account_texts = dict[bytes, AccountTexts]()
     with _open_id_index(store) as ids:
         id_checker = IdIndexChecker(ids, store.journal)
         for block in read_verified_blocks(store.journal, head, audited_head):
@@ -124,6 +126,8 @@ def _verify_store(
             replay_block(book, block)
             id_checker.check(block)
             apply_metadata_change(metadata, block)
+            if store.texts.has_any:
+                account_texts.update(compute_account_texts(block.rows, store.texts, lambda _: account_texts))
             expect(
                 store.texts.has_block_texts(block),
                 f"log record {block.header.log_index} brought other texts than the store has",
@@ -142,6 +146,10 @@ def _verify_store(
     )
     expect(
         store.account_metadata.matches_exactly(metadata), "the store has other names of accounts than the journal gives"
+    )
+    expect(
+        store.account_metadata.texts.matches_exactly(account_texts),
+        "the store has other descriptions or metadata of accounts than the journal gives",
     )
     if outcomes:
         outcome_checker.compare_final_state(book)

@@ -1,13 +1,16 @@
-"""Searches transfers by account or by reference, ordered by booking time and then by journal position.
+"""Searches transfers by account, reference or metadata, ordered by booking time and then by journal position.
 
 Each segment of the index, on disk or in memory, lists its transfers in that order. The other filters are applied to the
 journal rows, and a page reads a bounded number of rows. A page may therefore be short and still return a cursor.
 Transfers that are booked between two requests sort after all earlier ones, so they do not shift the pages.
 
 A search by reference also returns the dependent transfers that may inherit it (`engine.storage.views.dependents`).
+
+Each pair of a metadata filter has its own list in the index. The lists are intersected before any row is read, so a
+common pair is cheap in combination with a rare pair or an account.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cache, partial
 from typing import Final, NamedTuple, TypeAlias
 
@@ -38,10 +41,11 @@ from engine.core.records import (
     extract_outcomes,
 )
 from engine.core.records import FOLLOWED as FOLLOWED_ID
+from engine.core.texts import extract_encoded_pairs
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, LOW_32_MASK, SHIFT_32
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows, allocate_stored_rows
-from engine.storage.journal.texts import StoredTexts
+from engine.storage.journal.texts import StoredTexts, restore_references
 from engine.storage.read_ahead import preload_if_small
 from engine.storage.views.dependents import NO_DEPENDENTS, DependentFinder, Dependents
 from engine.storage.views.query_types import TIME_MAX, ViewsProgress, ViewsSnapshot
@@ -57,6 +61,7 @@ from engine.storage.views.search_index import (
     find_term_slice,
     hash_search_term,
 )
+from engine.storage.views.text_index import hash_pairs
 
 EXAMINED_ROWS_MAX: Final = 8192
 """Approximate limit on the journal rows examined for one page."""
@@ -72,6 +77,7 @@ _RowSelector: TypeAlias = Callable[[Words, U64Array], npt.NDArray[np.bool_]]
 """A function that selects among journal rows, shape (n, 16), given the rows and their positions."""
 
 _MASK_64: Final = (1 << 64) - 1
+_NO_HASHES: Final = np.empty(0, np.uint64)
 _SEARCH_INDEX_SECTION: Final = RunSection.MENTIONS
 
 
@@ -120,6 +126,11 @@ class TransferSearchQuery(NamedTuple):
     """Whether a search by reference also returns dependent transfers that have no reference and may inherit this one.
 
     The caller must check their originals.
+    """
+    metadata: frozenset[bytes] = frozenset()
+    """The pairs, each as `key=value` in UTF-8, that a transfer's own metadata must contain.
+
+    Without an account, each group returns only the transfers that it decided, as in a search by reference.
     """
 
     @property
@@ -174,6 +185,11 @@ class _CandidateList(NamedTuple):
         """Return the candidates from index `first` up to `end`."""
         return _CandidateList(self.positions[first:end], None if self.times is None else self.times[first:end])
 
+    def intersect(self, other: "_CandidateList") -> "_CandidateList":
+        """Return the candidates that are also in `other`."""
+        is_shared = np.isin(self.positions, other.positions)
+        return _CandidateList(self.positions[is_shared], None if self.times is None else self.times[is_shared])
+
 
 _NO_CANDIDATES: Final = _CandidateList(np.empty(0, np.uint64), None)
 
@@ -212,7 +228,7 @@ class TransferSearcher:
     ) -> TransferSearchPage:
         """Return one page of the transfers that match `query`.
 
-        `account_row` is used unless the search is by reference.
+        `account_row` is used only if the search is by account.
         """
         start_key, end = (query.from_ns, -1), (query.to_ns, -1)
         if page_request.cursor is not None and page_request.newest_first:
@@ -221,6 +237,9 @@ class TransferSearcher:
             start_key = max(start_key, (page_request.cursor[0], page_request.cursor[1] + 1))
         terms, salt = (query.references, REFERENCE_SALT) if query.is_by_reference else ((query.account,), ACCOUNT_SALT)
         term_hashes = dict.fromkeys(hash_search_term(term or NO_ID, salt, self._book.hash_seed) for term in terms)
+        pair_hashes = hash_pairs(sorted(query.metadata), self._book.hash_seed) if query.metadata else _NO_HASHES
+        if query.account is None and not query.is_by_reference:
+            term_hashes, pair_hashes = {pair_hashes[0]: None}, pair_hashes[1:]
         page = _PageCollector(
             self._journal, self._texts, query, page_request, end if page_request.newest_first else start_key
         )
@@ -243,7 +262,7 @@ class TransferSearcher:
                 for term_hash in term_hashes
                 for candidates in self._list_candidates(segment, query, account_row, term_hash)
             ]
-            candidate_lists = [candidates for candidates in candidate_lists if len(candidates.positions)]
+            candidate_lists = self._narrow_by_pairs(candidate_lists, segment, pair_hashes, page)
             if not candidate_lists and dependents.rows is not None:
                 continue
             count = page_request.limit + 1 - page.count_before(segment)
@@ -254,6 +273,19 @@ class TransferSearcher:
                 page.add_examined_rows(entry_count // INDEX_ENTRIES_PER_EXAMINED_ROW)
                 page.scan(self._clip(_CandidateList(*rows), start_key, end), count, select_dependents)
         return page.build_page(self._snapshot.covered)._replace(may_miss_undecided=dependents.may_have_undecided)
+
+    def _narrow_by_pairs(
+        self, candidate_lists: list[_CandidateList], segment: _Segment, pair_hashes: U64Array, page: "_PageCollector"
+    ) -> list[_CandidateList]:
+        """Keep the candidates that the index also lists under each pair of metadata, and drop the empty lists."""
+        for pair_hash in pair_hashes:
+            candidate_count = sum(len(candidates.positions) for candidates in candidate_lists)
+            if not candidate_count:
+                break
+            with_pair = self._list_indexed(segment, pair_hash)
+            page.add_examined_rows((candidate_count + len(with_pair.positions)) // INDEX_ENTRIES_PER_EXAMINED_ROW)
+            candidate_lists = [candidates.intersect(with_pair) for candidates in candidate_lists]
+        return [candidates for candidates in candidate_lists if len(candidates.positions)]
 
     def _walk_to_dependents(self, query: TransferSearchQuery, term_hashes: Collection[np.uint64]) -> Dependents:
         """Return the dependent transfers that may inherit the query's reference, if the query can match any."""
@@ -352,7 +384,7 @@ class TransferSearcher:
     def _list_candidates(
         self, segment: _Segment, query: TransferSearchQuery, account_row: int, term_hash: np.uint64
     ) -> list[_CandidateList]:
-        if query.is_by_reference:
+        if query.is_by_reference or query.account is None:
             return [self._list_indexed(segment, term_hash, only_reported_here=not query.substituted_groups)]
         return [self._list_movements(segment, account_row), self._list_indexed(segment, term_hash)]
 
@@ -495,8 +527,11 @@ class _PageCollector:
             stored_rows = self._journal.stored_rows_at(batch.positions)
             if batch.times is not None:
                 stored_rows.rows[:, TIMESTAMP] = batch.times
-            rows = self._texts.restore_references(stored_rows.rows)
+            texts = self._texts.read_row_values(stored_rows.rows)
+            rows = restore_references(stored_rows.rows, texts)
             matches = match_rows(rows, self._query) if select is None else select(rows, batch.positions)
+            if self._query.metadata:
+                matches &= _match_metadata(texts, len(rows), self._query.metadata)
             selected_indexes = np.flatnonzero(matches)
             self._rows = np.concatenate((self._rows, rows[selected_indexes]))
             self._stored = self._stored.concatenate(stored_rows.select(selected_indexes))
@@ -583,6 +618,13 @@ def match_rows(rows: Words, query: TransferSearchQuery) -> npt.NDArray[np.bool_]
     if (query.amount_min, query.amount_max) != (0, AMOUNT_MAX):
         is_within = ~_is_amount_below(rows, query.amount_min) & (_is_amount_below(rows, query.amount_max + 1))
         matches &= is_within | (kinds == Kind.RELEASE)
+    return matches
+
+
+def _match_metadata(texts: Mapping[int, bytes], row_count: int, pairs: frozenset[bytes]) -> npt.NDArray[np.bool_]:
+    """Return which rows have all `pairs` in their metadata, given the rows' encoded texts by row index."""
+    matches = np.zeros(row_count, np.bool_)
+    matches[[row for row, value in texts.items() if pairs.issubset(extract_encoded_pairs(value))]] = True
     return matches
 
 

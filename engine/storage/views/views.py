@@ -47,10 +47,11 @@ from engine.storage.views.run_store import (
     fill_booking_bounds,
     open_views,
 )
-from engine.storage.views.search_index import ACCOUNT_SALT, ORIGINAL_SALT, SearchEntries, SearchIndexTail
+from engine.storage.views.search_index import ACCOUNT_SALT, ORIGINAL_SALT, SearchEntries
 from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, build_joined_block, join_small_blocks
 from engine.storage.views.statements import StatementReader
 from engine.storage.views.tail import RUN_ROWS, ViewsTail
+from engine.storage.views.text_index import TextIndexTail, ViewsTailWithTexts
 from engine.storage.views.transfer_search import (
     SearchPageRequest,
     TransferSearcher,
@@ -196,7 +197,7 @@ class Views:
         self._manifest, self._runs, self._last_hash = manifest, fill_booking_bounds(manifest.runs), manifest.hash
         last_ns = manifest.runs[-1].last_ns if manifest.runs else 0
         self._covered = ViewsProgress(manifest.log_index, manifest.end_position, last_ns)
-        self._tail = ViewsTail(manifest.end_position, self._run_rows)
+        self._tail = ViewsTailWithTexts(manifest.end_position, self._texts, self._run_rows)
 
     # Lifecycle.
 
@@ -306,7 +307,7 @@ class Views:
 
         Raises `SearchIndexNotReady`.
         """
-        if query.account is None and query.reference is None:
+        if query.account is None and query.reference is None and not query.metadata:
             self._raise_if_failed()
             return scan_journal(self._journal, self._texts, self._book, self._covered, query, page_request)
         account = self._find_account_row(query.account) if query.account and not query.is_by_reference else 0
@@ -464,7 +465,7 @@ class Views:
                     self._tail.first_position, block.header.first_position
                 ):
                     self._make_run()  # A run must not span a cutover. See `ViewsSnapshot.from_position`.
-                if not self._tail.append(self._texts.restore_block_references(block), self._book):
+                if not self._tail.append(block, self._book):
                     self._wait_for_account(block.header.first_position)
                     return False
                 last_ns = int(block.rows[-1, 13]) if len(block.rows) else self._covered.timestamp_ns
@@ -534,7 +535,8 @@ class Views:
         self._store.write_run(manifest, sections, pause=self._pause_between_steps)
         self._retry_delay_s = RETRY_S_MIN
         with self._changed:
-            self._manifest, self._tail = manifest, ViewsTail(self._tail.end_position, self._run_rows)
+            self._manifest = manifest
+            self._tail = ViewsTailWithTexts(self._tail.end_position, self._texts, self._run_rows)
             self._runs = (*self._runs, info)
 
     def _pause_between_steps(self) -> None:
@@ -560,17 +562,13 @@ class Views:
         unindexed_runs = [run_index for run_index, run in enumerate(self._manifest.runs) if not has_search_index(run)]
         if not unindexed_runs:
             return False
-        run, tail = self._manifest.runs[unindexed_runs[-1]], SearchIndexTail(self._run_rows)
+        run, tail = self._manifest.runs[unindexed_runs[-1]], TextIndexTail(self._run_rows, self._texts)
         with contextlib.closing(self._journal.blocks_from(run.first_position)) as blocks:
             for block in blocks:
                 if block.header.first_position >= run.end_position:
                     break
                 sides, times = read_block_sides(block), read_booking_times(block)
-                restored_block, offset = (
-                    self._texts.restore_block_references(block),
-                    block.header.first_position - run.first_position,
-                )
-                tail.append(restored_block, offset, self._book, sides, times)
+                tail.append(block, block.header.first_position - run.first_position, self._book, sides, times)
         runs = [*self._manifest.runs]
         runs[unindexed_runs[-1]], sections = add_search_index(run, tail.snapshot())
         manifest = msgspec.structs.replace(self._manifest, runs=tuple(runs))

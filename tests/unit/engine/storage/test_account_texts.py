@@ -1,0 +1,128 @@
+"""Tests that metadata and new descriptions are as durable as the journal, and that `verify` checks them."""
+
+import time
+from pathlib import Path
+from typing import Any, Final
+
+import lmdb
+import pytest
+
+from engine.core.records import RECORD_DTYPE
+from engine.core.texts import TextKind, encode_texts
+from engine.exit_codes import EngineStopped
+from engine.rpc.message_codec import accounts_to_rows, transfers_to_rows, updates_to_rows
+from engine.rpc.texts import Texts
+from engine.storage.account_metadata import DATABASE
+from engine.storage.account_texts import AccountTexts
+from engine.storage.archive.manifest import read_manifest
+from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.rebuild import rebuild_store
+from engine.storage.environment import DATABASES_MAX
+from engine.storage.folder import open_folder
+from engine.storage.snapshot import install_snapshot, write_snapshot
+from engine.storage.state_machine import StateMachine
+from engine.storage.verify.verify import verify
+from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
+from engine.storage.views.views import Views
+from postingengine.amounts import uint128
+from postingengine.texts import compute_metadata_key, encode_metadata_text
+from postingengine.v1.account_pb2 import Account, AccountUpdate
+from postingengine.v1.transfer_pb2 import Transfer
+from tests.support.archives import back_up
+from tests.support.storage_histories import (
+    GENESIS_NS,
+    IDENTITY,
+    ROOMY,
+    apply_all,
+    number_id,
+    opened,
+    record_of,
+    settings_record,
+    texts_record,
+)
+
+A, B, C = map(number_id, (1, 2, 3))
+EXPECTED: Final = {A: AccountTexts("new", (b"tier=gold",)), B: AccountTexts(None, (b"region=eu", b"tier=gold"))}
+
+
+def apply_history(machine: StateMachine) -> None:
+    """Apply a history that leaves the texts in `EXPECTED`, with a save in the middle."""
+
+    def update(number: int, account: bytes, version: int, **fields: Any) -> AccountUpdate:
+        return AccountUpdate(id=number_id(number), account=account, ledger=1, expected_version=version, **fields)
+
+    texts = Texts()
+    accounts = [
+        Account(id=A, ledger=1, metadata={"tier": "silver", "region": "eu"}),
+        Account(id=B, ledger=1, description="kept"),
+        Account(id=C, ledger=1),
+    ]
+    updates = [
+        update(11, A, 1, description="new"),
+        update(12, A, 2, metadata={"tier": "gold"}),
+        update(13, B, 1, metadata={"tier": "gold", "region": "eu"}),
+        update(14, C, 7, metadata={"tier": "gold"}),  # The version is wrong.
+    ]
+    payment = {"debit_account": A, "credit_account": B, "ledger": 1, "amount": uint128(1), "kind": 1}
+    transfers = [Transfer(id=number_id(20 + n), metadata={"n": str(n % 2)}, **payment) for n in range(6)]  # type: ignore[arg-type]
+    batches = accounts_to_rows(accounts, texts, {}), updates_to_rows(updates, {}, texts), transfers_to_rows(transfers, texts)
+    records = [record_of(rows.view(RECORD_DTYPE).reshape(-1), GENESIS_NS) for rows, _ in batches]
+    apply_all(machine, [settings_record(), texts_record(texts.items()), records[0]])
+    machine.save()
+    apply_all(machine, records[1:])
+
+
+def check_folder(folder: Path) -> None:
+    with opened(folder, ROOMY) as machine:
+        store = machine.store.account_metadata.texts
+        assert store.read([A, B, C]) == EXPECTED
+        assert store.find([b"tier=gold"], cursor=b"", count=9) == ([A, B], b"")
+        assert store.find([b"region=eu"], cursor=b"", count=9) == ([B], b"")
+        views = Views(folder / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=4)
+        views.start()
+        assert views.wait(machine.applied_index, time.monotonic() + 30)
+        page = views.find_transfers(TransferSearchQuery(metadata=frozenset([b"n=1"])), SearchPageRequest(False, 9))
+        views.stop()
+        assert page is not None
+        assert [row[:2].tobytes() for row in page.rows] == [number_id(21), number_id(23), number_id(25)]
+        machine.close()
+    verify(folder)
+
+
+def test_metadata_survives_a_kill_a_snapshot_a_restore_and_a_replay(tmp_path: Path) -> None:
+    with opened(tmp_path / "killed", ROOMY) as machine:
+        apply_history(machine)
+        assert machine.store.account_metadata.texts.read([A, B, C]) == EXPECTED
+        machine.save()
+        back_up(tmp_path / "archive", {0: machine})
+        write_snapshot(machine.store, IDENTITY, tmp_path / "snapshot")
+    with open_folder(tmp_path / "installed", IDENTITY) as folder:
+        install_snapshot(tmp_path / "snapshot", folder, IDENTITY)
+    (archived,) = read_manifest(tmp_path / "archive").groups
+    with open_folder(tmp_path / "restored", IDENTITY) as folder:
+        rebuild_store(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
+    with opened(tmp_path / "replayed", ROOMY) as machine:
+        machine.replay_blocks(data for _, data in read_blocks(tmp_path / "archive", archived))
+        machine.save()
+    for name in ("killed", "installed", "restored", "replayed"):
+        check_folder(tmp_path / name)
+
+
+@pytest.mark.parametrize("prefix", [b"t", b"p"], ids=["texts", "index"])
+def test_verify_finds_a_missing_entry(tmp_path: Path, prefix: bytes) -> None:
+    with opened(tmp_path, ROOMY) as machine:
+        apply_history(machine)
+        machine.close()
+    with lmdb.open(str(tmp_path / "store"), max_dbs=DATABASES_MAX) as environment:
+        database = environment.open_db(DATABASE)
+        with environment.begin(write=True) as transaction, transaction.cursor(database) as cursor:
+            assert cursor.set_range(prefix)
+            cursor.delete()
+    with pytest.raises(EngineStopped, match="other descriptions or metadata"):
+        verify(tmp_path)
+
+
+def test_the_stored_form_of_metadata_never_changes() -> None:
+    value = encode_metadata_text(TextKind.METADATA, bytes(range(16)), "rent", {"b": "2", "a": "="})
+    assert value == b"\x04" + bytes(range(16)) + b"rent\0a==\0b=2"
+    assert encode_texts([(compute_metadata_key(value), value)]) == bytes.fromhex("dece84e28d658c668d68fcdf8aa72d9a1d00") + value
