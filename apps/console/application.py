@@ -31,6 +31,7 @@ from apps.common.totals_report import render_totals_csv
 from apps.common.values import NS_PER_S, TIME_NS_MAX, format_timestamp, id_text, parse_id
 from apps.console.live import LiveFeed, PollResult, ServerPool
 from apps.console.queries import (
+    PAIR_SEPARATOR,
     SEARCH_RESULTS_MAX,
     AccountDetails,
     AuditReport,
@@ -277,8 +278,10 @@ class Console:
         )
 
     async def _search_page(self, request: Request) -> Response:
-        query = request.query_params.get("q", "").strip()
-        search = SearchQuery.parse(query)
+        # Links use `pair`, because a value may contain the separator of the search box, or end in a space.
+        pairs = request.query_params.getlist("pair")
+        query = PAIR_SEPARATOR.join(pairs) or request.query_params.get("q", "").strip()
+        search = SearchQuery.from_pairs(pairs) if pairs else SearchQuery.parse(query)
         result = await self._live.latest_result()
         snapshot = result and result.snapshot
         server, leaders = self._servers.router(snapshot), self._servers.leaders(snapshot)

@@ -5,8 +5,9 @@ Independent requests run concurrently. A result is marked as partial if a group 
 
 import itertools
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
@@ -23,6 +24,7 @@ from engine.core.name_pattern import WILDCARD
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.ids import NAME_PREFIX
+from postingengine.metadata import NO_METADATA, metadata_fault
 from postingengine.texts import REFERENCE_BYTES_MAX, fault_in
 from postingengine.v1.account_pb2 import Account as AccountMessage
 from postingengine.v1.account_pb2 import AccountAnswer
@@ -131,6 +133,10 @@ def _has_enough_entries(response: ListEntriesResponse) -> bool:
 
 
 SEARCH_RESULTS_MAX: Final = 100
+PAIR_SEPARATOR: Final = " & "
+"""Separates the pairs of a search for metadata in the search box."""
+METADATA_SEARCH_PAGES_MAX: Final = 8
+"""The most pages that a search for metadata reads, because a page can be short or empty without being the last."""
 WORD_SEARCH_PAGES_MAX: Final = 8
 """The most pages that a search for a word of a name reads. A group examines up to 65,536 names per page."""
 DISPLAYED_ENTRIES: Final = 50
@@ -141,32 +147,52 @@ CONCURRENT_REQUESTS_MAX: Final = 32
 """Maximum number of concurrent cluster requests, across all visitors."""
 
 ResponseT = TypeVar("ResponseT", bound=Message)
+PageT = TypeVar("PageT", ListTransfersResponse, ListAccountsResponse)
 
 
 class SearchQuery(NamedTuple):
-    """The possible interpretations of a search box's text: an id, references and an account name."""
+    """The possible interpretations of a search box's text: an id, references, an account name and metadata."""
 
     id: bytes
     """The search text parsed as an id, or empty if it is not a valid id."""
     references: tuple[Reference, ...]
     name: str = ""
     """The search text interpreted as an account name."""
+    metadata: Mapping[str, str] = NO_METADATA
+    """The search text interpreted as pairs of metadata, or empty if it is not of the form `key=value`."""
+
+    @classmethod
+    def from_pairs(cls, pairs: Iterable[str]) -> "SearchQuery":
+        """Build a search for metadata alone from texts of the form `key=value`. Raises ValueError."""
+        metadata = dict[str, str]()
+        for pair in pairs:
+            key, separator, value = pair.partition("=")
+            if not separator or metadata.setdefault(key, value) != value:
+                raise ValueError(f"write each pair of metadata as key=value, with one value per key; got {pair!r}")
+        if (fault := metadata_fault(metadata)) is not None:
+            raise ValueError(fault)
+        return cls(b"", (), "", metadata)
 
     @classmethod
     def parse(cls, query: str) -> "SearchQuery":
-        """Parse search text as an id, as a reference and as an account name.
+        """Parse search text as an id, as a reference, as an account name and as pairs of metadata.
 
         Raises ValueError if it can be none of them.
         """
         text = query.removeprefix(TEXT_PREFIX)
         fault = fault_in(text, "what you look for", REFERENCE_BYTES_MAX)
+        metadata: Mapping[str, str] = NO_METADATA
+        with suppress(ValueError):
+            metadata = cls.from_pairs(query.split(PAIR_SEPARATOR)).metadata
         try:
             id = parse_id(query)
         except ValueError:
-            if fault is not None or not text:
+            if fault is None and text:
+                return cls(b"", (Reference(reference_text=text),), text, metadata)
+            if not metadata:
                 raise
-            return cls(b"", (Reference(reference_text=text),), text)
-        return cls(id, candidate_references(Reference(id), query), query.removeprefix(NAME_PREFIX))
+            return cls(b"", (), "", metadata)
+        return cls(id, candidate_references(Reference(id), query), query.removeprefix(NAME_PREFIX), metadata)
 
 
 class NothingFound(Exception):
@@ -189,16 +215,25 @@ class SearchResults(NamedTuple):
     """If nothing else matches, the accounts whose names have a word that starts with the search text."""
     more_word_matches: bool = False
     """Whether the search for a word stopped before it had examined all names."""
+    with_metadata: Sequence[StoredTransfer] = ()
+    accounts_with_metadata: Sequence[AccountAnswer] = ()
+    more_with_metadata: bool = False
+    """Whether the search for metadata stopped before its last page."""
+
+    @property
+    def has_metadata_results(self) -> bool:
+        """Whether the search for metadata found something, or may have missed something."""
+        return bool(self.with_metadata or self.accounts_with_metadata or self.more_with_metadata)
 
     @property
     def is_empty(self) -> bool:
         """Whether the search matched nothing."""
-        return not any(self[:4]) and not self.word_matches and not self.more_word_matches
+        return not (any(self[:4]) or self.word_matches or self.more_word_matches or self.has_metadata_results)
 
     @property
     def single_result_path(self) -> str:
         """The path of the result's page if the search has exactly one result, and otherwise ""."""
-        if self.is_partial or self.with_reference or self.accounts_with_reference:
+        if self.is_partial or self.with_reference or self.accounts_with_reference or self.has_metadata_results:
             return ""
         pages = [f"/transfer/{id_text(stored_transfer.transfer.id)}" for stored_transfer in self.transfers[:1]]
         pages += [f"/account/{id_text(account.state.account.id)}" for account in self.accounts]
@@ -261,7 +296,7 @@ class PageQueries:
         search: SearchQuery,
         consistency: Consistency | None,
     ) -> SearchResults:
-        """Find the transfers and accounts that match an id, a reference or a name.
+        """Find the transfers and accounts that match an id, a reference, a name or metadata.
 
         If a group is unavailable, references are searched on `leaders` directly, because a router's search by reference
         needs every group.
@@ -276,7 +311,10 @@ class PageQueries:
         accounts = [calls("GetAccounts", account_request, GetAccountsResponse()) for _ in ids]
         name_request = ListAccountsRequest(name=search.name, page_size=SEARCH_RESULTS_MAX, consistency=consistency)
         name_request.return_partial_success = calls.is_partial
-        name_response = calls("ListAccounts", name_request, ListAccountsResponse())
+        name_responses = [calls("ListAccounts", name_request, ListAccountsResponse())] if search.name else []
+        with_metadata, accounts_with_metadata, more_with_metadata = _find_by_metadata(
+            calls, search.metadata, visitor.ledgers(Role.READ)
+        )
         by_reference = _find_by_reference([calls], search.references, None)
         if calls.is_partial:
             leader_calls = [_ConcurrentCalls(self._pool, leader, visitor) for leader in leaders]
@@ -284,16 +322,28 @@ class PageQueries:
         stored_transfers = [record for wait in transfers for record in calls.extract_transfers(wait())]
         matches = [account for wait in accounts for account in calls.extract_accounts(wait())]
         # A group that runs a version without account names ignores the name filter.
-        matches += [account for account in calls.extract_accounts(name_response()) if account.state.account.name]
+        matches += [
+            account
+            for wait in name_responses
+            for account in calls.extract_accounts(wait())
+            if account.state.account.name
+        ]
         accounts_by_id = {account.state.account.id: account for account in matches}
-        transfers_shown = [record.transfer for record in (*stored_transfers, *by_reference[0])]
+        transfers_shown = [record.transfer for record in (*stored_transfers, *by_reference[0], *with_metadata)]
         sides = {side for transfer in transfers_shown for side in (transfer.debit_account, transfer.credit_account)}
         parties = readable_by(visitor, self.read_accounts(server, sides, is_partial=calls.is_partial))
         results = SearchResults(
-            stored_transfers, list(accounts_by_id.values()), *by_reference, parties, calls.is_partial
+            stored_transfers,
+            list(accounts_by_id.values()),
+            *by_reference,
+            parties,
+            calls.is_partial,
+            with_metadata=with_metadata,
+            accounts_with_metadata=accounts_with_metadata,
+            more_with_metadata=more_with_metadata,
         )
         # A search for a word examines every name, so it runs only as a last resort.
-        if not results.is_empty or search.id or calls.is_partial or WILDCARD in search.name:
+        if not results.is_empty or search.id or calls.is_partial or not search.name or WILDCARD in search.name:
             return results
         word_matches, has_more = _find_by_word(calls, search.name, visitor.ledgers(Role.READ))
         return results._replace(word_matches=word_matches, more_word_matches=has_more, is_partial=calls.is_partial)
@@ -464,6 +514,41 @@ def _find_by_word(
             if not page.next_page_token:
                 break
     return matches, False
+
+
+def _find_by_metadata(
+    calls: _ConcurrentCalls, metadata: Mapping[str, str], ledgers: Collection[int] | None
+) -> tuple[list[StoredTransfer], list[AccountAnswer], bool]:
+    """Return the newest transfers and the accounts that have all pairs of `metadata`, and whether there may be more.
+
+    `ledgers` are the ledgers that the visitor may read, or None for all.
+    """
+    transfers, accounts, has_more = list[StoredTransfer](), list[AccountAnswer](), False
+    for ledger in ([0] if ledgers is None else sorted(ledgers)) if metadata else ():
+        transfer_request = ListTransfersRequest(metadata=metadata, ledger=ledger, with_refusals=True, newest_first=True)
+        account_request = ListAccountsRequest(metadata=metadata, ledger=ledger)
+        for page in _read_pages(calls, "ListTransfers", transfer_request, ListTransfersResponse()):
+            transfers += page.transfers
+        for account_page in _read_pages(calls, "ListAccounts", account_request, ListAccountsResponse()):
+            accounts += calls.extract_accounts(account_page)
+        has_more |= bool(transfer_request.page_token or account_request.page_token)
+    transfers.sort(key=lambda transfer: -transfer.timestamp)
+    has_more |= max(len(transfers), len(accounts)) > SEARCH_RESULTS_MAX
+    return transfers[:SEARCH_RESULTS_MAX], accounts[:SEARCH_RESULTS_MAX], has_more
+
+
+def _read_pages(
+    calls: _ConcurrentCalls, rpc: str, request: ListTransfersRequest | ListAccountsRequest, fallback: PageT
+) -> Iterator[PageT]:
+    """Yield a bounded number of pages of a search. Afterwards, `request` has the token of the first unread page."""
+    request.page_size, request.return_partial_success = SEARCH_RESULTS_MAX, calls.is_partial
+    for _ in range(METADATA_SEARCH_PAGES_MAX):
+        page = calls(rpc, request, fallback)()
+        request.page_token = page.next_page_token
+        yield page
+        request.page_size -= len(page.transfers if isinstance(page, ListTransfersResponse) else page.accounts)
+        if not request.page_token or request.page_size <= 0:
+            return
 
 
 def _find_by_reference(

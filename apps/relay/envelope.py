@@ -58,6 +58,7 @@ def build_event_data(event: Event) -> dict[str, object]:
         fields |= {"ledger": event.ledger, "code": event.code, "outcome": event.outcome.name, "flags": event.flags}
         fields |= {"reference": _format_optional_id(event.reference), "asked_by": event.asked_by}
         fields |= {"reference_text": event.reference.text or None, "description": event.description or None}
+        fields |= get_metadata_fields(event)
         if event.kind in ACCOUNT_EVENT_KINDS:
             fields |= {"account": id_text(event.account), "overdraft_limit": str(event.amount)}
             for side, limits in get_changed_limits(event).items():
@@ -75,6 +76,15 @@ def build_event_data(event: Event) -> dict[str, object]:
             }
             fields |= {name: str(balance) for name, balance in get_event_balances(event).items()}
     return fields | {"timestamp": str(event.timestamp), "group": event.group, "position": str(event.position)}
+
+
+def get_metadata_fields(event: Event) -> dict[str, object]:
+    """Return an event's `metadata`, and the `new_description` of an account update, each only if the event sets it.
+
+    The metadata of an update that removes all pairs is an empty object.
+    """
+    fields: dict[str, object] = {"metadata": dict(event.metadata)} if event.metadata or event.replaces_metadata else {}
+    return fields if event.new_description is None else fields | {"new_description": event.new_description}
 
 
 def get_event_balances(event: Event) -> dict[str, int]:

@@ -63,8 +63,12 @@ COLUMN_TYPES: Final = {
     **dict.fromkeys(("code", "leg", "group"), pa.int32()),
     **dict.fromkeys(("timeout_s", "position"), pa.int64()),
     **dict.fromkeys(("kind", "outcome", "asked_by", "reference_text", "description"), pa.string()),
+    "new_description": pa.string(),
+    "metadata": pa.map_(pa.string(), pa.string()),
     "flags": pa.list_(pa.string()),
 }
+METADATA_COLUMNS: Final = ("metadata", "new_description")
+"""The columns that only folders with `ParquetState.has_metadata` have."""
 REQUESTED_INDEX: Final = REFUSAL_COLUMNS.index("requested")
 LEDGER_COLUMN: Final = "ledger"
 """The name of the column that is left out of the Parquet files, because the ledger is part of the folder name."""
@@ -104,6 +108,8 @@ def _build_account_row(event: Event) -> tuple[Any, ...]:
         *(event.account, event.kind.name, event.code, list_flag_names(AccountFlag(event.flags)), event.amount),
         *(id_or_none(event.reference), to_datetime(event.timestamp), event.asked_by, event.group, event.position),
         *get_event_texts(event),
+        event.metadata if event.metadata or event.replaces_metadata else None,
+        event.new_description,
     )
 
 
@@ -113,7 +119,7 @@ TABLES: Final = {
     "accounts": ParquetTable(
         (
             *("account", "kind", "code", "flags", "overdraft_limit", "reference"),
-            *("timestamp", "asked_by", "group", "position", "reference_text", "description"),
+            *("timestamp", "asked_by", "group", "position", "reference_text", "description", *METADATA_COLUMNS),
         ),
         _build_account_row,
     ),
@@ -140,6 +146,8 @@ class ParquetState(msgspec.Struct):
     """Whether the files have the `ledger_code` and `scale` columns, and account files have `name`."""
     has_limits: bool = False
     """Whether account files have the velocity limit columns."""
+    has_metadata: bool = False
+    """Whether the files have the `metadata` column, and account files have `new_description`."""
 
 
 class ParquetSink(Sink):
@@ -183,6 +191,7 @@ class ParquetSink(Sink):
                     names_group_number=True,
                     has_names=has_client,
                     has_limits=has_client,
+                    has_metadata=True,
                 )
             )
             if self._id_format not in (None, self._state.ids):
@@ -228,7 +237,7 @@ class ParquetSink(Sink):
                 files[staging_name] = f"{table}/ledger={ledger}/day={day}/{file_number:08d}.parquet"
                 rows = pa.concat_tables(chunks)
                 if client is not None:
-                    rows = _add_metadata_columns(rows, ledgers.get(ledger), client, has_limits=self._state.has_limits)
+                    rows = _add_looked_up_columns(rows, ledgers.get(ledger), client, has_limits=self._state.has_limits)
                 with (self._folder / STAGING_FOLDER / staging_name).open("wb") as file:
                     parquet.write_table(rows, file)
                     _sync_file(file)
@@ -292,6 +301,8 @@ def _build_arrow_table(table: ParquetTable, rows: list[tuple[Any, ...]], state: 
     arrays: dict[str, pa.Array] = {}
     for name, values in columns.items():
         arrow_type = COLUMN_TYPES[name]
+        if name in METADATA_COLUMNS and not state.has_metadata:
+            continue
         if arrow_type == pa.uuid() and state.ids != ID_FORMATS[0]:
             arrays[name] = pa.array([None if id is None else str(id) for id in values], pa.string())
         elif arrow_type == AMOUNT_TYPE:
@@ -309,7 +320,7 @@ def _build_arrow_table(table: ParquetTable, rows: list[tuple[Any, ...]], state: 
     return pa.table(arrays)
 
 
-def _add_metadata_columns(rows: pa.Table, ledger: Ledger | None, client: Client, *, has_limits: bool) -> pa.Table:
+def _add_looked_up_columns(rows: pa.Table, ledger: Ledger | None, client: Client, *, has_limits: bool) -> pa.Table:
     """Add columns that events do not carry, with their current values: ledger code, scale, account name and limits.
 
     `ledger` is None if a refused transfer named an unknown ledger. Raises `Fault`.
@@ -318,10 +329,10 @@ def _add_metadata_columns(rows: pa.Table, ledger: Ledger | None, client: Client,
     rows = rows.append_column("scale", pa.repeat(pa.scalar(ledger and ledger.scale, pa.int32()), len(rows)))
     if "account" not in rows.column_names:
         return rows
-    ids, metadata = [UUID(str(id)) for id in rows["account"].to_pylist()], list[tuple[Any, ...]]()
+    ids, looked_up = [UUID(str(id)) for id in rows["account"].to_pylist()], list[tuple[Any, ...]]()
     for offset in range(0, len(ids), NAME_LOOKUP_ACCOUNTS_MAX):
-        metadata += map(get_name_and_limits, client.accounts(ids[offset : offset + NAME_LOOKUP_ACCOUNTS_MAX]))
-    names, *limits = zip(*metadata, strict=True)
+        looked_up += map(get_name_and_limits, client.accounts(ids[offset : offset + NAME_LOOKUP_ACCOUNTS_MAX]))
+    names, *limits = zip(*looked_up, strict=True)
     rows = rows.append_column("name", pa.array([name or None for name in names], pa.string()))
     for column, values in zip(LIMIT_COLUMNS, limits, strict=True) if has_limits else ():
         rows = rows.append_column(column, pa.array([limit and min(limit, AMOUNT_MAX) for limit in values], AMOUNT_TYPE))

@@ -2,6 +2,7 @@
 event is applied exactly once.
 """
 
+import json
 import math
 import re
 import time
@@ -9,18 +10,20 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import psycopg
 from psycopg import sql
 from psycopg.adapt import Dumper
 from psycopg.pq import Format
+from psycopg.types.json import Jsonb, set_json_dumps
 
 from apps.relay.entry_order import EntryReorderer, backfill_booking_times
 from apps.relay.postgres_tables import (
     ACCOUNT_COLUMNS,
     ENTRY_COLUMNS,
-    METADATA_COLUMNS,
+    LOOKED_UP_COLUMNS,
     REFUSAL_COLUMN_TYPES,
     TRANSFER_COLUMN_TYPES,
     migrate_schema,
@@ -103,12 +106,12 @@ SET_EXPIRED_SQL: Final = """
     WHERE transfers.id = new.id AND transfers.group_number = new.group_number
 """
 SELECT_UNNAMED_ACCOUNTS_SQL: Final = "SELECT id FROM accounts WHERE name IS NULL LIMIT 1000"
-SET_METADATA_SQL: Final = sql.SQL(
+SET_LOOKED_UP_SQL: Final = sql.SQL(
     "UPDATE accounts SET ({0}) = ({1}) FROM unnest(%b::uuid[], {2}) AS new(id, {0}) WHERE accounts.id = new.id"
 ).format(
-    sql.SQL(", ").join(map(sql.Identifier, METADATA_COLUMNS)),
-    sql.SQL(", ").join(sql.Identifier("new", one) for one in METADATA_COLUMNS),
-    sql.SQL(", ").join(sql.SQL(f"%b::{kind}[]") for kind in METADATA_COLUMNS.values()),
+    sql.SQL(", ").join(map(sql.Identifier, LOOKED_UP_COLUMNS)),
+    sql.SQL(", ").join(sql.Identifier("new", one) for one in LOOKED_UP_COLUMNS),
+    sql.SQL(", ").join(sql.SQL(f"%b::{kind}[]") for kind in LOOKED_UP_COLUMNS.values()),
 )
 CLEAR_NAMES_SQL: Final = "UPDATE accounts SET name = NULL WHERE id = ANY(%b::uuid[])"
 NAME_LOOKUP_BUDGET_S: Final = 0.5
@@ -151,8 +154,9 @@ class AccountRow:
     reference_text: str | None = None
     description: str | None = None
     last_entry_ns: int = 0
-    metadata: tuple[object, ...] = (None,)
-    """The account's name and velocity limits, in the order of `METADATA_COLUMNS`.
+    metadata: Mapping[str, str] | None = None
+    name_and_limits: tuple[object, ...] = (None,)
+    """The account's name and velocity limits, in the order of `LOOKED_UP_COLUMNS`.
 
     The name is None until the relay has looked it up in the engine.
     """
@@ -164,6 +168,7 @@ class AccountRow:
             *(id, self.ledger, self.code, flags, self.overdraft_limit, self.reference, self.version, self.created_at),
             *(self.debits_posted, self.credits_posted, self.debits_reserved, self.credits_reserved, self.entries),
             *(self.reference_text, self.description, self.last_entry_ns),
+            Jsonb(self.metadata) if self.metadata else None,
         )
 
 
@@ -204,7 +209,11 @@ class TableChanges:
             account = self._get_or_create_account(event.debit, event.ledger)
             account.flags = account.flags & ~UPDATABLE_FLAGS | AccountFlag(event.flags) & UPDATABLE_FLAGS
             account.overdraft_limit, account.version = event.amount, account.version + 1
-            account.metadata = (None,)
+            account.name_and_limits = (None,)
+            if event.new_description is not None:
+                account.description = event.new_description or None
+            if event.replaces_metadata:
+                account.metadata = event.metadata or None
         elif kind is EventKind.EXPIRE:
             reservation = self._find_reservation(event, event.id)
             self._adjust_reservation(event, reservation, -self.remaining[reservation])
@@ -221,6 +230,7 @@ class TableChanges:
             1,
         )
         account.reference_text, account.description = get_event_texts(event)
+        account.metadata = event.metadata or None
 
     def _apply_transfer(self, event: Event) -> None:
         kind = event.kind
@@ -424,7 +434,7 @@ class PostgresSink(Sink):
                         return
                     accounts = self._client.accounts(ids, timeout_s=NAME_LOOKUP_TIMEOUT_S)
                     connection.execute(
-                        SET_METADATA_SQL, [ids, *map(list, zip(*map(get_name_and_limits, accounts), strict=True))]
+                        SET_LOOKED_UP_SQL, [ids, *map(list, zip(*map(get_name_and_limits, accounts), strict=True))]
                     )
 
     def close(self) -> None:
@@ -517,6 +527,8 @@ def connect(target: Mapping[str, Any]) -> "psycopg.Connection[Any]":
         reason = MISPLACED_PASSWORD if _may_have_misplaced_password(target) else first_line(error)
         raise SinkUnavailable(f"cannot connect to PostgreSQL: {reason}") from None
     connection.adapters.register_dumper(IdBytes, IdDumper)
+    # A database with the encoding SQL_ASCII rejects JSON's escapes for other characters, but stores them unescaped.
+    set_json_dumps(partial(json.dumps, ensure_ascii=False), connection)
     return connection
 
 
@@ -558,7 +570,7 @@ def load_referenced_rows(connection: "psycopg.Connection[Any]", events: Iterable
 def load_accounts(connection: "psycopg.Connection[Any]", ids: Iterable[bytes]) -> dict[bytes, AccountRow]:
     """Load the stored accounts with the given ids. Ids without a row are omitted."""
     with connection.cursor(binary=True) as cursor:
-        columns = sql.SQL(", ").join(map(sql.Identifier, (*ACCOUNT_COLUMNS, *METADATA_COLUMNS)))
+        columns = sql.SQL(", ").join(map(sql.Identifier, (*ACCOUNT_COLUMNS, *LOOKED_UP_COLUMNS)))
         cursor.execute(sql.SQL("SELECT {} FROM accounts WHERE id = ANY(%b)").format(columns), [to_id_parameters(ids)])
         return {id.bytes: _parse_account_row(*values) for id, *values in cursor}
 
@@ -577,7 +589,7 @@ def _parse_account_row(
     for name in flags:
         bits |= AccountFlag[name]
     reference = None if reference is None else IdBytes(reference.bytes)
-    other_fields: tuple[Any, ...] = (*map(int, other_columns[:5]), *other_columns[5:8], other_columns[8:])
+    other_fields: tuple[Any, ...] = (*map(int, other_columns[:5]), *other_columns[5:9], other_columns[9:])
     leading_fields = ledger, code, bits, int(overdraft_limit), reference, version, created_at
     return AccountRow(*leading_fields, *other_fields)
 

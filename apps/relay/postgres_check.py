@@ -7,6 +7,7 @@ event between them refers to it, both sides must agree. An account that did chan
 Transfers and entries are verified row by row, in `compare_rows`.
 """
 
+import json
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing
@@ -31,7 +32,7 @@ from apps.relay.postgres import (
     parse_connection_url,
     to_id_parameters,
 )
-from apps.relay.postgres_tables import METADATA_COLUMNS, TRANSFER_COLUMN_TYPES
+from apps.relay.postgres_tables import LOOKED_UP_COLUMNS, TRANSFER_COLUMN_TYPES
 from apps.relay.rows import TRANSFER_KINDS, build_transfer_row, get_name_and_limits, to_datetime
 from apps.relay.runner import SinkUnavailable, fetch_end_positions, require_same_history
 from engine.exit_codes import EngineStopped, ExitCode
@@ -49,7 +50,7 @@ COMPARED_COLUMNS: Final = tuple(name for name in TRANSFER_COLUMN_TYPES if name !
 
 The remaining amounts of reservations are compared as totals per account.
 """
-IMMUTABLE_ACCOUNT_FIELDS: Final = ("reference", "reference_text", "description", "created_at")
+IMMUTABLE_ACCOUNT_FIELDS: Final = ("reference", "reference_text", "created_at")
 GROUP_INDEX, DEBIT_ACCOUNT_INDEX = COMPARED_COLUMNS.index("group_number"), COMPARED_COLUMNS.index("debit_account")
 ENTRY_MISMATCHES_SQL: Final = """
     WITH reused AS (
@@ -284,6 +285,9 @@ class ComparedAccount(NamedTuple):
     credits_posted: int
     debits_reserved: int
     credits_reserved: int
+    description: str
+    metadata: str
+    """The metadata as a JSON object with sorted keys."""
     name_and_limits: str | None
     """The name and velocity limits as text, or None if the relay has not looked them up yet."""
 
@@ -493,7 +497,8 @@ def _get_event_accounts(event: Event) -> set[bytes]:
 
 def _summarize_engine_account(state: AccountState) -> ComparedAccount:
     settings = state.ledger, state.code, state.flags & ~INTERNAL_FLAGS, state.overdraft_limit
-    return ComparedAccount(*settings, *state.balance[:4], _format_metadata(get_name_and_limits(state)))
+    texts = state.description, _format_pairs(state.metadata)
+    return ComparedAccount(*settings, *state.balance[:4], *texts, _format_name_and_limits(get_name_and_limits(state)))
 
 
 def _summarize_account_row(row: AccountRow | None) -> ComparedAccount | None:
@@ -501,10 +506,15 @@ def _summarize_account_row(row: AccountRow | None) -> ComparedAccount | None:
         return None
     settings = row.ledger, row.code, row.flags & ~INTERNAL_FLAGS, row.overdraft_limit
     sums = row.debits_posted, row.credits_posted, row.debits_reserved, row.credits_reserved
-    return ComparedAccount(*settings, *sums, None if row.metadata[0] is None else _format_metadata(row.metadata))
+    name_and_limits = None if row.name_and_limits[0] is None else _format_name_and_limits(row.name_and_limits)
+    return ComparedAccount(*settings, *sums, row.description or "", _format_pairs(row.metadata or {}), name_and_limits)
 
 
-def _format_metadata(metadata: Iterable[object]) -> str:
+def _format_pairs(metadata: Mapping[str, str]) -> str:
+    return json.dumps(metadata, ensure_ascii=False, sort_keys=True)
+
+
+def _format_name_and_limits(values: Iterable[object]) -> str:
     return ", ".join(
-        f"{column} {value}" for column, value in zip(METADATA_COLUMNS, metadata, strict=True) if value not in (None, "")
+        f"{column} {value}" for column, value in zip(LOOKED_UP_COLUMNS, values, strict=True) if value not in (None, "")
     )

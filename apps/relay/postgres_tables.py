@@ -225,6 +225,17 @@ MIGRATIONS: Final = (
     COMMENT ON COLUMN accounts.debit_payment_max IS 'limits over time: null for none; they are asked for with name';
     UPDATE accounts SET name = NULL WHERE name IS NOT NULL; -- accounts that were carried before may have some
     """,
+    """
+    ALTER TABLE transfers ADD IF NOT EXISTS metadata jsonb;
+    ALTER TABLE refusals ADD IF NOT EXISTS metadata jsonb;
+    ALTER TABLE accounts ADD IF NOT EXISTS metadata jsonb;
+    COMMENT ON COLUMN transfers.metadata IS 'the caller''s own pairs of strings, or null; search them with @>';
+    COMMENT ON COLUMN accounts.metadata IS 'the current pairs, as in transfers';
+    CREATE INDEX IF NOT EXISTS transfers_metadata ON transfers USING gin (metadata jsonb_path_ops)
+        WHERE metadata IS NOT NULL;
+    CREATE INDEX IF NOT EXISTS accounts_metadata ON accounts USING gin (metadata jsonb_path_ops)
+        WHERE metadata IS NOT NULL;
+    """,
 )
 """The schema migrations: item N upgrades version N to N + 1. Never change an existing migration; append a new one."""
 
@@ -246,8 +257,9 @@ ACCOUNT_COLUMNS: Final = {
     "reference_text": "text",
     "description": "text",
     "last_entry_ns": "bigint",
+    "metadata": "jsonb",
 }
-METADATA_COLUMNS: Final = {"name": "text", **dict.fromkeys(LIMIT_COLUMNS, "numeric")}
+LOOKED_UP_COLUMNS: Final = {"name": "text", **dict.fromkeys(LIMIT_COLUMNS, "numeric")}
 """Columns of `accounts` that the relay looks up in the engine after an account is created or updated."""
 TRANSFER_COLUMN_TYPES: Final = {
     "id": "uuid",
@@ -270,6 +282,7 @@ TRANSFER_COLUMN_TYPES: Final = {
     "position": "bigint",
     "reference_text": "text",
     "description": "text",
+    "metadata": "jsonb",
     "remaining": "numeric",
 }
 REFUSAL_COLUMN_TYPES: Final = {
@@ -291,7 +304,7 @@ ENTRY_COLUMNS: Final = {
 COLUMNS_BY_TABLE: Final = {
     "relay": {"version": "integer", "cursor": "text", "updated_at": "timestamptz", "untimed_until": "text"},
     "ledgers": LEDGER_COLUMNS,
-    "accounts": ACCOUNT_COLUMNS | METADATA_COLUMNS,
+    "accounts": ACCOUNT_COLUMNS | LOOKED_UP_COLUMNS,
     "transfers": {**TRANSFER_COLUMN_TYPES, "expired_at": "timestamptz"},
     "entries": ENTRY_COLUMNS,
     "refusals": REFUSAL_COLUMN_TYPES,

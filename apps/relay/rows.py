@@ -11,7 +11,7 @@ from postingengine.results import TOOK_EFFECT_MAX
 TRANSFER_COLUMNS: Final = (
     *("id", "kind", "debit_account", "credit_account", "amount", "requested", "ledger", "code", "flags", "reference"),
     *("followed", "timestamp", "effective_at", "timeout_s", "asked_by", "leg", "group", "position"),
-    *("reference_text", "description"),
+    *("reference_text", "description", "metadata"),
 )
 AMOUNT_INDEX: Final = TRANSFER_COLUMNS.index("amount")
 REFUSAL_COLUMNS: Final = ("outcome", *TRANSFER_COLUMNS[:AMOUNT_INDEX], *TRANSFER_COLUMNS[AMOUNT_INDEX + 1 :])
@@ -36,7 +36,7 @@ def build_transfer_row(event: Event) -> tuple[Any, ...]:
             event.asked_by,
             event.leg,
         ),
-        *(event.group, event.position, *get_event_texts(event)),
+        *(event.group, event.position, *get_event_texts(event), event.metadata or None),
     )
 
 

@@ -2,7 +2,8 @@
 
 import csv
 import io
-from collections.abc import Iterable
+import json
+from collections.abc import Mapping, Sequence
 from datetime import date
 from typing import Final
 
@@ -31,11 +32,15 @@ COLUMNS: Final = (
 )
 
 
-def render_entries_csv(entries: Iterable[Entry], ledger: Ledger) -> str:
-    """Render entries as CSV in the given order, with amounts in the ledger's major units."""
+def render_entries_csv(entries: Sequence[Entry], ledger: Ledger) -> str:
+    """Render entries as CSV in the given order, with amounts in the ledger's major units.
+
+    If any entry has metadata, a last column holds the metadata as a JSON object.
+    """
+    has_metadata = any(entry.metadata for entry in entries)
     buffer = io.StringIO(newline="")
     writer = csv.writer(buffer)
-    writer.writerow(COLUMNS)
+    writer.writerow((*COLUMNS, "metadata") if has_metadata else COLUMNS)
     for entry in entries:
         amount, is_debit = (
             format_amount(amounts.unsigned(entry.amount), ledger.scale),
@@ -53,9 +58,14 @@ def render_entries_csv(entries: Iterable[Entry], ledger: Ledger) -> str:
                 entry.code or "",
                 escape_cell(format_reference(entry)),
                 escape_cell(entry.description),
+                *([_format_metadata_cell(entry.metadata)] if has_metadata else []),
             )
         )
     return buffer.getvalue()
+
+
+def _format_metadata_cell(metadata: Mapping[str, str]) -> str:
+    return escape_cell(json.dumps(dict(metadata), ensure_ascii=False, sort_keys=True)) if metadata else ""
 
 
 def escape_cell(text: str) -> str:

@@ -39,6 +39,7 @@ ASSETS_BYTES_MAX: Final = 40 * 1024
 MEMORY_KIB_MAX: Final = 100 * 1024
 ALICE, SHOP, BANK = (id_of_name(name) for name in ("alice", "shop", "bank"))
 INVOICE: Final = id_of_name("invoice 1")
+METADATA: Final = {"order": "17", "note": "<img src=x>" + "w" * 480}
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +58,7 @@ def payments(cluster: Cluster) -> list[str]:
         client.create_accounts([Account(one, ledger=1) for one in (ALICE, SHOP, BANK)])
         pairs = itertools.islice(itertools.cycle([(BANK, ALICE), (ALICE, SHOP), (SHOP, BANK)]), 30)
         paid = [client.post(*pair, 100 + n, ledger=1, reference=INVOICE) for n, pair in enumerate(pairs)]
-        held = client.reserve(ALICE, SHOP, 250, ledger=1, reference=INVOICE)
+        held = client.reserve(ALICE, SHOP, 250, ledger=1, reference=INVOICE, metadata=METADATA)
     return [str(one.id) for one in (*paid, held)]
 
 
@@ -131,6 +132,16 @@ def test_a_payment_is_found_by_keyboard_alone(chromium: Any, address: str, payme
         assert "Posted" in page.locator(".outcome").inner_text()
         page.keyboard.press("Tab")
         assert page.evaluate("document.activeElement.textContent") == "Skip to the page"
+
+
+def test_a_pair_of_metadata_leads_to_its_transfers(chromium: Any, address: str, payments: list[str]) -> None:
+    with Window(chromium, address) as window:
+        page = window.page
+        page.goto(f"/transfer/{payments[-1]}")
+        assert page.locator(".pairs a").all_inner_texts() == [f"note={METADATA['note']}", "order=17"]
+        page.get_by_role("link", name="order=17").click()
+        page.wait_for_url("**/find?pair=*")
+        assert page.locator("tbody th a.id").all_inner_texts() == payments[-1:]
 
 
 def test_an_accountant_goes_from_the_trial_balance_to_an_account(chromium: Any, cluster: Cluster, address: str) -> None:

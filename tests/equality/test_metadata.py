@@ -10,7 +10,7 @@ import pytest
 
 from engine.core.outcomes import Outcome
 from engine.replication.interface import METADATA_FORMAT_LEVEL
-from engine.rpc.faults import Reason, fault_from_status
+from engine.rpc.faults import fault_from_status
 from engine.storage import account_texts
 from engine.storage.views import text_index, transfer_search
 from engine.storage.views.views import Views
@@ -46,12 +46,13 @@ ONE: Final = Layout(1, (("h", 0), ("stays", 0), ("a", 0), ("b", 0)))
 THREE: Final = Layout(3, (("h", 2), ("stays", 0), ("a", 0), ("b", 1)))
 NAMES: Final = ("h", "stays", "a", "b")
 VALUES: Final = {"order": ("1", "2", "1=2", ""), "shop": ("Zoë", "zoë"), "1": ("2",)}
-FILTERS: Final = [
+PAIR_FILTERS: Final = [
     dict(pairs)
     for count in (1, 2)
     for pairs in combinations([(key, value) for key, values in VALUES.items() for value in values[:3]], count)
     if len(dict(pairs)) == count
-][::2] + [{"order": ""}, {"order": "1", "shop": "Zoë", "1": "2"}, {"order": "unused"}]
+]
+FILTERS: Final = [*PAIR_FILTERS[::2], {"order": ""}, {"order": "1", "shop": "Zoë", "1": "2"}, {"order": "unused"}]
 LINKED: Final = ["TRANSFER_FLAG_LINKED"]
 
 
@@ -188,7 +189,9 @@ def test_pairs_with_the_same_hash_are_told_apart(monkeypatch: pytest.MonkeyPatch
         await post(caller, payment("q", "a", "h", metadata={"x": "2"}))
         request = ListTransfersRequest(metadata={"x": "1"}).SerializeToString()
         node = caller.cluster.nodes[0].address  # A router would hide a wrong result.
-        data = await caller.cluster.wire.call("clients", node, f"{POSTING_METHOD_PREFIX}ListTransfers", request, 5.0, ())
+        data = await caller.cluster.wire.call(
+            "clients", node, f"{POSTING_METHOD_PREFIX}ListTransfers", request, 5.0, ()
+        )
         assert [name_of(stored.transfer.id) for stored in ListTransfersResponse.FromString(data).transfers] == ["p"]
 
     lived(ONE, "", check)
@@ -304,7 +307,9 @@ def test_metadata_is_refused_until_every_replica_of_the_groups_is_upgraded(outda
             await update(caller, "u", local[0], 1, description="new"),
         ]
         assert all("replica old is not known to support metadata" in refusal for refusal in refusals), refusals
-        assert not any(node.replica and node.replica.machine.book.open_transaction_count for node in caller.cluster.nodes)
+        assert not any(
+            node.replica and node.replica.machine.book.open_transaction_count for node in caller.cluster.nodes
+        )
         mixed = await post(caller, payment("r", *local, metadata=pairs), payment("s", *local, description="text"))
         assert ["replica old" in result for result in mixed] == [True, False]
         log.format_level = METADATA_FORMAT_LEVEL

@@ -1,15 +1,19 @@
 """Tests that descriptions and references sent from Python are returned unchanged on every posting path."""
 
 import asyncio
+import json
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from itertools import islice
 from typing import Final, Literal
 from unicodedata import normalize
 
 import pytest
 
-from postingengine import Account, AsyncClient, Client, Event, Kind, Transfer, new_id
+from apps.relay.envelope import encode_envelope, get_metadata_fields
+from postingengine import Account, AsyncClient, Client, Event, Kind, Limits, Transfer, new_id
 from postingengine.testing import Engine
 from postingengine.texts import described, reference_of
 from postingengine.transfers import pack_transfer
@@ -124,3 +128,34 @@ def test_what_is_no_text_of_one_line_is_refused_before_it_is_sent(texts: dict[st
 def test_the_bytes_that_stand_for_a_text_are_for_ever() -> None:
     assert reference_of("invoice 17").hex() == "9a35b5ec407689ea97650c79cfa6e404"
     assert described(bytes(16), "rent").hex() == "e2d7e9d2844781ea9f7b07d8662f8e7b"
+
+
+def test_metadata_comes_back_in_reads_searches_and_events(client: Client) -> None:
+    alice, shop = new_id(), new_id()
+    owner, order = {"owner": str(alice)}, {"order": str(alice), "note": LONG}
+    created = client.create_account(Account(alice, 1, description="old", metadata=owner))
+    client.create_account(Account(shop, 1))
+    paid = client.post(alice, shop, 5, ledger=1, reference="invoice 3", description="rent", metadata=order)
+    hold = client.reserve(alice, shop, 3, ledger=1, metadata=order | {"step": "hold"})
+    client.commit(hold.id, alice, shop, ledger=1)
+    client.reverse(paid.id, metadata={"step": "refund"})
+    expected = [order, order | {"step": "hold"}, {}, {"step": "refund"}]
+    assert [stored.transfer.metadata for stored in client.find_transfers(account=shop)] == expected
+    assert [entry.metadata for entry in client.statement(shop)] == [order, {}, {"step": "refund"}]
+    first, _ = client.find_transfers(metadata={"order": str(alice)}, page_transfers=1)
+    assert (first.transfer.reference.text, first.transfer.description) == ("invoice 3", "rent")  # type: ignore[union-attr]
+    assert client.post_transfer(first.transfer).replayed
+    (state,) = client.find_accounts(metadata=owner)
+    client.update_account(state.changed(metadata=state.metadata | {"tier": "gold"}, debit_limits=Limits(900)))
+    client.update_account(client.account(alice).changed(description="", metadata={}))
+    assert not list(client.find_accounts(metadata=owner))
+    with closing(client.events(created.timestamp, accounts=[alice])) as stream:
+        events = list(islice(stream, 7))
+    assert [event.metadata for event in events] == [owner, *expected, owner | {"tier": "gold"}, {}]
+    assert events[5].description == "payment-max 9.00"
+    assert [get_metadata_fields(event) for event in (events[3], *events[5:])] == [
+        {},
+        {"metadata": owner | {"tier": "gold"}},
+        {"metadata": {}, "new_description": ""},
+    ]
+    assert json.loads(encode_envelope(events[1], "cluster"))["data"]["metadata"] == order

@@ -29,6 +29,7 @@ def unserved_file(folder: Path, text: str) -> str:
 def test_no_export_has_a_formula_under_any_separator(text: str, tmp_path: Path) -> None:
     ledger = Ledger(ledger=1, code=text, scale=2)
     entry = Entry(transfer_id=b"t" * 16, counter_account=b"c" * 16, reference_text=text, description=text)
+    entry.metadata.update({text: text, "note": text})
     report = SimpleNamespace(
         date="2026-01-05", known_at="2026-01-05", duplicates=0, lines=[TrialBalanceLine(ledger, 1, *[0] * 5)]
     )

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import csv
+import json
 import re
 import threading
 import time
@@ -9,6 +11,7 @@ from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
+from urllib.parse import urlencode
 
 import grpc
 import pytest
@@ -139,6 +142,38 @@ async def test_one_box_finds_an_id_a_reference_and_an_account(tmp_path: Path) ->
         assert (await browser.get(f"/find?q={'x' * 65}")).status == 400
         assert (await browser.get("/transfer/99")).status == 404
         assert (await browser.get("/account/99")).status == 404
+
+
+async def test_metadata_is_shown_as_text_and_is_searchable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = two_groups(tmp_path)
+    write_cluster(config, tmp_path)
+    async with running(config) as cluster, console(tmp_path) as browser:
+        (payer,), (shop,) = cluster.accounts(0), cluster.accounts(1)
+        await cluster.node.make_accounts(payer)
+        await cluster.node.make_accounts(shop, metadata={"order": "17"})
+        note = '"><script>a & b=c ' + "x" * 70
+        payments = [cluster.pay(payer, shop, 5, metadata={"order": "17", "<b>": value}) for value in (note, "")]
+        assert await cluster.post(*payments) == [1, 1]
+        first, second = (id_text(payment.id) for payment in payments)
+
+        async def find(query: str) -> list[bool]:
+            page = (await browser.get(f"/find?{query}")).text
+            return [f"/transfer/{first}" in page, f"/transfer/{second}" in page, "Accounts with this metadata" in page]
+
+        for path in (f"/transfer/{first}", f"/account/{id_text(payer)}", "/find?q=order%3D17"):
+            page = (await browser.get(path)).text
+            assert "<bdi>&lt;b&gt;</bdi>=<bdi>&#34;&gt;&lt;script&gt;a &amp; b=c" in page
+            assert "<script>a" not in page
+        link = re.findall(r'find\?(pair=[^"]*script[^"]*)"', page)[0]
+        assert await find(link) == [True, False, False]
+        assert await find("q=order%3D17") == [True, True, True]
+        assert await find(urlencode({"q": "order=17 & <b>="})) == [False, True, False]
+        assert await find("q=order%3D18") == [False, False, False]
+        assert (await browser.get("/find?pair=order")).status == 400
+        header, row, _ = csv.reader((await browser.get(f"/account/{id_text(shop)}/statement.csv")).text.splitlines())
+        assert (header[-1], json.loads(row[-1])) == ("metadata", payments[0].metadata)
+        monkeypatch.setattr(queries, "SEARCH_RESULTS_MAX", 1)
+        assert "More transfers or accounts may have" in (await browser.get("/find?q=order%3D17")).text
 
 
 async def test_the_other_side_goes_by_its_description(tmp_path: Path) -> None:

@@ -102,6 +102,25 @@ def test_a_new_folder_has_ledgers_and_accounts_by_name_and_an_older_one_keeps_it
     assert not {"name", "scale", "credit_day_max"} & rows(tmp_path / "older", "accounts")[0].keys()
 
 
+def test_a_new_folder_has_metadata_and_new_descriptions(posting_engine: Engine, client: Client, tmp_path: Path) -> None:
+    alice, shop = new_id(), new_id()
+    client.create_accounts([Account(alice, 1, metadata={"tier": "silver"}), Account(shop, 1)])
+    for metadata in ({"order": "17", "shop": "Zoë"}, {}):
+        client.post(alice, shop, 1, ledger=1, metadata=metadata)
+    client.update_account(client.account(alice).changed(description="new"))
+    client.update_account(client.account(alice).changed(metadata={}))
+    (tmp_path / "older").mkdir()
+    (tmp_path / "older" / parquet.STATE_FILE_NAME).write_text("{}")
+    for folder in ("new", "older"):
+        relay_once(posting_engine, tmp_path / folder)
+    transfers = [row["metadata"] for row in rows(tmp_path / "new", "transfers") if row["debit_account"] == alice]
+    assert transfers == [[("order", "17"), ("shop", "Zoë")], None]
+    accounts = [row for row in rows(tmp_path / "new", "accounts") if row["account"] == alice]
+    changes = [(row["metadata"], row["new_description"]) for row in accounts]
+    assert changes == [([("tier", "silver")], None), (None, "new"), ([], None)]
+    assert not {"metadata", "new_description"} & rows(tmp_path / "older", "accounts")[0].keys()
+
+
 class Killed(BaseException):
     """Ends a relay at once."""
 

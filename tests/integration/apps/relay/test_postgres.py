@@ -254,6 +254,29 @@ def test_texts_have_columns_of_their_own(posting_engine: Engine, database: Postg
     assert found == [("customer 7", "Zoë", 4)]
 
 
+def test_metadata_is_searchable_and_follows_account_updates(posting_engine: Engine, database: PostgresServer) -> None:
+    client, alice, shop = posting_engine.client(), new_id(), new_id()
+    pairs = {"order": str(alice), "note'); --": 'a "quote", a \\ and 💶'}
+    client.create_accounts([Account(one, 1, description="old", metadata={"tier": "silver"}) for one in (alice, shop)])
+    paid, refused = (client.post(alice, shop, 1, ledger=ledger, metadata=pairs).id.uuid for ledger in (1, 2))
+    relay_once(posting_engine, database.url, "--schema", "pairs", "--refusals")
+    client.update_account(client.account(alice).changed(description="new", debit_limits=Limits(5)))
+    client.update_account(client.account(shop).changed(metadata={}))
+    relay_once(posting_engine, database.url, "--schema", "pairs", "--refusals")
+    for table, id in (("transfers", paid), ("refusals", refused)):
+        query = f"""SELECT id, metadata FROM pairs.{table} WHERE metadata @> '{{"order": "{alice}"}}'"""
+        assert database.rows(query) == [(id, pairs)]
+    texts = f"SELECT description, metadata FROM pairs.accounts WHERE id IN ('{alice}', '{shop}') ORDER BY description"
+    assert database.rows(texts) == [("new", {"tier": "silver"}), ("old", None)]
+    assert compared(posting_engine, database.url, "pairs")[1] == ExitCode.OK
+    with database.connect() as connection:
+        connection.execute(f"UPDATE pairs.accounts SET metadata = NULL WHERE id = '{alice}'")
+        connection.execute(f"UPDATE pairs.accounts SET description = 'other' WHERE id = '{shop}'")
+        connection.execute(f"UPDATE pairs.transfers SET metadata = NULL WHERE id = '{paid}'")
+    found, _ = compared(posting_engine, database.url, "pairs")
+    assert (found["different"], found["different_rows"]) == (2, 1)
+
+
 def test_accounts_have_their_names(posting_engine: Engine, database: PostgresServer) -> None:
     client, (alice, shop) = posting_engine.client(), (new_id(), new_id())
     client.create_accounts([Account(alice, 1, name="alice"), Account(shop, 1)])
@@ -312,7 +335,7 @@ def test_a_database_of_any_encoding_will_do_where_it_has_the_letters(
     client.create_accounts([Account(alice, 1), Account(shop, 1)])
     url = database_in(database, "SQL_ASCII")
     for text in ("Zoë", "rent 💶"):
-        client.post(alice, shop, 1, ledger=1, description=text)
+        client.post(alice, shop, 1, ledger=1, description=text, metadata={"note": text})
         relay_once(posting_engine, url)
     with psycopg.connect(url, client_encoding="UTF8") as connection:
         told = "SELECT description FROM posting_engine.transfers WHERE debit_account = %s ORDER BY position"

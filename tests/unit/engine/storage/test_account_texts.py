@@ -65,7 +65,11 @@ def apply_history(machine: StateMachine) -> None:
     ]
     payment = {"debit_account": A, "credit_account": B, "ledger": 1, "amount": uint128(1), "kind": 1}
     transfers = [Transfer(id=number_id(20 + n), metadata={"n": str(n % 2)}, **payment) for n in range(6)]  # type: ignore[arg-type]
-    batches = accounts_to_rows(accounts, texts, {}), updates_to_rows(updates, {}, texts), transfers_to_rows(transfers, texts)
+    batches = (
+        accounts_to_rows(accounts, texts, {}),
+        updates_to_rows(updates, {}, texts),
+        transfers_to_rows(transfers, texts),
+    )
     records = [record_of(rows.view(RECORD_DTYPE).reshape(-1), GENESIS_NS) for rows, _ in batches]
     apply_all(machine, [settings_record(), texts_record(texts.items()), records[0]])
     machine.save()
@@ -125,4 +129,7 @@ def test_verify_finds_a_missing_entry(tmp_path: Path, prefix: bytes) -> None:
 def test_the_stored_form_of_metadata_never_changes() -> None:
     value = encode_metadata_text(TextKind.METADATA, bytes(range(16)), "rent", {"b": "2", "a": "="})
     assert value == b"\x04" + bytes(range(16)) + b"rent\0a==\0b=2"
-    assert encode_texts([(compute_metadata_key(value), value)]) == bytes.fromhex("dece84e28d658c668d68fcdf8aa72d9a1d00") + value
+    assert (
+        encode_texts([(compute_metadata_key(value), value)])
+        == bytes.fromhex("dece84e28d658c668d68fcdf8aa72d9a1d00") + value
+    )
