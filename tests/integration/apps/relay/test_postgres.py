@@ -464,8 +464,8 @@ def test_what_accounts_have_for_ever_is_compared(posting_engine: Engine, databas
         connection.execute(f"UPDATE made.accounts SET {changes} WHERE id = '{account}'")
     found, _ = compared(posting_engine, database.url, "made")
     what = [one["what"] for one in found["row_differences"]]
-    assert what == ["reference", "reference text", "description", "created at"]
-    assert [(one["copy"], one["engine"]) for one in found["differences"]] == [("FROZEN", "none")]
+    assert what == ["reference", "reference text", "created at"]
+    assert [(one["copy"], one["engine"]) for one in found["differences"]] == [("FROZEN", "none"), ("x", "Zoe's")]
 
 
 def test_a_copy_of_another_history_is_not_compared(posting_engine: Engine, database: PostgresServer) -> None:
