@@ -35,6 +35,7 @@ nav:
       - concepts/accounts.md
       - concepts/transfers.md
       - concepts/idempotency.md
+      - concepts/metadata.md
       - concepts/time.md
       - concepts/totals.md
       - concepts/limits.md
