@@ -1,14 +1,13 @@
 """Keeps metadata out of a group's log while one of its replicas would stop at it (`engine.core.texts`)."""
 
-import numpy as np
+from typing import Any
 
-from engine.core.records import REFERENCE, copy_word_pairs
-from engine.core.texts import FIRST_METADATA_KIND
+from engine.config import LimitsConfig
 from engine.replication.interface import METADATA_FORMAT_LEVEL, LogStatus, ReplicatedLog
-from engine.rpc.batch import Batch
-from engine.rpc.checks import spread_over_chains
-from engine.rpc.faults import CallFailed, Fault, Reason, refused, with_item_index
+from engine.rpc.faults import CallFailed, Fault, Reason, refused
 from engine.rpc.texts import Texts, has_metadata
+from engine.service.writing.batcher import Batcher
+from engine.service.writing.submission import SingleSubmission
 
 
 def require_metadata_support(log: ReplicatedLog, texts: Texts) -> None:
@@ -17,19 +16,19 @@ def require_metadata_support(log: ReplicatedLog, texts: Texts) -> None:
         raise CallFailed(fault)
 
 
-def add_metadata_faults(log: ReplicatedLog, batch: Batch, faults: list[Fault]) -> list[Fault]:
-    """Return `faults` plus a fault for each transfer and chain with metadata that a replica could not apply.
+class MetadataCheckingBatcher(Batcher):
+    """A batcher that also checks single transfers, which bypass the check in `Replica.post`."""
 
-    The other transfers of the batch are posted, because they may belong to other callers.
-    """
-    if not has_metadata(batch.texts) or (fault := _find_upgrade_fault(log.status())) is None:
-        return faults
-    keys = {key for key, value in batch.texts.items() if value[0] >= FIRST_METADATA_KIND}
-    references = copy_word_pairs(batch.words, REFERENCE).view("V16").reshape(-1).tolist()
-    is_refused = spread_over_chains(batch.words, np.array([reference in keys for reference in references]))
-    faults_by_item = {item: with_item_index(fault, item) for item in np.flatnonzero(is_refused).tolist()}
-    faults_by_item |= {earlier_fault.item or 0: earlier_fault for earlier_fault in faults}
-    return [faults_by_item[item] for item in sorted(faults_by_item)]
+    def __init__(self, log: ReplicatedLog, limits: LimitsConfig, **options: Any) -> None:
+        """Take the arguments of `Batcher`."""
+        super().__init__(log, limits, **options)
+        self._replicated_log = log
+
+    def post_single(self, submission: SingleSubmission, texts: Texts) -> None:
+        """Post a single transfer. Raises `CallFailed` if it is not admitted."""
+        if texts:
+            require_metadata_support(self._replicated_log, texts)
+        super().post_single(submission, texts)
 
 
 def _find_upgrade_fault(status: LogStatus) -> Fault | None:

@@ -24,7 +24,7 @@ from engine.rpc.texts import NO_TEXTS, Texts, select_referenced_texts
 from engine.service.background_tasks import start_shared_task
 from engine.service.health_monitors import ClockMonitor, QuorumMonitor
 from engine.service.hot_accounts.statistics import HotAccountStatistics
-from engine.service.metadata_gate import require_metadata_support
+from engine.service.metadata_gate import MetadataCheckingBatcher, require_metadata_support
 from engine.service.recall.recalls import Recalls
 from engine.service.recovery.outbox import DeadlockDetector
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
@@ -107,7 +107,7 @@ class Replica:
         members = self.members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
         self._quorum_monitor = QuorumMonitor(log, place.group, members.peers, self._loop.time)
         self.started_s = self._loop.time()
-        self.batcher = Batcher(
+        self.batcher: Batcher = MetadataCheckingBatcher(
             log,
             replace(place.config.limits, store_map_bytes_max=machine.store.map_bytes_max),
             clock_ns=self.clock.stamp_ns,

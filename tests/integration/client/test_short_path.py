@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 
 from engine import short_path
+from engine.replication.interface import ReplicaStatus, Role
+from engine.replication.single_replica_log import SingleReplicaLog
 from engine.service.writing.batcher import Batcher
 from engine.storage.state_machine import StateMachine
-from postingengine import Account, AccountFlag, AsyncClient, Limits, Outcome, new_id
-from tests.support.running_cluster import GROUPS, routing, two_groups
+from postingengine import Account, AccountFlag, AsyncClient, Fault, Limits, Outcome, new_id
+from tests.support.running_cluster import GROUPS, routing, running, two_groups
 from tests.support.running_node import running_node
 from tests.support.secure_cluster import secured, shop
 
@@ -61,6 +63,23 @@ async def test_card_payments_get_the_same_results_on_every_path(
         assert min(short_steps["post_single"], short_steps["finish_apply_single"]) > 0
     elif path == "general":
         assert not short_steps
+
+
+async def test_a_single_post_with_metadata_is_refused_while_a_replica_is_outdated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    status, peers = SingleReplicaLog.status, (ReplicaStatus("old", Role.FOLLOWER, 0, 0.0),)
+    config = two_groups(tmp_path)
+    with short_path.using(short_path.ALWAYS):
+        async with running(config) as cluster, AsyncClient(config.routers[0].grpc, timeout_s=WAIT_S_MAX) as client:
+            bank, card = cluster.accounts(0, 2)
+            await client.create_accounts([Account(bank, 1), Account(card, 1)])
+            for _ in range(20):  # The client opens its stream for single posts in the background.
+                assert (await client.post(bank, card, 1, ledger=1, metadata={"order": "17"})).posted
+            monkeypatch.setattr(SingleReplicaLog, "status", lambda log: status(log)._replace(peers=peers))
+            with pytest.raises(Fault, match="replica old is not known to support metadata") as refused:
+                await client.post(bank, card, 1, ledger=1, metadata={"order": "18"})
+            assert not refused.value.outcome_unknown
 
 
 async def pay_by_card(client: AsyncClient, bank: bytes, card: bytes) -> None:
