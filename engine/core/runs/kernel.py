@@ -24,6 +24,7 @@ from engine.core.kernel.arrays import (
     ACCOUNT_NOT_FOUND,
     FIRST_POSITION,
     FIRST_TIMESTAMP,
+    FREE_TRANSACTION_COUNT,
     GROUP,
     I64_NUMBER,
     INCONSISTENT,
@@ -64,7 +65,6 @@ from engine.core.kernel.tables import (
     find_hashed,
     hash_id_at,
     prefetch_matching_row,
-    prefetch_next_entry,
     prefetch_row,
     prefetch_slot,
 )
@@ -96,8 +96,11 @@ from engine.core.runs.request import (
 
 Mask = npt.NDArray[np.bool_]
 
-_LOOKUP_BLOCK_ROWS: Final = np.int64(64)
-"""The number of transfers whose table rows are prefetched together, so that their cache misses overlap."""
+_STAGE_ROWS: Final = np.int64(6)
+"""The number of transfers by which each stage of prefetching runs ahead of the next stage.
+
+The prefetches are spread over the loop, because a processor drops most prefetches of a large burst.
+"""
 _ONE_LEG: Final = np.uint64(1 << 32)
 _COORDINATOR_SHIFT: Final = np.uint64(48)
 
@@ -128,6 +131,8 @@ def _skip_known_ids(tables: LedgerTables, work: WorkArrays, row_count: I64, is_s
     batch, slots, mask = work.batch, work.id_slots, np.uint64(len(work.id_slots) - 1)
     for record_index in range(row_count):
         work.hashes[record_index] = hash_id_at(tables, batch, record_index, ID)
+    for record_index in range(row_count):
+        prefetch_slot(slots, work.hashes[min(record_index + 2 * _STAGE_ROWS, row_count - 1)])
         slot, is_repeated = work.hashes[record_index] & mask, False
         while slots[slot] != 0 and not is_repeated:
             earlier_index = np.int64(slots[slot]) - 1
@@ -142,18 +147,25 @@ def _skip_known_ids(tables: LedgerTables, work: WorkArrays, row_count: I64, is_s
 
 
 @helper
-def _prefetch_accounts(tables: LedgerTables, work: WorkArrays, start: I64, end: I64, is_coordinator: bool) -> None:
-    """Prefetch the table rows and slots that this group's side of the transfers start..end-1 will use."""
-    word = CREDIT if is_coordinator else DEBIT
-    for record_index in range(start, end):
-        prefetch_slot(tables.account_slots, hash_id_at(tables, work.batch, record_index, word))
-        if not is_coordinator:
-            prefetch_slot(tables.transaction_slots, work.hashes[record_index])
-    for record_index in range(start, end):
-        account_hash = hash_id_at(tables, work.batch, record_index, word)
-        account_row = prefetch_matching_row(tables.account_slots, tables.accounts, account_hash)
-        if account_row >= 0 and not is_coordinator:
-            prefetch(tables.in_doubt, account_row, 0)
+def _prefetch_slots(tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool) -> None:
+    """Prefetch the hash table slots that this group's side of a transfer will use."""
+    prefetch_slot(
+        tables.account_slots, hash_id_at(tables, work.batch, record_index, CREDIT if is_coordinator else DEBIT)
+    )
+    if not is_coordinator:
+        prefetch_slot(tables.transaction_slots, work.hashes[record_index])
+
+
+@helper
+def _prefetch_rows(tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool) -> None:
+    """Prefetch the table rows that this group's side of a transfer will use, after its slots have been prefetched."""
+    account_hash = hash_id_at(tables, work.batch, record_index, CREDIT if is_coordinator else DEBIT)
+    account_row = prefetch_matching_row(tables.account_slots, tables.accounts, account_hash)
+    if account_row >= 0 and not is_coordinator:
+        prefetch(tables.in_doubt, account_row, 0)
+        free_index = np.int64(tables.counters[FREE_TRANSACTION_COUNT]) - _STAGE_ROWS
+        if free_index >= 0:
+            prefetch_row(tables.transactions, np.int64(tables.free_transactions[free_index]))
 
 
 @helper
@@ -208,11 +220,13 @@ def apply_runs(
         step_entry[0, STEP_TIME], step_entry[0, STEP_META] = time_ns, _ONE_LEG
         step_entry[0, STEP_ROWS] = credit_group << _COORDINATOR_SHIFT
         start, end, transit_row, transit_ledger = end, end + count, ACCOUNT_NOT_FOUND, ZERO
-        for record_index in range(start, end):
-            if (record_index - start) % _LOOKUP_BLOCK_ROWS == 0:
-                _prefetch_accounts(
-                    tables, work, record_index, min(record_index + _LOOKUP_BLOCK_ROWS, end), is_coordinator
-                )
+        for record_index in range(start - 2 * _STAGE_ROWS, end):
+            if record_index + 2 * _STAGE_ROWS < end:
+                _prefetch_slots(tables, work, record_index + 2 * _STAGE_ROWS, is_coordinator)
+            if start <= record_index + _STAGE_ROWS < end:
+                _prefetch_rows(tables, work, record_index + _STAGE_ROWS, is_coordinator)
+            if record_index < start:
+                continue
             ledger = work.batch[record_index, LEDGER] & MASK_32
             if transit_row < 0 or ledger != transit_ledger:
                 other_group = debit_group if is_coordinator else credit_group
@@ -231,23 +245,25 @@ def apply_runs(
 
 
 @helper
-def _find_transactions(tables: LedgerTables, work: WorkArrays, start: I64, end: I64) -> None:
-    """Look up the open transactions of rows start..end-1 into `work.stored_indices`, and prefetch their accounts."""
-    batch, slots = work.batch, tables.transaction_slots
-    for record_index in range(start, end):
-        work.hashes[record_index] = hash_id_at(tables, batch, record_index, ID)
-        prefetch_slot(slots, work.hashes[record_index])
-    for record_index in range(start, end):
-        prefetch_matching_row(slots, tables.transactions, work.hashes[record_index])
-        prefetch_next_entry(slots, tables.transactions, work.hashes[record_index])
-    for record_index in range(start, end):
-        transaction_row = work.stored_indices[record_index] = find_hashed(
-            slots, tables.transactions, work.hashes[record_index], batch[record_index, ID], batch[record_index, ID + 1]
-        )
-        if transaction_row >= 0 and was_prepared_by_run(tables, transaction_row):
-            debit = np.int64(tables.transactions[transaction_row, ACCOUNTS] & MASK_32)
-            prefetch_row(tables.accounts, debit)
-            prefetch(tables.in_doubt, debit, 0)
+def _prefetch_transactions(tables: LedgerTables, id_hash: U64) -> None:
+    """Prefetch the open transactions from a hash's slot to the next empty slot, because closing one reads them."""
+    slots = tables.transaction_slots
+    slot = id_hash & np.uint64(len(slots) - 1)
+    while slots[slot] != ZERO:
+        prefetch_row(tables.transactions, np.int64((slots[slot] & MASK_32) - ONE))
+        slot = (slot + ONE) & np.uint64(len(slots) - 1)
+
+
+@helper
+def _find_transaction(tables: LedgerTables, work: WorkArrays, record_index: I64) -> None:
+    """Look up a row's open transaction into `work.stored_indices`, and prefetch its account."""
+    low, high = work.batch[record_index, ID], work.batch[record_index, ID + 1]
+    transaction_row = find_hashed(tables.transaction_slots, tables.transactions, work.hashes[record_index], low, high)
+    work.stored_indices[record_index] = transaction_row
+    if transaction_row >= 0 and was_prepared_by_run(tables, transaction_row):
+        debit = np.int64(tables.transactions[transaction_row, ACCOUNTS] & MASK_32)
+        prefetch_row(tables.accounts, debit)
+        prefetch(tables.in_doubt, debit, 0)
 
 
 @helper
@@ -298,9 +314,17 @@ def apply_settlements(
         count, coordinator = read_settlement(settlements, index)
         first_word, second_word = build_run_words(STEP_COMMIT, tables.counters[GROUP], coordinator)
         start, end = end, end + count
-        for record_index in range(start, end):
-            if (record_index - start) % _LOOKUP_BLOCK_ROWS == 0:
-                _find_transactions(tables, work, record_index, min(record_index + _LOOKUP_BLOCK_ROWS, end))
+        for record_index in range(start - 3 * _STAGE_ROWS, end):
+            later_index = record_index + 3 * _STAGE_ROWS
+            if later_index < end:
+                work.hashes[later_index] = hash_id_at(tables, work.batch, later_index, ID)
+                prefetch_slot(tables.transaction_slots, work.hashes[later_index])
+            if start <= record_index + 2 * _STAGE_ROWS < end:
+                _prefetch_transactions(tables, work.hashes[record_index + 2 * _STAGE_ROWS])
+            if start <= record_index + _STAGE_ROWS < end:
+                _find_transaction(tables, work, record_index + _STAGE_ROWS)
+            if record_index < start:
+                continue
             # The lookup is still valid, because no other row of this settlement can close the same transaction.
             transaction_row, offset = work.stored_indices[record_index], np.uint64(record_index - start)
             is_open = transaction_row >= 0 and _is_named_by(tables, transaction_row, settlements, index, offset)

@@ -14,6 +14,7 @@ from engine.core.cross_group.step_record import Sides
 from engine.core.jit import helper
 from engine.core.kernel.arrays import I64_TYPE, U64_NUMBER, U64_TYPE, WORDS_TYPE
 from engine.core.kernel.constants import STEP_RESERVE
+from engine.core.kernel.tables import prefetch_row
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
 from engine.core.records import LAST_WORD, RECORD_WORDS, Words
 from engine.core.runs.jit import READ_ONLY_WORDS_TYPE, entry
@@ -49,6 +50,7 @@ _PHASES_TYPE: Final = types.Array(types.uint8, 1, "C")
 _SIDES_TYPE: Final = types.Array(types.uint16, 2, "C", readonly=True)
 _MASK_32: Final = np.uint64(0xFFFF_FFFF)
 _SHIFT_32: Final = np.uint64(32)
+_PREFETCH_DISTANCE: Final = 10
 
 
 @entry((READ_ONLY_WORDS_TYPE, _SIDES_TYPE, _PHASES_TYPE))
@@ -124,6 +126,7 @@ def pack_runs(
     """
     run = np.int64(-1)
     for index in range(len(rows)):
+        prefetch_row(transfers, rows[min(index + _PREFETCH_DISTANCE, len(rows) - 1)])
         row = rows[index]
         for word in range(RECORD_WORDS):
             packed_rows[index, word] = transfers[row, word]
