@@ -17,7 +17,8 @@ import numpy.typing as npt
 
 from engine.core.direct_calls import skip_type_checks
 from engine.core.kernel.u128 import ONE
-from engine.storage.jit import SHIFT_32, entry
+from engine.core.prefetch import prefetch
+from engine.storage.jit import SHIFT_32, entry, helper
 
 KEYS_PER_BLOCK: Final = 16
 FIRST_SEGMENT_KEYS: Final = 1 << 22
@@ -32,8 +33,8 @@ _BITS_PER_WORD_INDEX: Final = np.uint64(6)
 _BIT_MASK: Final = np.uint64(63)
 _DISCARDED_LOW_BITS: Final = np.uint64(16)
 _ZERO: Final = np.uint64(0)
-_IMPROBABLE_WORD: Final = np.uint64(0x5DEECE66D1CE4E5B)
-_PRELOAD_KEYS: Final = 32
+_PREFETCH_DISTANCE: Final = 24
+"""Number of keys that a loop looks ahead to prefetch their blocks into the CPU cache."""
 _WORD_BYTES: Final = 8
 _HUGE_PAGE_BYTES: Final = 2 << 20
 
@@ -48,45 +49,44 @@ _SEGMENT_TYPE: Final = "u8[:, ::1]"
 _KEYS_TYPE: Final = "u8[::1]"
 
 
+@helper
+def _find_block(segment: npt.NDArray[np.uint64], key: np.uint64) -> np.uint64:
+    return ((key >> SHIFT_32) * np.uint64(len(segment))) >> SHIFT_32
+
+
+@helper
+def _prefetch_later_block(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], index: int) -> None:
+    if index + _PREFETCH_DISTANCE < len(keys):
+        prefetch(segment, np.int64(_find_block(segment, keys[index + _PREFETCH_DISTANCE])), 0)
+
+
+@helper
+def _select_bit(key: np.uint64, word: int) -> np.uint64:
+    """Return the bit that a key sets in one word of its block."""
+    return ONE << (
+        (key * _MIX_MULTIPLIER) >> (_DISCARDED_LOW_BITS + np.uint64(word) * _BITS_PER_WORD_INDEX) & _BIT_MASK
+    )
+
+
 @entry(f"void({_SEGMENT_TYPE}, {_KEYS_TYPE})")
 def _insert(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64]) -> None:
-    blocks = np.uint64(len(segment))
-    preloaded_bits = _ZERO
-    for start in range(0, len(keys), _PRELOAD_KEYS):
-        end = min(start + _PRELOAD_KEYS, len(keys))
-        for index in range(start, end):  # Preload the cache lines, as `_probe` does.
-            preloaded_bits |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
-        for index in range(start, end):
-            key = keys[index]
-            block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
-            bits = (key * _MIX_MULTIPLIER) >> _DISCARDED_LOW_BITS
-            for word in range(_WORDS_PER_BLOCK):
-                segment[block, word] |= ONE << (bits & _BIT_MASK)
-                bits >>= _BITS_PER_WORD_INDEX
-    if preloaded_bits == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads. An extra bit is harmless.
-        segment[0, 0] |= ONE
+    for index in range(len(keys)):
+        _prefetch_later_block(segment, keys, index)
+        key = keys[index]
+        block = _find_block(segment, key)
+        for word in range(_WORDS_PER_BLOCK):
+            segment[block, word] |= _select_bit(key, word)
 
 
 @entry(f"void({_SEGMENT_TYPE}, {_KEYS_TYPE}, b1[::1])")
 def _probe(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], may_contain: npt.NDArray[np.bool_]) -> None:
-    blocks = np.uint64(len(segment))
-    preloaded_bits = _ZERO
-    for start in range(0, len(keys), _PRELOAD_KEYS):
-        end = min(start + _PRELOAD_KEYS, len(keys))
-        # Preload the cache lines. Independent loads overlap in the processor, which halves the cost of a probe.
-        for index in range(start, end):
-            preloaded_bits |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
-        for index in range(start, end):
-            key = keys[index]
-            block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
-            bits = (key * _MIX_MULTIPLIER) >> _DISCARDED_LOW_BITS
-            missing_bits = _ZERO
-            for word in range(_WORDS_PER_BLOCK):
-                missing_bits |= ~(segment[block, word] >> (bits & _BIT_MASK)) & ONE
-                bits >>= _BITS_PER_WORD_INDEX
-            may_contain[index] |= (missing_bits == _ZERO) & (key != _ZERO)
-    if preloaded_bits == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads. A false positive is harmless.
-        may_contain[0] = True
+    for index in range(len(keys)):
+        _prefetch_later_block(segment, keys, index)
+        key = keys[index]
+        block, missing_bits = _find_block(segment, key), _ZERO
+        for word in range(_WORDS_PER_BLOCK):
+            missing_bits |= ~segment[block, word] & _select_bit(key, word)
+        may_contain[index] |= (missing_bits == _ZERO) & (key != _ZERO)
 
 
 @entry(f"i8({_SEGMENT_TYPE}, {_KEYS_TYPE}, b1[::1])")
@@ -97,28 +97,18 @@ def _probe_and_insert(
 
     Return how many keys were new.
     """
-    blocks = np.uint64(len(segment))
-    preloaded_bits, inserted_count = _ZERO, 0
-    for start in range(0, len(keys), _PRELOAD_KEYS):
-        end = min(start + _PRELOAD_KEYS, len(keys))
-        for index in range(start, end):  # Preload the cache lines, as `_probe` does.
-            preloaded_bits |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
-        for index in range(start, end):
-            key = keys[index]
-            if key == _ZERO:
-                continue
-            block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
-            bits = (key * _MIX_MULTIPLIER) >> _DISCARDED_LOW_BITS
-            missing_bits = _ZERO
-            for word in range(_WORDS_PER_BLOCK):
-                bit = ONE << (bits & _BIT_MASK)
-                missing_bits |= ~segment[block, word] & bit
-                segment[block, word] |= bit
-                bits >>= _BITS_PER_WORD_INDEX
-            inserted_count += int(missing_bits != _ZERO and not may_contain[index])
-            may_contain[index] |= missing_bits == _ZERO
-    if preloaded_bits == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads.
-        segment[0, 0] |= ONE
+    inserted_count = 0
+    for index in range(len(keys)):
+        _prefetch_later_block(segment, keys, index)
+        key = keys[index]
+        if key == _ZERO:
+            continue
+        block, missing_bits = _find_block(segment, key), _ZERO
+        for word in range(_WORDS_PER_BLOCK):
+            missing_bits |= ~segment[block, word] & _select_bit(key, word)
+            segment[block, word] |= _select_bit(key, word)
+        inserted_count += int(missing_bits != _ZERO and not may_contain[index])
+        may_contain[index] |= missing_bits == _ZERO
     return inserted_count
 
 

@@ -21,7 +21,7 @@ from numba import types
 from engine.core.cross_group.step_record import Sides
 from engine.core.kernel.constants import KIND_COMMIT, KIND_POST, KIND_REVERSE, STEP_RESERVE
 from engine.core.kernel.prepare import build_transit_id_high
-from engine.core.kernel.tables import find_hashed, prefetch_matching_id, prefetch_slot
+from engine.core.kernel.tables import find_hashed, prefetch_matching_id, prefetch_row, prefetch_slot
 from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.core.placement import hash_id
@@ -36,8 +36,8 @@ RUN_ROWS: Final = 1 << 19
 """Number of journal rows that the statement index holds in memory before it writes them to disk as one run."""
 
 _LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
-_PREFETCH_ROWS: Final = 32
-"""Number of journal rows whose accounts are prefetched together, so that their cache misses overlap."""
+_STAGE_ROWS: Final = 5
+"""Number of journal rows by which each stage of prefetching runs ahead of the next stage."""
 
 
 class Movements(NamedTuple):
@@ -109,26 +109,29 @@ def _read_side(sides: Sides, row_count: int, index: int, side: int, group: np.ui
 
 
 @helper
-def _prefetch_accounts(
+def _prefetch_ahead(
     slots: npt.NDArray[np.uint64],
     accounts: Words,
     seed: np.uint64,
     rows: Words,
     sides: Sides,
     group: np.uint64,
-    first: int,
+    index: int,
 ) -> None:
-    """Prefetch this group's accounts for the posted transfers among `_PREFETCH_ROWS` rows from row `first` on."""
-    end = min(first + _PREFETCH_ROWS, len(rows))
-    for index in range(first, end):
+    """Prefetch the accounts, the hash table slots and the row that three later iterations will need."""
+    if index + 4 * _STAGE_ROWS < len(rows):
+        prefetch_row(rows, np.int64(index + 4 * _STAGE_ROWS))
+    for stage in range(1, 3):
+        row = index + stage * _STAGE_ROWS
+        if row >= len(rows) or not _is_movement(rows[row, 15]):
+            continue
         for side in range(2):
-            if _is_movement(rows[index, 15]) and _read_side(sides, len(rows), index, side, group) == group:
-                prefetch_slot(slots, hash_id(rows[index, 2 + 2 * side], rows[index, 3 + 2 * side], seed))
-    for index in range(first, end):
-        for side in range(2):
-            if _is_movement(rows[index, 15]) and _read_side(sides, len(rows), index, side, group) == group:
-                id_hash = hash_id(rows[index, 2 + 2 * side], rows[index, 3 + 2 * side], seed)
-                prefetch_matching_id(slots, accounts, id_hash)
+            if _read_side(sides, len(rows), row, side, group) == group:
+                id_hash = hash_id(rows[row, 2 + 2 * side], rows[row, 3 + 2 * side], seed)
+                if stage == 1:
+                    prefetch_matching_id(slots, accounts, id_hash)
+                else:
+                    prefetch_slot(slots, id_hash)
 
 
 @entry(
@@ -169,8 +172,7 @@ def _collect_movements(
     """
     transit, transit_id = -1, ZERO
     for index in range(len(rows)):
-        if index % _PREFETCH_ROWS == 0:
-            _prefetch_accounts(slots, accounts, seed, rows, sides, group, index)
+        _prefetch_ahead(slots, accounts, seed, rows, sides, group, index)
         if not _is_movement(rows[index, 15]):
             continue
         debit_side = _read_side(sides, len(rows), index, 0, group)
