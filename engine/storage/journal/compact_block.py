@@ -24,15 +24,18 @@ one range, which has the start 902 and the distance 402.
 """
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
+from numba import types
 
 from engine.core.cross_group.states import Step
+from engine.core.jit import cached_jit
 from engine.core.outcomes import Outcome
-from engine.core.records import OUTCOME_SHIFT, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
+from engine.core.prefetch import prefetch
+from engine.core.records import LEDGER, OUTCOME_SHIFT, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
 from engine.storage.journal.block import (
     BLOCK_BYTES_MAX,
     HEADER_BYTES,
@@ -61,6 +64,11 @@ _CODE_KIND_FLAGS_MASK: Final = np.uint64(0xFFFF_FFFF)
 _COMMIT_STEP: Final = np.uint64(Step.COMMIT)
 _POSTED_COMMIT_BITS: Final = np.uint64(Outcome.POSTED) << OUTCOME_SHIFT | _COMMIT_STEP << STEP_SHIFT
 
+_PREFETCH_DISTANCE: Final = 12
+_ROWS_TYPE: Final = types.Array(types.uint64, 2, "C", readonly=True, aligned=False)
+_WRITABLE_ROWS_TYPE: Final = types.Array(types.uint64, 2, "C", aligned=False)
+
+Indexes: TypeAlias = npt.NDArray[np.int64]
 Positions: TypeAlias = npt.NDArray[np.uint64]
 SourceLocator: TypeAlias = Callable[[Positions], tuple[BlockLayout, memoryview]]
 """A function that takes ascending journal positions and returns the layout and bytes of the first position's block.
@@ -150,12 +158,37 @@ def encode_compact_block(
             view[header.extra_offset :],
         )
     )
-    block = decode_compact_block(memoryview(encoded))
-    restored_rows = np.empty((omitted_count, RECORD_WORDS), np.uint64)
-    restore_rows(block, block.omitted_positions(), locate_source, restored_rows)
-    if not np.array_equal(restored_rows, view_block_rows(view, header)[stored_count:]):
-        raise BlockDamaged("the block's last rows differ from the rows that they commit")
+    block, omitted_rows = decode_compact_block(memoryview(encoded)), view_block_rows(view, header)[stored_count:]
+    first_timestamp_ns = np.uint64(header.timestamp_ns + stored_count)
+    for source_rows, source_indexes, indexes in _locate_sources(block, block.omitted_positions(), locate_source):
+        if not _are_commits(source_rows, source_indexes, omitted_rows, indexes, first_timestamp_ns):
+            raise BlockDamaged("the block's last rows differ from the rows that they commit")
     return encoded
+
+
+@cached_jit(types.boolean(_ROWS_TYPE, types.int64[::1], _ROWS_TYPE, types.int64[::1], types.uint64), nogil=True)
+def _are_commits(
+    source_rows: Words, source_indexes: Indexes, rows: Words, indexes: Indexes, first_timestamp_ns: np.uint64
+) -> bool:
+    """Return whether `restore_rows` would turn the selected source rows into the selected `rows`.
+
+    `first_timestamp_ns` is the timestamp that it would give row 0.
+    """
+    differences = np.uint64(0)
+    for number in range(len(indexes)):
+        later_number = min(number + _PREFETCH_DISTANCE, len(indexes) - 1)
+        for word in (0, RECORD_WORDS // 2):
+            prefetch(source_rows, source_indexes[later_number], word)
+            prefetch(rows, indexes[later_number], word)
+        source, index = np.uint64(source_indexes[number]), np.uint64(indexes[number])
+        for word in range(TIMESTAMP_WORD):
+            differences |= source_rows[source, word] ^ rows[index, word]
+        outcome_word = source_rows[source, OUTCOME_WORD]
+        differences |= (first_timestamp_ns + index) ^ rows[index, TIMESTAMP_WORD]
+        differences |= source_rows[source, LEDGER] ^ rows[index, LEDGER]
+        differences |= (outcome_word & _CODE_KIND_FLAGS_MASK | _POSTED_COMMIT_BITS) ^ rows[index, OUTCOME_WORD]
+        differences |= np.uint64(outcome_word >> STEP_SHIFT == _COMMIT_STEP)
+    return bool(differences == 0)
 
 
 def saves_space(settled_ranges: npt.NDArray[np.uint64]) -> bool:
@@ -195,10 +228,38 @@ def build_excerpt(block: CompactBlock, positions: Positions, rows: Words) -> tup
 
 def restore_rows(block: CompactBlock, positions: Positions, locate_source: SourceLocator, output: Words) -> None:
     """Write the omitted rows at `positions`, shape (m,), to `output`, shape (m, 16). Raises `BlockDamaged`."""
-    sources, order = block.source_positions(positions), None
+    for source_rows, source_indexes, indexes in _locate_sources(block, positions, locate_source):
+        if not _restore_commits(source_rows, source_indexes, output, indexes):
+            raise BlockDamaged("the block commits a row that is itself a COMMIT")
+    output[:, TIMESTAMP_WORD] = block.omitted_timestamps(positions)
+
+
+@cached_jit(types.boolean(_ROWS_TYPE, types.int64[::1], _WRITABLE_ROWS_TYPE, types.int64[::1]), nogil=True)
+def _restore_commits(source_rows: Words, source_indexes: Indexes, rows: Words, indexes: Indexes) -> bool:
+    """Write the COMMIT rows of the selected source rows, without timestamps. Return False if a source is a COMMIT."""
+    for number in range(len(indexes)):
+        source, index = np.uint64(source_indexes[number]), np.uint64(indexes[number])
+        for word in range(OUTCOME_WORD):
+            rows[index, word] = source_rows[source, word]
+        if source_rows[source, OUTCOME_WORD] >> STEP_SHIFT == _COMMIT_STEP:
+            return False
+        rows[index, OUTCOME_WORD] = source_rows[source, OUTCOME_WORD] & _CODE_KIND_FLAGS_MASK | _POSTED_COMMIT_BITS
+    return True
+
+
+def _locate_sources(
+    block: CompactBlock, positions: Positions, locate_source: SourceLocator
+) -> Iterator[tuple[Words, Indexes, Indexes]]:
+    """Find the source rows of the omitted rows at `positions`. Raises `BlockDamaged`.
+
+    Yields the rows of each source block, the indexes of the source rows in them, and the indexes in `positions`.
+    """
+    sources = block.source_positions(positions)
     if (sources[1:] < sources[:-1]).any():
         order = sources.argsort(kind="stable")
         sources = sources[order]
+    else:
+        order = np.arange(len(sources))
     if int(sources[-1]) >= block.header.first_position:
         raise BlockDamaged(f"the block commits position {sources[-1]}, which does not precede it")
     start = 0
@@ -207,18 +268,8 @@ def restore_rows(block: CompactBlock, positions: Positions, locate_source: Sourc
         if not layout.first_position <= int(sources[start]) < layout.end_position < 1 << 63:
             raise BlockDamaged(f"the block commits position {sources[start]}, which is not stored")
         end = int(sources.searchsorted(np.uint64(layout.end_position)))
-        source_rows = _view_rows(data, layout)
-        indexes = sources[start:end].view(np.int64) - layout.first_position
-        if order is None:
-            source_rows.take(indexes, 0, output[start:end], "clip")  # The default mode would copy the rows twice.
-        else:
-            output[order[start:end]] = source_rows.take(indexes, 0)
+        yield _view_rows(data, layout), sources[start:end].view(np.int64) - layout.first_position, order[start:end]
         start = end
-    outcome_words = output[:, OUTCOME_WORD].copy()
-    if (outcome_words >> STEP_SHIFT == _COMMIT_STEP).any():
-        raise BlockDamaged("the block commits a row that is itself a COMMIT")
-    output[:, OUTCOME_WORD] = outcome_words & _CODE_KIND_FLAGS_MASK | _POSTED_COMMIT_BITS
-    output[:, TIMESTAMP_WORD] = block.omitted_timestamps(positions)
 
 
 def _convert_header(data: memoryview, row_count: int, extra_bytes: int, omitted_count: int) -> bytes:
