@@ -102,6 +102,10 @@ class LocalDriver:
         transfers = self._context.transfers
         return transfers if len(rows) == len(transfers) else transfers.take(rows, axis=0)
 
+    def copy_transfers(self, rows: RowIndexes, target: Words) -> None:
+        """Copy the batch's transfers at the indexes `rows` to `target`, shape (n, 16)."""
+        self._context.transfers.take(rows, 0, target, "clip")  # The default mode would copy the rows twice.
+
     def split_epoch(self, rows: RowIndexes) -> int:
         """Return the epoch (version) of the map of split accounts if it routed any of these transfers, and
         otherwise 0.

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from engine.core.records import Words
+from engine.core.records import RECORD_WORDS, Words
 from engine.rpc.faults import CallFailed, Logged
 from engine.rpc.responses import empty_results
 from engine.rpc.steps import StepRequestOptions
@@ -69,7 +69,9 @@ async def post_merged(
     Returns, for each part, the batch indexes of the transfers that its call must send again, or None if there are none.
     """
     calls = [(part.driver, part.rows_by_group[group]) for part in parts]
-    transfers = np.concatenate([driver.select_transfers(rows) for driver, rows in calls])
+    transfers, start = np.empty((sum(len(rows) for _, rows in calls), RECORD_WORDS), np.uint64), 0
+    for driver, rows in calls:
+        driver.copy_transfers(rows, transfers[start : (start := start + len(rows))])
     split_epoch = max(driver.split_epoch(rows) for driver, rows in calls)
     try:
         response = await parts[0].send(group, transfers, sent_as, split_epoch, deadline_s, parts[0].driver.is_tentative)
