@@ -1,8 +1,8 @@
 """Finds the field that caused a conflict, if the engine's outcome covers several fields.
 
-The engine compares one hash of the reference and the description, and it stores `keep_rest` among the flags. The
-gateway therefore reads the stored record. If that fails, for example because the caller does not have the `read` role,
-the problem keeps the field `id`.
+The engine compares one hash of the reference, the description and the metadata, and it stores `keep_rest` among the
+flags. The gateway therefore reads the stored record. If that fails, for example because the caller does not have the
+`read` role, the problem keeps the field `id`.
 """
 
 from collections.abc import Sequence
@@ -41,6 +41,8 @@ async def describe_refused_account(client: AsyncClient, sent: Account, result: R
             (stored,) = await client.accounts([result.id], timeout_s=LOOKUP_TIMEOUT_S)
             if stored is not None and stored.description != sent.description:
                 problem.field = "description"
+            elif stored is not None and stored.metadata != sent.metadata:
+                problem.field = "metadata"
             elif stored is not None and (stored.reference.text or as_id(stored.reference)) != sent.reference:
                 problem.field = "reference"
     return problem
@@ -49,4 +51,6 @@ async def describe_refused_account(client: AsyncClient, sent: Account, result: R
 def _find_differing_field(stored: Transfer, sent: Transfer, result: Result) -> str:
     if result.outcome is Outcome.ID_REUSED_WITH_DIFFERENT_FLAGS:
         return "keep_rest" if Flag.KEEP_REST in stored.flags ^ sent.flags else "flags"
+    if stored.metadata != sent.metadata:
+        return "metadata"
     return "description" if stored.description != sent.description else "reference"

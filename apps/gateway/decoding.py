@@ -113,7 +113,7 @@ def _body_too_large() -> ProblemError:
 def _explain(error: msgspec.ValidationError, input_type: type[msgspec.Struct]) -> ProblemError:
     """Convert an error of msgspec, such as "Expected `str`, got `int` - at `$.amount`", to a problem."""
     located = _LOCATED_ERROR.fullmatch(str(error))
-    message, path = (located[1], located[2] or "") if located else (str(error), "")
+    message, path = (located[1], (located[2] or "").removesuffix("[...]")) if located else (str(error), "")
     if member := _MEMBER_ERROR.fullmatch(message):
         field = f"{path}.{member[2][:QUOTED_CHARACTERS_MAX]}" if path else member[2][:QUOTED_CHARACTERS_MAX]
         if member[1] == "missing required":

@@ -14,6 +14,7 @@ from apps.gateway.schema_types import (
     Id,
     KindName,
     LedgerCode,
+    Metadata,
     Reference,
     SideName,
     Text,
@@ -61,6 +62,8 @@ class NewAccount(Input, kw_only=True):
     """Your searchable business key, such as a customer number."""
     description: Text | None = None
     """One line of free text."""
+    metadata: Metadata | None = None
+    """Your own searchable pairs of strings: 1024 bytes in all. A key has up to 40 bytes and no `=`."""
     debit_limits: LimitsInput | None = None
     """Velocity limits on money leaving the account."""
     credit_limits: LimitsInput | None = None
@@ -86,6 +89,10 @@ class NewAccountUpdate(Input, kw_only=True):
     """The account's ledger. If omitted, it is looked up, which needs the `read` role."""
     name: Text | None = None
     """The new display name."""
+    description: Text | None = None
+    """The new description."""
+    metadata: Metadata | None = None
+    """The new metadata, which replaces all current pairs. An empty object removes them."""
     debit_limits: LimitsInput | None = None
     """New velocity limits on money leaving the account."""
     credit_limits: LimitsInput | None = None
@@ -105,6 +112,8 @@ class TransferInput(Input, kw_only=True):
     """Your searchable business key, such as an invoice number."""
     description: Text | None = None
     """One line of free text."""
+    metadata: Metadata | None = None
+    """Your own searchable pairs of strings: 1024 bytes in all. A key has up to 40 bytes and no `=`."""
     effective_at: Time | None = None
     """The value date. The default is the booking time."""
     flags: list[FlagName] = []
@@ -245,6 +254,8 @@ class AccountQuery(PageQuery, kw_only=True):
     """Only accounts with this name, ignoring case and accents. `zo*` matches a prefix, and `*lee` any word."""
     reference: Reference | None = None
     """Only accounts with this reference."""
+    metadata: list[str] = []
+    """Only accounts whose metadata contains all of these pairs. Write each pair as `KEY=VALUE`."""
     code: list[Code] = []
     """Only accounts with one of these codes."""
 
@@ -269,9 +280,11 @@ class TransferQuery(PeriodQuery, kw_only=True):
     """Filters for transfers."""
 
     account: Id | None = None
-    """Only transfers of this account. One of `account`, `reference`, `code`, `from` and `to` is required."""
+    """Only transfers of this account. It is required without `reference`, `metadata`, `code`, `from` or `to`."""
     reference: Reference | None = None
     """Only transfers with this reference, and their commits, releases and reversals that have none of their own."""
+    metadata: list[str] = []
+    """Only transfers whose metadata contains all of these pairs. Write each pair as `KEY=VALUE`."""
     ledger: LedgerCode | None = None
     """Only transfers of this ledger. Send it if your `read` role is limited to some ledgers."""
     side: SideName | None = None

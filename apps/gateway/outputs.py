@@ -174,6 +174,8 @@ class Account(Struct):
     """Your business key."""
     description: str | None
     """Your free text."""
+    metadata: dict[str, str]
+    """Your pairs of strings."""
     version: Unsigned32
     """The value to send as `expected_version` in the next update."""
     created_at: Time
@@ -244,6 +246,8 @@ class Entry(Struct):
     """The transfer's business key."""
     description: str | None
     """The transfer's free text."""
+    metadata: dict[str, str]
+    """The transfer's pairs of strings."""
     original: Uuid | None
     """The hold or transfer that was committed or reversed."""
     booked_at: Time
@@ -296,6 +300,8 @@ class Transfer(Struct):
     """Your business key."""
     description: str | None
     """Your free text."""
+    metadata: dict[str, str]
+    """Your pairs of strings."""
     flags: list[str]
     """The options of the request."""
     original: Uuid | None
@@ -372,6 +378,10 @@ class Event(Struct):
     """The business key of the request."""
     description: str | None
     """The free text of the request."""
+    metadata: dict[str, str] | None
+    """The metadata of the request. Null for an `update_account` that keeps the account's metadata."""
+    new_description: str | None
+    """The description that an `update_account` sets, or null if it keeps the description."""
     original: Uuid | None
     """The hold or transfer that was committed, released or reversed."""
     caller: str | None

@@ -29,6 +29,7 @@ Code: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF)]
 Unsigned32: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF, extra_json_schema={"format": "int64"})]
 Text: TypeAlias = Annotated[str, Meta(max_length=256)]
 Reference: TypeAlias = Annotated[str, Meta(max_length=64)]
+Metadata: TypeAlias = Annotated[dict[str, str], Meta(max_length=20, examples=[{"order": "17"}])]
 
 KindName: TypeAlias = Literal["post", "reserve", "commit", "release", "reverse"]
 EventKindName: TypeAlias = Literal[

@@ -120,6 +120,17 @@ def format_reference(reference: IdBytes) -> str | None:
     return reference.text or format_optional_id(reference)
 
 
+def parse_metadata_filter(parameters: list[str]) -> dict[str, str]:
+    """Parse the `KEY=VALUE` pairs of a search."""
+    pairs: dict[str, str] = {}
+    for parameter in parameters:
+        key, separator, value = parameter.partition("=")
+        if not separator or key in pairs:
+            raise invalid_field("metadata", f"must be KEY=VALUE, with each key once; got {quote_value(parameter)}")
+        pairs[key] = value
+    return pairs
+
+
 def parse_time(text: str | None, field: str, *, is_lower_bound: bool = False) -> int:
     """Parse an RFC 3339 time into nanoseconds since 1970, or return 0 for None.
 

@@ -46,6 +46,8 @@ type Account struct {
 	ReferenceID ID
 	// Description is one line of up to 256 bytes for people to read.
 	Description string
+	// Metadata holds your own searchable pairs of strings.
+	Metadata Metadata
 }
 
 // AccountState is an account with its balances at the time of a read.
@@ -90,6 +92,52 @@ func sendAccounts(
 	ctx context.Context, service pb.PostingServiceClient, accounts []*pb.Account, attempt uint32, option grpc.CallOption,
 ) ([]*pb.AccountResult, error) {
 	response, err := service.CreateAccounts(ctx, &pb.CreateAccountsRequest{Accounts: accounts, Attempt: attempt}, option)
+	return response.GetResults(), err
+}
+
+// AccountChange is a change to an account's texts. A nil field keeps its value.
+type AccountChange struct {
+	// ID is the change's own id, which makes it safe to send again. It is required.
+	ID          ID
+	Description *string
+	// Metadata replaces all current pairs. Empty metadata removes them.
+	Metadata *Metadata
+}
+
+// UpdateAccount changes an account that GetAccount returned. It is refused if the account has changed since. A retry
+// must pass the same state.
+func (c *Client) UpdateAccount(ctx context.Context, state *AccountState, change AccountChange) (Result, error) {
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	ledger, err := c.ledgerByCode(ctx, state.Ledger)
+	e := encoder{err}
+	update := &pb.AccountUpdate{
+		Id:              e.requiredID("id", change.ID),
+		Account:         e.requiredID("account", state.ID),
+		Ledger:          ledger.Number,
+		ExpectedVersion: state.Version,
+		// Every update sets the overdraft limit and the frozen flag.
+		OverdraftLimit: e.amount("overdraft_limit", state.OverdraftLimit, ledger),
+		Frozen:         state.Flags&Frozen != 0,
+		Description:    change.Description,
+	}
+	if change.Description != nil {
+		e.text("description", *change.Description)
+	}
+	if change.Metadata != nil {
+		update.Metadata, update.ClearMetadata = e.metadata(*change.Metadata), *change.Metadata == Metadata{}
+	}
+	if e.err != nil {
+		return singleResult(change.ID, nil, e.err)
+	}
+	results, err := write(ctx, c, []*writeItem[*pb.AccountUpdate]{{id: change.ID, request: update}}, sendUpdates)
+	return singleResult(change.ID, results, err)
+}
+
+func sendUpdates(
+	ctx context.Context, service pb.PostingServiceClient, updates []*pb.AccountUpdate, attempt uint32, option grpc.CallOption,
+) ([]*pb.AccountResult, error) {
+	response, err := service.UpdateAccounts(ctx, &pb.UpdateAccountsRequest{Updates: updates, Attempt: attempt}, option)
 	return response.GetResults(), err
 }
 
@@ -156,6 +204,7 @@ func (c *Client) encodeAccount(ctx context.Context, account Account) (*pb.Accoun
 		ReferenceText:  e.text("reference_text", account.Reference),
 		Reference:      account.ReferenceID.encodeOptional(),
 		Description:    e.text("description", account.Description),
+		Metadata:       e.metadata(account.Metadata),
 	}
 	return request, e.err
 }
@@ -179,6 +228,7 @@ func (c *Client) decodeAccount(ctx context.Context, lookup *pb.AccountAnswer) (*
 			Reference:      account.GetReferenceText(),
 			ReferenceID:    decodeReferenceID(account.GetReference(), account.GetReferenceText()),
 			Description:    account.GetDescription(),
+			Metadata:       NewMetadata(account.GetMetadata()),
 		},
 		Version:         state.Version,
 		CreatedAt:       decodeTime(state.CreatedAt),

@@ -63,6 +63,11 @@ type Event struct {
 	Reference   string
 	ReferenceID ID
 	Description string
+	Metadata    Metadata
+	// ReplacesMetadata reports whether a KindUpdateAccount replaces the account's metadata with Metadata.
+	ReplacesMetadata bool
+	// NewDescription is the description that a KindUpdateAccount sets, or nil if it keeps the description.
+	NewDescription *string
 	// Group and Position identify the event permanently, so use them to detect a redelivery.
 	Group    uint32
 	Position uint64
@@ -237,6 +242,10 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 			Group:       response.Group,
 			Position:    order.Uint64(response.Positions[8*index:]),
 			before:      s.cursor,
+		}
+		if text != nil {
+			events[index].Metadata, events[index].ReplacesMetadata = NewMetadata(text.Metadata), text.ReplacesMetadata
+			events[index].NewDescription = text.NewDescription
 		}
 		if events[index].EffectiveAt.IsZero() {
 			events[index].EffectiveAt = events[index].BookedAt

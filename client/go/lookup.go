@@ -141,6 +141,7 @@ func decodeTransfer(encoded *pb.Transfer, ledger Ledger) Transfer {
 		Reference:    encoded.GetReferenceText(),
 		ReferenceID:  decodeReferenceID(encoded.GetReference(), encoded.GetReferenceText()),
 		Description:  encoded.GetDescription(),
+		Metadata:     NewMetadata(encoded.GetMetadata()),
 	}
 	isMaximum := encoded.GetAmount().GetHigh()&encoded.GetAmount().GetLow() == math.MaxUint64
 	if transfer.Kind == KindRelease {

@@ -7,16 +7,18 @@ import (
 	pb "postingengine/v1"
 )
 
-// TransferQuery selects transfers. It needs an account, a reference, codes or a time range, and a transfer must pass
-// every filter. A commit, release or reversal without a reference matches that of its original transfer.
+// TransferQuery selects transfers. It needs an account, a reference, metadata, codes or a time range, and a transfer
+// must pass every filter. A commit, release or reversal without a reference matches that of its original.
 type TransferQuery struct {
 	// Account selects the transfers with this account on either side.
 	Account     ID
 	Reference   string
 	ReferenceID ID
-	Ledger      string
-	Kinds       []Kind
-	Codes       []uint16
+	// Metadata selects the results whose metadata contains all of these pairs.
+	Metadata Metadata
+	Ledger   string
+	Kinds    []Kind
+	Codes    []uint16
 	// From is the earliest booking time, inclusive, and To the latest, exclusive. A zero time means no bound.
 	From, To time.Time
 	// AmountMin and AmountMax are inclusive bounds of the amount moved. They require Ledger.
@@ -37,7 +39,9 @@ type AccountQuery struct {
 	Name        string
 	Reference   string
 	ReferenceID ID
-	Codes       []uint16
+	// Metadata selects the results whose metadata contains all of these pairs.
+	Metadata Metadata
+	Codes    []uint16
 	// PageSize is the number of accounts per request. The default is 1000.
 	PageSize int32
 }
@@ -53,6 +57,7 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		Account:       query.Account.encodeOptional(),
 		ReferenceText: e.text("reference_text", query.Reference),
 		Reference:     query.ReferenceID.encodeOptional(),
+		Metadata:      e.metadata(query.Metadata),
 		Ledger:        ledger.Number,
 		Codes:         encodeCodes(query.Codes),
 		FromTime:      e.time("from_time", query.From),
@@ -91,6 +96,7 @@ func (c *Client) FindAccounts(ctx context.Context, query AccountQuery) *Iterator
 		Name:          e.text("name", query.Name),
 		ReferenceText: e.text("reference_text", query.Reference),
 		Reference:     query.ReferenceID.encodeOptional(),
+		Metadata:      e.metadata(query.Metadata),
 		Codes:         encodeCodes(query.Codes),
 		PageSize:      query.PageSize,
 	}

@@ -48,6 +48,7 @@ type Entry struct {
 	Reference   string
 	ReferenceID ID
 	Description string
+	Metadata    Metadata
 }
 
 // Statement reads an account's entries, oldest first.
@@ -94,5 +95,6 @@ func (c *Client) decodeEntry(ctx context.Context, entry *pb.Entry) (Entry, error
 		Reference:      entry.ReferenceText,
 		ReferenceID:    decodeReferenceID(entry.Reference, entry.ReferenceText),
 		Description:    entry.Description,
+		Metadata:       NewMetadata(entry.Metadata),
 	}, err
 }

@@ -74,6 +74,8 @@ type Transfer struct {
 	ReferenceID ID
 	// Description is one line of up to 256 bytes for people to read.
 	Description string
+	// Metadata holds your own searchable pairs of strings.
+	Metadata Metadata
 }
 
 // NewCommit builds a commit of this reservation, for Post, PostBatch or PostChain. id is the commit's own id.
@@ -228,6 +230,7 @@ func (c *Client) encodeTransfer(ctx context.Context, transfer Transfer) (*pb.Tra
 		ReferenceText: e.text("reference_text", transfer.Reference),
 		Reference:     transfer.ReferenceID.encodeOptional(),
 		Description:   e.text("description", transfer.Description),
+		Metadata:      e.metadata(transfer.Metadata),
 	}
 	if transfer.Amount == nil && transfer.Kind != KindRelease {
 		e.fail(invalid("amount", "amount is required; to commit or reverse the entire remaining amount, pass All"))

@@ -8,7 +8,17 @@ from typing import Any, Final
 
 import pytest
 
-from postingengine import Account, Client, Transfer, id_of_name, leg_id, new_id, refund_in_proportion, whole_units
+from postingengine import (
+    Account,
+    AccountFlag,
+    Client,
+    Transfer,
+    id_of_name,
+    leg_id,
+    new_id,
+    refund_in_proportion,
+    whole_units,
+)
 from tests.conformance.conftest import Accounts
 from tests.conformance.driver import Driver, Json
 from tests.conformance.proxy import LossyProxy
@@ -24,7 +34,7 @@ SHORT_TIMEOUT_MS: Final = 3000
 UNUSED_CODES: Final = itertools.count(1000)
 
 
-def transfer(debit: str, credit: str, amount: str, **fields: str) -> Json:
+def transfer(debit: str, credit: str, amount: str, **fields: object) -> Json:
     return {"id": str(new_id()), "debit": debit, "credit": credit, "amount": amount, "ledger": "EUR", **fields}
 
 
@@ -50,7 +60,7 @@ def check(response: Json, expected: Json) -> None:
     assert without_extra_fields(response, expected) == expected, response.get("message", "")
 
 
-def post(driver: Driver, debit: str, credit: str, amount: str, **fields: str) -> Json:
+def post(driver: Driver, debit: str, credit: str, amount: str, **fields: object) -> Json:
     """Post a new transfer that must succeed, and return it."""
     payment = transfer(debit, credit, amount, **fields)
     check(driver.call("post", transfer=payment), result(payment))
@@ -262,6 +272,46 @@ def test_a_name_search_ignores_case_and_accents_and_finds_any_word(driver: Drive
         expected = [{"id": str(ids[key]), "name": names[key]} for key in keys]
         found = driver.call("find_accounts", name=pattern)["accounts"]
         check({"accounts": sorted(found, key=lambda account: account["id"])}, {"accounts": expected})
+
+
+def test_metadata_is_stored_searched_and_part_of_the_request(driver: Driver, accounts: Accounts) -> None:
+    order = {"order": accounts.bank}
+    pairs = order | {"K\u00e4ufer \U0001f9fe": 'a=b & "c"', "note": ""}
+    payment = post(driver, accounts.bank, accounts.shop, "1.00", metadata=pairs)
+    other = post(driver, accounts.bank, accounts.alice, "2.00", metadata=order)
+    reordered = payment | {"metadata": dict(reversed(pairs.items()))}
+    check(driver.call("post", transfer=reordered), result(payment, replayed=True))
+    check(
+        driver.call("post", transfer=payment | {"metadata": order}), {"outcome": "ID_REUSED_WITH_DIFFERENT_REFERENCE"}
+    )
+    for mistake in ({"a=b": "c"}, {"order": "x" * 501}, {str(number): "" for number in range(21)}):
+        invalid = transfer(accounts.bank, accounts.shop, "1.00", metadata=mistake)
+        check(driver.call("post", transfer=invalid), {"error": "invalid"})
+
+    expected = {"id": payment["id"], "metadata": pairs}
+    check(driver.call("lookup", id=payment["id"]), {"transfer": expected})
+    check(driver.call("statement", account=accounts.shop), {"entries": [expected]})
+    check(driver.call("events", account=accounts.shop, count=1), {"events": [expected]})
+    check(driver.call("search", metadata=pairs), {"transfers": [expected]})
+    check(driver.call("search", metadata=order), {"transfers": [expected, {"id": other["id"]}]})
+
+
+def test_an_update_replaces_only_the_description_or_metadata_of_an_account(driver: Driver, observer: Client) -> None:
+    id = new_id()
+    first, second = {"customer": str(id), "tier": "basic"}, {"customer": str(id), "region": "north"}
+    response = driver.call("create_account", id=str(id), ledger="EUR", no_overdraft=True, metadata=first)
+    check(response, {"outcome": "ACCOUNT_CREATED"})
+    assert observer.update_account(observer.account(id).changed(frozen=True, overdraft_limit=500)).posted
+    for change, metadata in (({"description": "Main wallet"}, first), ({"metadata": second}, second)):
+        check(
+            driver.call("update_account", id=str(new_id()), account=str(id), **change), {"outcome": "ACCOUNT_UPDATED"}
+        )
+        expected = {"id": str(id), "description": "Main wallet", "metadata": metadata}
+        check(driver.call("find_accounts", metadata=metadata), {"accounts": [expected]})
+    check(driver.call("find_accounts", metadata=first), {"accounts": []})
+    driver.call("update_account", id=str(new_id()), account=str(id), metadata={})
+    state = observer.account(id)
+    assert (state.metadata, state.overdraft_limit, AccountFlag.FROZEN in state.flags) == ({}, 500, True)
 
 
 def list_legs(observer: Client, response: Json) -> list[tuple[str, str]]:

@@ -20,6 +20,7 @@ from apps.gateway.values import (
     format_reference,
     format_time,
     parse_amount,
+    parse_metadata_filter,
     parse_reference,
     parse_time,
 )
@@ -70,6 +71,7 @@ async def create_account(call: Call, body: inputs.NewAccount) -> outputs.Account
         overdraft_limit=parse_amount(overdraft_limit, ledger, "overdraft_limit"),
         reference=parse_reference(body.reference),
         description=body.description or "",
+        metadata=body.metadata or {},
         name=body.name or "",
         debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", None),
         credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", None),
@@ -104,6 +106,8 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
         closed=body.closed,
         id=id,
         name=body.name,
+        description=body.description,
+        metadata=body.metadata,
         debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", NO_LIMIT),
         credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", NO_LIMIT),
         limits_time_zone=body.limits_time_zone or "",
@@ -125,6 +129,8 @@ async def get_account(call: Call, _: inputs.Input) -> outputs.Account:
 async def list_accounts(call: Call, query: inputs.AccountQuery) -> outputs.AccountList:
     """Search for accounts."""
     search: AccountSearch = {"name": query.name, "codes": query.code, "page_accounts": query.limit}
+    if query.metadata:
+        search["metadata"] = parse_metadata_filter(query.metadata)
     if query.reference:
         search["reference"] = parse_reference(query.reference)
     if query.ledger is not None:
@@ -225,6 +231,7 @@ async def _render_account(session: Session, state: AccountState) -> outputs.Acco
         code=state.code,
         reference=format_reference(state.reference),
         description=state.description or None,
+        metadata=dict(state.metadata),
         version=state.version,
         created_at=format_time(state.created_at),
     )
@@ -250,6 +257,7 @@ def _render_entry(entry: Entry, ledger: Ledger) -> outputs.Entry:
         code=entry.code,
         reference=format_reference(entry.reference),
         description=entry.description or None,
+        metadata=dict(entry.metadata),
         original=format_optional_id(entry.followed),
         booked_at=format_time(entry.timestamp),
         effective_at=format_time(entry.effective_at or entry.timestamp),

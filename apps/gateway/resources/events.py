@@ -171,6 +171,7 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
     ledger = await session.ledger_by_number(
         event.ledger, may_exist=has_ledger and event.outcome is not Outcome.LEDGER_UNKNOWN
     )
+    keeps_metadata = event.kind is EventKind.UPDATE_ACCOUNT and not event.replaces_metadata
     return outputs.Event(
         id=format_id(event.id),
         kind=event.kind.name.lower(),
@@ -183,6 +184,8 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         code=event.code,
         reference=format_reference(event.reference),
         description=event.description or None,
+        metadata=None if keeps_metadata else dict(event.metadata),
+        new_description=event.new_description,
         original=format_optional_id(event.followed) if is_transfer else None,
         caller=event.asked_by or None,
         booked_at=format_time(event.timestamp),

@@ -5,7 +5,7 @@ therefore gives the same transfer on any gateway, and the engine returns the sto
 """
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from apps.gateway import inputs, outputs
@@ -38,6 +38,7 @@ from postingengine import (
     Flag,
     Kind,
     Ledger,
+    Metadata,
     NotAllowed,
     Outcome,
     Result,
@@ -50,6 +51,7 @@ AMOUNT_LOOKUP_TIMEOUT_S: Final = 1.0
 """Timeout for reading an amount that the engine chose. It is short, because the outcome is already known."""
 
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
+_NO_METADATA: Final = Metadata()
 _CAUSED_BY_ANOTHER_LEG: Final = frozenset({Outcome.CHAIN_FAILED, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN})
 
 
@@ -75,6 +77,7 @@ class Posting(NamedTuple):
     expires_after_s: int
     effective_at: int
     description: str
+    metadata: Mapping[str, str]
     is_amount_exact: bool
     """Whether the transfer moves exactly `amount`. Otherwise the engine chooses the amount."""
 
@@ -95,6 +98,7 @@ class Posting(NamedTuple):
             self.expires_after_s,
             self.effective_at,
             self.description,
+            metadata=self.metadata,
         )
 
 
@@ -115,6 +119,7 @@ async def create_transfer(call: Call, body: inputs.NewTransfer) -> outputs.Recei
         code=posting.code,
         reference=posting.reference,
         description=posting.description,
+        metadata=posting.metadata,
         effective_at=posting.effective_at,
         flags=posting.flags,
     )
@@ -337,6 +342,7 @@ def prepare_posting(
         expires_s,
         parse_time(body.effective_at, "effective_at"),
         body.description or "",
+        body.metadata or _NO_METADATA,
         amount_text is not None and not int(flags) & _BALANCING,
     )
 

@@ -19,6 +19,7 @@ from apps.gateway.values import (
     format_time,
     parse_amount,
     parse_id,
+    parse_metadata_filter,
     parse_reference,
     parse_time,
 )
@@ -97,8 +98,8 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
     """Search for transfers."""
     if query.side is not None and query.account is None:
         raise invalid_field("account", "is required in a search by side", "FIELD_MISSING")
-    if not (query.account or query.reference or query.code or query.from_time or query.to_time):
-        raise invalid_field("account", "or reference, code, from or to is required", "FIELD_MISSING")
+    if not (query.account or query.reference or query.metadata or query.code or query.from_time or query.to_time):
+        raise invalid_field("account", "or reference, metadata, code, from or to is required", "FIELD_MISSING")
     search: Search = {
         "kinds": [Kind[kind.upper()] for kind in query.kind],
         "codes": query.code,
@@ -111,6 +112,8 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
         search["account"] = parse_id(query.account, "account")
     if query.reference:
         search["reference"] = parse_reference(query.reference)
+    if query.metadata:
+        search["metadata"] = parse_metadata_filter(query.metadata)
     if query.side is not None:
         search["side"] = Side[query.side.upper()]
     ledger = None if query.ledger is None else await call.session.ledger_by_code(query.ledger)
@@ -174,6 +177,7 @@ async def _render_transfer(session: Session, stored: StoredTransfer) -> outputs.
         code=transfer.code,
         reference=format_reference(cast(IdBytes, transfer.reference)),
         description=transfer.description or None,
+        metadata=dict(transfer.metadata),
         flags=[str(flag.name).lower() for flag in transfer.flags],
         original=format_optional_id(as_id(transfer.followed)),
         hold=_render_hold(stored, scale),

@@ -1,7 +1,7 @@
 // Account types, and their conversion to and from protobuf messages.
 
 import { AMOUNT_ALL, type Halves, halvesOf, signed, unsigned } from "./amounts.js";
-import { line, oneOf, refuse, type Texts, textsMessage, textsOf, whole } from "./checks.js";
+import { line, type Metadata, metadataMessage, oneOf, refuse, type Texts, textsMessage, textsOf, whole } from "./checks.js";
 import { memberOf } from "./contract.js";
 import type { StatusMessage } from "./faults.js";
 import { bytesOf, idOf, referenceBytes } from "./ids.js";
@@ -61,6 +61,9 @@ export interface AccountChange extends Pick<Account, "overdraftLimit" | "name" |
   /** Your reason code for the update, 0 to 65535. */
   code?: number;
   reference?: string;
+  description?: string;
+  /** The new metadata, which replaces all current pairs. An empty object removes them. */
+  metadata?: Metadata;
 }
 
 type LimitsMessage = Record<keyof Limits, Halves | null>;
@@ -156,6 +159,7 @@ export interface AccountAnswer {
       reference: Uint8Array;
       referenceText: string;
       description: string;
+      metadata: Metadata;
       name: string;
       debitLimits: LimitsMessage | null;
       creditLimits: LimitsMessage | null;
@@ -170,7 +174,7 @@ export interface AccountAnswer {
 /** Encodes an account to create. Throws an error that names any invalid field. */
 export function accountMessage(account: Account): object {
   const { id, ledger, code, flags, overdraftLimit, reference, ...rest } = account;
-  const { name, referenceText, description, debitLimits, creditLimits, limitsTimeZone, ...unknown } = rest;
+  const { name, referenceText, description, metadata, debitLimits, creditLimits, limitsTimeZone, ...unknown } = rest;
   refuse(unknown, "an account");
   return {
     id: bytesOf(id, "id"),
@@ -179,7 +183,7 @@ export function accountMessage(account: Account): object {
     flags: (flags ?? []).map((flag) => `ACCOUNT_FLAG_${oneOf(ACCOUNT_FLAGS, flag, "flags")}`),
     overdraftLimit: halvesOf(overdraftLimit ?? 0n, "overdraftLimit"),
     reference: referenceBytes(reference),
-    ...textsMessage(referenceText, description),
+    ...textsMessage(referenceText, description, metadata),
     name: line(name, "name", 256),
     limitsTimeZone: line(limitsTimeZone, "limitsTimeZone", 64),
     ...sidesMessage(debitLimits, creditLimits),
@@ -189,7 +193,7 @@ export function accountMessage(account: Account): object {
 /** Encodes an update of an account that was read earlier. Throws an error that names any invalid field. */
 export function updateMessage(account: AccountState, change: AccountChange & { id: string }): object {
   const { id, overdraftLimit, frozen, closed, code, reference, name, ...rest } = change;
-  const { debitLimits, creditLimits, limitsTimeZone, ...unknown } = rest;
+  const { description, metadata, debitLimits, creditLimits, limitsTimeZone, ...unknown } = rest;
   refuse(unknown, "a change of an account");
   if (account?.version === undefined) {
     throw new TypeError("an update needs the account's version: pass the object that `account(id)` returns");
@@ -210,6 +214,8 @@ export function updateMessage(account: AccountState, change: AccountChange & { i
     code: whole(code ?? 0, "code", 65535),
     reference: referenceBytes(reference),
     ...(name !== undefined && { name: line(name, "name", 256) }),
+    ...(description !== undefined && { description: line(description, "description", 256) }),
+    ...(metadata !== undefined && { metadata: metadataMessage(metadata), clearMetadata: Object.keys(metadata).length === 0 }),
     limitsTimeZone: line(limitsTimeZone, "limitsTimeZone", 64),
     ...sidesMessage(debitLimits, creditLimits),
   };

@@ -32,7 +32,7 @@ export function whole(value: number, field: string, most: number): number {
 const NO_TEXT = /[\p{Cc}\p{Cs}\p{Zl}\p{Zp}]/u;
 
 /** Returns `value` if it is one line of at most `bytesMax` bytes. Otherwise throws a TypeError. */
-export function line(value: string | undefined, field: string, bytesMax: number): string {
+export function line(value: string | null | undefined, field: string, bytesMax: number): string {
   if (value === undefined) {
     return "";
   }
@@ -43,23 +43,43 @@ export function line(value: string | undefined, field: string, bytesMax: number)
   return value;
 }
 
+/** Pairs of strings. A key has up to 40 bytes and no "=", and a value has up to 500 bytes. */
+export type Metadata = Readonly<Record<string, string>>;
+
+/** Returns a copy of the pairs, or throws a TypeError if any is not text. The engine checks the remaining limits. */
+export function metadataMessage(metadata: Metadata = {}): Metadata {
+  // A Map has no enumerable properties, so its pairs would be dropped silently.
+  if (Object.prototype.toString.call(metadata) !== "[object Object]") {
+    throw new TypeError('metadata must be an object of strings, such as { order: "17" }');
+  }
+  const pairs = Object.entries(metadata);
+  if (pairs.some(([key]) => key === "__proto__")) {
+    throw new TypeError("metadata must not have the key __proto__, because JavaScript cannot encode it");
+  }
+  return Object.fromEntries(pairs.map(([key, value]) => [line(key, "a key of metadata", 40), line(value ?? null, `metadata.${key}`, 500)]));
+}
+
 /** The text fields of a transfer or account. */
 export interface Texts {
   /** A searchable business key of up to 64 bytes, instead of `reference`. */
   referenceText?: string;
   /** Free text such as payee and purpose, up to 256 bytes. */
   description?: string;
+  /** Your own searchable pairs of strings, such as `{ order: "17" }`: up to 20 pairs and 1024 bytes in all. */
+  metadata?: Metadata;
 }
 
 /** Validates and encodes the text fields. */
-export function textsMessage(referenceText: string | undefined, description: string | undefined): Required<Texts> {
+export function textsMessage(referenceText: string | undefined, description: string | undefined, metadata: Metadata | undefined): Required<Texts> {
   return {
     referenceText: line(referenceText, "referenceText", 64),
     description: line(description, "description", 256),
+    metadata: metadataMessage(metadata),
   };
 }
 
 /** Decodes the text fields of a response, omitting those that are empty. */
-export function textsOf({ referenceText, description }: Texts): Texts {
-  return { ...(referenceText && { referenceText }), ...(description && { description }) };
+export function textsOf({ referenceText, description, metadata = {} }: Texts): Texts {
+  const hasMetadata = Object.keys(metadata).length > 0;
+  return { ...(referenceText && { referenceText }), ...(description && { description }), ...(hasMetadata && { metadata }) };
 }

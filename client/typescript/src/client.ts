@@ -58,6 +58,13 @@ const LIMITS_IGNORED: Told = {
   isTransient: false,
   retryAfterMs: undefined,
 };
+const METADATA_IGNORED: Told = {
+  ...LIMITS_IGNORED,
+  message:
+    "the engine runs a version without metadata or updates of descriptions, and applied this request without them:" +
+    " upgrade it, then set them with an account update",
+  reason: "METADATA_IGNORED",
+};
 
 export interface Options extends TlsOptions {
   /** The time limit of a call in milliseconds, including retries. The default is 10,000. */
@@ -71,10 +78,11 @@ interface ResultMessage {
   replayed: boolean;
   knowsLimits?: boolean;
   knowsLimitsTimeZone?: boolean;
+  knowsMetadata?: boolean;
 }
 
-/** For each item of a call, whether it is a reservation, sets velocity limits, or sets their time zone. */
-type ItemTraits = Partial<Record<"holds" | "limited" | "zoned", readonly boolean[]>>;
+/** For each item of a call, whether it is a reservation, or sets velocity limits, their time zone or metadata. */
+type ItemTraits = Partial<Record<"holds" | "limited" | "zoned" | "annotated", readonly boolean[]>>;
 
 interface TransfersPage extends Page {
   transfers: FoundMessage[];
@@ -202,11 +210,12 @@ export class PostingClient {
   async createAccounts(accounts: readonly Account[]): Promise<(Result | Fault)[]> {
     const request = { accounts: requireBatchSize(accounts).map(accountMessage) };
     const traits = { limited: accounts.map(namesLimits), zoned: accounts.map(({ limitsTimeZone }) => Boolean(limitsTimeZone)) };
-    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id), traits);
+    const annotated = accounts.map(({ metadata = {} }) => Object.keys(metadata).length > 0);
+    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id), { ...traits, annotated });
   }
 
   /**
-   * Changes the limits or name of an account, or freezes, unfreezes or closes it.
+   * Changes the limits, name, description or metadata of an account, or freezes, unfreezes or closes it.
    *
    * `account` must come from `account(id)`, and the update is refused if the account has changed since. Throws a
    * `Fault` if there is no outcome. A retry with the same `change.id` returns the original outcome.
@@ -215,7 +224,8 @@ export class PostingClient {
     const id = change.id ?? newId();
     const request = { updates: [updateMessage(account, { ...change, id })] };
     const traits = { limited: [namesLimits(change) || change.name !== undefined], zoned: [Boolean(change.limitsTimeZone)] };
-    return singleResult(await this.#sendBatch("UpdateAccounts", request, [id], traits));
+    const annotated = [change.metadata !== undefined || change.description !== undefined];
+    return singleResult(await this.#sendBatch("UpdateAccounts", request, [id], { ...traits, annotated }));
   }
 
   /** Reads one account with its version and balance. Throws a `Fault` if it does not exist. */
@@ -292,7 +302,7 @@ export class PostingClient {
     }
   }
 
-  /** Iterates over the accounts that match a ledger, code, reference or name, yielding id, balance and account. */
+  /** Iterates over the accounts that match a search, yielding id, balance and account. */
   async *findAccounts(search: AccountSearch): AsyncGenerator<FoundEntry, void, undefined> {
     const failed = ({ accounts }: AccountsPage): Told | undefined => {
       const fault = accounts.find((item) => item.answer !== "state")?.fault;
@@ -336,7 +346,8 @@ export class PostingClient {
   }
 
   /** Retries a batch until each item has an outcome or a fault. An item keeps the first outcome that it receives. */
-  async #sendBatch(method: string, request: object, ids: readonly string[], { holds = [], limited = [], zoned = [] }: ItemTraits): Promise<(Result | Fault)[]> {
+  async #sendBatch(method: string, request: object, ids: readonly string[], traits: ItemTraits): Promise<(Result | Fault)[]> {
+    const { holds = [], limited = [], zoned = [], annotated = [] } = traits;
     // Keep the first outcome, because a retry for other items would report this one as replayed.
     const outcomes: (Result | Fault | undefined)[] = [];
     const inDoubt = new Set<number>(); // Items that an attempt may have logged.
@@ -345,11 +356,12 @@ export class PostingClient {
       hasResponded = true;
       let retryStatus: Told | undefined;
       const results = ids.map((id, index) => {
-        const { answer, outcome, fault, replayed, knowsLimits, knowsLimitsTimeZone } = response.results[index] ?? MISSING_RESULT;
+        const { answer, outcome, fault, replayed, knowsLimits, knowsLimitsTimeZone, knowsMetadata } = response.results[index] ?? MISSING_RESULT;
         if (answer === "outcome") {
           const result = resultOf(id, outcome, replayed, holds[index] ?? false);
-          const isIgnored = (limited[index] && !knowsLimits) || (zoned[index] && !knowsLimitsTimeZone);
-          outcomes[index] ??= result.posted && isIgnored ? new Fault(LIMITS_IGNORED, false, [id]) : result;
+          const ignoresLimits = (limited[index] && !knowsLimits) || (zoned[index] && !knowsLimitsTimeZone);
+          const ignored = ignoresLimits ? LIMITS_IGNORED : annotated[index] && !knowsMetadata ? METADATA_IGNORED : undefined;
+          outcomes[index] ??= result.posted && ignored ? new Fault(ignored, false, [id]) : result;
         }
         if (outcomes[index] !== undefined) {
           return outcomes[index];

@@ -70,6 +70,8 @@ export interface Event extends Texts {
   /** The debit velocity limits that an account event sets. `NO_LIMIT` removes a limit. */
   debitLimits?: Limits;
   creditLimits?: Limits;
+  /** The description that an account update sets. `metadata` is likewise present only if the update replaces it. */
+  newDescription?: string;
   ledger: number;
   code: number;
   /** The flags of the transfer or account, such as KEEP_REST or FROZEN. */
@@ -98,7 +100,7 @@ export interface SubscribeMessage {
   askedBy: Buffer;
   requested: { event: number; amount: Halves }[];
   next: PlaceMessage[];
-  texts: { event: number; referenceText: string; description: string }[];
+  texts: ({ event: number; replacesMetadata: boolean; newDescription?: string | null } & Texts)[];
   limits: ({ event: number } & SidesMessage)[];
 }
 
@@ -137,9 +139,12 @@ export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<E
     const position = answer.positions.readBigUInt64LE(index * 8);
     const timestamp = record.readBigUInt64LE(104);
     const place = [String(position + 1n), String(timestamp)] as const;
+    const eventTexts = texts.get(index);
     yield {
       ...decodeRecord(record),
-      ...textsOf(texts.get(index) ?? {}),
+      ...textsOf(eventTexts ?? {}),
+      ...(eventTexts?.replacesMetadata && { metadata: eventTexts.metadata ?? {} }),
+      ...(typeof eventTexts?.newDescription === "string" && { newDescription: eventTexts.newDescription }),
       ...(requested.has(index) && { requested: requested.get(index)! }),
       ...limits.get(index),
       cursor: cursorOf(new Map(before).set(answer.group, place)),

@@ -1,12 +1,12 @@
 // Search criteria and results for transfers and accounts.
 
 import { type Halves, halvesOf, unsigned } from "./amounts.js";
-import { type Kind, KINDS, line, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
+import { type Kind, KINDS, line, type Metadata, metadataMessage, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
 import { memberOf, tookEffect } from "./contract.js";
 import { bytesOf, idOf, referenceBytes } from "./ids.js";
 import { dateOf, nanoseconds } from "./times.js";
 
-/** The criteria of `findTransfers`. All filters apply, and an account, a reference, codes or a time is required. */
+/** The criteria of `findTransfers`, which all apply. An account, a reference, metadata, codes or a time is required. */
 export interface Search {
   /** Only transfers with this account on either side. */
   account?: string;
@@ -14,6 +14,8 @@ export interface Search {
   reference?: string;
   /** Only transfers with this reference text. Use it instead of `reference`. */
   referenceText?: string;
+  /** Only transfers whose metadata contains all of these pairs. */
+  metadata?: Metadata;
   /** The ledger's number. */
   ledger?: number;
   /** Only transfers that debit, or only transfers that credit, `account`. */
@@ -45,6 +47,8 @@ export interface AccountSearch {
   reference?: string;
   /** Only accounts with this reference text. Use it instead of `reference`. */
   referenceText?: string;
+  /** Only accounts whose metadata contains all of these pairs. */
+  metadata?: Metadata;
   /** The account name, ignoring case and accents. "zo*" matches a prefix, and "*lee" any word of a name. */
   name?: string;
   /** Whether possibly outdated data from one replica is acceptable. */
@@ -97,6 +101,7 @@ export interface FoundMessage {
     followed: Uint8Array;
     referenceText: string;
     description: string;
+    metadata: Metadata;
     effectiveAt: string;
   };
   moved: Halves;
@@ -112,12 +117,13 @@ export interface FoundMessage {
 /** Encodes a ListTransfersRequest. Throws an error that names any invalid field. */
 export function searchMessage(search: Search): object {
   const { account, reference, ledger, side, kinds, codes, from, to, amountMin, amountMax, ...flags } = search;
-  const { refusals, openHolds, newestFirst, stale, referenceText, ...unknown } = flags;
+  const { refusals, openHolds, newestFirst, stale, referenceText, metadata, ...unknown } = flags;
   refuse(unknown, "a search");
   return {
     account: account === undefined ? undefined : bytesOf(account, "account"),
     reference: referenceBytes(reference),
     referenceText: line(referenceText, "referenceText", 64),
+    metadata: metadataMessage(metadata),
     ledger: whole(ledger ?? 0, "ledger", 2 ** 32 - 1),
     side: side === undefined ? undefined : `ENTRY_SIDE_${oneOf(["DEBIT", "CREDIT"], side, "side")}`,
     kinds: (kinds ?? []).map((kind) => `TRANSFER_KIND_${oneOf(KINDS, kind, "kinds")}`),
@@ -135,13 +141,14 @@ export function searchMessage(search: Search): object {
 
 /** Encodes a ListAccountsRequest. Throws an error that names any invalid field. */
 export function accountSearchMessage(search: AccountSearch): object {
-  const { ledger, codes, reference, referenceText, name, stale, ...unknown } = search;
+  const { ledger, codes, reference, referenceText, metadata, name, stale, ...unknown } = search;
   refuse(unknown, "a search");
   return {
     ledger: whole(ledger ?? 0, "ledger", 2 ** 32 - 1),
     codes: (codes ?? []).map((code) => whole(code, "codes", 65535)),
     reference: referenceBytes(reference),
     referenceText: line(referenceText, "referenceText", 64),
+    metadata: metadataMessage(metadata),
     name: line(name, "name", 256),
     consistency: consistencyMessage(stale),
   };

@@ -2,7 +2,7 @@ export { NO_LIMIT } from "./accounts.js";
 export type { Account, AccountChange, AccountFlag, AccountState, Allowance, Balance } from "./accounts.js";
 export type { FoundAccount, FoundEntry, Ledger, Left, Limits } from "./accounts.js";
 export { AMOUNT_ALL, formatAmount, minorUnits } from "./amounts.js";
-export type { Kind } from "./checks.js";
+export type { Kind, Metadata } from "./checks.js";
 export { PostingClient } from "./client.js";
 export type { Options } from "./client.js";
 export type { Event, EventKind, Following } from "./events.js";

@@ -1,7 +1,7 @@
 // Account statements, which list each entry with the running balance.
 
 import { type Halves, signed, unsigned } from "./amounts.js";
-import { type Kind, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
+import { type Kind, type Metadata, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
 import type { Page } from "./connection.js";
 import { memberOf } from "./contract.js";
 import { consistencyMessage } from "./finding.js";
@@ -69,6 +69,7 @@ interface EntryMessage {
   position: string;
   referenceText: string;
   description: string;
+  metadata: Metadata;
 }
 
 /** Encodes a ListEntriesRequest. Throws an error that names any invalid field. */

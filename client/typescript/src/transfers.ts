@@ -44,7 +44,7 @@ export type Followed = Required<Pick<Transfer, "id" | "debit" | "credit" | "ledg
 
 /** The own fields of a commit, release or reversal, such as its id and amount. */
 export type Follower = Partial<
-  Pick<Transfer, "id" | "amount" | "code" | "reference" | "referenceText" | "description" | "effectiveAt" | "flags">
+  Pick<Transfer, "id" | "amount" | "code" | "reference" | keyof Texts | "effectiveAt" | "flags">
 >;
 
 /** Builds a COMMIT, RELEASE or REVERSE of the original transfer `followed`. */
@@ -74,7 +74,7 @@ export interface Result {
 /** Encodes a transfer. Throws an error that names any invalid field. */
 export function transferMessage(transfer: Transfer & { id: string }): object {
   const { id, debit, credit, amount, ledger, kind, flags, followed, reference, code, timeoutS, ...rest } = transfer;
-  const { referenceText, description, effectiveAt, ...unknown } = rest;
+  const { referenceText, description, metadata, effectiveAt, ...unknown } = rest;
   refuse(unknown, "a transfer");
   return {
     id: bytesOf(id, "id"),
@@ -89,7 +89,7 @@ export function transferMessage(transfer: Transfer & { id: string }): object {
     code: whole(code ?? 0, "code", 65535),
     timeoutS: whole(timeoutS ?? 0, "timeoutS", 2 ** 32 - 1),
     effectiveAt: valueDateNanoseconds(effectiveAt, "effectiveAt"),
-    ...textsMessage(referenceText, description),
+    ...textsMessage(referenceText, description, metadata),
   };
 }
 

@@ -25,6 +25,7 @@ type transferFields struct {
 	Amount, Ledger, Reference, Description string
 	Code                                   uint16
 	Linked                                 bool
+	Metadata                               pe.Metadata
 	EffectiveAt                            time.Time `json:"effective_at"`
 	ExpiresAfterMs                         int64     `json:"expires_after_ms"`
 }
@@ -47,6 +48,8 @@ type command struct {
 	Code               uint16
 	Since              time.Time
 	Refusals           bool
+	Description        *string
+	Metadata           *pe.Metadata
 	AmountMin          string `json:"amount_min"`
 	TimeoutMs          int64  `json:"timeout_ms"`
 	CancelAfterMs      int64  `json:"cancel_after_ms"`
@@ -94,11 +97,18 @@ func (c command) run(ctx context.Context) (object, error) {
 	case "new_ids":
 		return object{"ids": convert(make([]int, c.Count), func(int) pe.ID { return pe.NewID() })}, nil
 	case "create_account":
-		account := pe.Account{ID: c.ID, Name: c.Name, Ledger: c.Ledger}
+		account := pe.Account{ID: c.ID, Name: c.Name, Ledger: c.Ledger, Metadata: c.metadata()}
 		if c.NoOverdraft {
 			account.Flags = pe.DebitsMustNotExceedCredits
 		}
 		return formatCall(client.CreateAccount(ctx, account))
+	case "update_account":
+		state, err := client.GetAccount(ctx, c.Account)
+		if err != nil {
+			return nil, err
+		}
+		change := pe.AccountChange{ID: c.ID, Description: c.Description, Metadata: c.Metadata}
+		return formatCall(client.UpdateAccount(ctx, state, change))
 	case "post":
 		return formatCall(client.Post(ctx, c.Transfer.parse()))
 	case "reserve":
@@ -178,6 +188,7 @@ func (c command) read(ctx context.Context) (object, error) {
 		return object{"transfers": convert(legs, formatStored)}, nil
 	case "search":
 		query := pe.TransferQuery{Account: c.Account, Reference: c.Reference, Ledger: c.Ledger, WithRefusals: c.Refusals}
+		query.Metadata = c.metadata()
 		if c.Code != 0 {
 			query.Codes, query.From = []uint16{c.Code}, c.Since
 		}
@@ -187,9 +198,13 @@ func (c command) read(ctx context.Context) (object, error) {
 		transfers, err := client.FindTransfers(ctx, query).Collect()
 		return object{"transfers": convert(transfers, formatStored)}, err
 	case "find_accounts":
-		states, err := client.FindAccounts(ctx, pe.AccountQuery{Name: c.Name, Ledger: c.Ledger, PageSize: 1}).Collect()
+		query := pe.AccountQuery{Name: c.Name, Ledger: c.Ledger, Metadata: c.metadata(), PageSize: 1}
+		states, err := client.FindAccounts(ctx, query).Collect()
 		return object{"accounts": convert(states, func(state *pe.AccountState) object {
-			return object{"id": state.ID, "name": state.Name, "ledger": state.Ledger, "posted": state.Balance}
+			return object{
+				"id": state.ID, "name": state.Name, "ledger": state.Ledger, "posted": state.Balance,
+				"description": state.Description, "metadata": state.Metadata,
+			}
 		})}, err
 	case "statement":
 		entries, err := client.Statement(ctx, pe.StatementQuery{Account: c.Account}).Collect()
@@ -225,6 +240,7 @@ func (c command) events(ctx context.Context) (object, error) {
 			"id": event.ID, "kind": event.Kind.String(), "amount": event.Amount, "cursor": event.Cursor(),
 			"debit": event.Debit, "credit": event.Credit, "ledger": event.Ledger, "code": event.Code,
 			"reference": event.Reference, "description": event.Description, "effective_at": formatTime(event.EffectiveAt),
+			"metadata": event.Metadata,
 		})
 		if len(events) == c.Count {
 			return errEnoughEvents
@@ -235,6 +251,13 @@ func (c command) events(ctx context.Context) (object, error) {
 		err = nil
 	}
 	return object{"events": events}, err
+}
+
+func (c command) metadata() pe.Metadata {
+	if c.Metadata == nil {
+		return pe.Metadata{}
+	}
+	return *c.Metadata
 }
 
 func (c command) amountOrAll() pe.Amount {
@@ -248,7 +271,7 @@ func (f transferFields) parse() pe.Transfer {
 	transfer := pe.Transfer{
 		ID: f.ID, Debit: f.Debit, Credit: f.Credit, Amount: pe.Decimal(f.Amount), Ledger: f.Ledger,
 		Reference: f.Reference, Description: f.Description, Code: f.Code, EffectiveAt: f.EffectiveAt,
-		ExpiresAfter: time.Duration(f.ExpiresAfterMs) * time.Millisecond,
+		ExpiresAfter: time.Duration(f.ExpiresAfterMs) * time.Millisecond, Metadata: f.Metadata,
 	}
 	if f.Linked {
 		transfer.Flags = pe.Linked
@@ -315,14 +338,14 @@ func formatStored(stored *pe.StoredTransfer) object {
 		"id": stored.ID, "kind": stored.Kind.String(), "debit": stored.Debit, "credit": stored.Credit,
 		"moved": stored.Moved, "outcome": stored.Outcome, "state": stored.State, "committed": stored.Committed,
 		"remaining": stored.Remaining, "ledger": stored.Ledger, "code": stored.Code, "reference": stored.Reference,
-		"description": stored.Description, "expires_after_ms": stored.ExpiresAfter.Milliseconds(),
+		"description": stored.Description, "expires_after_ms": stored.ExpiresAfter.Milliseconds(), "metadata": stored.Metadata,
 	}
 }
 
 func formatEntry(entry pe.Entry) object {
 	return object{
 		"id": entry.TransferID, "side": entry.Side, "amount": entry.Amount, "balance": entry.RunningBalance,
-		"effective_at": formatTime(entry.EffectiveAt), "reference": entry.Reference,
+		"effective_at": formatTime(entry.EffectiveAt), "reference": entry.Reference, "metadata": entry.Metadata,
 	}
 }
 

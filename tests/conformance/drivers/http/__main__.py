@@ -48,6 +48,7 @@ def format_entry(entry: Json) -> Json:
         "id": entry["transfer"],
         "side": entry["side"].upper(),
         "reference": entry["reference"],
+        "metadata": entry["metadata"],
         "amount": entry["amount"],
         "balance": entry["running_balance"],
         "effective_at": f"{datetime.fromisoformat(entry['effective_at']):%Y-%m-%dT%H:%M:%SZ}",
@@ -92,8 +93,15 @@ class Commands:
             time.sleep(POLL_INTERVAL_S)
         raise RuntimeError("the gateway did not become ready")
 
-    def create_account(self, id: str, ledger: str, *, no_overdraft: bool) -> Json:
-        return self._call("/v1/accounts", {"id": id, "ledger": ledger} | ({"limit": "debits"} if no_overdraft else {}))
+    def create_account(self, id: str, ledger: str, *, no_overdraft: bool, **fields: object) -> Json:
+        limit = {"limit": "debits"} if no_overdraft else {}
+        return self._call("/v1/accounts", {"id": id, "ledger": ledger, **limit, **fields})
+
+    def update_account(self, account: str, **fields: object) -> Json:
+        path = f"/v1/accounts/{quote(account, safe='')}"
+        state = self._call(path)
+        unchanged = {name: state[name] for name in ("frozen", "overdraft_limit")}
+        return self._call(f"{path}/updates", {"expected_version": state["version"], **unchanged, **fields})
 
     def post(self, transfer: Json) -> Json:
         return self._call("/v1/transfers", transfer)
@@ -147,8 +155,8 @@ class Commands:
         criteria |= {"from": since} if since else {}
         return {"transfers": [format_stored(item) for item in self._list("/v1/transfers", criteria)]}
 
-    def find_accounts(self, name: str) -> Json:
-        return {"accounts": list(self._list("/v1/accounts", {"name": name}))}
+    def find_accounts(self, **criteria: object) -> Json:
+        return {"accounts": list(self._list("/v1/accounts", criteria))}
 
     def statement(self, account: str) -> Json:
         entries = self._list(f"/v1/accounts/{quote(account, safe='')}/statement", {})
@@ -186,8 +194,9 @@ class Commands:
             raise
 
     def _list(self, path: str, query: Json) -> Iterator[Json]:
+        query = query | {"metadata": ["=".join(pair) for pair in query.get("metadata", {}).items()]}
         while True:
-            page = self._call(f"{path}?{urlencode(query)}")
+            page = self._call(f"{path}?{urlencode(query, doseq=True)}")
             yield from page["data"]
             if not page["has_more"]:
                 return

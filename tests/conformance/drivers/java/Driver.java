@@ -41,12 +41,13 @@ public class Driver {
     String id, debit, credit, amount, ledger, reference = "", description = "";
     int code;
     boolean linked;
+    Map<String, String> metadata = Map.of();
     @SerializedName("effective_at") String effectiveAt;
     @SerializedName("expires_after_ms") long expiresAfterMs;
 
     Transfer parse() {
       Transfer transfer = Transfer.of(Ids.parse(id), Ids.parse(debit), Ids.parse(credit), amount, ledger)
-          .withReference(reference).withDescription(description).withCode(code);
+          .withReference(reference).withDescription(description).withCode(code).withMetadata(metadata);
       transfer = effectiveAt == null ? transfer : transfer.withEffectiveAt(Instant.parse(effectiveAt));
       return linked ? transfer.withFlag(TransferFlag.TRANSFER_FLAG_LINKED) : transfer;
     }
@@ -59,7 +60,8 @@ public class Driver {
 
   static class Command {
     String op, id, account, ledger, reference, since, cursor, name, text, ca, cert, key, token;
-    String debit, leg, by;
+    String debit, leg, by, description;
+    Map<String, String> metadata;
     List<Part> parts;
     @SerializedName("remainder_to") String remainderTo;
     @SerializedName("refunded_before") BigDecimal refundedBefore;
@@ -88,6 +90,7 @@ public class Driver {
         case "parse_id" -> object("id", Ids.parse(text));
         case "new_ids" -> object("ids", Stream.generate(Ids::newId).limit(count).toList());
         case "create_account" -> formatCall(this::createAccount);
+        case "update_account" -> formatCall(this::updateAccount);
         case "post" -> formatCall(() -> client.post(transfer.parse()));
         case "reserve" -> formatCall(() -> client.reserve(transfer.parse(), Duration.ofMillis(transfer.expiresAfterMs)));
         case "commit" -> formatCall(() -> amount == null
@@ -132,7 +135,15 @@ public class Driver {
     Result createAccount() {
       Account settings = id == null ? Account.named(name, ledger) : Account.of(Ids.parse(id), ledger);
       AccountFlag rule = AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS;
+      settings = metadata == null ? settings : settings.withMetadata(metadata);
       return client.createAccount(noOverdraft ? settings.withFlag(rule) : settings);
+    }
+
+    Result updateAccount() {
+      AccountChange change = new AccountChange(Ids.parse(id));
+      change = description == null ? change : change.description(description);
+      change = metadata == null ? change : change.metadata(metadata);
+      return client.updateAccount(client.getAccount(Ids.parse(account)).orElseThrow(), change);
     }
 
     List<Transfer> parseTransfers() {
@@ -172,13 +183,16 @@ public class Driver {
       TransferQuery query = new TransferQuery().amountBetween(amountMin, null);
       query = account == null ? query : query.account(Ids.parse(account));
       query = reference == null ? query : query.reference(reference);
+      query = metadata == null ? query : query.metadata(metadata);
       query = code == 0 ? query : query.code(code).from(Instant.parse(since));
       query = ledger == null ? query : query.ledger(ledger);
       return client.findTransfers(refusals ? query.withRefusals() : query);
     }
 
     Stream<AccountState> findAccounts() {
-      AccountQuery query = new AccountQuery().name(name).pageSize(1);
+      AccountQuery query = new AccountQuery().pageSize(1);
+      query = name == null ? query : query.name(name);
+      query = metadata == null ? query : query.metadata(metadata);
       return client.findAccounts(ledger == null ? query : query.ledger(ledger));
     }
 
@@ -246,7 +260,8 @@ public class Driver {
 
   static Map<String, Object> formatAccount(AccountState state) {
     Account account = state.account();
-    return object("id", account.id(), "name", account.name(), "ledger", account.ledger(), "posted", state.balance());
+    return object("id", account.id(), "name", account.name(), "ledger", account.ledger(), "posted", state.balance(),
+        "description", account.description(), "metadata", account.metadata());
   }
 
   static Map<String, Object> formatStored(StoredTransfer stored) {
@@ -255,18 +270,20 @@ public class Driver {
         "moved", stored.moved(), "outcome", stored.outcome(), "state", stored.state(), "committed", stored.committed(),
         "remaining", stored.remaining(), "ledger", transfer.ledger(), "code", transfer.code(),
         "reference", transfer.reference(), "description", transfer.description(),
-        "expires_after_ms", transfer.expiresAfter().toMillis());
+        "expires_after_ms", transfer.expiresAfter().toMillis(), "metadata", transfer.metadata());
   }
 
   static Map<String, Object> formatEntry(Entry entry) {
     return object("id", entry.transferId(), "side", entry.side(), "amount", entry.amount(),
-        "balance", entry.runningBalance(), "effective_at", entry.effectiveAt(), "reference", entry.reference());
+        "balance", entry.runningBalance(), "effective_at", entry.effectiveAt(), "reference", entry.reference(),
+        "metadata", entry.metadata());
   }
 
   static Map<String, Object> formatEvent(Event event) {
     return object("id", event.id(), "kind", event.kind(), "amount", event.amount(), "cursor", event.cursor(),
         "debit", event.debit(), "credit", event.credit(), "ledger", event.ledger(), "code", event.code(),
-        "reference", event.reference(), "description", event.description(), "effective_at", event.effectiveAt());
+        "reference", event.reference(), "description", event.description(), "effective_at", event.effectiveAt(),
+        "metadata", event.metadata());
   }
 
   /** Builds a JSON object from alternating names and values, with the values in the protocol's forms. */

@@ -41,7 +41,7 @@ def parse_id(text: str) -> uuid.UUID:
 def parse_transfer(fields: Json) -> Json:
     """Return the arguments that `post`, `reserve` and `Transfer` share."""
     parsers = {"id": parse_id, "debit": parse_id, "credit": parse_id, "amount": Decimal}
-    parsers["effective_at"] = datetime.fromisoformat
+    parsers |= {"effective_at": datetime.fromisoformat, "metadata": dict}
     return {name: parsers.get(name, str)(value) for name, value in fields.items()}
 
 
@@ -57,6 +57,7 @@ def format_stored(stored: StoredTransfer) -> Json:
     transfer = stored.transfer
     fields = {name: str(getattr(transfer, name)) for name in ("id", "debit", "credit")}
     fields |= {"kind": transfer.kind.name, "moved": format_amount(stored.moved), "outcome": stored.outcome.name}
+    fields["metadata"] = dict(transfer.metadata)
     if transfer.kind == Kind.RESERVE:
         fields["state"] = stored.reservation_state.name
         fields |= {"committed": format_amount(stored.committed), "remaining": format_amount(stored.remaining)}
@@ -77,9 +78,13 @@ class Commands:
         self.client = Client(servers, timeout_s=timeout_ms / 1000)
         return {}
 
-    def create_account(self, id: str, ledger: str, *, no_overdraft: bool) -> Json:
+    def create_account(self, id: str, ledger: str, *, no_overdraft: bool, **fields: Any) -> Json:
         flags = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS if no_overdraft else AccountFlag.NONE
-        return format_result(self.client.create_account(Account(parse_id(id), ledger, flags=flags)))
+        return format_result(self.client.create_account(Account(parse_id(id), ledger, flags=flags, **fields)))
+
+    def update_account(self, id: str, account: str, **changes: Any) -> Json:
+        update = self.client.account(parse_id(account)).changed(id=parse_id(id), **changes)
+        return format_result(self.client.update_account(update))
 
     def post(self, transfer: Json) -> Json:
         return format_result(self.client.post(**parse_transfer(transfer)))
@@ -145,16 +150,23 @@ class Commands:
         except NotFound:
             return {"transfers": None}
 
-    def search(self, account: str | None = None, reference: str | None = None, code: int = 0, since: str = "") -> Json:
-        criteria = {"account": parse_id(account)} if account else {"reference": reference}
+    def search(self, account: str | None = None, code: int = 0, since: str = "", **criteria: Any) -> Json:
+        criteria |= {"account": parse_id(account)} if account else {}
         if code:
             criteria = {"codes": [code], "from_time": datetime.fromisoformat(since)}
         return {"transfers": [format_stored(stored) for stored in self.client.find_transfers(**criteria)]}
 
-    def find_accounts(self, name: str) -> Json:
-        return {
-            "accounts": [{"id": str(state.id), "name": state.name} for state in self.client.find_accounts(name=name)]
-        }
+    def find_accounts(self, **criteria: Any) -> Json:
+        accounts = [
+            {
+                "id": str(state.id),
+                "name": state.name,
+                "description": state.description,
+                "metadata": dict(state.metadata),
+            }
+            for state in self.client.find_accounts(**criteria)
+        ]
+        return {"accounts": accounts}
 
     def statement(self, account: str) -> Json:
         entries = [
@@ -162,6 +174,7 @@ class Commands:
                 "id": str(entry.transfer_id),
                 "side": entry.side.name,
                 "reference": entry.reference.text,
+                "metadata": dict(entry.metadata),
                 "amount": format_amount(entry.amount),
                 "balance": format_amount(entry.running_balance),
                 "effective_at": f"{datetime.fromtimestamp(entry.effective_at // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}",
@@ -178,6 +191,7 @@ class Commands:
                     "kind": event.kind.name,
                     "amount": format_amount(event.amount),
                     "cursor": event.cursor,
+                    "metadata": dict(event.metadata),
                 }
                 for event in islice(stream, count)
             ]

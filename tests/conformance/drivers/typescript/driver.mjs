@@ -14,7 +14,7 @@ let client;
 const parseId = (text) => (text.startsWith("name:") ? idOfName(text.slice("name:".length)) : text);
 const format = (minor) => formatAmount(minor, SCALE);
 
-function parseTransfer({ id, debit, credit, amount, ledger, reference, effective_at }) {
+function parseTransfer({ id, debit, credit, amount, ledger, reference, metadata, effective_at }) {
   return {
     id: parseId(id),
     debit: parseId(debit),
@@ -22,6 +22,7 @@ function parseTransfer({ id, debit, credit, amount, ledger, reference, effective
     amount: minorUnits(amount, SCALE),
     ledger: LEDGERS[ledger],
     referenceText: reference,
+    metadata,
     effectiveAt: effective_at && new Date(effective_at),
   };
 }
@@ -30,14 +31,14 @@ function postDependent({ op, id, original, amount }) {
   return client[op](parseTransfer(original), { id: parseId(id), ...(amount && { amount: minorUnits(amount, SCALE) }) });
 }
 
-function formatStored({ id, kind, debit, credit, moved, outcome, reservationState, committed, remaining }) {
+function formatStored({ id, kind, debit, credit, moved, outcome, metadata = {}, reservationState, committed, remaining }) {
   const reservation = reservationState && { state: reservationState, committed: format(committed), remaining: format(remaining) };
-  return { id, kind, debit, credit, moved: format(moved), outcome, ...reservation };
+  return { id, kind, debit, credit, moved: format(moved), outcome, metadata, ...reservation };
 }
 
-function formatEntry({ id, side, amount, balance, effectiveAt, referenceText }) {
+function formatEntry({ id, side, amount, balance, effectiveAt, referenceText, metadata }) {
   const effective_at = effectiveAt.toISOString().replace(/\.\d+/, "");
-  return { id, side, amount: format(amount), balance: format(balance), effective_at, reference: referenceText };
+  return { id, side, amount: format(amount), balance: format(balance), effective_at, reference: referenceText, metadata };
 }
 
 function formatError(error) {
@@ -64,9 +65,12 @@ const commands = {
     client = new PostingClient(servers, { timeoutMs: timeout_ms });
     return {};
   },
-  create_account({ id, ledger, no_overdraft }) {
+  create_account({ id, ledger, no_overdraft, metadata }) {
     const flags = no_overdraft ? ["DEBITS_MUST_NOT_EXCEED_CREDITS"] : [];
-    return client.createAccount({ id: parseId(id), ledger: LEDGERS[ledger], flags });
+    return client.createAccount({ id: parseId(id), ledger: LEDGERS[ledger], flags, metadata });
+  },
+  async update_account({ id, account, description, metadata }) {
+    return client.updateAccount(await client.account(account), { id, description, metadata });
   },
   post: ({ transfer }) => client.post(parseTransfer(transfer)),
   reserve: ({ transfer }) => client.reserve(parseTransfer(transfer)),
@@ -102,16 +106,20 @@ const commands = {
     const legs = await client.chain(parseId(id)).catch((error) => (error.code === status.NOT_FOUND ? null : Promise.reject(error)));
     return { transfers: legs && legs.map(formatStored) };
   },
-  async search({ account, reference, code, since }) {
-    const byKey = account ? { account: parseId(account) } : { referenceText: reference };
+  async search({ account, reference, metadata, code, since }) {
+    const byKey = account ? { account: parseId(account) } : { referenceText: reference, metadata };
     const criteria = code ? { codes: [code], from: new Date(since) } : byKey;
     return { transfers: await collect(client.findTransfers(criteria), formatStored) };
   },
-  find_accounts: async ({ name }) => ({ accounts: await collect(client.findAccounts({ name }), ([id, , account]) => ({ id, name: account.name })) }),
+  async find_accounts({ name, metadata }) {
+    const formatAccount = ([id, , { name, description, metadata = {} }]) => ({ id, name, description, metadata });
+    return { accounts: await collect(client.findAccounts({ name, metadata }), formatAccount) };
+  },
   statement: async ({ account }) => ({ entries: await collect(client.statement(parseId(account)), formatEntry) }),
   async events({ account, count, cursor }) {
     const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: ["POST"] });
-    return { events: await collect(events, ({ id, kind, amount, cursor }) => ({ id, kind, amount: format(amount), cursor }), count) };
+    const formatEvent = ({ id, kind, amount, metadata, cursor }) => ({ id, kind, amount: format(amount), metadata, cursor });
+    return { events: await collect(events, formatEvent, count) };
   },
 };
 

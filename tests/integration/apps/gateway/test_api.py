@@ -119,6 +119,7 @@ def test_a_conflict_names_the_field_that_differs(books: Books) -> None:
     payment = books.payment("order", "1", reference="R1", description="First")
     books.post("/v1/transfers", payment)
     changes = [("description", "Other"), ("description", None), ("reference", "R2"), ("flags", ["late"])]
+    changes.append(("metadata", {"order": "17"}))
     for field, value in changes:
         changed = payment | {field: value}
         assert books.post("/v1/transfers", changed, 409)["field"] == field
@@ -134,8 +135,8 @@ def test_a_conflict_names_the_field_that_differs(books: Books) -> None:
 
     account = {"id": books.id("savings"), "ledger": "EUR", "reference": "C1", "description": "First"}
     books.post("/v1/accounts", account)
-    for field in ("description", "reference"):
-        assert books.post("/v1/accounts", account | {field: "Other"}, 409)["field"] == field
+    for field, value in (("description", "Other"), ("reference", "Other"), ("metadata", {"tier": "gold"})):
+        assert books.post("/v1/accounts", account | {field: value}, 409)["field"] == field
 
 
 def test_a_changed_chain_names_the_leg_that_differs(books: Books) -> None:
@@ -217,6 +218,7 @@ def test_an_invalid_request_names_the_field_and_leaves_the_id_unused(books: Book
         "ledger": ("XXX", "1", 1),
         "description": ("two\nlines", "é" * 200),
         "effective_at": ("2026-01-31", "2026-02-30T00:00:00Z"),
+        "metadata": ({"order": 17}, {"order": {"number": "17"}}, {"": "17"}, ["order"]),
         "amout": ("1",),
     }
     for field, values in invalid_values.items():
@@ -348,6 +350,8 @@ def test_statements_and_searches_page_with_cursors(books: Books) -> None:
     assert search(account=customer, amount_min="2", amount_max="4.00", kind=["post"]) == ["2.00", "3.00", "4.00"]
     assert search(account=customer, side="debit", **{"from": times[3]}) == ["4.00", "5.00"]
     assert len(books.read_all("/v1/accounts", name=f"{books.prefix}.*", ledger="EUR")) == 3
+    for pairs in (["order"], ["order=1", "order=2"]):
+        assert books.get("/v1/transfers", 400, metadata=pairs)["field"] == "metadata"
     assert books.get("/v1/transfers", 400, account=customer, cursor="forged")["field"] == "cursor"
     books.get(f"/v1/accounts/{books.id('nobody')}/statement", 404)
 

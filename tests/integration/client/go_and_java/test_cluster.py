@@ -47,9 +47,8 @@ async def test_texts_names_and_filters_reach_the_engine_and_come_back(driver: Dr
         for name in ("Sellers:Ann", "Sellers:Zoe\u0308", "Buyers:Bob"):
             assert (await call(driver, "create_account", name=name, ledger="USD"))["class"] == "success"
         accounts = (await call(driver, "find_accounts", name="Sellers:*", ledger="USD"))["accounts"]
-        assert accounts == [
-            {"id": str(id_of_name(name)), "name": name, "ledger": "USD", "posted": "0.00"} for name in names
-        ]
+        fields = {"ledger": "USD", "posted": "0.00", "description": "", "metadata": {}}
+        assert accounts == [{"id": str(id_of_name(name)), "name": name, **fields} for name in names]
 
         texts = {"code": 65535, "reference": "invoice 17", "description": "Miete M\u00e4rz"}
         shared = {"debit": str(debit), "credit": str(credit), "ledger": "USD", **texts}

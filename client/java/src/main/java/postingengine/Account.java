@@ -3,6 +3,7 @@ package postingengine;
 import java.math.BigDecimal;
 import java.text.Normalizer;
 import java.util.EnumSet;
+import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
@@ -68,6 +69,11 @@ public final class Account {
     return with(fields.toBuilder().setDescription(Fields.text("description", text)));
   }
 
+  /** Returns a copy with your own searchable pairs of strings: up to 20 pairs and 1024 bytes in all. */
+  public Account withMetadata(Map<String, String> pairs) {
+    return with(fields.toBuilder().clearMetadata().putAllMetadata(Fields.metadata(pairs)));
+  }
+
   public UUID id() {
     return Fields.decodeId(fields.getId());
   }
@@ -103,6 +109,10 @@ public final class Account {
 
   public String description() {
     return fields.getDescription();
+  }
+
+  public Map<String, String> metadata() {
+    return fields.getMetadataMap();
   }
 
   @Override

@@ -1,5 +1,6 @@
 package postingengine;
 
+import java.util.Map;
 import java.util.UUID;
 import postingengine.v1.ListAccountsRequest;
 
@@ -23,6 +24,12 @@ public final class AccountQuery {
   /** Selects the accounts with this reference. */
   public AccountQuery reference(UUID key) {
     request.setReference(Fields.id("reference", key));
+    return this;
+  }
+
+  /** Adds pairs that the metadata of the accounts must contain. */
+  public AccountQuery metadata(Map<String, String> pairs) {
+    request.putAllMetadata(Fields.metadata(pairs));
     return this;
   }
 

@@ -2,6 +2,7 @@ package postingengine;
 
 import java.math.BigDecimal;
 import java.time.Instant;
+import java.util.Map;
 import java.util.UUID;
 import postingengine.v1.EntrySide;
 import postingengine.v1.TransferKind;
@@ -31,7 +32,16 @@ public record Entry(
     int code,
     String reference,
     UUID referenceId,
-    String description) {
+    String description,
+    Map<String, String> metadata) {
+
+  /** Creates an entry without metadata. */
+  public Entry(UUID transferId, TransferKind kind, EntrySide side, BigDecimal amount, BigDecimal runningBalance,
+      UUID counterAccount, String ledger, UUID original, Instant bookedAt, Instant effectiveAt, int code,
+      String reference, UUID referenceId, String description) {
+    this(transferId, kind, side, amount, runningBalance, counterAccount, ledger, original, bookedAt, effectiveAt, code,
+        reference, referenceId, description, Map.of());
+  }
 
   static Entry decode(postingengine.v1.Entry entry, Ledger ledger) {
     return new Entry(
@@ -48,6 +58,7 @@ public record Entry(
         entry.getCode(),
         entry.getReferenceText(),
         Fields.decodeReferenceId(entry.getReference(), entry.getReferenceText()),
-        entry.getDescription());
+        entry.getDescription(),
+        entry.getMetadataMap());
   }
 }

@@ -29,6 +29,8 @@ import postingengine.v1.Uint128;
  * @param effectiveAt the value date, which equals the booking time if the transfer has none
  * @param position identifies the event permanently within its group, so use both to detect a redelivery
  * @param cursor resumes after this event, so store it together with the result of your work
+ * @param replacesMetadata whether an account update replaces the account's metadata with this event's
+ * @param newDescription the description that an account update sets, or null if it keeps the description
  */
 public record Event(
     UUID id,
@@ -48,9 +50,20 @@ public record Event(
     String description,
     int group,
     long position,
-    String cursor) {
+    String cursor,
+    Map<String, String> metadata,
+    boolean replacesMetadata,
+    String newDescription) {
 
   private static final int RECORD_BYTES = 128;
+
+  /** Creates an event without metadata or a new description. */
+  public Event(UUID id, EventKind kind, UUID debit, UUID credit, BigDecimal amount, String ledger, Outcome outcome,
+      boolean tookEffect, UUID original, Instant bookedAt, Instant effectiveAt, int code, String reference,
+      UUID referenceId, String description, int group, long position, String cursor) {
+    this(id, kind, debit, credit, amount, ledger, outcome, tookEffect, original, bookedAt, effectiveAt, code, reference,
+        referenceId, description, group, position, cursor, Map.of(), false, null);
+  }
 
   /** Unpacks the records of a response. SubscribeResponse in event.proto gives the layout. */
   static List<Event> decodeAll(
@@ -90,7 +103,10 @@ public record Event(
           texts.getDescription(),
           response.getGroup(),
           position,
-          before.advancedTo(List.of(Cursor.position(response.getGroup(), position + 1, bookedAt))).toString()));
+          before.advancedTo(List.of(Cursor.position(response.getGroup(), position + 1, bookedAt))).toString(),
+          texts.getMetadataMap(),
+          texts.getReplacesMetadata(),
+          texts.hasNewDescription() ? texts.getNewDescription() : null));
     }
     return events;
   }

@@ -5,6 +5,7 @@ import java.math.BigDecimal;
 import java.nio.ByteBuffer;
 import java.nio.charset.StandardCharsets;
 import java.time.Instant;
+import java.util.Map;
 import java.util.UUID;
 import java.util.regex.Pattern;
 
@@ -41,6 +42,14 @@ final class Fields {
       throw invalid(field, "must not have an unpaired surrogate", text);
     }
     return text;
+  }
+
+  static Map<String, String> metadata(Map<String, String> pairs) {
+    required("metadata", pairs).forEach((key, value) -> {
+      text("metadata", key);
+      text("metadata", value);
+    });
+    return pairs;
   }
 
   static BigDecimal decimal(String field, String text) {

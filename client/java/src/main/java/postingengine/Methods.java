@@ -26,11 +26,15 @@ import postingengine.v1.PostTransfersResponse;
 import postingengine.v1.PostingServiceProto;
 import postingengine.v1.SubscribeRequest;
 import postingengine.v1.SubscribeResponse;
+import postingengine.v1.UpdateAccountsRequest;
+import postingengine.v1.UpdateAccountsResponse;
 
 /** The RPCs that the client calls. They are described here, so that the build needs no gRPC plugin for protoc. */
 final class Methods {
   static final MethodDescriptor<CreateAccountsRequest, CreateAccountsResponse> CREATE_ACCOUNTS =
       describe("CreateAccounts", CreateAccountsRequest.getDefaultInstance(), CreateAccountsResponse.getDefaultInstance());
+  static final MethodDescriptor<UpdateAccountsRequest, UpdateAccountsResponse> UPDATE_ACCOUNTS =
+      describe("UpdateAccounts", UpdateAccountsRequest.getDefaultInstance(), UpdateAccountsResponse.getDefaultInstance());
   static final MethodDescriptor<PostTransfersRequest, PostTransfersResponse> POST_TRANSFERS =
       describe("PostTransfers", PostTransfersRequest.getDefaultInstance(), PostTransfersResponse.getDefaultInstance());
   static final MethodDescriptor<GetAccountsRequest, GetAccountsResponse> GET_ACCOUNTS =

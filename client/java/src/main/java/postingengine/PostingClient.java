@@ -57,6 +57,11 @@ public final class PostingClient implements AutoCloseable {
     return writes.createAccounts(accounts, routers.newDeadline());
   }
 
+  /** Changes an account that was read earlier, unless it has changed since. A retry must pass the same state. */
+  public Result updateAccount(AccountState state, AccountChange change) {
+    return writes.updateAccount(state, change, routers.newDeadline());
+  }
+
   /** Posts one transfer of any kind. It returns only if the transfer took effect, now or earlier. */
   public Result post(Transfer transfer) {
     return postChain(List.of(transfer)).get(0);

@@ -4,6 +4,7 @@ import java.math.BigDecimal;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.EnumSet;
+import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
@@ -112,6 +113,11 @@ public final class Transfer {
     return with(fields.toBuilder().setDescription(Fields.text("description", text)));
   }
 
+  /** Returns a copy with your own searchable pairs of strings: up to 20 pairs and 1024 bytes in all. */
+  public Transfer withMetadata(Map<String, String> pairs) {
+    return with(fields.toBuilder().clearMetadata().putAllMetadata(Fields.metadata(pairs)));
+  }
+
   public UUID id() {
     return Fields.decodeId(fields.getId());
   }
@@ -170,6 +176,10 @@ public final class Transfer {
 
   public String description() {
     return fields.getDescription();
+  }
+
+  public Map<String, String> metadata() {
+    return fields.getMetadataMap();
   }
 
   @Override

@@ -2,14 +2,15 @@ package postingengine;
 
 import java.math.BigDecimal;
 import java.time.Instant;
+import java.util.Map;
 import java.util.UUID;
 import postingengine.v1.ListTransfersRequest;
 import postingengine.v1.TransferKind;
 
 /**
- * Selects transfers. It needs an account, a reference, a code or a time range, and a transfer must pass every filter. A
- * commit, release or reversal without a reference matches that of its original transfer. Each method changes the query
- * and returns it.
+ * Selects transfers. It needs an account, a reference, metadata, a code or a time range, and a transfer must pass every
+ * filter. A commit, release or reversal without a reference matches that of its original transfer. Each method changes
+ * the query and returns it.
  */
 public final class TransferQuery {
   final ListTransfersRequest.Builder request = ListTransfersRequest.newBuilder();
@@ -32,6 +33,12 @@ public final class TransferQuery {
   /** Selects the transfers with this reference. */
   public TransferQuery reference(UUID key) {
     request.setReference(Fields.id("reference", key));
+    return this;
+  }
+
+  /** Adds pairs that the metadata of the transfers must contain. */
+  public TransferQuery metadata(Map<String, String> pairs) {
+    request.putAllMetadata(Fields.metadata(pairs));
     return this;
   }
 

@@ -8,20 +8,21 @@ import java.util.Comparator;
 import java.util.List;
 import java.util.Objects;
 import postingengine.WriteCall.Response;
+import postingengine.v1.AccountResult;
+import postingengine.v1.AccountUpdate;
 import postingengine.v1.CreateAccountsRequest;
 import postingengine.v1.Outcome;
 import postingengine.v1.PostTransfersRequest;
+import postingengine.v1.UpdateAccountsRequest;
 
-/** Implements the calls of PostingClient that create accounts and post transfers. */
+/** Implements the calls of PostingClient that create or update accounts and post transfers. */
 record Writes(Routers routers, LedgerCache ledgers) {
   List<Result> createAccounts(List<Account> accounts, Deadline deadline) {
     checkSize("accounts", accounts);
     WriteCall<postingengine.v1.Account> call = new WriteCall<>((attempt, requests, number) -> {
       CreateAccountsRequest request =
           CreateAccountsRequest.newBuilder().addAllAccounts(requests).setAttempt(number).build();
-      return attempt.call(Methods.CREATE_ACCOUNTS, request).getResultsList().stream()
-          .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault()))
-          .toList();
+      return toResponses(attempt.call(Methods.CREATE_ACCOUNTS, request).getResultsList());
     });
     int index = 0;
     for (Account account : accounts) {
@@ -33,6 +34,15 @@ record Writes(Routers routers, LedgerCache ledgers) {
       index++;
     }
     return call.run(routers, deadline);
+  }
+
+  Result updateAccount(AccountState state, AccountChange change, Deadline deadline) {
+    WriteCall<AccountUpdate> call = new WriteCall<>((attempt, updates, number) -> {
+      UpdateAccountsRequest request = UpdateAccountsRequest.newBuilder().addAllUpdates(updates).setAttempt(number).build();
+      return toResponses(attempt.call(Methods.UPDATE_ACCOUNTS, request).getResultsList());
+    });
+    call.add(change.id, change.encode(state, ledgers.byCode(state.account().ledger(), deadline)), 0);
+    return requireSuccess(call.run(routers, deadline)).get(0);
   }
 
   List<Result> postBatch(List<Transfer> transfers, Deadline deadline) {
@@ -98,6 +108,12 @@ record Writes(Routers routers, LedgerCache ledgers) {
       return 3;
     }
     return error.field().isEmpty() ? 1 : 2;
+  }
+
+  private static List<Response> toResponses(List<AccountResult> results) {
+    return results.stream()
+        .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault()))
+        .toList();
   }
 
   private static void checkSize(String field, List<?> items) {
