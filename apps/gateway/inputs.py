@@ -119,6 +119,9 @@ class TransferInput(Input, kw_only=True):
     flags: list[FlagName] = []
     """`balancing_debit` and `balancing_credit` move as much as that account allows, up to the amount. `force` and
     `limit_exempt` skip limits and need the `force` role. `late` allows a value date in a closed day."""
+    balances: bool = False
+    """Also return both accounts' balances right after the transfer, which needs the `read` role. In a batch or chain,
+    this applies to all transfers if any sets it. It may differ in a retry."""
 
 
 class TransferWithAccounts(TransferInput, kw_only=True):
@@ -234,6 +237,8 @@ class NewRefund(Input, kw_only=True):
     """The part to refund of the money that entered the chain."""
     refunded_before: Amount = "0"
     """The sum of the chain's earlier refunds. Send it so that rounding differences do not add up."""
+    balances: bool = False
+    """Also return both accounts' balances right after each reversal."""
 
 
 class PageQuery(Input, kw_only=True):

@@ -65,13 +65,19 @@ class Receipt(Struct):
     credit: Uuid
     """The credit account. A reversal shows the original's credit account, from which the money is taken."""
     amount: Amount | None
-    """The amount moved, reserved or released. Null if the engine chose it and the gateway could not look it up."""
+    """The amount moved, reserved or released. Null if the engine chose it but could not report it in time."""
     ledger: LedgerCode
     """The ledger."""
     original: Uuid | None
     """The hold or transfer that was committed, released or reversed."""
     booked_at: Time
     """The booking time."""
+    debit_balance: SignedAmount | None
+    """If `balances` was requested, the debit account's posted balance right after this transfer. It never changes."""
+    credit_balance: SignedAmount | None
+    """If `balances` was requested, the credit account's posted balance right after this transfer."""
+    balances_error: str | None
+    """The reason that requested balances are missing, such as a missing role. The transfer took effect anyway."""
 
 
 class ChainReceipt(Struct):

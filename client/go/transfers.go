@@ -76,6 +76,9 @@ type Transfer struct {
 	Description string
 	// Metadata holds your own searchable pairs of strings.
 	Metadata Metadata
+	// WithBalances requests both accounts' balances in the Result, which needs the role "read". It applies to all
+	// transfers of the call, which may then have at most 1000. It may differ in a retry.
+	WithBalances bool
 }
 
 // NewCommit builds a commit of this reservation, for Post, PostBatch or PostChain. id is the commit's own id.
@@ -149,18 +152,19 @@ func (c *Client) PostBatch(ctx context.Context, transfers []Transfer) ([]Result,
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	items := make([]*writeItem[*pb.Transfer], len(transfers))
-	chain := 0
+	chain, withBalances := 0, false
 	for index, transfer := range transfers {
-		request, err := c.encodeTransfer(ctx, transfer)
+		request, ledger, err := c.encodeTransfer(ctx, transfer)
 		if err != nil {
 			return nil, withItem(err, index)
 		}
-		items[index] = &writeItem[*pb.Transfer]{id: transfer.ID, request: request, chain: chain}
+		items[index] = &writeItem[*pb.Transfer]{id: transfer.ID, request: request, chain: chain, ledger: ledger}
+		withBalances = withBalances || transfer.WithBalances
 		if transfer.Flags&Linked == 0 {
 			chain = index + 1
 		}
 	}
-	return write(ctx, c, items, sendTransfers)
+	return write(ctx, c, items, newTransferSender(withBalances))
 }
 
 // PostChain posts transfers atomically: either all legs take effect or none does.
@@ -205,14 +209,17 @@ func severity(err error) int {
 	return 2
 }
 
-func sendTransfers(
-	ctx context.Context, service pb.PostingServiceClient, transfers []*pb.Transfer, attempt uint32, option grpc.CallOption,
-) ([]*pb.TransferResult, error) {
-	response, err := service.PostTransfers(ctx, &pb.PostTransfersRequest{Transfers: transfers, Attempt: attempt}, option)
-	return response.GetResults(), err
+func newTransferSender(withBalances bool) sendFunc[*pb.Transfer, *pb.TransferResult] {
+	return func(
+		ctx context.Context, service pb.PostingServiceClient, transfers []*pb.Transfer, attempt uint32, option grpc.CallOption,
+	) ([]*pb.TransferResult, error) {
+		request := &pb.PostTransfersRequest{Transfers: transfers, Attempt: attempt, WithBalances: withBalances}
+		response, err := service.PostTransfers(ctx, request, option)
+		return response.GetResults(), err
+	}
 }
 
-func (c *Client) encodeTransfer(ctx context.Context, transfer Transfer) (*pb.Transfer, error) {
+func (c *Client) encodeTransfer(ctx context.Context, transfer Transfer) (*pb.Transfer, Ledger, error) {
 	if transfer.Kind == 0 {
 		transfer.Kind = KindPost
 	}
@@ -239,13 +246,13 @@ func (c *Client) encodeTransfer(ctx context.Context, transfer Transfer) (*pb.Tra
 		e.fail(invalid("amount", "only a commit or a reversal takes the amount All; got a %v", transfer.Kind))
 	}
 	if e.err != nil {
-		return nil, e.err
+		return nil, Ledger{}, e.err
 	}
 	ledger, err := c.ledgerByCode(ctx, transfer.Ledger)
 	if err != nil {
-		return nil, err
+		return nil, ledger, err
 	}
 	request.Ledger = ledger.Number
 	request.Amount, err = ledger.encodeAmount("amount", transfer.Amount)
-	return request, err
+	return request, ledger, err
 }

@@ -45,6 +45,27 @@ type Result struct {
 	BookedAt time.Time
 	// Err is nil if the request took effect, and an *Error otherwise.
 	Err error
+	// Moved is the amount that a transfer moved, reserved or released, and zero for a refusal. It is nil if the engine
+	// did not report it.
+	Moved *Money
+	// DebitBalance and CreditBalance are the posted balances right after a successful transfer, if WithBalances was set.
+	// A retry returns the same balances.
+	DebitBalance, CreditBalance *Money
+	// BalancesErr is the reason that requested balances are missing. It says nothing about the outcome.
+	BalancesErr error
+}
+
+func (result *Result) decodeAmounts(response *pb.TransferResult, ledger Ledger) {
+	if response.Moved != nil {
+		moved := ledger.decodeAmount(response.Moved)
+		result.Moved = &moved
+	}
+	if balances := response.Balances; balances.GetFault() != nil {
+		result.BalancesErr = faultFromStatus(balances.Fault).toError()
+	} else if balances.GetDebitBalance() != nil {
+		debit, credit := ledger.decodeBalance(balances.DebitBalance), ledger.decodeBalance(balances.CreditBalance)
+		result.DebitBalance, result.CreditBalance = &debit, &credit
+	}
 }
 
 // decodeOutcome names an outcome. An outcome that a newer engine added is named by its number.
@@ -71,6 +92,8 @@ type itemResponse interface {
 type writeItem[Request any] struct {
 	id      ID
 	request Request
+	// ledger is set only for a transfer.
+	ledger Ledger
 	// chain is the index of the first item of the chain. The items of a chain are only sent together.
 	chain int
 	// response holds the outcome. While it is nil, fault says why there is none.
@@ -189,6 +212,9 @@ func (item *writeItem[Request]) result(index int) Result {
 		Outcome:  decodeOutcome(outcome),
 		Replayed: item.response.GetReplayed(),
 		BookedAt: decodeTime(item.response.GetTimestamp()),
+	}
+	if response, isTransfer := item.response.(*pb.TransferResult); isTransfer {
+		result.decodeAmounts(response, item.ledger)
 	}
 	if !tookEffect(outcome) {
 		message := fmt.Sprintf("%v: %s", item.id, result.Outcome)

@@ -187,6 +187,25 @@ def test_a_reservation_ends_once_and_shows_how(
     check(driver.call("lookup", id=reservation["id"]), {"transfer": expected})
 
 
+def test_a_result_has_the_amount_moved_and_on_request_the_balances_after_it(driver: Driver, accounts: Accounts) -> None:
+    top_up = transfer(accounts.bank, accounts.alice, "10.00", balances=True)
+    hold = transfer(accounts.alice, accounts.shop, "4.00")
+    legs = [transfer(accounts.alice, accounts.shop, amount, balances=True) for amount in ("1.00", "2.00")]
+    commit = dependent(hold)
+    after_legs = [
+        {"moved": "1.00", "debit_balance": "5.00", "credit_balance": "5.00"},
+        {"moved": "2.00", "debit_balance": "3.00", "credit_balance": "7.00"},
+    ]
+    # The second round consists of retries, after the balances have changed.
+    for _ in range(2):
+        expected = {"moved": "10.00", "debit_balance": "-10.00", "credit_balance": "10.00"}
+        check(driver.call("post", transfer=top_up), expected)
+        check(driver.call("reserve", transfer=hold), {"moved": "4.00"})
+        response = driver.call("commit", **commit)
+        assert (response.get("moved"), response.get("debit_balance")) == ("4.00", None)
+        check(driver.call("chain", transfers=legs), {"results": after_legs})
+
+
 def test_a_retried_reversal_refunds_once(driver: Driver, accounts: Accounts) -> None:
     payment = post(driver, accounts.bank, accounts.shop, "10.00")
     refund, too_large, rest = dependent(payment, amount="4.00"), dependent(payment, amount="6.01"), dependent(payment)

@@ -4,16 +4,15 @@ The chain depends only on the request and on immutable facts, so a resent reques
 """
 
 from decimal import Decimal
-from typing import Final, cast
+from typing import Final
 
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation, derive_leg_id
 from apps.gateway.problems import invalid_field, request_error
-from apps.gateway.resources.posting import Parties, post_chain, prepare_posting
+from apps.gateway.resources.posting import Parties, Posting, post_chain, prepare_posting
 from apps.gateway.values import format_amount, format_id, parse_amount, parse_id, parse_share
 from postingengine import (
     ChainState,
-    IdBytes,
     InvalidItem,
     Kind,
     Outcome,
@@ -58,20 +57,8 @@ async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainRecei
     ledger = await call.session.ledger_by_number(int(legs[0].transfer.ledger))
     amount = parse_amount(body.amount, ledger, "amount")
     refunded_before = parse_amount(body.refunded_before, ledger, "refunded_before")
-    # The reversals take only their accounts, amounts and references from the legs.
-    details = inputs.TransferInput()
-    postings = [
-        prepare_posting(
-            as_id(reversal.id),
-            Kind.REVERSE,
-            Parties(as_id(reversal.debit), as_id(reversal.credit), ledger),
-            details,
-            format_amount(int(reversal.amount), ledger.scale),
-            original=as_id(reversal.followed),
-            copied_reference=cast(IdBytes, reversal.reference),
-        )
-        for reversal in refund_in_proportion(legs, amount, id=id, refunded_before=refunded_before)
-    ]
+    reversals = refund_in_proportion(legs, amount, id=id, refunded_before=refunded_before)
+    postings = [Posting.from_transfer(reversal, ledger, wants_balances=body.balances) for reversal in reversals]
     return await post_chain(call, postings, has_listed_legs=False)
 
 

@@ -4,9 +4,8 @@ Each request is converted to the client's `Transfer` from its own fields and fro
 therefore gives the same transfer on any gateway, and the engine returns the stored outcome.
 """
 
-import contextlib
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from apps.gateway import inputs, outputs
 from apps.gateway.conflicts import describe_refused_transfers
@@ -33,7 +32,6 @@ from apps.gateway.values import (
 )
 from postingengine import (
     AMOUNT_ALL,
-    ChainState,
     Fault,
     Flag,
     Kind,
@@ -47,10 +45,6 @@ from postingengine import (
     original_of,
 )
 
-AMOUNT_LOOKUP_TIMEOUT_S: Final = 1.0
-"""Timeout for reading an amount that the engine chose. It is short, because the outcome is already known."""
-
-_BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _NO_METADATA: Final = Metadata()
 _CAUSED_BY_ANOTHER_LEG: Final = frozenset({Outcome.CHAIN_FAILED, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN})
 
@@ -78,8 +72,26 @@ class Posting(NamedTuple):
     effective_at: int
     description: str
     metadata: Mapping[str, str]
-    is_amount_exact: bool
-    """Whether the transfer moves exactly `amount`. Otherwise the engine chooses the amount."""
+    wants_balances: bool
+
+    @classmethod
+    def from_transfer(cls, transfer: Transfer, ledger: Ledger, *, wants_balances: bool) -> "Posting":
+        """Convert a transfer that the client has built from minor units."""
+        return cls(
+            as_id(transfer.id),
+            transfer.kind,
+            Parties(as_id(transfer.debit), as_id(transfer.credit), ledger),
+            int(transfer.amount),
+            transfer.flags,
+            as_id(transfer.followed),
+            cast(bytes | str, transfer.reference),
+            transfer.code,
+            transfer.expires_after_s,
+            cast(int, transfer.effective_at),
+            transfer.description,
+            transfer.metadata,
+            wants_balances,
+        )
 
     def to_transfer(self) -> Transfer:
         """Return the transfer in the client's form."""
@@ -122,6 +134,7 @@ async def create_transfer(call: Call, body: inputs.NewTransfer) -> outputs.Recei
         metadata=posting.metadata,
         effective_at=posting.effective_at,
         flags=posting.flags,
+        balances=body.balances,
     )
     return await _require_posted(call, posting, result)
 
@@ -179,8 +192,9 @@ async def create_chain(call: Call, body: inputs.NewTransfers) -> outputs.ChainRe
 
 async def post_chain(call: Call, postings: list[Posting], *, has_listed_legs: bool) -> outputs.ChainReceipt:
     """Post a chain. `has_listed_legs` says whether the request has a list `transfers` to which errors can refer."""
+    transfers, balances = _convert_all(postings)
     try:
-        results = await call.session.client.post_chain([posting.to_transfer() for posting in postings])
+        results = await call.session.client.post_chain(transfers, balances=balances)
     except Fault as fault:
         if has_listed_legs:
             raise _locate_fault(call, fault) from None
@@ -191,7 +205,7 @@ async def post_chain(call: Call, postings: list[Posting], *, has_listed_legs: bo
         cause = min(refused, key=lambda i: (not results[i].conflict, results[i].outcome in _CAUSED_BY_ANOTHER_LEG))
         (problem,) = await _describe_refusals(call, [(postings[cause], results[cause])])
         raise ProblemError(locate_in_item(problem, cause) if has_listed_legs else problem)
-    receipts = await _build_receipts(call, list(zip(postings, results, strict=True)))
+    receipts = [_build_receipt(call, posting, result) for posting, result in zip(postings, results, strict=True)]
     return outputs.ChainReceipt(receipts, all(result.replayed for result in results))
 
 
@@ -211,26 +225,31 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
             message = "is required, so that the batch is safe to resend"
             raise invalid_field(f"transfers[{index}].id", message, "FIELD_MISSING")
     postings = await _prepare_legs(call, body.transfers)
+    transfers, balances = _convert_all(postings)
     try:
-        results = list(await call.session.client.post_batch([posting.to_transfer() for posting in postings]))
+        results = list(await call.session.client.post_batch(transfers, balances=balances))
     except Fault as fault:
         raise _locate_fault(call, fault) from None
     unfinished = [index for index, result in enumerate(results) if isinstance(result, Fault) and result.retryable]
     if unfinished:
         raise _unfinished_batch(results, unfinished)
     pairs = list(zip(postings, results, strict=True))
-    posted = [(posting, result) for posting, result in pairs if isinstance(result, Result) and result.posted]
     refused = [(posting, result) for posting, result in pairs if isinstance(result, Result) and not result.posted]
-    receipts, refusals = iter(await _build_receipts(call, posted)), iter(await _describe_refusals(call, refused))
+    refusals = iter(await _describe_refusals(call, refused))
     items = []
     for index, (posting, result) in enumerate(pairs):
         id = format_id(posting.id)
         if isinstance(result, Result) and result.posted:
-            items.append(outputs.BatchItem(id, 201, next(receipts), None))
+            items.append(outputs.BatchItem(id, 201, _build_receipt(call, posting, result), None))
         else:
             problem = call.session.describe_fault(result) if isinstance(result, Fault) else next(refusals)
             items.append(outputs.BatchItem(id, problem.status, None, locate_in_item(problem, index)))
     return outputs.BatchReceipt(items)
+
+
+def _convert_all(postings: list[Posting]) -> tuple[list[Transfer], bool]:
+    """Return the transfers in the client's form, and whether any of them requests balances."""
+    return [posting.to_transfer() for posting in postings], any(posting.wants_balances for posting in postings)
 
 
 def _unfinished_batch(results: Sequence[Result | Fault], unfinished: list[int]) -> ProblemError:
@@ -316,7 +335,6 @@ def prepare_posting(
     original: bytes = NO_ID,
     keep_rest: bool = False,
     expires_s: int = 0,
-    copied_reference: bytes | None = None,
 ) -> Posting:
     """Convert a request to a transfer. The engine checks which fields and flags suit the kind."""
     if amount_text is not None:
@@ -337,27 +355,26 @@ def prepare_posting(
         amount,
         flags,
         original,
-        parse_reference(body.reference) if copied_reference is None else copied_reference,
+        parse_reference(body.reference),
         body.code,
         expires_s,
         parse_time(body.effective_at, "effective_at"),
         body.description or "",
         body.metadata or _NO_METADATA,
-        amount_text is not None and not int(flags) & _BALANCING,
+        body.balances,
     )
 
 
 async def _post(call: Call, posting: Posting) -> outputs.Receipt:
-    return await _require_posted(call, posting, await call.session.client.post_transfer(posting.to_transfer()))
+    result = await call.session.client.post_transfer(posting.to_transfer(), balances=posting.wants_balances)
+    return await _require_posted(call, posting, result)
 
 
 async def _require_posted(call: Call, posting: Posting, result: Result) -> outputs.Receipt:
     if not result.posted:
         (problem,) = await _describe_refusals(call, [(posting, result)])
         raise ProblemError(problem)
-    if posting.is_amount_exact:
-        return _build_receipt(posting, result, posting.amount)
-    return (await _build_receipts(call, [(posting, result)]))[0]
+    return _build_receipt(call, posting, result)
 
 
 async def _describe_refusals(call: Call, refused: list[tuple[Posting, Result]]) -> list[outputs.Problem]:
@@ -365,27 +382,7 @@ async def _describe_refusals(call: Call, refused: list[tuple[Posting, Result]]) 
     return await describe_refused_transfers(call.session.client, transfers)
 
 
-async def _build_receipts(call: Call, posted: list[tuple[Posting, Result]]) -> list[outputs.Receipt]:
-    """Build the receipts of transfers that took effect, and look up the amounts that the engine chose."""
-    moved: dict[tuple[bytes, ...], int] = {}
-    if unknown_ids := [posting.id for posting, _ in posted if not posting.is_amount_exact]:
-        # A failed lookup must not hide that the money moved. For example, the caller may not have the `read` role.
-        with contextlib.suppress(Fault):
-            for stored in await call.session.client.transfers(unknown_ids, timeout_s=AMOUNT_LOOKUP_TIMEOUT_S):
-                for use in () if stored is None else (stored, *stored.duplicates):
-                    if use.outcome is Outcome.POSTED and use.chain_state is not ChainState.OPEN:
-                        moved[tuple(map(as_id, (use.transfer.id, use.transfer.debit, use.transfer.credit)))] = use.moved
-    return [
-        _build_receipt(
-            posting,
-            result,
-            posting.amount if posting.is_amount_exact else moved.get((posting.id, *posting.parties[:2])),
-        )
-        for posting, result in posted
-    ]
-
-
-def _build_receipt(posting: Posting, result: Result, amount: int | None) -> outputs.Receipt:
+def _build_receipt(call: Call, posting: Posting, result: Result) -> outputs.Receipt:
     debit, credit, ledger = posting.parties
     return outputs.Receipt(
         id=format_id(posting.id),
@@ -394,10 +391,13 @@ def _build_receipt(posting: Posting, result: Result, amount: int | None) -> outp
         replayed=result.replayed,
         debit=format_id(debit),
         credit=format_id(credit),
-        amount=format_optional_amount(amount, ledger.scale),
+        amount=format_optional_amount(result.moved, ledger.scale),
         ledger=ledger.code,
         original=format_optional_id(posting.original),
         booked_at=format_time(result.timestamp),
+        debit_balance=format_optional_amount(result.debit_balance, ledger.scale),
+        credit_balance=format_optional_amount(result.credit_balance, ledger.scale),
+        balances_error=None if result.balances_fault is None else result.balances_fault.message,
     )
 
 

@@ -42,7 +42,7 @@ import { bytesOf, idOf, newId } from "./ids.js";
 import { Routers } from "./routers.js";
 import { type EntriesPage, type Entry, entryOf, type Period, statementMessage } from "./statements.js";
 import { buildCredentials, type TlsOptions } from "./tls.js";
-import { type Followed, type Follower, following, type Result, resultOf, type Transfer, transferMessage, withFlag } from "./transfers.js";
+import { type AmountsMessage, type Followed, type Follower, following, type Result, resultOf, type Transfer, transferMessage, withFlag } from "./transfers.js";
 
 const ITEMS_MAX = 8190;
 const MISSING_RESULT_STATUS = { code: status.UNKNOWN, message: "the server's response has no result for this item", details: [] };
@@ -71,7 +71,7 @@ export interface Options extends TlsOptions {
   timeoutMs?: number;
 }
 
-interface ResultMessage {
+interface ResultMessage extends AmountsMessage {
   answer?: string;
   outcome: string | number;
   fault: StatusMessage | null;
@@ -178,7 +178,7 @@ export class PostingClient {
    */
   async postAll(transfers: readonly Transfer[]): Promise<(Result | Fault)[]> {
     const withIds = requireBatchSize(transfers).map((transfer) => ({ ...transfer, id: transfer.id ?? newId() }));
-    const request = { transfers: withIds.map(transferMessage) };
+    const request = { transfers: withIds.map(transferMessage), withBalances: withIds.some(({ balances }) => balances) };
     const holds = withIds.map(({ kind }) => kind === "RESERVE");
     return this.#sendBatch("PostTransfers", request, withIds.map(({ id }) => id), { holds });
   }
@@ -356,9 +356,9 @@ export class PostingClient {
       hasResponded = true;
       let retryStatus: Told | undefined;
       const results = ids.map((id, index) => {
-        const { answer, outcome, fault, replayed, knowsLimits, knowsLimitsTimeZone, knowsMetadata } = response.results[index] ?? MISSING_RESULT;
+        const { answer, outcome, fault, replayed, knowsLimits, knowsLimitsTimeZone, knowsMetadata, ...amounts } = response.results[index] ?? MISSING_RESULT;
         if (answer === "outcome") {
-          const result = resultOf(id, outcome, replayed, holds[index] ?? false);
+          const result = resultOf(id, outcome, replayed, holds[index] ?? false, amounts);
           const ignoresLimits = (limited[index] && !knowsLimits) || (zoned[index] && !knowsLimitsTimeZone);
           const ignored = ignoresLimits ? LIMITS_IGNORED : annotated[index] && !knowsMetadata ? METADATA_IGNORED : undefined;
           outcomes[index] ??= result.posted && ignored ? new Fault(ignored, false, [id]) : result;

@@ -1,8 +1,9 @@
 // Types for transfers and their results.
 
-import { halvesOf } from "./amounts.js";
+import { type Halves, halvesOf, signed, unsigned } from "./amounts.js";
 import { type Kind, KINDS, oneOf, refuse, type Texts, textsMessage, whole } from "./checks.js";
 import { memberOf, tookEffect } from "./contract.js";
+import { Fault, type StatusMessage, toldBy } from "./faults.js";
 import { bytesOf, referenceBytes } from "./ids.js";
 import { valueDateNanoseconds } from "./times.js";
 
@@ -37,6 +38,11 @@ export interface Transfer extends Texts {
   timeoutS?: number;
   /** The value date. The default is the booking time. A date in a closed business day needs the flag LATE. */
   effectiveAt?: Date;
+  /**
+   * Whether the result also has both accounts' balances, which needs the role `read`. It applies to all transfers of
+   * the call, which may then have at most 1000.
+   */
+  balances?: boolean;
 }
 
 /** The original transfer to commit, release or reverse, as it was posted or as a search returned it. */
@@ -44,7 +50,7 @@ export type Followed = Required<Pick<Transfer, "id" | "debit" | "credit" | "ledg
 
 /** The own fields of a commit, release or reversal, such as its id and amount. */
 export type Follower = Partial<
-  Pick<Transfer, "id" | "amount" | "code" | "reference" | keyof Texts | "effectiveAt" | "flags">
+  Pick<Transfer, "id" | "amount" | "code" | "reference" | keyof Texts | "effectiveAt" | "flags" | "balances">
 >;
 
 /** Builds a COMMIT, RELEASE or REVERSE of the original transfer `followed`. */
@@ -69,12 +75,28 @@ export interface Result {
   reserved: boolean;
   /** Whether this is the stored outcome of an earlier, identical request. Nothing was applied again. */
   replayed: boolean;
+  /**
+   * The minor units that a transfer moved, reserved or released; 0 if refused. Undefined if the engine did not report
+   * them. Not enumerable.
+   */
+  readonly moved?: bigint;
+  /** If `balances` was requested, the debit account's posted balance right after the transfer. It never changes. */
+  debitBalance?: bigint;
+  creditBalance?: bigint;
+  /** The reason that requested balances are missing. It says nothing about the outcome. */
+  balancesFault?: Fault;
+}
+
+/** The amounts in the protobuf form of a TransferResult. */
+export interface AmountsMessage {
+  moved?: Halves | null;
+  balances?: { debitBalance: Halves | null; creditBalance: Halves | null; fault: StatusMessage | null } | null;
 }
 
 /** Encodes a transfer. Throws an error that names any invalid field. */
 export function transferMessage(transfer: Transfer & { id: string }): object {
   const { id, debit, credit, amount, ledger, kind, flags, followed, reference, code, timeoutS, ...rest } = transfer;
-  const { referenceText, description, metadata, effectiveAt, ...unknown } = rest;
+  const { referenceText, description, metadata, effectiveAt, balances, ...unknown } = rest;
   refuse(unknown, "a transfer");
   return {
     id: bytesOf(id, "id"),
@@ -94,7 +116,13 @@ export function transferMessage(transfer: Transfer & { id: string }): object {
 }
 
 /** Builds the `Result` of a request from its decoded outcome. */
-export function resultOf(id: string, outcome: string | number, replayed: boolean, isReservation: boolean): Result {
+export function resultOf(id: string, outcome: string | number, replayed: boolean, isReservation: boolean, { moved, balances }: AmountsMessage): Result {
   const posted = tookEffect(outcome);
-  return { id, outcome: memberOf(outcome, "OUTCOME_"), posted, reserved: posted && isReservation, replayed };
+  const result = {
+    ...{ id, outcome: memberOf(outcome, "OUTCOME_"), posted, reserved: posted && isReservation, replayed },
+    ...(balances?.debitBalance && { debitBalance: signed(balances.debitBalance), creditBalance: signed(balances.creditBalance) }),
+    ...(balances?.fault && { balancesFault: new Fault(toldBy(balances.fault), false, []) }),
+  };
+  // The property is not enumerable, because existing programs compare whole results, and JSON cannot hold a bigint.
+  return moved ? Object.defineProperty(result, "moved", { value: unsigned(moved) }) : result;
 }

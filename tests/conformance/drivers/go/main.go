@@ -24,7 +24,7 @@ type transferFields struct {
 	ID, Debit, Credit                      pe.ID
 	Amount, Ledger, Reference, Description string
 	Code                                   uint16
-	Linked                                 bool
+	Linked, Balances                       bool
 	Metadata                               pe.Metadata
 	EffectiveAt                            time.Time `json:"effective_at"`
 	ExpiresAfterMs                         int64     `json:"expires_after_ms"`
@@ -271,7 +271,7 @@ func (f transferFields) parse() pe.Transfer {
 	transfer := pe.Transfer{
 		ID: f.ID, Debit: f.Debit, Credit: f.Credit, Amount: pe.Decimal(f.Amount), Ledger: f.Ledger,
 		Reference: f.Reference, Description: f.Description, Code: f.Code, EffectiveAt: f.EffectiveAt,
-		ExpiresAfter: time.Duration(f.ExpiresAfterMs) * time.Millisecond, Metadata: f.Metadata,
+		ExpiresAfter: time.Duration(f.ExpiresAfterMs) * time.Millisecond, Metadata: f.Metadata, WithBalances: f.Balances,
 	}
 	if f.Linked {
 		transfer.Flags = pe.Linked
@@ -312,6 +312,7 @@ func formatResult(result pe.Result) object {
 		response = formatError(result.Err)
 	}
 	response["id"], response["outcome"], response["replayed"] = result.ID, result.Outcome, result.Replayed
+	response["moved"], response["debit_balance"], response["credit_balance"] = result.Moved, result.DebitBalance, result.CreditBalance
 	return response
 }
 

@@ -37,6 +37,11 @@ def problem_to_response(problem: Json) -> Json:
     return {"error": "invalid" if problem["status"] == HTTPStatus.BAD_REQUEST else "failed", "message": str(problem)}
 
 
+def add_moved(fields: Json) -> Json:
+    """Give a receipt's amount the name that the scenarios use."""
+    return fields | {"moved": fields["amount"]} if "debit_balance" in fields and "outcome" in fields else fields
+
+
 def format_stored(transfer: Json) -> Json:
     fields = transfer | {"kind": transfer["kind"].upper(), "moved": transfer["amount"]}
     hold = transfer["hold"]
@@ -183,7 +188,7 @@ class Commands:
 
     def _call(self, path: str, body: Json | None = None) -> Json:
         with self._open(path, body) as response:
-            return json.load(response)
+            return json.load(response, object_hook=add_moved)
 
     def _find(self, path: str) -> Json | None:
         try:

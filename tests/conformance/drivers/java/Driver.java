@@ -40,7 +40,7 @@ public class Driver {
   static class TransferFields {
     String id, debit, credit, amount, ledger, reference = "", description = "";
     int code;
-    boolean linked;
+    boolean linked, balances;
     Map<String, String> metadata = Map.of();
     @SerializedName("effective_at") String effectiveAt;
     @SerializedName("expires_after_ms") long expiresAfterMs;
@@ -49,6 +49,7 @@ public class Driver {
       Transfer transfer = Transfer.of(Ids.parse(id), Ids.parse(debit), Ids.parse(credit), amount, ledger)
           .withReference(reference).withDescription(description).withCode(code).withMetadata(metadata);
       transfer = effectiveAt == null ? transfer : transfer.withEffectiveAt(Instant.parse(effectiveAt));
+      transfer = balances ? transfer.withBalances() : transfer;
       return linked ? transfer.withFlag(TransferFlag.TRANSFER_FLAG_LINKED) : transfer;
     }
   }
@@ -242,7 +243,8 @@ public class Driver {
 
   static Map<String, Object> formatResult(Result result) {
     Map<String, Object> response = result.tookEffect() ? object("class", "success") : formatError(result.error());
-    response.putAll(object("id", result.id(), "outcome", result.outcome(), "replayed", result.replayed()));
+    response.putAll(object("id", result.id(), "outcome", result.outcome(), "replayed", result.replayed(),
+        "moved", result.moved(), "debit_balance", result.debitBalance(), "credit_balance", result.creditBalance()));
     return response;
   }
 

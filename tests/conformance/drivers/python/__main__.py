@@ -41,7 +41,7 @@ def parse_id(text: str) -> uuid.UUID:
 def parse_transfer(fields: Json) -> Json:
     """Return the arguments that `post`, `reserve` and `Transfer` share."""
     parsers = {"id": parse_id, "debit": parse_id, "credit": parse_id, "amount": Decimal}
-    parsers |= {"effective_at": datetime.fromisoformat, "metadata": dict}
+    parsers |= {"effective_at": datetime.fromisoformat, "metadata": dict, "balances": bool}
     return {name: parsers.get(name, str)(value) for name, value in fields.items()}
 
 
@@ -50,7 +50,9 @@ def format_amount(minor: int) -> str:
 
 
 def format_result(result: Result) -> Json:
-    return {"id": str(result.uuid), "outcome": result.outcome.name, "replayed": result.replayed}
+    amounts = {name: getattr(result, name) for name in ("moved", "debit_balance", "credit_balance")}
+    fields = {name: format_amount(amount) for name, amount in amounts.items() if amount is not None}
+    return {"id": str(result.uuid), "outcome": result.outcome.name, "replayed": result.replayed, **fields}
 
 
 def format_stored(stored: StoredTransfer) -> Json:
@@ -97,7 +99,8 @@ class Commands:
         return {"results": [format_result(result) for result in results]}
 
     def chain(self, transfers: list[Json]) -> Json:
-        return self._post_chain([Transfer(**parse_transfer(fields)) for fields in transfers])
+        requests = [fields.pop("balances", False) for fields in transfers]
+        return self._post_chain([Transfer(**parse_transfer(fields)) for fields in transfers], balances=any(requests))
 
     def split(self, id: str, debit: str, amount: str, ledger: str, parts: list[Json], **options: str) -> Json:
         order, shares = parse_id(id), {parse_id(part["credit"]): Decimal(part["share"]) for part in parts}
@@ -118,8 +121,8 @@ class Commands:
             refund_in_proportion(legs, Decimal(amount), id=parse_id(id), refunded_before=before, scale=SCALE)
         )
 
-    def _post_chain(self, legs: list[Transfer]) -> Json:
-        return {"results": [format_result(result) for result in self.client.post_chain(legs)]}
+    def _post_chain(self, legs: list[Transfer], **options: bool) -> Json:
+        return {"results": [format_result(result) for result in self.client.post_chain(legs, **options)]}
 
     def commit(self, id: str, original: Json, amount: str | None = None) -> Json:
         return self._post_dependent(self.client.commit, id, original, Decimal(amount) if amount else AMOUNT_ALL)

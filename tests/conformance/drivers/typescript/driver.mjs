@@ -14,7 +14,7 @@ let client;
 const parseId = (text) => (text.startsWith("name:") ? idOfName(text.slice("name:".length)) : text);
 const format = (minor) => formatAmount(minor, SCALE);
 
-function parseTransfer({ id, debit, credit, amount, ledger, reference, metadata, effective_at }) {
+function parseTransfer({ id, debit, credit, amount, ledger, reference, metadata, effective_at, balances }) {
   return {
     id: parseId(id),
     debit: parseId(debit),
@@ -23,6 +23,7 @@ function parseTransfer({ id, debit, credit, amount, ledger, reference, metadata,
     ledger: LEDGERS[ledger],
     referenceText: reference,
     metadata,
+    balances,
     effectiveAt: effective_at && new Date(effective_at),
   };
 }
@@ -39,6 +40,14 @@ function formatStored({ id, kind, debit, credit, moved, outcome, metadata = {}, 
 function formatEntry({ id, side, amount, balance, effectiveAt, referenceText, metadata }) {
   const effective_at = effectiveAt.toISOString().replace(/\.\d+/, "");
   return { id, side, amount: format(amount), balance: format(balance), effective_at, reference: referenceText, metadata };
+}
+
+/** A replacer for JSON.stringify that formats the amounts of each result. */
+function formatResults(_, value) {
+  if (value?.replayed === undefined) {
+    return typeof value === "bigint" ? format(value) : value;
+  }
+  return { ...value, moved: value.moved, debit_balance: value.debitBalance, credit_balance: value.creditBalance };
 }
 
 function formatError(error) {
@@ -126,7 +135,7 @@ const commands = {
 for await (const line of createInterface({ input: process.stdin })) {
   const command = JSON.parse(line);
   try {
-    console.log(JSON.stringify(await commands[command.op](command)));
+    console.log(JSON.stringify(await commands[command.op](command), formatResults));
   } catch (error) {
     console.log(JSON.stringify(formatError(error)));
   }

@@ -146,7 +146,13 @@ def test_a_caller_without_the_read_role_commits_a_hold_by_naming_its_accounts(ca
     callers.post("till", "/v1/holds", id="name:hold", **PAYMENT).raise_for_status()
     assert callers.post("till", "/v1/holds/name:hold/commit", id="name:capture").status_code == 403
     commit = callers.post("till", "/v1/holds/name:hold/commit", id="name:capture", **PAYMENT | {"amount": None})
-    assert (commit.status_code, commit.json()["amount"]) == (201, None)
+    assert (commit.status_code, commit.json()["amount"]) == (201, "1.00")
+
+
+def test_a_caller_without_the_read_role_gets_the_outcome_but_no_balances(callers: Callers) -> None:
+    receipt = callers.post("till", "/v1/transfers", id="name:curious", balances=True, **PAYMENT).json()
+    assert (receipt["outcome"], receipt["debit_balance"], receipt["credit_balance"]) == ("POSTED", None, None)
+    assert "role read" in receipt["balances_error"]
 
 
 def test_concurrent_callers_keep_their_own_identities(callers: Callers) -> None:

@@ -26,8 +26,14 @@ public final class Transfer {
   private final postingengine.v1.Transfer fields;
   private final BigDecimal amount;
   private final String ledger;
+  final boolean wantsBalances;
 
   private Transfer(postingengine.v1.Transfer.Builder fields, BigDecimal amount, String ledger) {
+    this(fields, amount, ledger, false);
+  }
+
+  private Transfer(postingengine.v1.Transfer.Builder fields, BigDecimal amount, String ledger, boolean wantsBalances) {
+    this.wantsBalances = wantsBalances;
     this.fields = fields.build();
     this.amount = amount;
     this.ledger = ledger;
@@ -116,6 +122,14 @@ public final class Transfer {
   /** Returns a copy with your own searchable pairs of strings: up to 20 pairs and 1024 bytes in all. */
   public Transfer withMetadata(Map<String, String> pairs) {
     return with(fields.toBuilder().clearMetadata().putAllMetadata(Fields.metadata(pairs)));
+  }
+
+  /**
+   * Returns a copy that requests both accounts' balances in its {@link Result}, which needs the role "read". This
+   * applies to all transfers of the call, which may then have at most 1000. It may differ in a retry.
+   */
+  public Transfer withBalances() {
+    return new Transfer(fields.toBuilder(), amount, ledger, true);
   }
 
   public UUID id() {
@@ -224,7 +238,7 @@ public final class Transfer {
   }
 
   private Transfer with(postingengine.v1.Transfer.Builder changed) {
-    return new Transfer(changed, amount, ledger);
+    return new Transfer(changed, amount, ledger, wantsBalances);
   }
 
   private Transfer dependent(TransferKind kind, UUID id, BigDecimal part) {

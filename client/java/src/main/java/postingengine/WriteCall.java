@@ -7,6 +7,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.UUID;
 import postingengine.v1.Outcome;
+import postingengine.v1.TransferResult;
 
 /**
  * One call that posts transfers or creates accounts. It sends its items until each has an outcome or a permanent
@@ -20,8 +21,8 @@ final class WriteCall<Q> {
   private List<Item> pending = items;
   private boolean hasResponse;
 
-  /** The part that the results of transfers and of accounts share. The outcome is 0 if there is none. */
-  record Response(int outcome, boolean replayed, long timestamp, com.google.rpc.Status fault) {}
+  /** The result of a transfer or an account. The outcome is 0 if there is none, and an account has no amounts. */
+  record Response(int outcome, boolean replayed, long timestamp, com.google.rpc.Status fault, TransferResult amounts) {}
 
   /** Sends requests once, and returns one response per request. */
   interface Sender<Q> {
@@ -32,15 +33,17 @@ final class WriteCall<Q> {
     final int index = items.size();
     final UUID id;
     final Q request;
+    final Ledger ledger;
     final int chain;
     /** Holds the outcome. While it is null, the fault says why there is none. */
     Response response;
     Fault fault;
     boolean mayHaveTakenEffect;
 
-    Item(UUID id, Q request, int chain) {
+    Item(UUID id, Q request, Ledger ledger, int chain) {
       this.id = id;
       this.request = request;
+      this.ledger = ledger;
       this.chain = chain;
     }
 
@@ -72,7 +75,8 @@ final class WriteCall<Q> {
       } else if (!Outcomes.tookEffect(response.outcome())) {
         error = new RefusedException(id, outcome).atItem(index);
       }
-      return new Result(id, outcome, response.replayed(), Fields.decodeTime(response.timestamp()), error);
+      return new Result(id, outcome, response.replayed(), Fields.decodeTime(response.timestamp()), error)
+          .withAmounts(response.amounts(), ledger);
     }
   }
 
@@ -81,8 +85,8 @@ final class WriteCall<Q> {
   }
 
   /** Adds an item. Items with the same chain number are only sent together. */
-  void add(UUID id, Q request, int chain) {
-    items.add(new Item(id, request, chain));
+  void add(UUID id, Q request, Ledger ledger, int chain) {
+    items.add(new Item(id, request, ledger, chain));
   }
 
   /** Returns one result per item, or throws a PostingException if no attempt got a response. */

@@ -13,6 +13,7 @@ import postingengine.v1.AccountUpdate;
 import postingengine.v1.CreateAccountsRequest;
 import postingengine.v1.Outcome;
 import postingengine.v1.PostTransfersRequest;
+import postingengine.v1.TransferResult;
 import postingengine.v1.UpdateAccountsRequest;
 
 /** Implements the calls of PostingClient that create or update accounts and post transfers. */
@@ -27,7 +28,8 @@ record Writes(Routers routers, LedgerCache ledgers) {
     int index = 0;
     for (Account account : accounts) {
       try {
-        call.add(account.id(), account.encode(ledgers.byCode(account.ledger(), deadline)), index);
+        Ledger ledger = ledgers.byCode(account.ledger(), deadline);
+        call.add(account.id(), account.encode(ledger), ledger, index);
       } catch (InvalidRequestException error) {
         throw error.atItem(index);
       }
@@ -41,7 +43,8 @@ record Writes(Routers routers, LedgerCache ledgers) {
       UpdateAccountsRequest request = UpdateAccountsRequest.newBuilder().addAllUpdates(updates).setAttempt(number).build();
       return toResponses(attempt.call(Methods.UPDATE_ACCOUNTS, request).getResultsList());
     });
-    call.add(change.id, change.encode(state, ledgers.byCode(state.account().ledger(), deadline)), 0);
+    Ledger ledger = ledgers.byCode(state.account().ledger(), deadline);
+    call.add(change.id, change.encode(state, ledger), ledger, 0);
     return requireSuccess(call.run(routers, deadline)).get(0);
   }
 
@@ -53,17 +56,18 @@ record Writes(Routers routers, LedgerCache ledgers) {
           .atItem(last);
     }
     WriteCall<postingengine.v1.Transfer> call = new WriteCall<>((attempt, requests, number) -> {
-      PostTransfersRequest request =
-          PostTransfersRequest.newBuilder().addAllTransfers(requests).setAttempt(number).build();
+      PostTransfersRequest request = PostTransfersRequest.newBuilder().addAllTransfers(requests).setAttempt(number)
+          .setWithBalances(transfers.stream().anyMatch(transfer -> transfer.wantsBalances)).build();
       return attempt.call(Methods.POST_TRANSFERS, request).getResultsList().stream()
-          .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault()))
+          .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(), row))
           .toList();
     });
     int index = 0;
     int chain = 0;
     for (Transfer transfer : transfers) {
       try {
-        call.add(transfer.id(), transfer.encode(ledgers.byCode(transfer.ledger(), deadline)), chain);
+        Ledger ledger = ledgers.byCode(transfer.ledger(), deadline);
+        call.add(transfer.id(), transfer.encode(ledger), ledger, chain);
       } catch (InvalidRequestException error) {
         throw error.atItem(index);
       }
@@ -112,7 +116,8 @@ record Writes(Routers routers, LedgerCache ledgers) {
 
   private static List<Response> toResponses(List<AccountResult> results) {
     return results.stream()
-        .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault()))
+        .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(),
+            TransferResult.getDefaultInstance()))
         .toList();
   }
 
