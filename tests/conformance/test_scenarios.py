@@ -333,6 +333,18 @@ def test_an_update_replaces_only_the_description_or_metadata_of_an_account(drive
     assert (state.metadata, state.overdraft_limit, AccountFlag.FROZEN in state.flags) == ({}, 500, True)
 
 
+def test_totals_add_up_accounts_by_name_or_code(driver: Driver, accounts: Accounts, observer: Client) -> None:
+    code, ann, ben = next(UNUSED_CODES), new_id(), new_id()
+    sellers = [Account(id, "EUR", name=f"Sellers {accounts.bank}:{id}", code=code) for id in (ann, ben)]
+    observer.create_accounts(sellers).results()
+    post(driver, accounts.bank, str(ann), "2.50")
+    post(driver, str(ben), accounts.shop, "184467440737095516.16")
+    sums = {"debit_balance": "184467440737095516.16", "credit_balance": "2.50", "balance": "-184467440737095513.66"}
+    for criteria in ({"name": f"Sellers {accounts.bank}:*"}, {"code": code}):
+        check(driver.call("totals", **criteria), {"ledgers": [{"ledger": "EUR", "accounts": 2, **sums}]})
+    check(driver.call("totals", code=code, at="2020-01-01T00:00:00Z"), {"ledgers": []})
+
+
 def list_legs(observer: Client, response: Json) -> list[tuple[str, str]]:
     """Return the credit account and the amount of each transfer that a command has posted."""
     assert {result["outcome"] for result in response.get("results", ())} == {"POSTED"}, response

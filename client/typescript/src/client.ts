@@ -42,6 +42,7 @@ import { bytesOf, idOf, newId } from "./ids.js";
 import { Routers } from "./routers.js";
 import { type EntriesPage, type Entry, entryOf, type Period, statementMessage } from "./statements.js";
 import { buildCredentials, type TlsOptions } from "./tls.js";
+import { type Totals, type TotalsMessage, totalsMessage, totalsOf, type TotalsSearch } from "./totals.js";
 import { type AmountsMessage, type Followed, type Follower, following, type Result, resultOf, type Transfer, transferMessage, withFlag } from "./transfers.js";
 
 const ITEMS_MAX = 8190;
@@ -312,6 +313,14 @@ export class PostingClient {
       // A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
       yield* page.accounts.map(foundEntryOf).filter((item) => item[2].name || !search.name);
     }
+  }
+
+  /**
+   * Adds up the balances of many accounts per ledger. Each transfer counts on both sides or on neither, even while
+   * payments run. Totals for a past time cost one read per account, so a large selection needs a long `timeoutMs`.
+   */
+  async totals(search: TotalsSearch = {}): Promise<Totals> {
+    return totalsOf(await this.#connection.read<TotalsMessage>("GetTotals", totalsMessage(search)));
   }
 
   /** Iterates over an account's open reservations, oldest first. */

@@ -46,7 +46,7 @@ type command struct {
 	Transfers          []transferFields
 	Count              int
 	Code               uint16
-	Since              time.Time
+	Since, At          time.Time
 	Refusals           bool
 	Description        *string
 	Metadata           *pe.Metadata
@@ -206,6 +206,8 @@ func (c command) read(ctx context.Context) (object, error) {
 				"description": state.Description, "metadata": state.Metadata,
 			}
 		})}, err
+	case "totals":
+		return c.totals(ctx)
 	case "statement":
 		entries, err := client.Statement(ctx, pe.StatementQuery{Account: c.Account}).Collect()
 		return object{"entries": convert(entries, formatEntry)}, err
@@ -230,6 +232,25 @@ func (c command) connect() (err error) {
 	}
 	client, err = pe.NewClient(config)
 	return err
+}
+
+func (c command) totals(ctx context.Context) (object, error) {
+	query := pe.TotalsQuery{Name: c.Name, At: c.At}
+	if c.Code != 0 {
+		query.Codes = []uint16{c.Code}
+	}
+	totals, err := client.Totals(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	ledgers := []object{}
+	for code, total := range totals.Ledgers {
+		ledgers = append(ledgers, object{
+			"ledger": code, "accounts": total.Accounts, "debit_balance": total.DebitBalance,
+			"credit_balance": total.CreditBalance, "balance": total.Balance,
+		})
+	}
+	return object{"ledgers": ledgers}, nil
 }
 
 func (c command) events(ctx context.Context) (object, error) {

@@ -163,6 +163,9 @@ class Commands:
     def find_accounts(self, **criteria: object) -> Json:
         return {"accounts": list(self._list("/v1/accounts", criteria))}
 
+    def totals(self, **criteria: object) -> Json:
+        return self._call(f"/v1/totals?{urlencode(criteria)}")
+
     def statement(self, account: str) -> Json:
         entries = self._list(f"/v1/accounts/{quote(account, safe='')}/statement", {})
         return {"entries": [format_entry(entry) for entry in entries]}

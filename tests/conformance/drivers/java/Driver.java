@@ -61,7 +61,7 @@ public class Driver {
 
   static class Command {
     String op, id, account, ledger, reference, since, cursor, name, text, ca, cert, key, token;
-    String debit, leg, by, description;
+    String debit, leg, by, description, at;
     Map<String, String> metadata;
     List<Part> parts;
     @SerializedName("remainder_to") String remainderTo;
@@ -114,6 +114,7 @@ public class Driver {
         case "find_accounts" -> object("accounts", findAccounts().map(Driver::formatAccount).toList());
         case "statement" -> object("entries",
             client.statement(new StatementQuery(Ids.parse(account))).map(Driver::formatEntry).toList());
+        case "totals" -> totals();
         case "events" -> events();
         default -> throw new IllegalArgumentException("unknown command " + op);
       };
@@ -195,6 +196,15 @@ public class Driver {
       query = name == null ? query : query.name(name);
       query = metadata == null ? query : query.metadata(metadata);
       return client.findAccounts(ledger == null ? query : query.ledger(ledger));
+    }
+
+    Map<String, Object> totals() {
+      TotalsQuery query = name == null ? new TotalsQuery().code(code) : new TotalsQuery().name(name);
+      List<Map<String, Object>> ledgers = new ArrayList<>();
+      client.totals(at == null ? query : query.at(Instant.parse(at))).ledgers().forEach((ledgerCode, total) ->
+          ledgers.add(object("ledger", ledgerCode, "accounts", total.accounts(), "debit_balance", total.debitBalance(),
+              "credit_balance", total.creditBalance(), "balance", total.balance())));
+      return object("ledgers", ledgers);
     }
 
     Map<String, Object> events() {

@@ -171,6 +171,18 @@ class Commands:
         ]
         return {"accounts": accounts}
 
+    def totals(self, name: str = "", code: int = 0, at: str = "") -> Json:
+        totals = self.client.totals(
+            name=name, codes=[code] if code else [], at=datetime.fromisoformat(at) if at else None
+        )
+        names = ("debit_balance", "credit_balance", "balance")
+        ledgers = [
+            {"ledger": ledger, "accounts": total.accounts}
+            | {name: format_amount(getattr(total, name)) for name in names}
+            for ledger, total in totals.ledgers.items()
+        ]
+        return {"ledgers": ledgers}
+
     def statement(self, account: str) -> Json:
         entries = [
             {

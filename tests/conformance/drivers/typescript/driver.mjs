@@ -124,6 +124,13 @@ const commands = {
     const formatAccount = ([id, , { name, description, metadata = {} }]) => ({ id, name, description, metadata });
     return { accounts: await collect(client.findAccounts({ name, metadata }), formatAccount) };
   },
+  async totals({ name, code, at }) {
+    const { ledgers } = await client.totals({ name, codes: code && [code], at: at && new Date(at) });
+    const formatTotal = ({ ledger, accounts, debitBalance, creditBalance, balance }) => {
+      return { ledger: ledger.code, accounts, debit_balance: format(debitBalance), credit_balance: format(creditBalance), balance: format(balance) };
+    };
+    return { ledgers: ledgers.map(formatTotal) };
+  },
   statement: async ({ account }) => ({ entries: await collect(client.statement(parseId(account)), formatEntry) }),
   async events({ account, count, cursor }) {
     const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: ["POST"] });

@@ -11,6 +11,8 @@ import postingengine.v1.GetAccountsRequest;
 import postingengine.v1.GetAccountsResponse;
 import postingengine.v1.GetChainRequest;
 import postingengine.v1.GetChainResponse;
+import postingengine.v1.GetTotalsRequest;
+import postingengine.v1.GetTotalsResponse;
 import postingengine.v1.GetTransfersRequest;
 import postingengine.v1.GetTransfersResponse;
 import postingengine.v1.ListAccountsRequest;
@@ -43,6 +45,8 @@ final class Methods {
       describe("GetTransfers", GetTransfersRequest.getDefaultInstance(), GetTransfersResponse.getDefaultInstance());
   static final MethodDescriptor<GetChainRequest, GetChainResponse> GET_CHAIN =
       describe("GetChain", GetChainRequest.getDefaultInstance(), GetChainResponse.getDefaultInstance());
+  static final MethodDescriptor<GetTotalsRequest, GetTotalsResponse> GET_TOTALS =
+      describe("GetTotals", GetTotalsRequest.getDefaultInstance(), GetTotalsResponse.getDefaultInstance());
   static final MethodDescriptor<ListEntriesRequest, ListEntriesResponse> LIST_ENTRIES =
       describe("ListEntries", ListEntriesRequest.getDefaultInstance(), ListEntriesResponse.getDefaultInstance());
   static final MethodDescriptor<ListTransfersRequest, ListTransfersResponse> LIST_TRANSFERS =

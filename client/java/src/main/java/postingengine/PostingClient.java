@@ -168,6 +168,14 @@ public final class PostingClient implements AutoCloseable {
     return reads.findAccounts(query);
   }
 
+  /**
+   * Adds up the balances of many accounts. Each transfer counts on both sides or on neither, even while payments run.
+   * Totals for a past time cost one read per account, so a large selection needs a long timeout.
+   */
+  public Totals totals(TotalsQuery query) {
+    return reads.totals(query, routers.newDeadline());
+  }
+
   /** Opens a stream of events, which the caller must close. */
   public EventStream events(EventQuery query) {
     return new EventStream(routers, ledgers, query);

@@ -10,6 +10,7 @@ import postingengine.Pages.Page;
 import postingengine.v1.AccountAnswer;
 import postingengine.v1.GetAccountsRequest;
 import postingengine.v1.GetChainRequest;
+import postingengine.v1.GetTotalsRequest;
 import postingengine.v1.GetTransfersRequest;
 import postingengine.v1.ListAccountsRequest;
 import postingengine.v1.ListAccountsResponse;
@@ -51,6 +52,14 @@ record Reads(Routers routers, LedgerCache ledgers) {
   List<StoredTransfer> getChain(UUID id, Deadline deadline) {
     GetChainRequest request = GetChainRequest.newBuilder().setId(Fields.id("id", id)).build();
     return decodeAll(routers.read(deadline, attempt -> attempt.call(Methods.GET_CHAIN, request)).getLegsList(), deadline);
+  }
+
+  Totals totals(TotalsQuery query, Deadline deadline) {
+    GetTotalsRequest.Builder request = query.request.clone();
+    if (query.ledger != null) {
+      request.setLedger(ledgers.byCode(query.ledger, deadline).number());
+    }
+    return Totals.decode(routers.read(deadline, attempt -> attempt.call(Methods.GET_TOTALS, request.build())));
   }
 
   Stream<Entry> statement(StatementQuery query) {

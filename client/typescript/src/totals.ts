@@ -1,0 +1,82 @@
+// Totals over many accounts at one point in time.
+
+import type { Ledger } from "./accounts.js";
+import { line, oneOf, refuse, whole } from "./checks.js";
+import { dateOf, nanoseconds } from "./times.js";
+
+const SUMS = ["opening", "debits", "credits", "debitBalance", "creditBalance", "balance"] as const;
+
+/** Selects the accounts and the time of totals. All given filters apply. */
+export interface TotalsSearch {
+  /** Only accounts with this name, or with this prefix if it ends in an asterisk. Case and accents matter. */
+  name?: string;
+  codes?: readonly number[];
+  /** The ledger's number. */
+  ledger?: number;
+  /** The time of the totals, inclusive. The default is now. */
+  at?: Date;
+  /** The start of a period, inclusive. Earlier entries form `opening`. */
+  from?: Date;
+  /** Whether the times are booking times (default) or value dates. */
+  basis?: "BOOKED" | "VALUE";
+}
+
+/** The sums over the selected accounts of one ledger, in minor units. */
+export interface Total {
+  ledger: Ledger;
+  /** The number of accounts. */
+  accounts: number;
+  /** Credits minus debits before the period. */
+  opening: bigint;
+  /** The debits posted in the period. */
+  debits: bigint;
+  credits: bigint;
+  /** The sum of the balances of the accounts with more debits than credits, as a positive number. */
+  debitBalance: bigint;
+  /** The sum of the balances of the accounts with more credits than debits. */
+  creditBalance: bigint;
+  /** `creditBalance` minus `debitBalance`. */
+  balance: bigint;
+}
+
+/** The posted amounts of the selected accounts at one point in time. */
+export interface Totals {
+  /** The time up to which entries are included, truncated to milliseconds. */
+  at: Date;
+  /** One total per ledger that has selected accounts. */
+  ledgers: Total[];
+}
+
+/** The protobuf form of a GetTotalsResponse. */
+export interface TotalsMessage {
+  time: string;
+  ledgers: (Pick<Total, "ledger" | "accounts"> & Record<(typeof SUMS)[number], string>)[];
+}
+
+/** Encodes a GetTotalsRequest. Throws an error that names any invalid field. */
+export function totalsMessage(search: TotalsSearch): object {
+  const { name, codes, ledger, at, from, basis, ...unknown } = search;
+  refuse(unknown, "a request for totals");
+  const time = nanoseconds(at, "at");
+  if (at !== undefined && time === "0") {
+    throw new RangeError("at must be after 1970-01-01T00:00:00Z, because the engine reads zero as now");
+  }
+  return {
+    name: line(name, "name", 256),
+    codes: (codes ?? []).map((code) => whole(code, "codes", 65535)),
+    ledger: whole(ledger ?? 0, "ledger", 2 ** 32 - 1),
+    time,
+    fromTime: nanoseconds(from, "from"),
+    basis: `BASIS_${oneOf(["BOOKED", "VALUE"], basis ?? "BOOKED", "basis")}`,
+  };
+}
+
+/** Decodes totals. */
+export function totalsOf({ time, ledgers }: TotalsMessage): Totals {
+  const totals = ledgers.map(({ ledger: { ledger, code, scale }, accounts, ...sums }) => ({
+    ledger: { ledger, code, scale },
+    accounts,
+    ...(Object.fromEntries(SUMS.map((name) => [name, BigInt(sums[name])])) as Pick<Total, (typeof SUMS)[number]>),
+  }));
+  return { at: dateOf(time), ledgers: totals };
+}
