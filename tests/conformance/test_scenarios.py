@@ -331,6 +331,9 @@ def test_an_update_replaces_only_the_description_or_metadata_of_an_account(drive
     driver.call("update_account", id=str(new_id()), account=str(id), metadata={})
     state = observer.account(id)
     assert (state.metadata, state.overdraft_limit, AccountFlag.FROZEN in state.flags) == ({}, 500, True)
+    changes = [(None, None), ("Main wallet", None), (None, second), (None, {})]
+    expected_events = [{"new_description": description, "metadata": metadata} for description, metadata in changes]
+    check(driver.call("events", account=str(id), count=4, kind="UPDATE_ACCOUNT"), {"events": expected_events})
 
 
 def test_totals_add_up_accounts_by_name_or_code(driver: Driver, accounts: Accounts, observer: Client) -> None:

@@ -34,7 +34,7 @@ type command struct {
 	Op, Ledger, Amount, Reference, Cursor, Name, Text string
 	CA, Cert, Key, Token                              string
 	ID, Account, Debit, Leg                           pe.ID
-	By                                                string
+	By, Kind                                          string
 	Parts                                             []struct {
 		Credit pe.ID
 		Share  pe.Decimal
@@ -255,14 +255,20 @@ func (c command) totals(ctx context.Context) (object, error) {
 
 func (c command) events(ctx context.Context) (object, error) {
 	query := pe.EventQuery{Cursor: c.Cursor, From: time.Unix(0, 0), Accounts: []pe.ID{c.Account}, Kinds: []pe.Kind{pe.KindPost}}
+	if c.Kind == "UPDATE_ACCOUNT" {
+		query.Kinds = []pe.Kind{pe.KindUpdateAccount}
+	}
 	var events []object
 	err := client.Events(ctx, query, func(event pe.Event) error {
 		events = append(events, object{
 			"id": event.ID, "kind": event.Kind.String(), "amount": event.Amount, "cursor": event.Cursor(),
 			"debit": event.Debit, "credit": event.Credit, "ledger": event.Ledger, "code": event.Code,
 			"reference": event.Reference, "description": event.Description, "effective_at": formatTime(event.EffectiveAt),
-			"metadata": event.Metadata,
+			"metadata": event.Metadata, "new_description": event.NewDescription,
 		})
+		if event.Kind == pe.KindUpdateAccount && !event.ReplacesMetadata {
+			events[len(events)-1]["metadata"] = nil
+		}
 		if len(events) == c.Count {
 			return errEnoughEvents
 		}

@@ -170,9 +170,9 @@ class Commands:
         entries = self._list(f"/v1/accounts/{quote(account, safe='')}/statement", {})
         return {"entries": [format_entry(entry) for entry in entries]}
 
-    def events(self, account: str, count: int, cursor: str | None = None) -> Json:
+    def events(self, account: str, count: int, cursor: str | None = None, kind: str = "POST") -> Json:
         # A browser resumes by repeating the original request with this header.
-        query = urlencode({"account": account, "kind": "post", "from": START_OF_JOURNAL})
+        query = urlencode({"account": account, "kind": kind.lower(), "from": START_OF_JOURNAL})
         with self._open(f"/v1/events?{query}", headers={"Last-Event-ID": cursor} if cursor else None) as stream:
             return {"events": list(islice(parse_events(stream), count))}
 

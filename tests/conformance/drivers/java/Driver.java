@@ -61,7 +61,7 @@ public class Driver {
 
   static class Command {
     String op, id, account, ledger, reference, since, cursor, name, text, ca, cert, key, token;
-    String debit, leg, by, description, at;
+    String debit, leg, by, description, at, kind = "POST";
     Map<String, String> metadata;
     List<Part> parts;
     @SerializedName("remainder_to") String remainderTo;
@@ -208,7 +208,7 @@ public class Driver {
     }
 
     Map<String, Object> events() {
-      EventQuery query = new EventQuery().account(Ids.parse(account)).kind(EventKind.EVENT_KIND_POST);
+      EventQuery query = new EventQuery().account(Ids.parse(account)).kind(EventKind.valueOf("EVENT_KIND_" + kind));
       try (EventStream stream = client.events(cursor == null ? query.from(Instant.EPOCH) : query.after(cursor))) {
         return object("events",
             StreamSupport.stream(stream.spliterator(), false).limit(count).map(Driver::formatEvent).toList());
@@ -292,10 +292,11 @@ public class Driver {
   }
 
   static Map<String, Object> formatEvent(Event event) {
+    boolean keepsMetadata = event.kind() == EventKind.EVENT_KIND_UPDATE_ACCOUNT && !event.replacesMetadata();
     return object("id", event.id(), "kind", event.kind(), "amount", event.amount(), "cursor", event.cursor(),
         "debit", event.debit(), "credit", event.credit(), "ledger", event.ledger(), "code", event.code(),
         "reference", event.reference(), "description", event.description(), "effective_at", event.effectiveAt(),
-        "metadata", event.metadata());
+        "metadata", keepsMetadata ? null : event.metadata(), "new_description", event.newDescription());
   }
 
   /** Builds a JSON object from alternating names and values, with the values in the protocol's forms. */

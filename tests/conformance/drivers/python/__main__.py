@@ -198,15 +198,16 @@ class Commands:
         ]
         return {"entries": entries}
 
-    def events(self, account: str, count: int, cursor: str | None = None) -> Json:
-        with closing(self.client.events(cursor or 0, accounts=[parse_id(account)], kinds=[EventKind.POST])) as stream:
+    def events(self, account: str, count: int, cursor: str | None = None, kind: str = "POST") -> Json:
+        with closing(self.client.events(cursor or 0, accounts=[parse_id(account)], kinds=[EventKind[kind]])) as stream:
             events = [
                 {
                     "id": str(event.id),
                     "kind": event.kind.name,
                     "amount": format_amount(event.amount),
                     "cursor": event.cursor,
-                    "metadata": dict(event.metadata),
+                    "metadata": dict(event.metadata) if kind == "POST" or event.replaces_metadata else None,
+                    "new_description": event.new_description,
                 }
                 for event in islice(stream, count)
             ]

@@ -132,9 +132,11 @@ const commands = {
     return { ledgers: ledgers.map(formatTotal) };
   },
   statement: async ({ account }) => ({ entries: await collect(client.statement(parseId(account)), formatEntry) }),
-  async events({ account, count, cursor }) {
-    const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: ["POST"] });
-    const formatEvent = ({ id, kind, amount, metadata, cursor }) => ({ id, kind, amount: format(amount), metadata, cursor });
+  async events({ account, count, cursor, kind = "POST" }) {
+    const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: [kind] });
+    const formatEvent = ({ id, kind, amount, metadata = null, newDescription = null, cursor }) => {
+      return { id, kind, amount: format(amount), metadata, new_description: newDescription, cursor };
+    };
     return { events: await collect(events, formatEvent, count) };
   },
 };
