@@ -4,11 +4,19 @@ A task, its futures and its timers cost more than the work of posting one transf
 each request to a `ShortHandler`, and starts a task for the ordinary handler only if that one declines.
 """
 
-from collections.abc import Callable
-from typing import Protocol, TypeAlias
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from typing import Final, Protocol, TypeAlias
 
-from engine.rpc.faults import Fault
+from engine.rpc.faults import DEADLINE_MARGIN_S_MAX, INTERNAL_ERROR, CallFailed, Fault, Logged, deadline_passed
 from engine.rpc.server import Context
+
+LOG: Final = logging.getLogger(__name__)
+
+TIMEOUT_GRACE_S: Final = 0.1
+"""A batch that is still unanswered this long after its timeout is cancelled, as gRPC cancels an expired call."""
+TIMED_OUT: Final = deadline_passed("the batch timed out; retry with the same ids", logged=Logged.UNKNOWN)
 
 Reply: TypeAlias = Callable[[bytes | Fault], None]
 """A callback that sends a call's serialized response, or its fault."""
@@ -29,3 +37,39 @@ class ShortCall(Protocol):
 
 ShortHandler: TypeAlias = Callable[[bytes, Context], ShortCall | None]
 """A function that accepts a serialized request, or declines it by returning None. It has no side effects."""
+
+
+class CallContinuation:
+    """Finishes a short call in a task, after the call has met something that only the general code handles."""
+
+    def __init__(self, rest: Coroutine[object, object, bytes], deadline_s: float, reply: Reply) -> None:
+        """Run `rest`, and pass its response or its fault to `reply`.
+
+        The task is cancelled shortly after `deadline_s`, because the caller has stopped waiting by then.
+        """
+        loop = asyncio.get_running_loop()
+        self._task, self._reply = loop.create_task(rest), reply
+        self._timer = loop.call_at(deadline_s + DEADLINE_MARGIN_S_MAX + TIMEOUT_GRACE_S, self._task.cancel)
+        self._task.add_done_callback(self._respond)
+
+    def cancel(self) -> None:
+        """Cancel the task. `reply` receives a fault."""
+        self._task.cancel()
+
+    def _respond(self, task: "asyncio.Task[bytes]") -> None:
+        self._timer.cancel()
+        reply = self._reply
+        del self._reply  # It refers to the call, which refers to this object.
+        reply(_read_response(task))
+
+
+def _read_response(task: "asyncio.Task[bytes]") -> bytes | Fault:
+    try:
+        return task.result()
+    except CallFailed as error:
+        return error.fault
+    except (asyncio.CancelledError, TimeoutError):
+        return TIMED_OUT
+    except Exception:
+        LOG.exception("a call failed after it had left the short path")
+        return INTERNAL_ERROR

@@ -22,9 +22,7 @@ from engine.rpc.faults import (
     INTERNAL_ERROR,
     CallFailed,
     Fault,
-    Logged,
     Reason,
-    deadline_passed,
     fault_to_status,
     overloaded,
     time_to_answer_s,
@@ -33,7 +31,7 @@ from engine.rpc.faults import (
 )
 from engine.rpc.message_parts import encode_varint
 from engine.rpc.server import CallLimiter, Context, RequestObserver
-from engine.rpc.short_calls import ShortCall, ShortHandler
+from engine.rpc.short_calls import TIMED_OUT, TIMEOUT_GRACE_S, ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.posting_service_pb2 import StreamTransfersRequest, StreamTransfersResponse
 
@@ -47,8 +45,6 @@ Each client process holds one stream, and falls back to PostTransfers if it is r
 STREAM_FEATURES: Final = (("postingengine-stream", "timeout_ms"),)
 """Initial metadata that lists the stream features this server supports (see posting_service.proto)."""
 TIMEOUT_MS_MAX: Final = 3_600_000
-TIMEOUT_GRACE_S: Final = 0.1
-"""A batch that is still unanswered this long after its timeout is cancelled, as gRPC cancels an expired call."""
 SHORT_MESSAGE_BYTES_MAX: Final = 2048
 """Largest request message that is offered to a short handler. It fits one transfer with its texts."""
 
@@ -430,5 +426,4 @@ def _encode_fault(number: int, fault: Fault) -> bytes:
     return StreamTransfersResponse(batch_number=number, fault=fault_to_status(fault)).SerializeToString()
 
 
-TIMED_OUT: Final = deadline_passed("the batch timed out; retry with the same ids", logged=Logged.UNKNOWN)
 _STOPPING: Final = unavailable(Reason.STOPPING, "the server is stopping; retry on another server, or on this one later")

@@ -45,6 +45,7 @@ from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.api.single_posts import SinglePostHandler
+from engine.service.api.single_steps import SingleStepHandler
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.data_marker import has_data, require_data_present
 from engine.service.disk_monitor import DataFolderMonitor, DiskScrubber
@@ -522,7 +523,10 @@ def _make_servers(
         STEP: wrap(STEP, build_bytes_handler(peer, "Step")),
         CLAIM_IDS: wrap(CLAIM_IDS, build_bytes_handler(peer, "ClaimIds")),
     }
-    short_handlers = {POST_TRANSFERS: traces.wrap_short(SinglePostHandler(replica, None).accept)}
+    short_handlers = {
+        POST_TRANSFERS: traces.wrap_short(SinglePostHandler(replica, None).accept),
+        STEP: traces.wrap_short(SingleStepHandler(replica).accept),
+    }
     server_greeting = encode_greeting(replica_identity.config.cluster_id, replica_identity.group)
     wrap_with_check = with_placement_check(replica, wrap)
     binary_handlers |= {

@@ -36,7 +36,7 @@ from engine.service.writing.bucket_rules import BucketRules
 from engine.service.writing.clock import GroupClock
 from engine.service.writing.cross_group_pause import CrossGroupPause
 from engine.service.writing.in_doubt import InDoubtResolver, InDoubtStepCache
-from engine.service.writing.step_queue import SingleStep, StepSubmission
+from engine.service.writing.step_queue import SingleStep, SingleStepSubmission, StepSubmission
 from engine.service.writing.submission import (
     RECORD_WAIT_S_MAX,
     Caller,
@@ -317,6 +317,24 @@ class Replica:
         finally:
             in_flight_counter[0] -= starts_transaction
             expiry.cancel()
+
+    def can_step_single(self) -> bool:
+        """Return whether a single step may skip `step` and go straight to `submit_single_step`.
+
+        The step must have nothing to wait for: no other record, no cutover, no recall and no step that is in doubt.
+        """
+        return (
+            self.batcher.is_idle
+            and self.can_post_single()
+            and not (self.cross_group_pause.is_active or self.steps_in_doubt.has_entries)
+        )
+
+    def submit_single_step(self, submission: SingleStepSubmission) -> None:
+        """Do the work of `submit_steps` without waiting. `can_step_single` must be true. Raises `CallFailed`."""
+        self.cross_group_pause.require_current_placement(submission, self.settings())
+        self.batcher.step_single(submission)
+        if not submission.has_ended() and submission.starts_transaction:
+            submission.in_flight_counter = self.cross_group_pause.count_in_flight(begins=True)
 
     def fail(self, stopped: EngineStopped) -> None:
         """End the process with a fatal error."""

@@ -453,6 +453,18 @@ class StateMachine:
         if len(self._unreported_rows) >= UNREPORTED_BYTES_MAX:
             self.report_rows()
 
+    def begin_apply_step(self, log_index: int, term: int, record: bytes | memoryview) -> StepResponses | None:
+        """Do the work of `begin_apply` for a record with the first step of one new transfer, and return its response.
+
+        Call `finish_apply` next. Returns None, having applied nothing, for any other record.
+        """
+        if log_index <= self._head.log_index or self._failed:
+            return None
+        self._failed = True
+        responses = self._apply_single_step(log_index, term, record)
+        self._failed = self._pending_block is not None or self._pending_step is not None
+        return responses
+
     def _apply_single_step(self, log_index: int, term: int, data: bytes | memoryview) -> StepResponses | None:
         """Apply the first step of a single cross-group transfer, or return None if the record must go as a batch."""
         single = self._single_step
@@ -564,12 +576,12 @@ class StateMachine:
         if log_index <= self._head.log_index:
             return _NO_RESULTS
         self._require_not_failed()
+        if (responses := self.begin_apply_step(log_index, term, record)) is not None:
+            return responses
         self._failed = True
-        results: Results | None = self._apply_single_step(log_index, term, record)
-        if results is None:
-            self.report_rows()
-            results = self._apply_record(log_index, term, record)
-        self._failed = self._pending_block is not None or self._pending_step is not None
+        self.report_rows()
+        results = self._apply_record(log_index, term, record)
+        self._failed = self._pending_block is not None
         return results
 
     def finish_apply(self) -> None:

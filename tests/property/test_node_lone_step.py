@@ -8,6 +8,7 @@ from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepsDecodeError, build_batched_steps, decode_steps, encode_steps
 from engine.core.records import Flag, Kind, as_words
+from engine.core.validation import SingleTransferValidator
 from engine.rpc.faults import CallFailed
 from engine.service.api.transaction_steps import validate_steps
 from engine.service.writing.step_queue import parse_single_step
@@ -35,7 +36,7 @@ def test_a_step_by_itself_is_logged_as_one_among_thousands(
     for at, by in altered:
         sent[at] ^= by
     rows, payload = bytes(sent[:128]), bytes(sent[128:])
-    lone = parse_single_step(rows, payload, GROUP)
+    lone = parse_single_step(rows, payload, GROUP, SingleTransferValidator())
     try:
         found = decode_steps(rows, payload)
         is_batched = validate_steps(found, GROUP)
@@ -55,4 +56,4 @@ def test_a_step_by_itself_is_logged_as_one_among_thousands(
 def test_what_is_no_single_transfer_is_for_others() -> None:
     words, sides = as_words(row() + row("t2", kind=Kind.RESERVE)), np.array([[0, 1], [0, 1]], np.uint16)
     record = build_batched_steps(words, sides, batched_digests(words, sides), Step.DECIDE)
-    assert parse_single_step(words.tobytes(), encode_steps(record), GROUP) is None
+    assert parse_single_step(words.tobytes(), encode_steps(record), GROUP, SingleTransferValidator()) is None

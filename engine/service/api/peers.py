@@ -11,6 +11,7 @@ from engine.core.cross_group.step_responses import encode_step_responses
 from engine.core.records import RECORD_BYTES
 from engine.core.runs.request import is_run_payload
 from engine.core.runs.results import encode_results
+from engine.core.validation import SingleTransferValidator
 from engine.peer.v1.peer_service_pb2 import (
     AnnounceIdsRequest,
     AnnounceIdsResponse,
@@ -83,7 +84,7 @@ class PeerServicer:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._directory = BucketIndex()
+        self._directory, self._validator = BucketIndex(), SingleTransferValidator()
         self._default_timeout_s = replica.identity.config.limits.post_deadline_ms_default / 1000
 
     async def Step(self, data: bytes, context: Context) -> bytes:  # noqa: N802 - the contract's name
@@ -92,14 +93,7 @@ class PeerServicer:
         The method takes and returns serialized messages, so that the rows of a request need not be copied.
         """
         request, rows = _parse_step_request(data)
-        self._require_same_cluster(request)
-        if request.placement_epoch != ANY_PLACEMENT:
-            require_epoch(request.placement_epoch, self._replica)
-            is_unclaimed = is_missing_claims(parse_request_metadata(context), self._replica)
-            if is_unclaimed and starts_caller_transfers(rows, request.steps):
-                raise CallFailed(IDS_NOT_CLAIMED)
-        epoch = None if request.placement_epoch == ANY_PLACEMENT else request.placement_epoch
-        caller = Caller(caller_identity(context), clamp_attempt(request.attempt), epoch=epoch)
+        caller = check_step_request(self._replica, request, rows, context)
         deadline, payload = deadline_s(context, self._default_timeout_s), request.steps
         if is_run_payload(payload):
             submission = await handle_runs(self._replica, rows, payload, caller, deadline)
@@ -107,7 +101,7 @@ class PeerServicer:
         else:
             is_retry, rows = request.attempt > 1, bytes(rows)
             steps: StepRecord | SingleStep | None = (
-                None if is_retry else parse_single_step(rows, payload, request.group)
+                None if is_retry else parse_single_step(rows, payload, request.group, self._validator)
             )
             if steps is None:
                 record = _decode_steps(rows, payload)
@@ -192,17 +186,33 @@ class PeerServicer:
         return self._replica.id_checker
 
     def _require_same_cluster(self, request: _Request) -> None:
-        identity = self._replica.identity
-        if request.cluster_id != identity.config.cluster_id:
-            raise CallFailed(
-                _wrong_destination_fault(
-                    f"this request is for cluster {request.cluster_id}, but this node belongs to another cluster"
-                )
+        _require_destination(self._replica, request)
+
+
+def check_step_request(replica: Replica, request: StepRequest, rows: bytes | memoryview, context: Context) -> Caller:
+    """Check a Step request's cluster, group, placement epoch and claims, and return its caller. Raises `CallFailed`."""
+    _require_destination(replica, request)
+    sender, epoch = parse_request_metadata(context), request.placement_epoch
+    if epoch != ANY_PLACEMENT:
+        require_epoch(epoch, replica)
+        if is_missing_claims(sender, replica) and starts_caller_transfers(rows, request.steps):
+            raise CallFailed(IDS_NOT_CLAIMED)
+    identity = sender.identity or caller_identity(context)
+    return Caller(identity, clamp_attempt(request.attempt), epoch=None if epoch == ANY_PLACEMENT else epoch)
+
+
+def _require_destination(replica: Replica, request: _Request) -> None:
+    identity = replica.identity
+    if request.cluster_id != identity.config.cluster_id:
+        raise CallFailed(
+            _wrong_destination_fault(
+                f"this request is for cluster {request.cluster_id}, but this node belongs to another cluster"
             )
-        if request.group != identity.group:
-            raise CallFailed(
-                _wrong_destination_fault(f"this node serves group {identity.group}, not group {request.group}")
-            )
+        )
+    if request.group != identity.group:
+        raise CallFailed(
+            _wrong_destination_fault(f"this node serves group {identity.group}, not group {request.group}")
+        )
 
 
 def _parse_step_request(data: bytes) -> tuple[StepRequest, bytes | memoryview]:

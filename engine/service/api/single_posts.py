@@ -5,7 +5,6 @@ response is sent from inside the callback that delivers it. In every other case,
 a transfer in doubt, a task continues with the ordinary code from the point that was reached.
 """
 
-import asyncio
 import logging
 from collections.abc import Coroutine
 from typing import Final
@@ -19,14 +18,13 @@ from engine.core.validation import SingleTransferValidator
 from engine.core.velocity_limits import has_exempt_row
 from engine.rpc.batch import SINGLE_RECORD_PREFIX, Batch
 from engine.rpc.checks import find_item_faults
-from engine.rpc.faults import CALLER_CANCELLED, DEADLINE_MARGIN_S_MAX, INTERNAL_ERROR, CallFailed, Fault
+from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault
 from engine.rpc.group_client import TENTATIVE_POST
 from engine.rpc.moved_amounts import has_open_amount
 from engine.rpc.responses import serialize_single_result
 from engine.rpc.security.callers import may_post_anything
 from engine.rpc.server import Context
-from engine.rpc.short_calls import Reply
-from engine.rpc.streams import TIMED_OUT, TIMEOUT_GRACE_S
+from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.texts import NO_TEXTS, select_referenced_texts
 from engine.service.api.callers import RequestMetadata, check_routing_epoch, parse_request_metadata
 from engine.service.api.post_requests import (
@@ -51,8 +49,6 @@ _FIRST_ATTEMPT: Final = b"\x18\x01"
 """The rest of a request that has no texts and is not a retry."""
 _FLAGS_OFFSET: Final = _ROW_START + 123
 _DECLINED_FLAGS: Final = int(Flag.LIMIT_EXEMPT | Flag.LINKED)
-_TASK_GRACE_S: Final = DEADLINE_MARGIN_S_MAX + TIMEOUT_GRACE_S
-"""How long after its deadline a task is cancelled. Its caller has stopped waiting by then."""
 
 
 class SinglePostHandler:
@@ -102,7 +98,7 @@ class SinglePostHandler:
 class SinglePost(SingleSubmission):
     """One accepted request. Implements `ShortCall`. Use it only on the event loop."""
 
-    _task: "asyncio.Task[bytes] | None" = None
+    _continuation: CallContinuation | None = None
 
     def __init__(self, handler: SinglePostHandler, data: bytes, context: Context) -> None:
         self._handler, self._data, self._context = handler, data, context
@@ -131,8 +127,8 @@ class SinglePost(SingleSubmission):
 
     def cancel(self) -> None:
         """End the call. Its transfer is not logged if it is still queued."""
-        if self._task is not None:
-            self._task.cancel()
+        if self._continuation is not None:
+            self._continuation.cancel()
         else:
             self.abort(CALLER_CANCELLED)
 
@@ -170,25 +166,5 @@ class SinglePost(SingleSubmission):
             replica.batcher.post_single(self, select_referenced_texts(rows, texts) if texts else texts)
 
     def _continue_in_task(self, rest: Coroutine[object, object, bytes]) -> None:
-        loop, reply = asyncio.get_running_loop(), self._reply
+        self._continuation = CallContinuation(rest, self.deadline_s, self._reply)
         del self._reply
-        self._task = loop.create_task(rest)
-        timeout_timer = loop.call_at(self.deadline_s + _TASK_GRACE_S, self._task.cancel)
-
-        def respond(task: "asyncio.Task[bytes]") -> None:
-            timeout_timer.cancel()
-            reply(_read_response(task))
-
-        self._task.add_done_callback(respond)
-
-
-def _read_response(task: "asyncio.Task[bytes]") -> bytes | Fault:
-    try:
-        return task.result()
-    except CallFailed as error:
-        return error.fault
-    except (asyncio.CancelledError, TimeoutError):
-        return TIMED_OUT
-    except Exception:
-        LOG.exception("a single post failed")
-        return INTERNAL_ERROR

@@ -224,9 +224,16 @@ async def _log_new_steps(
 ) -> StepBatchResult:
     submission = await replica.step(steps, caller, deadline_s)
     outcomes = StepBatchResult(submission.joined_responses(), submission.log_index)
-    if not (flags := outcomes.answers.entries["flags"]).any():
+    if not outcomes.answers.entries["flags"].any():
         return outcomes
-    record = submission.record
+    return await resolve_step_flags(replica, submission.record, outcomes, caller, deadline_s)
+
+
+async def resolve_step_flags(
+    replica: Replica, record: StepRecord, outcomes: StepBatchResult, caller: Caller, deadline_s: float
+) -> StepBatchResult:
+    """Handle the applied steps that were repeated, are in doubt or met an underfunded bucket."""
+    flags = outcomes.answers.entries["flags"]
     replica.note_duplicates(count_duplicate_prepares(record, outcomes.answers.entries, replica.identity.group))
     if (flags & IN_DOUBT).any():
         await replica.steps_in_doubt.remember(record, outcomes.answers.entries)

@@ -23,9 +23,10 @@ from queue import Empty, SimpleQueue
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from engine import short_path, threads
+from engine.core.cross_group.step_responses import StepResponses
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ReplicatedLog
-from engine.service.writing.submission import RecordResults, Results
+from engine.service.writing.submission import RecordResults, Results, SingleResult
 
 # No caller waits for a follower's results, so a follower delays small records and applies them together.
 
@@ -178,6 +179,9 @@ class AppliedStateMachine(Protocol):
     def finish_apply_single(self, log_index: int, term: int) -> None:
         """Do the work of `finish_apply` after `begin_apply_single` has returned a result."""
 
+    def begin_apply_step(self, log_index: int, term: int, record: bytes | memoryview) -> StepResponses | None:
+        """Do the work of `begin_apply` for the first step of one new transfer, or else return None."""
+
     def report_rows(self) -> None:
         """Bring the observers of journal rows up to date, because a job may read their state."""
 
@@ -198,8 +202,8 @@ class AppliedStateMachine(Protocol):
 #
 # Switching threads would take longer than the work itself. A record's data is preloaded during replication. The
 # previous record is packed at that time too, because a caller often posts again immediately and would otherwise wait
-# for the packing. A single transfer is packed straight after its response, because that takes less time than the round
-# trip.
+# for the packing. A single transfer or step is packed straight after its response, because that takes less time than
+# the round trip.
 
 T = TypeVar("T")
 
@@ -260,8 +264,8 @@ class InlineApplier:
         self._unpacked: _UnpackedRecord | None = None
         self._pack_timer: asyncio.TimerHandle | None = None
         self._backoff_records = self._disk_reads = 0
-        self.on_single_result: Callable[[int, int, bytes], None] = lambda *_: None
-        """Receives the log index, term and packed result of a single transfer. It must not propose a record."""
+        self.on_single_result: Callable[[int, int, SingleResult], None] = lambda *_: None
+        """Receives the log index, term and result of a single transfer or step. It must not propose a record."""
 
     def prepare(self, record: bytes) -> None:
         """Preload the stored data that a proposed log record needs while that record replicates.
@@ -284,22 +288,25 @@ class InlineApplier:
         self._note_slowness(time.perf_counter() - started_s)
 
     def apply_single(self, log_index: int, term: int, record: bytes | memoryview) -> bool:
-        """Apply a record with a single new transfer, respond to its caller and pack it. Return whether it did."""
+        """Apply a record with a single new transfer or step, respond and pack it. Return whether it did."""
         if self._unpacked is not None:
             self.pack()
         if self._backoff_records or not self._is_idle() or not self._turn_lock.acquire(blocking=False):
             return False
-        started_s = time.perf_counter()
+        machine, started_s = self._machine, time.perf_counter()
         try:
-            packed_result = self._machine.begin_apply_single(log_index, record)
-            if packed_result is None:
+            result = machine.begin_apply_single(log_index, record) or machine.begin_apply_step(log_index, term, record)
+            if result is None:
                 return False
             duration_s = time.perf_counter() - started_s
-            self.on_single_result(log_index, term, packed_result)
-            started_s = time.perf_counter()
-            self._machine.finish_apply_single(log_index, term)
+            self.on_single_result(log_index, term, result)
+            started_s, responses = time.perf_counter(), None if isinstance(result, bytes) else result
+            if responses is None:
+                machine.finish_apply_single(log_index, term)
+            else:
+                machine.finish_apply()
             duration_s += time.perf_counter() - started_s
-            self._count(len(record), None, duration_s)
+            self._count(len(record), responses, duration_s)
         except Exception as error:
             self._loop.call_soon(self._on_failure, error)
             return True
@@ -590,8 +597,8 @@ class Applier:
     def _end_burst(self) -> None:
         self._burst_records = 0
 
-    def set_single_result_receiver(self, receive: Callable[[int, int, bytes], None]) -> None:
-        """Register the callback for the results of single transfers. See `InlineApplier.on_single_result`."""
+    def set_single_result_receiver(self, receive: Callable[[int, int, SingleResult], None]) -> None:
+        """Register the callback for single transfers and steps. See `InlineApplier.on_single_result`."""
         self._inline.on_single_result = receive
 
     def prepare(self, record: bytes) -> None:

@@ -12,6 +12,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final, TypeVar
 
 from engine import short_path
@@ -29,7 +30,7 @@ from engine.service.writing.clock import TimestampSource
 from engine.service.writing.deadlines import DeadlineWatch
 from engine.service.writing.map_budget import MapBudget
 from engine.service.writing.run_queue import RunQueue, RunSubmission
-from engine.service.writing.step_queue import StepQueue, StepSubmission
+from engine.service.writing.step_queue import SingleStepSubmission, StepQueue, StepSubmission
 from engine.service.writing.submission import (
     RECORD_WAIT_S_MAX,
     Caller,
@@ -37,6 +38,7 @@ from engine.service.writing.submission import (
     Proposal,
     ProposalTracker,
     RecordResults,
+    SingleResult,
     SingleSubmission,
     Submission,
     ends_in_open_chain,
@@ -93,6 +95,7 @@ class Batcher:
             uses_bucket_rules=self._uses_bucket_rules,
         )
         self._deadlines = DeadlineWatch(loop, self._transfers.expire)
+        self._step_deadlines = DeadlineWatch[SingleStepSubmission](loop, SingleStepSubmission.expire)
         self.needs_ordered_record: Callable[[bool], bool] = lambda _: False
         """Callback that decides whether the next log record must process each call's transfers strictly in order.
 
@@ -121,6 +124,11 @@ class Batcher:
     def in_flight(self) -> int:
         """The number of log records that are proposed but not yet applied."""
         return self._proposals.records
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no log record is in flight or about to be proposed."""
+        return not (self._proposals.records or self._pump_due or self._ready_proposals or self._texts.has_pending)
 
     @property
     def waiting_rows(self) -> int:
@@ -170,20 +178,23 @@ class Batcher:
         submission.size_bytes = self._admit_rows(RECORD_BYTES, submission.caller, texts)
         submission.first_seen_ns, submission.arrived_s = self._clock_ns(), self._loop.time()
         submission.packed_results, submission.missing = bytearray(_RESULT_BYTES), []
-        is_idle = not (self._proposals.records or self._pump_due or self._ready_proposals or texts)
-        proposal = self._transfers.build_single_record(submission) if is_idle and short_path.is_taken() else None
+        is_alone = not texts and self.is_idle and short_path.is_taken()
+        proposal = self._transfers.build_single_record(submission) if is_alone else None
         if proposal is None:
             self._transfers.enqueue(submission)
             self._pump_soon()
         else:
-            try:
-                self._try_propose(proposal, at_once=True)
-            except Exception as error:
-                self._stop_on_error(error)
+            self._propose_at_once(proposal)
         if not submission.has_ended():
             submission.on_release = self._release
             self._deadlines.add(submission)
             self.map_budget.begin(submission.size_bytes)
+
+    def _propose_at_once(self, proposal: Proposal) -> None:
+        try:
+            self._try_propose(proposal, at_once=True)
+        except Exception as error:
+            self._stop_on_error(error)
 
     def _admit_rows(self, rows_bytes: int, caller: Caller, texts: Texts) -> int:
         """Raise `CallFailed` unless this leader accepts the rows. Queue their texts, and return the size of both."""
@@ -206,16 +217,7 @@ class Batcher:
 
         With a nearly full disk, steps that reserve money are refused and all other steps are accepted.
         """
-        if submission.caller.epoch is None and self._is_replacing_placement:
-            raise CallFailed(_PLACEMENT_CHANGING_FAULT)
-        self._require_current_placement(submission.caller)
-        if self.refusal is not None and (
-            submission.starts_transaction or self.refusal.reason != Reason.DISK_NEARLY_FULL
-        ):
-            raise CallFailed(self.refusal)
-        size_bytes = submission.queued_bytes
-        if submission.starts_transaction:
-            self.map_budget.require_room(size_bytes)
+        size_bytes = self._admit_steps(submission)
         if isinstance(submission, RunSubmission):
             self.runs.admit(submission)
         else:
@@ -227,6 +229,35 @@ class Batcher:
             return submission
         finally:
             self.map_budget.finish(size_bytes)
+
+    def step_single(self, submission: SingleStepSubmission) -> None:
+        """Do the work of `step` for a single step, which is proposed before this method returns.
+
+        `is_idle` must be true. Raises `CallFailed` if the step is not admitted.
+        """
+        size_bytes = self._admit_steps(submission)
+        self._propose_at_once(self.steps.build_single_record(submission))
+        if not submission.has_ended():
+            submission.on_release = partial(self._release_step, size_bytes)
+            self._step_deadlines.add(submission)
+            self.map_budget.begin(size_bytes)
+
+    def _admit_steps(self, submission: StepSubmission | RunSubmission) -> int:
+        """Raise `CallFailed` unless this leader accepts the steps, and return their size in bytes."""
+        if submission.caller.epoch is None and self._is_replacing_placement:
+            raise CallFailed(_PLACEMENT_CHANGING_FAULT)
+        self._require_current_placement(submission.caller)
+        if self.refusal is not None and (
+            submission.starts_transaction or self.refusal.reason != Reason.DISK_NEARLY_FULL
+        ):
+            raise CallFailed(self.refusal)
+        if submission.starts_transaction:
+            self.map_budget.require_room(submission.queued_bytes)
+        return submission.queued_bytes
+
+    def _release_step(self, size_bytes: int, submission: SingleStepSubmission) -> None:
+        self._step_deadlines.discard(submission)
+        self.map_budget.finish(size_bytes)
 
     async def log_claims(self, claims: bytes, caller: Caller) -> bytes:
         """Log and apply encoded id claims, and return their conflicts, one byte each. Raises `CallFailed`."""
@@ -369,12 +400,12 @@ class Batcher:
             self._stop_on_error(error)
         self._pump()
 
-    def deliver_single_result(self, log_index: int, term: int, packed_result: bytes) -> None:
-        """Deliver the result of a single transfer to its caller, if this replica proposed it.
+    def deliver_single_result(self, log_index: int, term: int, result: SingleResult) -> None:
+        """Deliver the result of a single transfer or step to its caller, if this replica proposed it.
 
         This proposes nothing itself, because the log is in the middle of delivering the record.
         """
-        if self._proposals.deliver_single_result(log_index, term, packed_result) and self._may_have_queued_work:
+        if self._proposals.deliver_single_result(log_index, term, result) and self._may_have_queued_work:
             self._pump_soon()
 
     def fail_queued(self, fault: Fault) -> None:

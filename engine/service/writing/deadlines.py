@@ -3,11 +3,20 @@
 import asyncio
 from collections.abc import Callable
 from math import inf
+from typing import Generic, Protocol, TypeVar
 
-from engine.service.writing.submission import Submission
+
+class HasDeadline(Protocol):
+    """A submission of transfers or steps."""
+
+    deadline_s: float
+    """The event loop time by which the caller needs a response."""
 
 
-class DeadlineWatch:
+Submission = TypeVar("Submission", bound=HasDeadline)
+
+
+class DeadlineWatch(Generic[Submission]):
     """Calls `expire` for each watched submission at its deadline. Use it only on the event loop.
 
     The timer is set for the earliest deadline, and stays set after that submission has ended. Later submissions usually

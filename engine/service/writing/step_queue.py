@@ -9,10 +9,11 @@ their total cost.
 """
 
 import asyncio
+import logging
 import struct
 from collections import deque
 from collections.abc import Callable
-from functools import lru_cache, partial
+from functools import partial
 from typing import Final, NamedTuple, cast
 
 import numpy as np
@@ -21,7 +22,7 @@ import numpy.typing as npt
 from engine import failpoints
 from engine.config import LimitsConfig
 from engine.core.bounds import GROUPS_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
-from engine.core.cross_group.batched_transactions import batched_digests
+from engine.core.cross_group.batched_transactions import single_digest
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
     COMPACT_VERSION,
@@ -52,7 +53,7 @@ from engine.core.log_record import (
 )
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import LAST_WORD, RECORD_BYTES, Flag, as_words, extract_flags
-from engine.core.validation import faults_of
+from engine.core.validation import SingleTransferValidator
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
 from engine.failpoints import Failpoint
 from engine.rpc.faults import CallFailed, Fault, Logged, deadline_passed, outcome_unknown, overloaded
@@ -69,6 +70,8 @@ from engine.service.writing.submission import (
     should_propose_now,
 )
 from engine.storage.journal.step_rows import read_remote_times
+
+LOG: Final = logging.getLogger(__name__)
 
 # Fast path: the first step of a single cross-group transfer is decoded, validated and logged without building arrays.
 #
@@ -87,8 +90,6 @@ It holds the header, the step as a run-length encoded entry of length one, and t
 """
 _HEADER: Final = (STEPS_VERSION, 0, 1, 1, 0)
 _SINGLE_RESERVE, _DECIDE = int(Step.RESERVE), int(Step.DECIDE)
-_ROW_FLAGS_OFFSET: Final = 123
-_PLAN_CACHE_SIZE: Final = 1 << 10
 
 
 class SingleStep(NamedTuple):
@@ -109,7 +110,7 @@ class SingleStep(NamedTuple):
         return decode_steps(as_words(bytearray(self.row)), self.payload)
 
 
-def parse_single_step(row: bytes, payload: bytes, group: int) -> SingleStep | None:
+def parse_single_step(row: bytes, payload: bytes, group: int, validator: SingleTransferValidator) -> SingleStep | None:
     """Parse a request as one valid two-phase commit step of a single transfer, addressed to `group`.
 
     Return None for any other request, which then needs the general decoder.
@@ -137,18 +138,12 @@ def parse_single_step(row: bytes, payload: bytes, group: int) -> SingleStep | No
         return None
     if step != (_DECIDE if coordinator == group else _SINGLE_RESERVE) or group not in (coordinator, debit, credit):
         return None
-    if chain_id != row[:16] or row[_ROW_FLAGS_OFFSET] & Flag.LINKED or max(coordinator, debit, credit) >= GROUPS_MAX:
+    if chain_id != row[:16] or max(coordinator, debit, credit) >= GROUPS_MAX:
         return None
-    words, (sides, deciders) = as_words(row), _plan(debit, credit, coordinator)
-    if faults_of(words)[0] or batched_digests(words, sides, deciders).tobytes() != digest:
+    if not validator.is_valid(row) or single_digest(row, debit, credit, coordinator) != digest:
         return None
     run = 1, step, 0, coordinator, debit, credit, 0, 0, time_ns, digest
     return SingleStep(row, _LOG_LAYOUT.pack(COMPACT_VERSION, 0, 1, 1, 0, *run), step, time_ns if step == _DECIDE else 0)
-
-
-@lru_cache(_PLAN_CACHE_SIZE)
-def _plan(debit: int, credit: int, coordinator: int) -> tuple[npt.NDArray[np.uint16], npt.NDArray[np.uint16]]:
-    return np.array([[debit, credit]], np.uint16), np.array([coordinator], np.uint16)
 
 
 STEPS_TARGET_MULTIPLIER: Final = 5
@@ -338,6 +333,9 @@ class StepSubmission:
         if self.records and fault.logged is Logged.NO:
             fault = outcome_unknown(OUTCOME_UNKNOWN_MESSAGE)
         self.next_step = self.count
+        self._abort(fault)
+
+    def _abort(self, fault: Fault) -> None:
         if not self.done.done():
             self.done.set_exception(CallFailed(fault))
 
@@ -347,6 +345,52 @@ class StepSubmission:
 
     def _bytes_before(self, step: int) -> int:
         return int(self._ends[step - 1]) if step else 0
+
+
+class SingleStepSubmission(StepSubmission):
+    """A submission of one step that is proposed at once, and therefore needs no queue and no future.
+
+    A subclass sets `single_step`, `caller` and `deadline_s`, and receives the end of the submission in `on_end`.
+    """
+
+    # The initial values are class attributes, because most of them never change.
+    count, queued_bytes, is_batched, marks = 1, STEP_BYTES, True, b""
+    next_step = records = log_index = 0
+    _record = None
+    on_release: Callable[["SingleStepSubmission"], None] | None = None
+    """Called after `on_end` if the step was proposed."""
+    in_flight_counter: list[int] | None = None
+    """The counter of `CrossGroupPause.count_in_flight` that counts this step until it has ended."""
+    _has_ended = False
+
+    def on_end(self, outcome: StepResponses | Fault) -> None:
+        """Handle the step's response, or the fault with which the submission has failed."""
+        raise NotImplementedError
+
+    def has_ended(self) -> bool:
+        """Return whether `on_end` has been called."""
+        return self._has_ended
+
+    def store_responses(self, first: int, answers: StepResponses, log_index: int) -> None:
+        """End the submission with the response to its step, which was applied at `log_index`."""
+        self.log_index = log_index
+        self._end(answers)
+
+    def _abort(self, fault: Fault) -> None:
+        self._end(fault)
+
+    def _end(self, outcome: StepResponses | Fault) -> None:
+        if self._has_ended:
+            return
+        self._has_ended = True
+        try:
+            self.on_end(outcome)
+        except Exception:  # A failure to respond must not stop the log from delivering records.
+            LOG.exception("the response to a step could not be sent")
+        if self.in_flight_counter is not None:
+            self.in_flight_counter[0] -= 1
+        if self.on_release is not None:
+            self.on_release(self)
 
 
 class _StepRun(NamedTuple):
@@ -439,16 +483,23 @@ class StepQueue:
         while self._queue and self._is_ready():
             step_runs = self._fill()
             if step_runs:  # empty if every queued submission had expired
-                self._in_flight += 1
-                _trigger_failpoints(FAILPOINTS_BEFORE_LOGGING, step_runs)
-                single_step = step_runs[0].submission.single_step if len(step_runs) == 1 else None
-                record = (
-                    self._encode(step_runs)
-                    if single_step is None
-                    else self._encode_single(single_step, step_runs[0].submission)
-                )
-                return Proposal(record, partial(self._on_applied, step_runs), partial(self._on_lost, step_runs))
+                return self._build_proposal(step_runs)
         return None
+
+    def build_single_record(self, submission: SingleStepSubmission) -> Proposal:
+        """Build the log record of a step that skips the empty queue. Raises `CallFailed` if its deadline has passed."""
+        if self._loop.time() >= submission.deadline_s:
+            raise CallFailed(deadline_passed(_DEADLINE_PASSED))
+        submission.first_seen_ns, submission.records = self._clock_ns(), 1
+        return self._build_proposal([_StepRun(submission, 0, 1)])
+
+    def _build_proposal(self, step_runs: list[_StepRun]) -> Proposal:
+        _trigger_failpoints(FAILPOINTS_BEFORE_LOGGING, step_runs)
+        submission = step_runs[0].submission
+        single_step = submission.single_step if len(step_runs) == 1 else None
+        record = self._encode(step_runs) if single_step is None else self._encode_single(single_step, submission)
+        self._in_flight += 1
+        return Proposal(record, partial(self._on_applied, step_runs), partial(self._on_lost, step_runs))
 
     def fail_queued(self, fault: Fault) -> None:
         """Fail every queued submission with `fault`."""

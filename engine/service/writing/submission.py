@@ -336,6 +336,8 @@ Results: TypeAlias = "npt.NDArray[np.void] | StepResponses | RunResults | ClaimR
 """The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, one response per
 two-phase commit step, or the results of runs or of id claims.
 """
+SingleResult: TypeAlias = bytes | StepResponses
+"""The packed result of a single transfer, or the response to a single step."""
 
 
 def should_propose_now(in_flight: int, queued_size: int, target: int) -> bool:
@@ -428,13 +430,13 @@ class ProposalTracker:
                 self._settle(proposal)
                 proposal.on_applied(log_index, results)
 
-    def deliver_single_result(self, log_index: int, term: int, packed_result: bytes) -> bool:
-        """Pass the result of a single transfer to its proposal, and return whether this leader proposed it."""
+    def deliver_single_result(self, log_index: int, term: int, result: SingleResult) -> bool:
+        """Pass the result of a single transfer or step to its proposal, and return whether this leader proposed it."""
         proposal = self._by_entry.get((log_index, term))
         if proposal is None:
             return False
         self._settle(proposal)
-        proposal.on_applied(log_index, packed_result)
+        proposal.on_applied(log_index, result)
         return True
 
     def fail_overdue(self, wait_s: float) -> None:

@@ -127,6 +127,9 @@ class Noting:
     def finish_apply_single(self, log_index: int, term: int) -> None:
         self.finish_apply()
 
+    def begin_apply_step(self, log_index: int, term: int, record: bytes) -> None:
+        """Decline every record, because none holds a step."""
+
     def report_rows(self) -> None:
         self.reported_index = self.applied_index
 
