@@ -5,6 +5,7 @@ kernel is that of `engine.core.apply_steps`.
 """
 
 import struct
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
@@ -70,13 +71,27 @@ def read_single_step_header(data: bytes | memoryview) -> tuple[int, int] | None:
         return None
     if len(data) != HEADER_BYTES + callers * CALLER.size + names_bytes + padding + TAIL_BYTES:
         return None
-    payload = bytes(data[-PAYLOAD_BYTES:])
-    is_supported = (
-        payload.startswith(_PAYLOAD_PREFIXES)
-        and payload[_INCREMENT_OFFSET : _INCREMENT_OFFSET + 2] == b"\0\0"
-        and data[_KIND_OFFSET - TAIL_BYTES] in _KINDS
-    )
+    is_supported = is_single_step_payload(bytes(data[-PAYLOAD_BYTES:])) and data[_KIND_OFFSET - TAIL_BYTES] in _KINDS
     return (time_ns, version) if is_supported and xxhash.xxh3_64_intdigest(data[8:]) == checksum else None
+
+
+def is_single_step_payload(payload: bytes) -> bool:
+    """Return whether the bytes are the canonical payload of one RESERVE or DECIDE step that moves its full amount."""
+    return (
+        len(payload) == PAYLOAD_BYTES
+        and payload.startswith(_PAYLOAD_PREFIXES)
+        and payload[_INCREMENT_OFFSET : _INCREMENT_OFFSET + 2] == b"\0\0"
+    )
+
+
+def join_single_step_payloads(payloads: Sequence[bytes]) -> bytes:
+    """Return one payload with the steps of payloads that `is_single_step_payload` accepts, or b"" if there are none."""
+    if not payloads:
+        return b""
+    digest_start = PAYLOAD_HEADER.size + _RUN_BYTES
+    runs = [payload[PAYLOAD_HEADER.size : digest_start] for payload in payloads]
+    digests = [payload[digest_start:] for payload in payloads]
+    return b"".join((PAYLOAD_HEADER.pack(COMPACT_VERSION, 0, len(runs), len(runs), 0), *runs, *digests))
 
 
 class SingleStepBatch:
