@@ -24,6 +24,7 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from engine import short_path, threads
 from engine.core.cross_group.step_responses import StepResponses
+from engine.core.log_record import HEADER, RecordKind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ReplicatedLog
 from engine.service.writing.submission import RecordResults, Results, SingleResult
@@ -222,6 +223,12 @@ PACK_DELAY_S_MAX: Final = 0.001
 
 SINGLE_REQUEST_BYTES_MAX: Final = 640
 """Largest log record that counts as holding a single transfer, step or description."""
+FINAL_STEPS_BYTES_MAX: Final = 16 << 10
+"""Largest record of steps that a follower applies without delay if it follows a single request.
+
+Such a record holds the COMMIT steps of recent single transfers. Delaying it would also delay the single requests after
+it, and their release would occupy the apply thread while the next ones arrive.
+"""
 FOLLOWER_BURST_RECORDS_MAX: Final = 128
 """Most records that a follower applies on the event loop in one iteration, as it does while it catches up."""
 BURST_YIELD_S_MAX: Final = 0.01
@@ -507,6 +514,8 @@ class Applier:
         )
         self._delayed = DelayedRecords[CommittedRecord](loop, self._enqueue)
         self._is_leader = self._is_low_priority = False
+        self._follows_single = False
+        """Whether the latest committed record held a single request."""
         self._burst_records, self._yields_until_s = 0, 0.0
         """The number of records that a follower has received in this iteration of the event loop, and the time until
         which it yields the processor between them.
@@ -550,7 +559,9 @@ class Applier:
         if self._machine.applied_index >= self._delivery.log_index:
             self._applied_before = log_index - 1
         self._queued_bytes += len(record)
-        if len(record) > SINGLE_REQUEST_BYTES_MAX or self._delayed.records:
+        is_single, follows_single = len(record) <= SINGLE_REQUEST_BYTES_MAX, self._follows_single
+        self._follows_single = is_single
+        if self._delayed.records or not (is_single or (follows_single and _holds_few_steps(record))):
             self._put_batch(CommittedRecord(log_index, term, record))
         elif not (self._is_leader or self._pace_burst()):
             self._enqueue(CommittedRecord(log_index, term, record))
@@ -802,6 +813,10 @@ class Applier:
         if self._paused and self._queued_bytes < QUEUE_BYTES_MAX // 2:
             self._paused = False
             self._log.resume_applying()
+
+
+def _holds_few_steps(record: bytes | memoryview) -> bool:
+    return len(record) <= FINAL_STEPS_BYTES_MAX and HEADER.unpack_from(record)[2] == RecordKind.STEPS
 
 
 def _no_op() -> None:
