@@ -21,6 +21,7 @@ from engine.rpc.group_client import BULK_CALLS, IDS_CLAIMED, GroupClient, epoch_
 from engine.rpc.moved_amounts import mask_open_amounts
 from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
 from engine.rpc.security.callers import apply_caller_limits, denied_transfers, may_post_anything
+from engine.rpc.short_calls import ShortHandler
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.streams import NumberedBatch, PostBatch, SendPartialResponse, Streams
 from engine.rpc.tcp_transport.frames import Metadata
@@ -100,9 +101,12 @@ class PostHandlers:
             deadline_s = time.monotonic() + time_to_answer_s((numbered_batch.timeout_ms or default_ms) / 1000)
             return self._post(numbered_batch.batch, deadline_s, context, numbered_batch.tell)
 
-        await streams.serve(
-            context, apply_caller_limits(context, post_one if self.wrap is None else self.wrap(post_one))
-        )
+        post = apply_caller_limits(context, post_one if self.wrap is None else self.wrap(post_one))
+        await streams.serve(context, post, self._short_handler(context))
+
+    def _short_handler(self, context: ServerContext) -> ShortHandler | None:
+        """Return the handler to which a stream offers its small batches first. A subclass may provide one."""
+        return None
 
     def _post(
         self, request: bytes, deadline_s: float, context: ServerContext, send_partial: SendPartialResponse | None = None

@@ -6,11 +6,15 @@ from typing import Final
 
 import numpy as np
 
+from engine.rpc.security.callers import limit_short_calls
+from engine.rpc.server import Context
+from engine.rpc.short_calls import ShortCall, ShortHandler
 from engine.rpc.streams import SendPartialResponse
 from postingengine.wire import DIRECT_POST, DIRECT_POSTS_TAG
 from router.gathered_calls import CallGatherer
 from router.posting import PostHandlers
 from router.request_context import ServerContext, request_deadline_s
+from router.short_cross_group import PostingState, ShortCrossGroupHandler
 
 _DIRECT_POST: Final = np.dtype([("id", "<u8", 2), ("group", "<u2")])
 _ANNOUNCEMENT_LENGTH_BYTES_MAX: Final = 2
@@ -31,6 +35,34 @@ class SinglePostHandlers(PostHandlers):
             self._limits.live_batch_transfers_max,
             lambda: self._directory.placement.single_group is not None,
         )
+
+    @cached_property
+    def _short_cross_group(self) -> ShortCrossGroupHandler:
+        return ShortCrossGroupHandler(
+            PostingState(
+                self._directory,
+                self._buckets,
+                self._recent,
+                self._claims,
+                self._background_work,
+                self.transfer_counters,
+                lambda: self._needs_claims,
+                self._post,
+            )
+        )
+
+    def _short_handler(self, context: ServerContext) -> ShortHandler | None:
+        """Return the short path's handler, unless requests are traced, because the trace must see each of them."""
+        return limit_short_calls(context, self.accept_short_call) if self.wrap is None else None
+
+    def accept_short_call(self, request: bytes, context: Context) -> ShortCall | None:
+        """Accept a single transfer between two groups. Implements `ShortHandler`.
+
+        Announced direct posts are recorded even if the request is declined, because recording them twice is harmless.
+        """
+        if request.startswith(DIRECT_POSTS_TAG):
+            request = self._record_direct_posts(request)
+        return self._short_cross_group.accept(request, context)
 
     async def post_transfers(self, request: bytes, context: ServerContext) -> bytes:
         """Serve one PostTransfers call, taking and returning serialized messages."""

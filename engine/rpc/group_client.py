@@ -24,7 +24,7 @@ from engine.rpc.message_parts import MessageParts, join_parts
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.security.certificates import Security
 from engine.rpc.sockets import open_channel
-from engine.rpc.tcp_transport.client import ReplicaConnectionPool, TransportCallFailed
+from engine.rpc.tcp_transport.client import ReplicaConnectionPool, StartedCall, TransportCallFailed
 from engine.rpc.tcp_transport.frames import Metadata, encode_greeting
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ServedAt
 
@@ -369,13 +369,32 @@ class GroupClient:
         """Send a request to the group's leader, retrying until the deadline, and return only the response bytes."""
         return (await self.request(method, request, deadline_s, metadata)).data
 
+    def start_request(self, method: str, request: bytes, deadline_s: float, metadata: Metadata) -> StartedCall | None:
+        """Send the first attempt of a write without waiting, or return None unless a healthy leader is connected.
+
+        Unless the call gets a response promptly, its sender must pass it to `request`, which waits and retries.
+        """
+        if self._links is None or self.responsiveness.is_suspected:
+            return None
+        connection = self._links.get_ready_connection(self._leader, method)
+        if connection is None:
+            return None
+        timeout_s = min(deadline_s - time.monotonic(), self._call_timeout.timeout_s(ATTEMPT_S_MAX, math.inf))
+        return connection.start_call(method, request, timeout_s, metadata)
+
     async def request(
-        self, method: str, request: MessageParts, deadline_s: float, metadata: Metadata = ()
+        self,
+        method: str,
+        request: MessageParts,
+        deadline_s: float,
+        metadata: Metadata = (),
+        started: StartedCall | None = None,
     ) -> LeaderResponse:
         """Send a request to the leader, retrying until `deadline_s` on the monotonic clock, and return the response.
 
         Raises `CallFailed` with the group's fault if that fault is final. Otherwise it raises shortly before the
-        deadline, with a fault that says whether anything may have been logged.
+        deadline, with a fault that says whether anything may have been logged. `started` is the first attempt, if
+        `start_request` has already sent it.
         """
         pause_s, may_be_logged, time_needed_s, started_s = PAUSE_S_MIN, False, 0.0, time.monotonic()
         is_read = is_read_only(method)
@@ -392,13 +411,21 @@ class GroupClient:
                 )
             if left_s <= time_needed_s:
                 self.responsiveness.record_timeout(started_s)
-                raise CallFailed(self._no_response_fault(may_be_logged)._replace(group=self.group))
-            timeout_s = min(left_s, attempt_s)
-            address = self._leader
-            try:
-                response = await self._watch.wait_for_response(
-                    address, self._send(address, method, request, timeout_s, metadata)
+                raise CallFailed(
+                    self._no_response_fault(may_be_logged or started is not None)._replace(group=self.group)
                 )
+            timeout_s = min(left_s, attempt_s)
+            address, sent_s = (self._leader, sent_s) if started is None else (started.address, started.sent_s)
+            pending_response, started = (
+                (
+                    self._send(address, method, request, timeout_s, metadata)
+                    if started is None
+                    else started.wait(timeout_s)
+                ),
+                None,
+            )
+            try:
+                response = await self._watch.wait_for_response(address, pending_response)
                 self._call_timeout.record_response(time.monotonic() - sent_s)
                 if self.responsiveness.is_suspected:
                     self.responsiveness.record_response()

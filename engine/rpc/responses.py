@@ -62,7 +62,7 @@ def serialize_post_response(batch_result: BatchResponse, moved: Words | None = N
     other_fields = b""
     for group, index in batch_result.log_indexes:
         if index:
-            other_fields += _packed_log_index(group, index)
+            other_fields += serialize_log_index(group, index)
     if batch_result.faults:
         faults = [ItemFault(index=fault.item or 0, status=fault_to_status(fault)) for fault in batch_result.faults]
         other_fields += PostTransfersResponse(faults=faults).SerializeToString()
@@ -75,7 +75,7 @@ def serialize_post_response(batch_result: BatchResponse, moved: Words | None = N
 
 def serialize_single_result(packed_result: bytes | bytearray, group: int, log_index: int) -> bytes:
     """Serialize a `PostTransfersResponse` with one packed result, which `group` applied at `log_index`."""
-    return _SINGLE_RESULT_PREFIX + packed_result + _packed_log_index(group, log_index)
+    return _SINGLE_RESULT_PREFIX + packed_result + serialize_log_index(group, log_index)
 
 
 def packed_moved_field(amounts: bytes) -> bytes:
@@ -83,7 +83,7 @@ def packed_moved_field(amounts: bytes) -> bytes:
     return _PACKED_MOVED_TAG + encode_varint(len(amounts)) + amounts
 
 
-def _packed_log_index(group: int, log_index: int) -> bytes:
+def serialize_log_index(group: int, log_index: int) -> bytes:
     """Serialize one (group, log index) entry of a response's `log_indexes` field to protobuf by hand.
 
     Every response has such an entry, and building a message object is slower.

@@ -13,7 +13,7 @@ from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.group_client import GroupClient, LeaderResponse
 from engine.rpc.message_parts import MessageParts, join_parts
 from engine.rpc.process.tracing import Tracing, get_traceparent
-from engine.rpc.tcp_transport.client import ReplicaConnectionPool
+from engine.rpc.tcp_transport.client import ReplicaConnectionPool, StartedCall
 from engine.rpc.tcp_transport.frames import STEP, Metadata
 
 GROUP_ATTRIBUTE: Final = "postingengine.group"
@@ -37,11 +37,16 @@ class TracedGroupClient(GroupClient):
         self._tracing = tracing
 
     async def request(
-        self, method: str, request: MessageParts, deadline_s: float, metadata: Metadata = ()
+        self,
+        method: str,
+        request: MessageParts,
+        deadline_s: float,
+        metadata: Metadata = (),
+        started: StartedCall | None = None,
     ) -> LeaderResponse:
         """Send a request to the leader, inside a span if the request's metadata carries a trace."""
-        if not get_traceparent(metadata):
-            return await super().request(method, request, deadline_s, metadata)
+        if started is not None or not get_traceparent(metadata):
+            return await super().request(method, request, deadline_s, metadata, started)
         attributes: dict[str, str | int] = {GROUP_ATTRIBUTE: self.group}
         if method == STEP:
             attributes[STEPS_ATTRIBUTE] = format_step_names(join_parts(request))

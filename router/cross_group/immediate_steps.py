@@ -9,6 +9,7 @@ from typing import Final
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.group_client import GroupClient
 from engine.rpc.steps import StepRequestOptions
+from engine.rpc.tcp_transport.client import StartedCall
 from engine.rpc.tcp_transport.frames import STEP
 from router.cross_group.step_sender import DEADLINE_MARGIN_S, StepSender, StepSenders
 
@@ -24,6 +25,8 @@ class ImmediateStepSender(StepSender):
         super().__init__(queued.group, queued._send, queued._send_runs)
         self._client, self._cluster_id = client, cluster_id
         self._is_sending, self._busy_until_s = False, 0.0
+        self.started_calls: dict[tuple[bytes, int], StartedCall] = {}
+        """The calls of `start_now` that the short path has handed over, by the digest and the kind of their step."""
 
     def is_quiet(self, now_s: float) -> bool:
         """Return whether `send_now` should be used for the next step. `now_s` is on the event loop's clock."""
@@ -32,10 +35,39 @@ class ImmediateStepSender(StepSender):
         return now_s >= self._busy_until_s and not self._continuation_queue
 
     async def send_now(
-        self, row: bytes, payload: bytes, sent_as: StepRequestOptions, deadline_s: float
+        self, row: bytes, payload: bytes, sent_as: StepRequestOptions, deadline_s: float, started: StartedCall | None
     ) -> StepResponse:
-        """Send one encoded step with its transfer, and return the group's response. Raises `CallFailed`."""
-        request = StepRequest(
+        """Send one encoded step with its transfer, and return the group's response. Raises `CallFailed`.
+
+        `started` is the first attempt, if `start_now` has already sent it.
+        """
+        request, until_s = self._encode_request(row, payload, sent_as), deadline_s - DEADLINE_MARGIN_S
+        self._is_sending = True
+        try:
+            with self._client.expect_prompt_response():
+                response = await self._client.request(STEP, request, until_s, sent_as.caller, started)
+        finally:
+            self._is_sending = False
+        return StepResponse.FromString(response.data)
+
+    def start_now(
+        self, row: bytes, payload: bytes, sent_as: StepRequestOptions, deadline_s: float
+    ) -> StartedCall | None:
+        """Send the request of `send_now` without waiting, or return None if the leader is not connected.
+
+        Call `end_now` after the call has ended, or before handing it over.
+        """
+        request = self._encode_request(row, payload, sent_as)
+        call = self._client.start_request(STEP, request, deadline_s - DEADLINE_MARGIN_S, sent_as.caller)
+        self._is_sending |= call is not None
+        return call
+
+    def end_now(self, call: StartedCall) -> None:
+        """Stop the callback of a call that `start_now` has sent."""
+        self._is_sending, call.on_end = False, None
+
+    def _encode_request(self, row: bytes, payload: bytes, sent_as: StepRequestOptions) -> bytes:
+        return StepRequest(
             cluster_id=self._cluster_id,
             group=self.group,
             placement_epoch=sent_as.placement_epoch,
@@ -43,13 +75,6 @@ class ImmediateStepSender(StepSender):
             steps=payload,
             attempt=sent_as.attempt,
         ).SerializeToString()
-        self._is_sending = True
-        try:
-            with self._client.expect_prompt_response():
-                response = await self._client.request(STEP, request, deadline_s - DEADLINE_MARGIN_S, sent_as.caller)
-        finally:
-            self._is_sending = False
-        return StepResponse.FromString(response.data)
 
 
 class ImmediateStepSenders(StepSenders):

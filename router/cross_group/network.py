@@ -66,20 +66,22 @@ class BackgroundCommits:
         """The number of transfers that were left to recovery workers because the queue was full or sending failed."""
         self._running: set[asyncio.Task[None]] = set()
 
-    def schedule(self, rows: int, finish: FinishTransaction, interval_s: float = RESERVATION_INTERVAL_S) -> None:
+    def schedule(self, rows: int, finish: FinishTransaction, interval_s: float = RESERVATION_INTERVAL_S) -> bool:
         """Schedule `finish`, which sends the final two-phase commit steps of `rows` transfers, and return immediately.
 
-        A small batch waits until the next multiple of `interval_s`, unless that is 0.
+        A small batch waits until the next multiple of `interval_s`, unless that is 0. Returns False if `finish` will
+        not be called, because there are no rows or the queue is full.
         """
         if not rows:
-            return
+            return False
         if self.rows + rows > BACKGROUND_COMMIT_ROWS_MAX:
             self.left_to_recovery += rows
-            return
+            return False
         self.rows += rows
         task = asyncio.create_task(self._finish(rows, finish, interval_s))
         self._running.add(task)
         task.add_done_callback(self._running.discard)
+        return True
 
     async def drain(self) -> None:
         """Wait until no final two-phase commit steps are pending, including steps that are added in the meantime."""

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
-from engine.core.cross_group.batched_transactions import BatchedTable, batched_digests, build_batched_table
+from engine.core.cross_group.batched_transactions import BatchedTable, build_batched_table, single_digest
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import PAYLOAD_HEADER, STEP, STEP_AMOUNT, STEPS_VERSION, Sides, StepRecord
 from engine.core.cross_group.step_responses import (
@@ -38,7 +38,7 @@ _FAMILIES: Final = {int(Kind.RESERVE): RESERVE_FAMILY, int(Kind.REVERSE): 2, int
 The section numbers match those of `batched_families`. Kinds that are not listed use section 0.
 """
 _RESERVE, _DECIDE = int(Step.RESERVE), int(Step.DECIDE)
-_SUCCESS_STATES: Final[dict[int, tuple[int, ...]]] = {
+SUCCESS_STATES: Final[dict[int, tuple[int, ...]]] = {
     _RESERVE: (State.RESERVED,),
     _DECIDE: (State.POSTED, State.HELD),
     Step.COMMIT: (State.COMMITTED,),
@@ -85,11 +85,12 @@ class SingleTransferDriver:
         reroutes: RerouteCheck | None = None,
     ) -> None:
         """Create a driver for one transfer, shape (1, 16). See `VectorizedDriver` for `deadline_ns` and `reroutes`."""
-        self._transfers, self._senders, self._sent_as = transfers, senders, sent_as
+        self._transfers, self.senders, self._sent_as = transfers, senders, sent_as
         self._deadline_ns, self._reroutes = deadline_ns, reroutes
-        self._sides = _cached_sides(senders.participant.group, senders.coordinator.group)
-        self._row, self._digest = transfers.tobytes(), batched_digests(transfers, self._sides).tobytes()
-        self._family = _FAMILIES.get(self._row[_KIND_OFFSET], 0)
+        participant, coordinator = senders.participant.group, senders.coordinator.group
+        self.row, self.sides = transfers.tobytes(), _cached_sides(participant, coordinator)
+        self.digest = single_digest(self.row, participant, coordinator, coordinator)
+        self._family = _FAMILIES.get(self.row[_KIND_OFFSET], 0)
         self._participant_state = self._coordinator_state = 0
         """The last `State` that the participant and the coordinator reported."""
         self._prepared_ns = 0
@@ -107,7 +108,7 @@ class SingleTransferDriver:
     @property
     def rows_left(self) -> int:
         """The number of transfers, 1 or 0, for which `finish` still has a two-phase commit step to send."""
-        return int(self._next_step != 0)
+        return int(self.next_step != 0)
 
     async def drive_to_decision(self, deadline_s: float) -> bool:
         """Send two-phase commit steps until POSTED may be reported, and return whether that point was reached.
@@ -116,7 +117,7 @@ class SingleTransferDriver:
         """
         loop = asyncio.get_running_loop()
         while await self._send_next_step(deadline_s):
-            if _CAN_RESPOND[self._family][self._participant_state][self._coordinator_state]:
+            if self.can_respond:
                 return True
             if loop.time() + STUCK_PAUSE_S >= deadline_s:
                 return False
@@ -127,7 +128,7 @@ class SingleTransferDriver:
 
         Recovery workers finish any step that fails.
         """
-        while self._next_step:
+        while self.next_step:
             if not await self._send_next_step(deadline_s):
                 driver = await self.to_vectorized(deadline_s)
                 return await driver.finish(np.arange(1), deadline_s)
@@ -140,11 +141,11 @@ class SingleTransferDriver:
         """
         senders = {
             sender.group: _ReplayingSender(sender, responses)
-            for sender, responses in zip(self._senders, self._responses, strict=True)
+            for sender, responses in zip(self.senders, self._responses, strict=True)
         }
         driver = VectorizedDriver(
             self._transfers,
-            self._sides.copy(),
+            self.sides.copy(),
             senders.__getitem__,
             TABLE,
             self._sent_as,
@@ -156,25 +157,44 @@ class SingleTransferDriver:
         return driver
 
     @property
-    def _next_step(self) -> int:
+    def next_step(self) -> int:
         """The next two-phase commit step to send, or 0 if there is none."""
         return _STEPS[self._family][self._participant_state][self._coordinator_state]
 
+    @property
+    def can_respond(self) -> bool:
+        """Whether the transfer is decided, so that POSTED may be reported."""
+        return _CAN_RESPOND[self._family][self._participant_state][self._coordinator_state]
+
+    @property
+    def next_options(self) -> StepRequestOptions:
+        """The request fields for the next step. A transaction that a group has logged continues under any placement."""
+        caller, _, attempt = self._sent_as
+        return StepRequestOptions(caller, ANY_PLACEMENT, attempt) if self._participant_state else self._sent_as
+
+    def sender_for(self, step: int) -> Sender:
+        """Return the sender to the group that receives a step."""
+        return self.senders[step == _DECIDE]
+
     async def _send_next_step(self, deadline_s: float) -> bool:
         """Send the next two-phase commit step, and return whether the response was the usual successful one."""
-        step = self._next_step
-        if step not in _SUCCESS_STATES:
+        step = self.next_step
+        if step not in SUCCESS_STATES:
             return False
-        is_decide_step = step == _DECIDE
-        sender, responses = self._senders[is_decide_step], self._responses[is_decide_step]
         try:
-            response = await self._send(sender, step, deadline_s)
+            response = await self._send(self.sender_for(step), step, deadline_s)
         except CallFailed as error:
-            responses.append(error)
+            self._responses[step == _DECIDE].append(error)
             return False
-        responses.append(response)
+        return self.record_response(step, response)
+
+    def record_response(self, step: int, response: StepReplies | StepResponse) -> bool:
+        """Record a group's response to a step, and return whether it was the usual successful one."""
+        is_decide_step = step == _DECIDE
+        sender = self.senders[is_decide_step]
+        self._responses[is_decide_step].append(response)
         state, flags, position, timestamp = _summarize(response)
-        if flags or state not in _SUCCESS_STATES[step]:
+        if flags or state not in SUCCESS_STATES[step]:
             return False
         if response.log_index:
             self.log_indexes[sender.group] = max(response.log_index, self.log_indexes.get(sender.group, 0))
@@ -186,33 +206,31 @@ class SingleTransferDriver:
 
     async def _send(self, sender: Sender, step: int, deadline_s: float) -> StepReplies | StepResponse:
         """Send the first step once, or a later step with retries. Raises `CallFailed`."""
-        caller, _, attempt = sent_as = self._sent_as
-        if self._participant_state:
-            sent_as = StepRequestOptions(caller, ANY_PLACEMENT, attempt)
-        packed_step, now_s = self._pack_step(step), asyncio.get_running_loop().time()
-        # Failpoints are reached only on the queued path.
-        if (
-            step in _URGENT_STEPS
-            and isinstance(sender, ImmediateStepSender)
-            and sender.is_quiet(now_s)
-            and not is_armed()
-        ):
-            payload = _PAYLOAD_HEADER + packed_step + self._sides.tobytes() + _PAYLOAD_PADDING
-            try:
-                return await sender.send_now(self._row, payload, sent_as, deadline_s)
-            except CallFailed as error:
-                has_time = asyncio.get_running_loop().time() + STUCK_PAUSE_S < deadline_s
-                if not (self._participant_state and has_time and error.fault.retry_after_ms is not None):
-                    raise
-                sent_as = sent_as._replace(attempt=attempt + 1)
-        record = StepRecord(self._transfers, np.frombuffer(packed_step, STEP), self._sides, _NO_AMOUNTS)
+        sent_as = self.next_options
+        if step in _URGENT_STEPS and isinstance(sender, ImmediateStepSender):
+            loop, started = asyncio.get_running_loop(), sender.started_calls.pop((self.digest, step), None)
+            # Failpoints are reached only on the queued path.
+            if started is not None or (sender.is_quiet(loop.time()) and not is_armed()):
+                try:
+                    return await sender.send_now(self.row, self.encode_payload(step), sent_as, deadline_s, started)
+                except CallFailed as error:
+                    has_time = loop.time() + STUCK_PAUSE_S < deadline_s
+                    if not (self._participant_state and has_time and error.fault.retry_after_ms is not None):
+                        raise
+                    sent_as = sent_as._replace(attempt=sent_as.attempt + 1)
+        record = StepRecord(self._transfers, np.frombuffer(self.pack_step(step), STEP), self.sides, _NO_AMOUNTS)
         send = sender.send_with_retries if self._participant_state else sender.send_once
         return await send(record, sent_as, deadline_s)
 
-    def _pack_step(self, step: int) -> bytes:
+    def encode_payload(self, step: int) -> bytes:
+        """Return what `encode_steps` returns for one step of this transfer."""
+        return _PAYLOAD_HEADER + self.pack_step(step) + self.sides.tobytes() + _PAYLOAD_PADDING
+
+    def pack_step(self, step: int) -> bytes:
+        """Return one step of this transfer in the layout of the `STEP` dtype."""
         time_ns = self._deadline_ns if step == _RESERVE else max(self.timestamp, self._prepared_ns)
-        coordinator = self._senders.coordinator.group
-        return _STEP.pack(self._row[:16], self._digest, time_ns, 0, 1, coordinator, 0, 0, 1, step, 0, 0)
+        coordinator = self.senders.coordinator.group
+        return _STEP.pack(self.row[:16], self.digest, time_ns, 0, 1, coordinator, 0, 0, 1, step, 0, 0)
 
 
 def _summarize(response: StepReplies | StepResponse) -> tuple[int, int, int, int]:

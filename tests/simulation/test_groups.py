@@ -1,9 +1,12 @@
 """Checks that the multi-group simulation passes on the real code and detects every injected bug."""
 
 import logging
+from collections import Counter
 
 import pytest
 
+from engine.service.api.single_steps import SingleStepCall
+from router.short_cross_group import ShortCrossGroupPost
 from tests.simulation.groups.faults import GROUP_FAULTS
 from tests.simulation.groups.scenario import Shape, run_seed
 from tests.simulation.groups.truth import RUN_EVENTS
@@ -69,6 +72,23 @@ def test_runs_reserve_decide_skip_and_settle_transfers_without_breaking_an_invar
 def test_no_invariant_is_broken_while_one_group_does_not_accept_runs(seed):
     story = run_seed(seed, 1.0, Shape(focus="runs", is_upgrading=True))
     assert story.told and story.run_counts["records of runs"]
+
+
+def test_single_transfers_take_the_short_paths_and_are_handed_over(monkeypatch):
+    calls = Counter()
+
+    def count(owner, name):
+        method = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *arguments: (calls.update([name]), method(*arguments))[1])
+
+    stages = {"_respond": ShortCrossGroupPost, "_hand_over": ShortCrossGroupPost, "on_end": SingleStepCall}
+    for name, owner in stages.items():
+        count(owner, name)
+    for seed in range(1, SEEDS_MAX):
+        run_seed(seed, 1.0, Shape())
+        if calls.keys() == stages.keys():
+            return
+    pytest.fail(f"only {sorted(calls)} ran in {SEEDS_MAX} seeds")
 
 
 def test_a_seed_tells_the_same_story_again():

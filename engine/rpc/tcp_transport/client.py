@@ -6,8 +6,9 @@ Requests fall back to gRPC while no connection is available.
 import asyncio
 import logging
 import ssl
-from collections.abc import Mapping
-from typing import Final, NamedTuple
+import time
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple, Protocol
 
 from google.rpc.status_pb2 import Status
 
@@ -62,6 +63,57 @@ class ConnectionKey(NamedTuple):
     address: str
     """The replica's gRPC address."""
     is_for_reads: bool
+
+
+class StartedCall:
+    """A request that was sent without a task. Its sender either handles it in `on_end`, or awaits `wait` later."""
+
+    outcome: bytes | Exception | None = None
+    """The serialized response, the error with which the call failed, or None while the call is pending."""
+    on_end: Callable[[], None] | None = None
+    """Called once after `outcome` is set, unless `wait` or `abandon` was called first."""
+    is_awaited = False
+
+    def __init__(self, link: "CallCarrier", number: int, address: str, sent_s: float) -> None:
+        """Track the call `number` of `link`, which went to the replica at gRPC `address` at monotonic `sent_s`."""
+        self._link, self._number, self.address, self.sent_s = link, number, address, sent_s
+
+    async def wait(self, timeout_s: float) -> bytes:
+        """Return the response, waiting for it if necessary. Call this at most once. Raises `TransportCallFailed`."""
+        self.is_awaited = True
+        if self.outcome is None:
+            return await self._link.wait_for_response(self._number, timeout_s)
+        if isinstance(self.outcome, Exception):
+            raise self.outcome
+        return self.outcome
+
+    def abandon(self) -> None:
+        """Stop the call if it is still pending. It may have taken effect."""
+        self._link.abandon(self._number)
+
+    # The part of a future's interface through which a connection completes its calls.
+
+    def done(self) -> bool:
+        """Return whether the call has an outcome."""
+        return self.outcome is not None
+
+    def set_result(self, outcome: bytes | Exception) -> None:
+        """Store the outcome and call `on_end`."""
+        self.outcome, on_end, self.on_end = outcome, self.on_end, None
+        if on_end is not None:
+            on_end()
+
+    set_exception = set_result
+
+
+class CallCarrier(Protocol):
+    """The connection on which a `StartedCall` was sent."""
+
+    async def wait_for_response(self, call: int, timeout_s: float) -> bytes:
+        """Wait for the response to a pending call."""
+
+    def abandon(self, call: int) -> None:
+        """Forget a call, and tell the replica to drop it if it is still pending."""
 
 
 class ReplicaConnectionPool:
@@ -159,26 +211,42 @@ class _ReplicaConnection(FrameProtocol):
 
         The replica announces this number after its greeting.
         """
-        self._pending_calls: dict[int, asyncio.Future[bytes]] = {}
+        self._pending_calls: dict[int, asyncio.Future[bytes] | StartedCall] = {}
         self._last_call = 0
         self.greeting_done: asyncio.Future[None] = self._loop.create_future()
         """Resolved after the replica's greeting arrives or the connection closes."""
 
     async def call(self, method: str, request: MessageParts, timeout_s: float, metadata: Metadata) -> bytes:
         """Send a request, without retries, and return the serialized response. Raises `TransportCallFailed`."""
+        return await self.wait_for_response(self._send(method, request, timeout_s, metadata), timeout_s)
+
+    def start_call(self, method: str, request: bytes, timeout_s: float, metadata: Metadata) -> StartedCall:
+        """Send a request without waiting. The call has no timer, so its sender must soon await it or abandon it."""
+        number = self._send(method, request, timeout_s, metadata)
+        self._pending_calls[number] = call = StartedCall(self, number, self._key.address, time.monotonic())
+        return call
+
+    def _send(self, method: str, request: MessageParts, timeout_s: float, metadata: Metadata) -> int:
         self._last_call = call = (self._last_call + 1) % _CALL_NUMBER_MODULUS or ANNOUNCEMENT_CALL + 1
+        header = encode_request(call, _METHOD_NUMBERS[method], int(timeout_s * 1000), metadata, request)
+        self.write(header, request, is_alone=not self._pending_calls)
+        return call
+
+    async def wait_for_response(self, call: int, timeout_s: float) -> bytes:
+        """Wait for the response to a call that was sent and has not ended. Raises `TransportCallFailed`."""
         response: asyncio.Future[bytes] = self._loop.create_future()
-        is_alone, self._pending_calls[call] = not self._pending_calls, response
-        left_ms = int(timeout_s * 1000)
-        header = encode_request(call, _METHOD_NUMBERS[method], left_ms, metadata, request)
-        self.write(header, request, is_alone=is_alone)
+        self._pending_calls[call] = response
         timeout_timer = self._loop.call_later(timeout_s, self._on_timeout, response, self._loop.time())
         try:
             return await response
         finally:
             timeout_timer.cancel()
-            if self._pending_calls.pop(call, None) is not None:  # Tell the replica to drop the abandoned call.
-                self.write(encode_request(call, CANCEL, 0, (), b""), b"")
+            self.abandon(call)
+
+    def abandon(self, call: int) -> None:
+        """Forget a call, and tell the replica to drop it if it is still pending."""
+        if self._pending_calls.pop(call, None) is not None:
+            self.write(encode_request(call, CANCEL, 0, (), b""), b"")
 
     def on_greeting(self) -> None:
         """Make the connection available for calls."""

@@ -1,18 +1,24 @@
 """Tests that single posts get the same results on the short path, on the general path and on a mixture of both."""
 
+import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from engine import short_path
 from engine.replication.interface import ReplicaStatus, Role
 from engine.replication.single_replica_log import SingleReplicaLog
+from engine.rpc.streams import _Stream
 from engine.service.writing.batcher import Batcher
 from engine.storage.state_machine import StateMachine
-from postingengine import Account, AccountFlag, AsyncClient, Fault, Limits, Outcome, new_id
+from postingengine import Account, AccountFlag, AsyncClient, Client, Fault, Limits, NotAllowed, Outcome, new_id
+from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
+from tests.support.ports import free_address
 from tests.support.running_cluster import GROUPS, routing, running, two_groups
 from tests.support.running_node import running_node
 from tests.support.secure_cluster import secured, shop
@@ -80,6 +86,46 @@ async def test_a_single_post_with_metadata_is_refused_while_a_replica_is_outdate
             with pytest.raises(Fault, match="replica old is not known to support metadata") as refused:
                 await client.post(bank, card, 1, ledger=1, metadata={"order": "18"})
             assert not refused.value.outcome_unknown
+
+
+@pytest.mark.parametrize("payee_group", [0, 1], ids=["directly to the leader", "between groups"])
+async def test_roles_apply_on_the_short_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, payee_group: int) -> None:
+    config = secured(two_groups(tmp_path), tmp_path)
+    replicas = [replace(group.replicas[0], callers=free_address()) for group in config.groups]
+    config = replace(config, groups=tuple(replace(group, replicas=(replicas[group.group],)) for group in config.groups))
+    caller, name = shop(config), f"spiffe://{config.cluster_id}/client/shop"
+    offer, is_taken = _Stream.offer, list[bool]()
+
+    def record_offer(*arguments: Any) -> bool:
+        is_taken.append(offer(*arguments))
+        return is_taken[-1]
+
+    monkeypatch.setattr(_Stream, "offer", record_offer)
+    async with running(config, caller.credentials) as cluster:
+        payer, payee = cluster.accounts(0)[0], cluster.accounts(payee_group, 2)[1]
+        await cluster.node.make_accounts(payer, payee)
+        admin, any_ledger, own_ledger, other_ledger = (
+            RoleGrant(name=name, role=role, ledger=ledger)
+            for role, ledger in (("admin", 0), ("post", 0), ("post", 1), ("post", 2))
+        )
+
+        async def change_roles(**change: Any) -> None:
+            await cluster.node.admin.ChangeRoles(ChangeRolesRequest(**change), timeout=WAIT_S_MAX)
+
+        await change_roles(grant=[admin, any_ledger, RoleGrant(name=name, role="read")], policy="enforced")
+        with Client(config.routers[0].grpc, ca=caller.ca, cert=caller.cert, key=caller.key) as client:
+            post, paid = partial(asyncio.to_thread, client.post, payer, payee, 1, ledger=1), 0
+            async with asyncio.timeout(WAIT_S_MAX):
+                while is_taken[-2:] != [True, True]:
+                    paid += (await post()).posted
+            await change_roles(grant=[other_ledger], revoke=[any_ledger])
+            offers = len(is_taken)
+            with pytest.raises(NotAllowed, match="client/shop lacks the role post"):
+                await post()
+            assert len(is_taken) > offers
+            await change_roles(grant=[own_ledger])
+            assert (await post()).posted
+        assert await cluster.balance(payee) == paid + 1
 
 
 async def pay_by_card(client: AsyncClient, bank: bytes, card: bytes) -> None:

@@ -8,8 +8,8 @@ import numpy as np
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import RECORD_BYTES
 from engine.rpc.faults import INVALID_ARGUMENT, fault_from_rpc_error, fault_from_status
-from engine.rpc.message_parts import encode_varint
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
+from postingengine.wire import packed_request
 from tests.simulation.groups.plan import (
     BURSTS,
     BURSTS_FOCUS,
@@ -75,7 +75,7 @@ class Clients:
         """Post chains through a router, and return those whose outcome is still unknown."""
         world = self.world
         packed = b"".join(chains)
-        request = b"".join((b"\x12", encode_varint(len(packed)), packed))
+        request = packed_request(packed, 1)
         try:
             data = await world.wire.call(CLIENTS, router, POST, request, timeout_s, ())
         except grpc.aio.AioRpcError as error:

@@ -14,10 +14,13 @@ from engine.replication.interface import ReplicatedLog
 from engine.replication.new_group_log import NewGroupLog
 from engine.rpc.server import CallLimiter, HandlerDecorator, Service, method_handlers, wrap_unary_handler
 from engine.rpc.streams import Streams
+from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import with_placement_check
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
+from engine.service.api.single_posts import SinglePostHandler
+from engine.service.api.single_steps import SingleStepHandler
 from engine.service.node import _make_recovery_worker
 from engine.service.recovery.group_clients import PeerGroupClients
 from engine.service.recovery.worker import RecoveryWorker
@@ -33,17 +36,19 @@ from engine.storage.journal.pages import open_page
 from engine.storage.recovery import StoreLimits, open_state_machine
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from router.administration import AdminHandlers
+from router.cross_group.immediate_steps import ImmediateStepSenders
 from router.cross_group.network import BackgroundCommits
 from router.cross_group.step_sender import StepSenders
 from router.directory import ClusterDirectory
 from router.posting import PostHandlers
 from router.reads import ReadHandlers
 from router.search import SearchHandlers
+from router.single_posts import SinglePostHandlers
 from router.split.buckets import BucketManager
 from router.split.splitting import AccountSplitter
 from tests.simulation.groups.process import Process
 from tests.simulation.groups.virtual_time import BEGIN_NS
-from tests.simulation.groups.wire import Endpoint, Handler, Wire
+from tests.simulation.groups.wire import Endpoint, Handler, Wire, offer_first
 
 STORE = StoreLimits(
     map_bytes_max=64 << 20,
@@ -75,6 +80,7 @@ class Node:
     """A simulated replica, whose data survives process restarts."""
 
     statements: Callable[[Replica, Path], Any] = NoStatements
+    serves_short_calls = False
 
     def __init__(
         self, config: ClusterConfig, group: int, name: str, folder: Path, wire: Wire, log: Callable[["Node"], Any]
@@ -134,9 +140,15 @@ class Node:
         machine.on_rows.append(watch)
         neighbours = PeerGroupClients(replica)
         worker = _make_recovery_worker(replica, neighbours)
-        self.wire.endpoints[self.address] = Endpoint(
-            process, _handlers(replica, worker, neighbours, self.statements(replica, folder.views))
-        )
+        handlers = _handlers(replica, worker, neighbours, self.statements(replica, folder.views))
+        if self.serves_short_calls:
+            calls = CallLimiter(self.place.config.limits.calls_max)
+            for method, short in (
+                (POST_TRANSFERS, SinglePostHandler(replica, None)),
+                (STEP, SingleStepHandler(replica)),
+            ):
+                handlers[method] = offer_first(short.accept, handlers[method], calls)
+        self.wire.endpoints[self.address] = Endpoint(process, handlers)
         self.replica = replica
         await replica.start()
         worker.start()
@@ -174,6 +186,8 @@ class Node:
 class RouterNode:
     """A simulated router, which keeps no state across process restarts."""
 
+    serves_short_calls = False
+
     def __init__(self, name: str, config: ClusterConfig, wire: Wire) -> None:
         """Create the router with its cluster.yml, which may be outdated."""
         self.name, self.config, self.wire = name, config, wire
@@ -192,8 +206,11 @@ class RouterNode:
 
     async def _run(self, process: Process) -> None:
         directory = ClusterDirectory(self.config)
-        buckets = BucketManager(directory, StepSenders(directory), BackgroundCommits())
-        posting = self.posting = PostHandlers(directory, self.config.limits, buckets)
+        senders, handlers_type = (
+            (ImmediateStepSenders, SinglePostHandlers) if self.serves_short_calls else (StepSenders, PostHandlers)
+        )
+        buckets = BucketManager(directory, senders(directory), BackgroundCommits())
+        posting = self.posting = handlers_type(directory, self.config.limits, buckets)
         self.calls = CallLimiter(self.config.limits.calls_max)
         reading = ReadHandlers(directory, self.config.limits, buckets)
         splitting = AccountSplitter(directory, self.config.limits, buckets).handlers()
@@ -203,6 +220,8 @@ class RouterNode:
             name: wrap_unary_handler(handler, self.calls)
             for name, handler in {"PostTransfers": posting.post_transfers, **served}.items()
         }
+        if isinstance(posting, SinglePostHandlers):
+            handlers["PostTransfers"] = offer_first(posting.accept_short_call, handlers["PostTransfers"], self.calls)
         self.wire.endpoints[self.name] = Endpoint(process, handlers)
         asyncio.get_running_loop().create_task(directory.refresh_periodically())
 

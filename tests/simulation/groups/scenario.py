@@ -18,6 +18,7 @@ from tests.simulation.groups.applying import SimulatedApplier
 from tests.simulation.groups.clients import Clients
 from tests.simulation.groups.layout import flags, id_of, owners
 from tests.simulation.groups.misfortunes import Misfortunes
+from tests.simulation.groups.node import Node, RouterNode
 from tests.simulation.groups.peace import CALM_S_MAX, Peace
 from tests.simulation.groups.plan import Shape, Story
 from tests.simulation.groups.process import own_tasks
@@ -176,6 +177,10 @@ def _product(world: World) -> Iterator[None]:
         patches.enter_context(mock.patch("engine.rpc.group_client.GroupClient", Client))
         patches.enter_context(mock.patch("engine.service.replica.Applier", Applier))
         patches.enter_context(mock.patch("engine.failpoints.os", Killing))
+        # The simulated routers are never quiet for this long, and would otherwise rarely take the short path.
+        patches.enter_context(mock.patch("router.cross_group.immediate_steps.BUSY_S", 0.0))
+        for server in (Node, RouterNode):
+            patches.enter_context(mock.patch.object(server, "serves_short_calls", True))
         for user in SLOT_USERS:
             patches.enter_context(mock.patch(f"{user}.list_slot_owners", owners))
         yield

@@ -9,7 +9,11 @@ from unittest import mock
 
 import grpc
 
+from engine.rpc.faults import CallFailed, Fault, time_to_answer_s
 from engine.rpc.group_client import GroupClient
+from engine.rpc.server import CallLimiter, wrap_unary_handler
+from engine.rpc.short_calls import ShortCall, ShortHandler
+from engine.rpc.tcp_transport.client import StartedCall
 from engine.rpc.tcp_transport.frames import Metadata
 from tests.simulation.groups.process import CURRENT, Died, Process
 
@@ -68,6 +72,31 @@ class Endpoint:
         if method not in self._handlers:
             raise Refused(grpc.StatusCode.UNIMPLEMENTED, f"nobody serves {method}", ())
         return self._handlers[method]
+
+
+def offer_first(short_handler: ShortHandler, general: Handler, calls: CallLimiter) -> Handler:
+    """Return a handler that offers each request to `short_handler` first, as the binary transport does."""
+
+    async def serve_short(call: ShortCall, context: Context) -> bytes:
+        loop, responses = asyncio.get_running_loop(), asyncio.Queue[bytes | Fault]()
+        call.start(loop.time() + time_to_answer_s(context.time_remaining()), responses.put_nowait)
+        try:
+            response = await responses.get()
+        except asyncio.CancelledError:
+            if responses.empty():
+                call.cancel()
+            raise
+        if isinstance(response, Fault):
+            raise CallFailed(response)
+        return response
+
+    async def serve(request: bytes, context: Any) -> bytes:
+        call = short_handler(request, context)
+        if call is None:
+            return await general(request, context)
+        return await wrap_unary_handler(lambda *_: serve_short(call, context), calls)(request, context)
+
+    return serve
 
 
 class Wire:
@@ -169,6 +198,19 @@ class Wire:
             raise failed(grpc.StatusCode.DEADLINE_EXCEEDED, "deadline")
 
 
+class TaskCarrier:
+    """Takes the place of a connection for a `StartedCall` that a task sends over the simulated network."""
+
+    def __init__(self, task: "asyncio.Task[bytes]") -> None:
+        self._task = task
+
+    async def wait_for_response(self, call: int, timeout_s: float) -> bytes:
+        return await self._task
+
+    def abandon(self, call: int) -> None:
+        self._task.cancel()
+
+
 class SimulatedClient(GroupClient):
     """The engine's group client, including its retries, running over the simulated network."""
 
@@ -182,6 +224,14 @@ class SimulatedClient(GroupClient):
     async def close(self) -> None:
         """Close the client, which has no real connections."""
         self._watch.close()
+
+    def start_request(self, method: str, request: bytes, deadline_s: float, metadata: Metadata) -> StartedCall | None:
+        """Send a first attempt over the simulated network without waiting."""
+        now_s = self.wire.loop.time()
+        task = asyncio.create_task(self.call_replica(self.leader, method, request, deadline_s - now_s, metadata))
+        call = StartedCall(TaskCarrier(task), 0, self.leader, now_s)
+        task.add_done_callback(lambda _: task.cancelled() or call.set_result(task.exception() or task.result()))
+        return call
 
     async def call_replica(
         self, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata = ()

@@ -1,6 +1,7 @@
 """Tests that the steps of a single cross-group transfer bypass the queue of a quiet router."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -9,7 +10,6 @@ from engine.core.cross_group.step_record import decode_steps, encode_steps
 from engine.core.outcomes import Outcome
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.faults import CallFailed, outcome_unknown
-from engine.rpc.steps import StepRequestOptions
 from router.cross_group import immediate_steps
 from router.cross_group.immediate_steps import ImmediateStepSender
 from tests.support.running_cluster import running, two_groups
@@ -20,13 +20,11 @@ async def test_immediate_steps_give_the_outcomes_of_queued_steps(
 ) -> None:
     sent, lost, send_now = list[int](), list[int](), ImmediateStepSender.send_now
 
-    async def send_and_lose(
-        sender: ImmediateStepSender, row: bytes, payload: bytes, sent_as: StepRequestOptions, deadline_s: float
-    ) -> StepResponse:
+    async def send_and_lose(sender: ImmediateStepSender, row: bytes, payload: bytes, *arguments: Any) -> StepResponse:
         record = decode_steps(row, payload)
         assert encode_steps(record) == payload
         sent.append(int(record.steps["step"][0]))
-        response = await send_now(sender, row, payload, sent_as, deadline_s)
+        response = await send_now(sender, row, payload, *arguments)
         if sent[-1] in lost:
             raise CallFailed(outcome_unknown("the response was lost"))
         return response

@@ -1,0 +1,283 @@
+"""Posts one transfer between two groups through callbacks, while the router is quiet (`engine.rpc.short_calls`).
+
+The general path builds a dispatcher, several arrays, a task and three timers for such a transfer, which takes about as
+long as both log writes together. This path sends the same requests with none of those:
+
+1. Validate the transfer, find its two groups, check the roles and claim the id, with the general path's functions.
+2. Send RESERVE. From the callback that delivers its response, send DECIDE. `SingleTransferDriver` chooses the steps.
+3. From the callback of that response, respond to the caller and leave the last step to `FinalStepCollector`.
+
+Only prompt success is handled here. After any other response, a fault or `HANDOVER_S` without an outcome, the request
+is posted from the start on the general path. That path receives the calls that were already sent, and takes their
+responses in place of sending those steps again. The caller therefore gets the same response on either path.
+
+If accounts move or are split just before the handover, the general path may choose other steps. The unused calls are
+then like the lost attempt of another router, and every fault says that the transfer may have been logged.
+"""
+
+import asyncio
+import logging
+import struct
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, NamedTuple, cast
+
+import numpy as np
+
+from engine import failpoints, short_path
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.batch_routing import locate_plain_posts
+from engine.core.id_tables import RecentIds
+from engine.core.outcomes import Outcome
+from engine.core.records import RECORD_BYTES, Kind, Words, as_words
+from engine.core.validation import SingleTransferValidator
+from engine.peer.v1.peer_service_pb2 import StepResponse
+from engine.rpc.batch import SINGLE_RECORD_PREFIX
+from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Fault, after_unknown
+from engine.rpc.responses import serialize_log_index, serialize_single_result
+from engine.rpc.security.callers import denied_transfers, may_post_anything
+from engine.rpc.server import Context
+from engine.rpc.short_calls import CallContinuation, Reply
+from engine.rpc.steps import StepRequestOptions
+from engine.rpc.tcp_transport.client import StartedCall
+from engine.rpc.tcp_transport.frames import Metadata
+from router.cross_group.background_work import BackgroundWork
+from router.cross_group.claims import IdClaim, IdClaimRegistry
+from router.cross_group.dispatch import ABORT_DELAY_S_MIN, NS_PER_S
+from router.cross_group.final_steps import FinalStepCollector
+from router.cross_group.immediate_steps import ImmediateStepSender
+from router.cross_group.single_transfer import SenderPair, SingleTransferDriver
+from router.directory import ClusterDirectory
+from router.local_posts import mark_faults_in_doubt
+from router.metrics import TransferCounters
+from router.request_context import ServerContext, caller_metadata
+from router.split.buckets import BucketManager
+
+LOG: Final = logging.getLogger(__name__)
+
+HANDOVER_S: Final = 0.05
+"""How long the short path waits for both steps. Only the general path notices a paused or replaced leader."""
+TIME_LEFT_S_MIN: Final = 2 * HANDOVER_S
+"""A request with less time until its deadline takes the general path from the start."""
+_ROW_START: Final = len(SINGLE_RECORD_PREFIX)
+_ROW_END: Final = _ROW_START + RECORD_BYTES
+_FIRST_ATTEMPTS: Final = (b"\x18\x01", b"\x18\x01\x20\x01")
+"""The rest of a request that has no texts and is not a retry, without and with the field `shared`."""
+_DEBIT, _CREDIT, _ACCOUNTS, _KIND_AND_FLAGS = slice(16, 32), slice(32, 48), slice(16, 48), slice(122, 124)
+_PLAIN_POST: Final = bytes((Kind.POST, 0))
+_ACCEPTED_KINDS: Final = (_PLAIN_POST, bytes((Kind.RESERVE, 0)))
+_RESULT: Final = struct.Struct("<QQHHI")
+_POSTED: Final = int(Outcome.POSTED)
+_ONLY_ROW: Final = np.zeros(1, np.int64)
+
+if np.frombuffer(_RESULT.pack(1, 2, 3, 4, 5), RESULT_DTYPE).tolist() != [(1, 2, 3, 4, 5)]:
+    raise AssertionError("the two layouts of a result differ")
+
+
+class PostingState(NamedTuple):
+    """The parts of a router that the short path shares with the general path."""
+
+    directory: ClusterDirectory
+    buckets: BucketManager
+    recent: RecentIds
+    claims: IdClaimRegistry
+    background_work: BackgroundWork
+    counters: TransferCounters
+    needs_claims: Callable[[], bool]
+    """Returns whether ids must be claimed in their home groups before their transfers are posted."""
+    post: Callable[[bytes, float, ServerContext], Awaitable[bytes]]
+    """Posts a serialized request on the general path, by a monotonic deadline. It raises `CallFailed`."""
+
+
+class ShortCrossGroupHandler:
+    """Accepts the single cross-group transfers of all streams. Use it only on the event loop."""
+
+    def __init__(self, state: PostingState) -> None:
+        self.state, self.final_steps = state, FinalStepCollector(state.buckets.background)
+        self.loop = asyncio.get_running_loop()
+        self._validator = SingleTransferValidator()
+        self._probe = bytearray(RECORD_BYTES)
+        """A plain post that receives the accounts of each transfer, because a reservation is placed like a post."""
+        self._probe[_KIND_AND_FLAGS] = _PLAIN_POST
+        self._probe_words = as_words(self._probe)
+
+    def accept(self, data: bytes, context: Context) -> "ShortCrossGroupPost | None":
+        """Accept the first attempt of one packed post or reservation without flags. Implements `ShortHandler`."""
+        state, row = self.state, data[_ROW_START:_ROW_END]
+        placement, split_map = state.directory.placement, state.buckets.map
+        if not (
+            placement.single_group is None
+            and data[_ROW_END:] in _FIRST_ATTEMPTS
+            and data.startswith(SINGLE_RECORD_PREFIX)
+            and row[_KIND_AND_FLAGS] in _ACCEPTED_KINDS
+            and state.directory.loaded.is_set()
+            and not (split_map.splits and (row[_DEBIT] in split_map or row[_CREDIT] in split_map))
+            and not (state.needs_claims() or failpoints.is_armed())
+        ):
+            return None
+        self._probe[_ACCOUNTS] = row[_ACCOUNTS]
+        homes = locate_plain_posts(
+            self._probe_words, placement.group_of_slot, placement.hash_seed, placement.placement_hash
+        )
+        senders = None if homes is None else self._find_quiet_senders(*homes.tolist()[0])
+        if senders is None or not self._validator.is_valid(row) or not short_path.is_taken():
+            return None
+        return ShortCrossGroupPost(self, data, context, senders)
+
+    def _find_quiet_senders(self, participant: int, coordinator: int) -> SenderPair | None:
+        """Return the senders to two different groups, unless the steps of other calls could share their requests."""
+        if participant == coordinator:
+            return None
+        sender_of, now_s = self.state.buckets.senders.sender, self.loop.time()
+        try:
+            senders = SenderPair(sender_of(participant), sender_of(coordinator))
+        except CallFailed:
+            return None
+        for sender in senders:
+            if not (isinstance(sender, ImmediateStepSender) and sender.is_quiet(now_s)):
+                return None
+        return senders
+
+
+class ShortCrossGroupPost:
+    """One accepted request. Implements `ShortCall`. Use it only on the event loop."""
+
+    _continuation: CallContinuation | None = None
+    _timer: asyncio.TimerHandle | None = None
+    _claim: IdClaim | None = None
+
+    def __init__(self, handler: ShortCrossGroupHandler, data: bytes, context: Context, senders: SenderPair) -> None:
+        self._handler, self._data, self._context, self._senders = handler, data, context, senders
+        self._calls: list[tuple[ImmediateStepSender, int, StartedCall]] = []
+        """The sender, the step and the call of each request that was sent."""
+
+    def start(self, deadline_s: float, reply: Reply) -> None:
+        """Claim the transfer's id and send its RESERVE step."""
+        self._deadline_s, self._reply = deadline_s, reply
+        self._run(self._begin)
+
+    def cancel(self) -> None:
+        """End the call. A recovery worker finishes the transfer if its RESERVE step was logged."""
+        if self._continuation is not None:
+            self._continuation.cancel()
+        else:
+            self._stop_waiting()
+            self._end_after_handover(self._reply, CALLER_CANCELLED)
+
+    def _run(self, stage: Callable[[], bool]) -> None:
+        """Run a stage of the post, and hand the post over to the general path unless the stage returns True."""
+        try:
+            if stage():
+                return
+        except Exception:  # The transport that called back must keep serving its other calls.
+            LOG.exception("a single cross-group post failed on the short path")
+        self._hand_over()
+
+    def _begin(self) -> bool:
+        state, loop = self._handler.state, self._handler.loop
+        left_s, transfers = self._deadline_s - loop.time(), as_words(bytearray(self._data[_ROW_START:_ROW_END]))
+        caller: Metadata = caller_metadata(cast(ServerContext, self._context))
+        sent_as = StepRequestOptions(caller, state.directory.placement.epoch)
+        abort_ns = time.time_ns() + int(max(left_s, ABORT_DELAY_S_MIN) * NS_PER_S)
+        self._driver = driver = SingleTransferDriver(transfers, self._senders, sent_as, abort_ns)
+        sides = driver.sides.copy()  # The compiled loops accept only writable arrays.
+        if left_s < TIME_LEFT_S_MIN or self._is_denied(transfers) or state.recent.check_and_record(transfers, sides):
+            return False
+        state.background_work.find_running(transfers, 1)  # This marks any background work on the id as a replay.
+        self._claim, conflicts = state.claims.claim(transfers, sides)
+        if conflicts or not self._send_next_step():
+            self._claim.release()
+            self._claim = None
+            return False
+        self._timer = loop.call_later(HANDOVER_S, self._hand_over)
+        return True
+
+    def _is_denied(self, transfers: Words) -> bool:
+        try:
+            return not may_post_anything(self._context) and bool(denied_transfers(self._context, transfers))
+        except CallFailed:
+            return True
+
+    def _send_next_step(self) -> bool:
+        driver = self._driver
+        step = driver.next_step
+        sender = cast(ImmediateStepSender, driver.sender_for(step))
+        call = sender.start_now(driver.row, driver.encode_payload(step), driver.next_options, self._deadline_s)
+        if call is None:
+            return False
+        call.on_end = self._on_response
+        self._calls.append((sender, step, call))
+        return True
+
+    def _on_response(self) -> None:
+        self._run(self._continue)
+
+    def _continue(self) -> bool:
+        driver, (sender, step, call) = self._driver, self._calls[-1]
+        sender.end_now(call)
+        if not isinstance(call.outcome, bytes) or not driver.record_response(
+            step, StepResponse.FromString(call.outcome)
+        ):
+            return False
+        if not driver.can_respond:
+            return short_path.is_taken() and self._send_next_step()
+        self._respond()
+        return True
+
+    def _respond(self) -> None:
+        handler, driver, (participant, coordinator) = self._handler, self._driver, self._senders
+        result = _RESULT.pack(driver.position, driver.timestamp, _POSTED, 0, coordinator.group)
+        first_index, second_index = sorted(
+            (group, driver.log_indexes[group]) for group in (participant.group, coordinator.group)
+        )
+        reply = self._reply
+        del self._reply  # It refers to this object, and a reference cycle per post would need garbage collections.
+        try:
+            reply(serialize_single_result(result, *first_index) + serialize_log_index(*second_index))
+        finally:
+            cast(asyncio.TimerHandle, self._timer).cancel()
+            cast(IdClaim, self._claim).release()
+            handler.final_steps.add(driver)
+            handler.state.counters.count_results(np.frombuffer(result, RESULT_DTYPE), ())
+
+    # The handover to the general path.
+
+    def _stop_waiting(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._calls:
+            sender, _, call = self._calls[-1]
+            sender.end_now(call)
+
+    def _hand_over(self) -> None:
+        if not hasattr(self, "_reply"):  # The failure came after the response.
+            return
+        self._stop_waiting()
+        reply = partial(self._end_after_handover, self._reply)
+        del self._reply
+        self._continuation = CallContinuation(self._post_on_general_path(), self._deadline_s, reply)
+
+    async def _post_on_general_path(self) -> bytes:
+        for sender, step, call in self._calls:
+            sender.started_calls[self._driver.digest, step] = call
+        # The claim on the id is held until the end. It does not block the general path, which posts the same transfer.
+        try:
+            response = await self._handler.state.post(self._data, self._deadline_s, cast(ServerContext, self._context))
+        except CallFailed as error:
+            raise CallFailed(after_unknown(error.fault) if self._has_unused_calls else error.fault) from error
+        return mark_faults_in_doubt(response) if self._has_unused_calls else response
+
+    @property
+    def _has_unused_calls(self) -> bool:
+        return any(not call.is_awaited for _, _, call in self._calls)
+
+    def _end_after_handover(self, reply: Reply, response: bytes | Fault) -> None:
+        if self._claim is not None:
+            self._claim.release(None, _ONLY_ROW if self._has_unused_calls else None)
+        for sender, step, call in self._calls:
+            if sender.started_calls.get((self._driver.digest, step)) is call:
+                del sender.started_calls[self._driver.digest, step]
+            if not call.is_awaited:
+                call.abandon()
+        reply(response)

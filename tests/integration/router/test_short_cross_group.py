@@ -1,0 +1,156 @@
+"""Tests that a single cross-group transfer gets the same response on the router's short path as on its general path."""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from itertools import count
+from pathlib import Path
+from typing import Any, cast
+
+import numpy as np
+import pytest
+
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.records import Kind
+from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Fault, Logged, overloaded
+from engine.rpc.message_codec import transfers_to_rows
+from engine.rpc.short_calls import ShortCall
+from engine.rpc.tcp_transport.frames import STEP
+from engine.rpc.texts import Texts
+from engine.service.api.single_steps import SingleStepCall
+from postingengine.v1.posting_service_pb2 import PostTransfersResponse
+from postingengine.v1.transfer_pb2 import Transfer
+from postingengine.wire import packed_request
+from router import short_cross_group
+from router.cross_group import final_steps, immediate_steps
+from router.short_cross_group import ShortCrossGroupPost
+from tests.support.running_cluster import CALL_S, GROUPS, Running, running, two_groups, until
+
+
+class CallerContext:
+    """The context of an unauthenticated stream."""
+
+    def invocation_metadata(self) -> tuple[()]:
+        return ()
+
+    def peer(self) -> str:
+        return "ipv4:127.0.0.1:1"
+
+
+class ShortCaller:
+    """Offers single transfers to a router's short path, and counts the stages that they pass."""
+
+    def __init__(self, cluster: Running) -> None:
+        self.cluster, self.stages = cluster, Counter[str]()
+        (self.payer, self.missing_payer), (self.payee, self.missing_payee) = (cluster.accounts(g, 2) for g in (0, 1))
+
+    def link(self, group: int) -> Any:
+        """Return the router's connection to a group's leader, or None while it is being opened."""
+        client = self.cluster.router._directory.client(group)
+        return cast(Any, client._links).get_ready_connection(client.leader, STEP)
+
+    def offer(self, transfer: Transfer) -> ShortCall | None:
+        request = packed_request(transfers_to_rows([transfer], Texts())[0].tobytes(), 1)
+        return self.cluster.router._posting.accept_short_call(request, cast(Any, CallerContext()))
+
+    async def start(self, transfer: Transfer) -> tuple[ShortCall, "asyncio.Future[bytes | Fault]"]:
+        await until(lambda: all(map(self.link, range(GROUPS))), "the router is connected to both leaders")
+        call, response = self.offer(transfer), asyncio.get_running_loop().create_future()
+        assert call is not None
+        call.start(time.monotonic() + CALL_S, response.set_result)
+        return call, response
+
+    async def post(self, transfer: Transfer) -> np.void:
+        return read_result(await (await self.start(transfer))[1])
+
+
+def read_result(response: bytes | Fault) -> np.void:
+    assert isinstance(response, bytes), response
+    message = PostTransfersResponse.FromString(response)
+    assert [entry.group for entry in message.log_indexes if entry.log_index] == [0, 1]
+    return cast(np.void, np.frombuffer(message.packed_results, RESULT_DTYPE)[0])
+
+
+@pytest.fixture
+async def caller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ShortCaller]:
+    def count_stage(owner: type, name: str) -> None:
+        method = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *arguments: (short.stages.update([name]), method(*arguments))[1])
+
+    monkeypatch.setattr(immediate_steps, "BUSY_S", 0.0)
+    monkeypatch.setattr(short_cross_group, "HANDOVER_S", CALL_S)
+    async with running(two_groups(tmp_path)) as cluster:
+        short = ShortCaller(cluster)
+        await cluster.node.make_accounts(short.payer, short.payee)
+        count_stage(ShortCrossGroupPost, "_hand_over")
+        count_stage(SingleStepCall, "on_end")
+        yield short
+        await cluster.buckets.background.drain()
+        assert (cluster.buckets.background.rows, cluster.buckets.background.left_to_recovery) == (0, 0)
+        assert not any(cast(Any, cluster.buckets.senders.sender(group)).started_calls for group in range(GROUPS))
+
+
+async def test_posts_and_reservations_finish_on_the_short_path(
+    caller: ShortCaller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(final_steps, "STEPS_PER_REQUEST_MAX", 3)
+    cluster, amounts = caller.cluster, count(1)
+    transfers = [cluster.pay(caller.payer, caller.payee, next(amounts)) for _ in range(7)]
+    transfers.append(cluster.pay(caller.payer, caller.payee, 100, kind=Kind.RESERVE))
+    results = [await caller.post(transfer) for transfer in transfers]
+    assert caller.stages["on_end"] > 0 and not caller.stages["_hand_over"]
+    assert not cluster.router._posting._claims.open
+    assert (await cluster.balance(caller.payer), await cluster.balance(caller.payee)) == (-28, 28)
+    for transfer, result in zip(transfers, results, strict=True):
+        (retry,) = await cluster.node.post(transfer)
+        assert retry.replayed
+        assert result.item() == (retry.position, retry.timestamp, retry.outcome, 0, retry.group)
+
+
+async def test_refusals_and_retries_are_reported_as_on_the_general_path(caller: ShortCaller) -> None:
+    for debit, credit, outcome in (
+        (caller.missing_payer, caller.payee, Outcome.DEBIT_ACCOUNT_UNKNOWN),
+        (caller.payer, caller.missing_payee, Outcome.CREDIT_ACCOUNT_UNKNOWN),
+        (caller.payer, caller.payee, Outcome.POSTED),
+    ):
+        transfer = caller.cluster.pay(debit, credit, 5)
+        for flags in (0, ResultFlag.REPLAYED):
+            result = await caller.post(transfer)
+            assert (result["outcome"], result["flags"]) == (outcome, flags)
+    assert caller.stages["_hand_over"] == 5
+    assert await caller.cluster.balance(caller.payee) == 5
+    assert caller.offer(caller.cluster.pay(caller.payer, caller.payee, 0)) is None
+    assert caller.offer(caller.cluster.pay(caller.payer, caller.missing_payer)) is None
+
+
+async def test_a_slow_lost_or_cancelled_step_moves_the_money_once(caller: ShortCaller) -> None:
+    cluster = caller.cluster
+    call, response = await caller.start(cluster.pay(caller.payer, caller.payee, 1))
+    cast(ShortCrossGroupPost, call)._hand_over()  # The timer fires while the RESERVE step is pending.
+    assert read_result(await response).item()[2:4] == (Outcome.POSTED, 0)
+
+    _, response = await caller.start(cluster.pay(caller.payer, caller.payee, 10))
+    caller.link(0).abort()
+    assert read_result(await response)["outcome"] == Outcome.POSTED
+
+    call, response = await caller.start(transfer := cluster.pay(caller.payer, caller.payee, 100))
+    call.cancel()
+    assert response.result() == CALLER_CANCELLED
+    assert cluster.router._posting._claims.retained_rows == 1
+    assert await cluster.post(transfer) == [Outcome.POSTED]
+    assert (await cluster.balance(caller.payer), await cluster.balance(caller.payee)) == (-111, 111)
+
+
+async def test_a_fault_says_that_a_step_which_the_general_path_did_not_use_may_be_logged(
+    caller: ShortCaller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def reject(*_: object) -> None:
+        raise CallFailed(overloaded("the router is busy"))
+
+    call, response = await caller.start(caller.cluster.pay(caller.payer, caller.payee))
+    monkeypatch.setattr(caller.cluster.router._posting, "_post_over_groups", reject)
+    cast(ShortCrossGroupPost, call)._hand_over()
+    fault = await response
+    assert isinstance(fault, Fault) and fault.logged is Logged.UNKNOWN

@@ -1,0 +1,40 @@
+"""Tests that joining small journal blocks leaves the indexes for statements and searches unchanged."""
+
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+from engine.core.ledger_state import LedgerState
+from engine.storage.journal.block import Block, decode_block
+from engine.storage.journal.rows import PackedBlock
+from engine.storage.views.small_blocks import join_small_blocks
+from engine.storage.views.tail import ViewsTail
+from tests.support.core_step_histories import OURS
+from tests.support.seeds import seeds
+from tests.support.step_histories import opened_group
+from tests.support.storage_histories import TINY
+from tests.unit.engine.storage.test_single_step import record_general_path
+
+
+def index(blocks: Iterable[Block], book: LedgerState) -> list[bytes]:
+    tail = ViewsTail(0, 1 << 12)
+    for block in blocks:
+        assert block.header.first_position == tail.end_position
+        assert tail.append(block, book)
+    return [column.tobytes() for column in (*tail.snapshot_movements(), *tail.snapshot_search_entries())]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", seeds(1, 2))
+def test_joined_blocks_of_single_steps_are_indexed_like_separate_blocks(tmp_path: Path, seed: int) -> None:
+    log = record_general_path(tmp_path / "history", seed)
+    with opened_group(tmp_path / "store", OURS, TINY) as machine:
+        for log_index, (record, _, _) in enumerate(log, 1):
+            machine.apply(log_index, 1, record)
+        blocks: list[PackedBlock] = machine.store.journal.recent.unsaved_blocks()
+        joined = list(join_small_blocks(blocks, 8))
+        separate = [decode_block(block.data) for block in blocks]
+        assert sum(bool(block.extra) for block in joined) < sum(bool(block.extra) for block in separate)
+        assert index(joined, machine.book) == index(separate, machine.book)
+        machine.close()
