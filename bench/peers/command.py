@@ -39,7 +39,7 @@ from bench.peers.mixes import MIXES
 from bench.peers.page import render_page
 from bench.peers.peer import Certificates, System
 from bench.peers.postgres import FOLDER_MODE, Postgres
-from bench.peers.single_posts import SinglePostOptions, compare_single_posts, format_table
+from bench.peers.single_posts import PARTS, SinglePostOptions, compare_single_posts, format_table
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin
 
 STANDARD_GRPC: Final = "standard-grpc"
@@ -85,7 +85,7 @@ def _compare_single_posts(options: argparse.Namespace, machine: MachineCondition
     if find_postgres_bin() is None:
         sys.exit(NOT_INSTALLED)
     folder = create_report_folder(options.report)
-    size = SinglePostOptions(options.rounds, options.seconds, options.accounts, options.seed)
+    size = SinglePostOptions(options.rounds, options.seconds, options.accounts, options.seed, options.parts)
     comparisons = {mode: compare_single_posts(size, is_secure=mode == "tls") for mode in options.single_posts}
     print(format_table(comparisons), file=sys.stderr)
     differences = sum(comparison.differences for comparison in comparisons.values())
@@ -164,6 +164,12 @@ def _parse_options() -> argparse.Namespace:
         type=subset_type("mode", SECURITY_MODES),
         metavar="plain,tls",
         help="instead of the mixes, compare single posts in one and two groups with PostgreSQL, in about three minutes",
+    )
+    parser.add_argument(
+        "--parts",
+        type=subset_type("part", PARTS),
+        default=",".join(PARTS),
+        help="comma-separated parts of --single-posts to run",
     )
     parser.add_argument("--tigerbeetle", type=Path, help="the binary of TigerBeetle, to measure it too")
     parser.add_argument("--server", help="HOST:PORT of a running cluster to measure alone; test accounts stay there")

@@ -7,7 +7,7 @@ speed affects both. Every figure is the median over the rounds. The balances are
 import asyncio
 import statistics
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -34,6 +34,9 @@ POSTGRESQL: Final = "PostgreSQL"
 EMPTY_CALL: Final = "empty call"
 _ALONE: Final = MIXES["alone"]._replace(warm_up_posts=100)
 _STUB: Final = PeerWorkload("generated stub, 64 in flight", 1, 64, 1000)
+
+PARTS: Final = {"alone": 1, "callers": 1, "stub": 1, "two-groups": 2}
+"""The parts of the comparison, each with the number of groups in its cluster."""
 
 Figure = Callable[[FullSpeedRun], float]
 
@@ -67,6 +70,7 @@ class SinglePostOptions(NamedTuple):
     seconds: float
     accounts: int
     seed: int
+    parts: Collection[str] = tuple(PARTS)
 
 
 class _Load(NamedTuple):
@@ -78,9 +82,9 @@ class _Load(NamedTuple):
 
 
 def compare_single_posts(options: SinglePostOptions, *, is_secure: bool) -> Comparison:
-    """Measure every row with or without TLS. Raises RuntimeError if a server or a post fails."""
+    """Measure the chosen parts with or without TLS. Raises RuntimeError if a server or a post fails."""
     rows, differences = list[Row](), 0
-    for groups in (1, 2):
+    for groups in sorted({PARTS[part] for part in options.parts}):
         with tempfile.TemporaryDirectory(prefix="bench-peers-") as name, ExitStack() as stack:
             folder = Path(name)
             folder.chmod(FOLDER_MODE)
@@ -95,7 +99,7 @@ def compare_single_posts(options: SinglePostOptions, *, is_secure: bool) -> Comp
                 asyncio.run(system.servers.peer.create_accounts(ids))
             if groups == 1:
                 rows += _one_group_rows(systems[0], systems[1], options)
-                rows += _stub_rows(cluster, systems[0].books, options)
+                rows += _stub_rows(cluster, systems[0].books, options) if "stub" in options.parts else ()
             else:
                 rows += _two_group_rows(systems[0], systems[1], options)
             differences += sum(system.books.count_wrong_balances(system.servers.peer) for system in systems)
@@ -103,11 +107,13 @@ def compare_single_posts(options: SinglePostOptions, *, is_secure: bool) -> Comp
 
 
 def _one_group_rows(engine: _Load, postgres: _Load, options: SinglePostOptions) -> Iterator[Row]:
-    ours, theirs = _take_turns([engine, postgres], options)
-    yield _row("one group, one at a time, p50", "ms", _latency_ms(50), ours, theirs)
-    yield _row("one group, one at a time, p99", "ms", _latency_ms(99), ours, theirs)
-    ours, theirs = _take_turns([load._replace(mix=MIXES["callers"]) for load in (engine, postgres)], options)
-    yield _row("32 blocking callers", "posts/s", lambda run: run.per_s, ours, theirs)
+    if "alone" in options.parts:
+        ours, theirs = _take_turns([engine, postgres], options)
+        yield _row("one group, one at a time, p50", "ms", _latency_ms(50), ours, theirs)
+        yield _row("one group, one at a time, p99", "ms", _latency_ms(99), ours, theirs)
+    if "callers" in options.parts:
+        ours, theirs = _take_turns([load._replace(mix=MIXES["callers"]) for load in (engine, postgres)], options)
+        yield _row("32 blocking callers", "posts/s", lambda run: run.per_s, ours, theirs)
 
 
 def _two_group_rows(engine: _Load, postgres: _Load, options: SinglePostOptions) -> Iterator[Row]:
