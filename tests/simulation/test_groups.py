@@ -74,6 +74,7 @@ def test_no_invariant_is_broken_while_one_group_does_not_accept_runs(seed):
     assert story.told and story.run_counts["records of runs"]
 
 
+@pytest.mark.long
 def test_single_transfers_take_the_short_paths_and_are_handed_over(monkeypatch):
     calls = Counter()
 
