@@ -37,6 +37,7 @@ from router.cross_group.merge_queue import MergeQueue
 from router.cross_group.merged_posts import MergedPostSender
 from router.cross_group.network import GroupNetwork, LocalPostResponse
 from router.directory import ClusterDirectory
+from router.fan_out import GroupFanOut
 from router.id_claims import IdClaimer
 from router.local_posts import RoutingEpochs, post_local, post_merged_calls, post_with_retries
 from router.metrics import TransferCounters
@@ -79,6 +80,10 @@ class PostHandlers:
         self._id_claimer = IdClaimer(directory)
         self._senders, self._background = buckets.senders, buckets.background
         self._background_work = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
+
+    @cached_property
+    def _fan_out(self) -> GroupFanOut:
+        return GroupFanOut(self._directory.client, self._directory.replicas)
 
     @cached_property
     def _texts(self) -> GroupTexts:
@@ -164,7 +169,7 @@ class PostHandlers:
             self._failures.log_transfers(batch.words, reportable_faults, context)
         moved = None
         if is_open is not None or not batch.is_packed:
-            moved = await look_up_moved_amounts(self._directory.client, batch.words, response, is_open, deadline_s)
+            moved = await look_up_moved_amounts(self._fan_out, batch.words, response, is_open, deadline_s)
         data = serialize_post_response(response, moved, is_packed=batch.is_packed)
         if batch.with_balances and self.add_balances:
             data = await self.add_balances(request, data, deadline_s, context)

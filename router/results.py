@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Final, cast
 
@@ -14,7 +14,6 @@ from google.protobuf.message import Message
 from engine.config import LimitsConfig
 from engine.core.records import ID, Words, copy_word_pairs
 from engine.rpc.faults import CallFailed
-from engine.rpc.group_client import GroupClient
 from engine.rpc.internal_reads import InternalContext, Response
 from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.moved_amounts import ItemIndexes, copy_stored_amounts, start_moved_amounts
@@ -25,7 +24,7 @@ from engine.rpc.transfer_balances import add_balances, check_balances_request, g
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.types_pb2 import Consistency, GroupLogIndex
-from router.fan_out import POSTING_METHOD_PREFIX, CallerContext, GroupFanOut, gather_responses, require_all
+from router.fan_out import CallerContext, GroupFanOut, gather_responses, require_all
 from router.merge_responses import to_group_record
 from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
 
@@ -33,7 +32,7 @@ LOG: Final = logging.getLogger(__name__)
 
 
 async def look_up_moved_amounts(
-    client_of: Callable[[int], GroupClient],
+    fan_out: GroupFanOut,
     rows: Words,
     response: BatchResponse,
     is_open: npt.NDArray[np.bool_] | None,
@@ -48,13 +47,13 @@ async def look_up_moved_amounts(
     if not len(open_items):
         return moved
     log_indexes, groups = dict(response.log_indexes), response.results["group"][open_items]
+    call_group = fan_out.bind_caller(CallerContext(deadline_s))
 
     async def look_up(group: int, items: ItemIndexes, consistency: Consistency) -> ItemIndexes:
         packed_ids = copy_word_pairs(rows[items], ID).tobytes()
         ids = [packed_ids[start : start + ID_BYTES] for start in range(0, len(packed_ids), ID_BYTES)]
-        request = api.GetTransfersRequest(ids=ids, consistency=consistency).SerializeToString()
-        data = await client_of(group).call(POSTING_METHOD_PREFIX + "GetTransfers", request, deadline_s)
-        lookups = api.GetTransfersResponse.FromString(data).transfers
+        request = api.GetTransfersRequest(ids=ids, consistency=consistency)
+        lookups = (await call_group("GetTransfers", group, request, api.GetTransfersResponse)).transfers
         return copy_stored_amounts(moved, response.results, items, (lookup.stored for lookup in lookups))
 
     async def look_up_in_group(group: int) -> None:
