@@ -47,6 +47,7 @@ from postingengine.reading import Consistency
 from postingengine.refunds import refund_in_proportion
 from postingengine.results import BatchResults, Result
 from postingengine.shares import Share, leg_id, split_by_percentages, split_by_shares
+from postingengine.sources import commit_legs, legs_from_sources, release_legs
 from postingengine.statements import (
     Basis,
     ChainState,
@@ -120,14 +121,17 @@ __all__ = [
     "TransferPage",
     "Unavailable",
     "as_id",
+    "commit_legs",
     "id_of_name",
     "leg_id",
+    "legs_from_sources",
     "minor_units",
     "new_id",
     "original_of",
     "read_key",
     "read_pem",
     "refund_in_proportion",
+    "release_legs",
     "split_by_percentages",
     "split_by_shares",
     "token_credentials",

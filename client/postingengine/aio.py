@@ -49,6 +49,7 @@ from postingengine.sending.endpoints import parse_addresses
 from postingengine.sending.items import CREATE_ACCOUNTS_RPC, UPDATE_ACCOUNTS_RPC, AccountItems, PackedTransfers
 from postingengine.sending.routes import RecentPosts
 from postingengine.shared import flatten_pages
+from postingengine.sources import commit_legs, release_legs
 from postingengine.statements import Basis, Entry, Listed, Page, PostedBalance, StoredTransfer
 from postingengine.texts import Reference, texts_of
 from postingengine.totals import ACCOUNTS_MAX, Totals, TotalsReader
@@ -232,6 +233,36 @@ class AsyncClient(Posting):
         return await self.post_transfer(
             reversal, balances=balances, timeout_s=deadline_s - self._get_loop_state().loop.time()
         )
+
+    async def commit_from(
+        self,
+        hold: Id,
+        amount: Amount = AMOUNT_ALL,
+        *,
+        id: Id | None = None,
+        balances: bool = False,
+        timeout_s: float | None = None,
+    ) -> list[Result]:
+        """Commit `amount` of a hold that `reserve_from` made, release the rest, and return one `Result` per source.
+
+        The sources pay in their original order, and the default is everything that is reserved. A source that pays
+        nothing is released, and its `Result.moved` is the amount released. The method first looks the hold up, which
+        needs the role `read`. Raises `NotFound` if it is unknown. A retry is safe only with the same `id`.
+        """
+        deadline_s = self._deadline_s(timeout_s)
+        legs = await self.chain(hold, timeout_s=timeout_s)
+        minor, _ = await self._resolve_amount(amount, legs[0].transfer.ledger, deadline_s)
+        left_s = deadline_s - self._get_loop_state().loop.time()
+        return await self.post_chain(commit_legs(legs, minor, id=id), balances=balances, timeout_s=left_s)
+
+    async def release_from(
+        self, hold: Id, *, id: Id | None = None, balances: bool = False, timeout_s: float | None = None
+    ) -> list[Result]:
+        """Release a hold that `reserve_from` made, and return one `Result` per source. Raises as `commit_from`."""
+        deadline_s = self._deadline_s(timeout_s)
+        legs = await self.chain(hold, timeout_s=timeout_s)
+        left_s = deadline_s - self._get_loop_state().loop.time()
+        return await self.post_chain(release_legs(legs, id=id), balances=balances, timeout_s=left_s)
 
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
         loop_state = self._get_loop_state()

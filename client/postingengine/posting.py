@@ -16,6 +16,7 @@ from postingengine.faults import Fault, InvalidItem, wrong_type
 from postingengine.ids import NO_ID, Id, new_id_bytes, new_returned_id
 from postingengine.metadata import NO_METADATA
 from postingengine.results import TOOK_EFFECT_MAX, UNREPORTED, Result, as_reserved, stated_amount
+from postingengine.sources import legs_from_sources
 from postingengine.texts import Reference
 from postingengine.transfers import Flag, Kind, Time, Transfer, chain_records, follower, pack, require_chain_end
 
@@ -186,6 +187,83 @@ class Posting(ABC):
             metadata,
         )
         return await self.post_transfer(transfer, balances=balances, timeout_s=timeout_s)
+
+    async def post_from(
+        self,
+        sources: Sequence[Id],
+        credit: Id,
+        amount: Amount,
+        *,
+        ledger: LedgerName,
+        id: Id | None = None,
+        code: int = 0,
+        reference: Reference = NO_ID,
+        description: str = "",
+        metadata: Mapping[str, str] = NO_METADATA,
+        effective_at: Time = 0,
+        balances: bool = False,
+        timeout_s: float | None = None,
+    ) -> list[Result]:
+        """Pay `amount` to `credit` from the accounts in `sources`, in order, and return one `Result` per source.
+
+        Each source pays what it has available, and the last one pays the rest. If the rest does not fit, the last
+        result gives the reason and nothing moves. `Result.moved` is each source's part, which may be 0. A retry with
+        the same `id` returns the same parts.
+
+        The first leg has `id`, so `chain(id)` finds all legs. The other arguments and the errors are those of `post`.
+        """
+        payment = Transfer(
+            NO_ID,
+            credit,
+            amount,
+            ledger,
+            Kind.POST,
+            new_returned_id() if id is None else id,
+            reference=reference,
+            code=code,
+            effective_at=effective_at,
+            description=description,
+            metadata=metadata,
+        )
+        return await self.post_chain(legs_from_sources(sources, payment), balances=balances, timeout_s=timeout_s)
+
+    async def reserve_from(
+        self,
+        sources: Sequence[Id],
+        credit: Id,
+        amount: Amount,
+        *,
+        ledger: LedgerName,
+        expires_after_s: int = 0,
+        id: Id | None = None,
+        code: int = 0,
+        reference: Reference = NO_ID,
+        description: str = "",
+        metadata: Mapping[str, str] = NO_METADATA,
+        effective_at: Time = 0,
+        balances: bool = False,
+        timeout_s: float | None = None,
+    ) -> list[Result]:
+        """Reserve `amount` for `credit` from the accounts in `sources`, in order, and return one `Result` per source.
+
+        The parts are chosen as in `post_from`, and each is a reservation of its own. Pass the first result's `id` to
+        `commit_from` or `release_from`. The other arguments and the errors are those of `reserve`.
+        """
+        payment = Transfer(
+            NO_ID,
+            credit,
+            amount,
+            ledger,
+            Kind.RESERVE,
+            new_returned_id() if id is None else id,
+            reference=reference,
+            code=code,
+            expires_after_s=expires_after_s,
+            effective_at=effective_at,
+            description=description,
+            metadata=metadata,
+        )
+        return await self.post_chain(legs_from_sources(sources, payment), balances=balances, timeout_s=timeout_s)
 
     async def commit(
         self,

@@ -310,6 +310,10 @@ class Client:
     reserve = _run_in_caller_thread(Posting.reserve)
     commit = _run_in_caller_thread(Posting.commit)
     release = _run_in_caller_thread(Posting.release)
+    post_from = _run_in_caller_thread(Posting.post_from)
+    reserve_from = _run_in_caller_thread(Posting.reserve_from)
+    commit_from = _run_on_loop(AsyncClient.commit_from)
+    release_from = _run_on_loop(AsyncClient.release_from)
     reverse = _run_on_loop(AsyncClient.reverse)
     post_batch = _run_on_loop(AsyncClient.post_batch)
 
