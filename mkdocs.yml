@@ -36,6 +36,7 @@ nav:
       - concepts/transfers.md
       - concepts/idempotency.md
       - concepts/metadata.md
+      - concepts/results.md
       - concepts/time.md
       - concepts/totals.md
       - concepts/limits.md
