@@ -1,8 +1,9 @@
-"""Parsing and display of references, descriptions and account names on the command line."""
+"""Parsing and display of references, descriptions, metadata and account names on the command line."""
 
-from collections.abc import Callable, Iterable, Sequence
+import shlex
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, Protocol
 from unicodedata import normalize
 
 import click
@@ -10,11 +11,23 @@ import click
 from apps.common.references import TEXT_PREFIX, Reference, candidate_references
 from apps.common.values import parse_id
 from cli.options import Command, ParsedParamType
-from engine.rpc.texts import MessageWithTexts
 from postingengine.ids import NAME_PREFIX
+from postingengine.metadata import metadata_fault
 from postingengine.texts import DESCRIPTION_BYTES_MAX, NAME_BYTES_MAX, REFERENCE_BYTES_MAX, fault_in
 
 NO_REFERENCE: Final = Reference()
+
+
+class MessageWithTexts(Protocol):
+    """A transfer, account or statement entry with the texts that commands display."""
+
+    reference: bytes
+    reference_text: str
+    description: str
+
+    @property
+    def metadata(self) -> Mapping[str, str]:
+        """The caller's own pairs."""
 
 
 def _parse_reference(input_text: str) -> Reference:
@@ -71,20 +84,49 @@ description_option = click.option(
 )
 
 
+def _parse_metadata(ctx: click.Context, param: click.Parameter, pairs: tuple[str, ...]) -> dict[str, str]:
+    metadata = dict[str, str]()
+    for pair in pairs:
+        key, separator, value = pair.partition("=")
+        if not separator:
+            raise click.BadParameter(f"{pair!r} has no value: write KEY=VALUE, such as order=17", ctx, param)
+        if metadata.setdefault(key, value) != value:
+            raise click.BadParameter(f"the key {key!r} has two values: keep one of them", ctx, param)
+    if fault := metadata_fault(metadata):
+        raise click.BadParameter(fault, ctx, param)
+    return metadata
+
+
+def build_metadata_option(help_text: str) -> Callable[[Command], Command]:
+    """Build a `--metadata` option that may be repeated. The command receives the pairs as a dictionary."""
+    return click.option("--metadata", metavar="KEY=VALUE", multiple=True, callback=_parse_metadata, help=help_text)
+
+
+metadata_option = build_metadata_option("Searchable pair of your own, such as order=17. May be repeated.")
+
+
+def format_metadata(metadata: Mapping[str, str]) -> str:
+    """Format metadata as `key=value` pairs in the order of their keys, quoted where a shell would need it."""
+    return " ".join(shlex.quote(f"{key}={value}") for key, value in sorted(metadata.items()))
+
+
 def text_fields_to_json(record: MessageWithTexts) -> dict[str, object]:
-    """Return the reference and description fields of a record's JSON output."""
+    """Return the reference, description and metadata fields of a record's JSON output."""
     return {
         "reference": record.reference.hex(),
         "reference_text": record.reference_text,
         "description": record.description,
+        "metadata": dict(sorted(record.metadata.items())),
     }
 
 
 def add_description_column(
     columns: Sequence[str], rows: Iterable[Sequence[str]], records: Iterable[MessageWithTexts]
 ) -> tuple[list[str], list[list[str]]]:
-    """Return a table's columns and rows, with a description column added if any record has a description."""
-    table, descriptions = [list(row) for row in rows], [record.description for record in records]
-    if not any(descriptions):
-        return list(columns), table
-    return [*columns, "description"], [[*row, text] for row, text in zip(table, descriptions, strict=True)]
+    """Return a table's columns and rows, with columns for descriptions and metadata if any record has them."""
+    all_columns, table = list(columns), [list(row) for row in rows]
+    texts = [(record.description, format_metadata(record.metadata)) for record in records]
+    for column, cells in zip(("description", "metadata"), zip(*texts, strict=True), strict=False):
+        if any(cells):
+            all_columns, table = [*all_columns, column], [[*row, cell] for row, cell in zip(table, cells, strict=True)]
+    return all_columns, table

@@ -24,7 +24,7 @@ from apps.statements.monthly_statement import (
 from cli.jobs.exemption import apply_limit_exemption
 from cli.jobs.runner import JobInput, JobOptions, JobPostings, job_options, name_option, run_postings, with_client
 from cli.ledger.accounts import fetch_account_ledger
-from cli.ledger.post import CODE_MAX
+from cli.ledger.submit import CODE_MAX
 from cli.options import ID, with_router
 from cli.texts import DESCRIPTION
 from engine.exit_codes import EngineStopped, ExitCode

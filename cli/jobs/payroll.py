@@ -53,7 +53,7 @@ from cli.jobs.runner import (
     with_client,
 )
 from cli.ledger.accounts import fetch_account_ledger
-from cli.ledger.post import CODE_MAX
+from cli.ledger.submit import CODE_MAX
 from cli.options import ID, DateType, with_router
 from cli.texts import description_option
 from engine.formatting import escape_for_terminal

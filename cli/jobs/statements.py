@@ -32,7 +32,7 @@ from apps.statements.pdf_workers import PdfWorkerPool, write_atomically
 from apps.statements.spreadsheet import render_statement_csv
 from cli.cluster.kernels import count_usable_cpus
 from cli.jobs.runner import UNSERVED_SHOWN_MAX, with_client
-from cli.ledger.post import CODE_MAX
+from cli.ledger.submit import CODE_MAX
 from cli.options import ID, with_router
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal

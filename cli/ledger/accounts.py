@@ -49,10 +49,13 @@ from cli.options import (
     with_server_to_read,
 )
 from cli.texts import (
+    DESCRIPTION,
     NAME,
     add_description_column,
+    build_metadata_option,
     description_option,
     is_same_text,
+    metadata_option,
     reference_option,
     search_reference_option,
     text_fields_to_json,
@@ -65,7 +68,8 @@ from engine.rpc.faults import Reason, fault_from_status
 from postingengine.accounts import LIMITED_SIDES, left_after
 from postingengine.amounts import signed, uint128, unsigned
 from postingengine.ids import NAME_PREFIX
-from postingengine.messages import LIMITS_IGNORED, account_state, ignored_limits
+from postingengine.messages import LIMITS_IGNORED, METADATA_IGNORED, account_state, ignored_limits, ignored_metadata
+from postingengine.metadata import contains_pairs
 from postingengine.v1.account_pb2 import (
     Account,
     AccountAnswer,
@@ -427,6 +431,7 @@ def accounts() -> None:
 )
 @reference_option("Your business reference")
 @description_option
+@metadata_option
 @click.option("--name", type=NAME, help="Display name. Defaults to TEXT if ACCOUNT is name:TEXT.")
 @click.option("--frozen", is_flag=True, help="Create the account frozen.")
 @json_option
@@ -440,6 +445,7 @@ def create(
     code: int,
     reference: Reference,
     description: str,
+    metadata: dict[str, str],
     name: str | None,
     frozen: bool,
     limits_time_zone: str,
@@ -463,6 +469,7 @@ def create(
         overdraft_limit=uint128(_parse_limit_amount(overdraft, ledger_info.scale)),
         **reference._asdict(),
         description=description,
+        metadata=metadata,
         name=get_typed_name(account) if name is None else name,
         debit_limits=_parse_velocity_limits(limits, "debit", ledger_info.scale),
         credit_limits=_parse_velocity_limits(limits, "credit", ledger_info.scale),
@@ -502,6 +509,7 @@ def show(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None
     help="Show only accounts with this code. May be repeated.",
 )
 @search_reference_option("Show only accounts with this reference")
+@build_metadata_option("Show only accounts with this pair in their metadata. If it is repeated, all must match.")
 @click.option(
     "--name",
     default="",
@@ -521,13 +529,14 @@ def list_accounts(
     ledger: str | None,
     codes: tuple[int, ...],
     references: tuple[Reference, ...],
+    metadata: dict[str, str],
     name: str,
     with_kept: bool,
     limit: int,
     consistency: Consistency | None,
     as_json: bool,
 ) -> None:
-    """Find accounts by ledger, code, reference or name."""
+    """Find accounts by ledger, code, name or metadata."""
     ledger_number, missing_groups, read_at = (
         server.ledger(ledger).number if ledger else 0,
         set[int](),
@@ -542,6 +551,7 @@ def list_accounts(
                 codes=codes,
                 **reference._asdict(),
                 name=name.removeprefix(NAME_PREFIX),
+                metadata=metadata,
                 with_kept=with_kept,
                 consistency=consistency,
                 return_partial_success=True,
@@ -551,8 +561,9 @@ def list_accounts(
                 unavailable.extend(
                     AccountAnswer(fault=answer.fault) for answer in page.accounts if answer.HasField("fault")
                 )
-                # A group that runs a version without account names ignores the name filter.
+                # A group that runs a version without account names or metadata ignores those filters.
                 matches = (answer for answer in page.accounts if answer.state.account.name or not request.name)
+                matches = (answer for answer in matches if contains_pairs(answer.state.account.metadata, metadata))
                 yield from (answer for answer in matches if not answer.HasField("fault"))
 
     def to_json(answer: AccountAnswer) -> dict[str, object]:
@@ -574,7 +585,9 @@ def list_accounts(
                     "No account was found in the groups that answered." if missing_groups else "No account was found."
                 )
                 if name:
-                    print_line("A name must match exactly, including case. End it with * to match a prefix.")
+                    print_line(
+                        "The whole name must match. End it with * to match a prefix, or start it with * for a word."
+                    )
         print_staleness(read_at.values())
     if listing.more_follow:
         warn_truncated(limit)
@@ -596,6 +609,9 @@ def list_accounts(
     help="Close the account permanently. Its balance must be zero, with nothing reserved.",
 )
 @click.option("--name", type=NAME, help="New display name, or '' to remove it. The account's id does not change.")
+@click.option("--description", type=DESCRIPTION, help="New description, or '' to remove it.")
+@build_metadata_option("Pair of the new metadata, which replaces all earlier pairs. May be repeated.")
+@click.option("--clear-metadata", is_flag=True, help="Remove all metadata.")
 @click.option(
     "--id",
     "update_id",
@@ -611,18 +627,23 @@ def update(
     frozen: bool | None,
     closed: bool,
     name: str | None,
+    description: str | None,
+    metadata: dict[str, str],
+    clear_metadata: bool,
     update_id: bytes | None,
     limits_time_zone: str,
     as_json: bool,
     **limits: str | None,
 ) -> None:
-    """Change an account's limits, name or status.
+    """Change an account's limits, texts or status.
 
     Settings that you do not name stay unchanged. The command reads the account first, and the update is refused if
     another change happens in between.
 
     Example: `posting-engine accounts update name:alice --overdraft 100`
     """
+    if metadata and clear_metadata:
+        raise click.UsageError("Use only one of --metadata and --clear-metadata.")
     (answer,) = read_accounts(server, [account])
     require_all_available(server, [answer], [account])
     state = answer.state
@@ -637,6 +658,9 @@ def update(
         frozen=was_frozen if frozen is None else frozen,
         closed=closed,
         name=name,
+        description=description,
+        metadata=metadata,
+        clear_metadata=clear_metadata,
         debit_limits=_parse_velocity_limits(limits, "debit", scale),
         credit_limits=_parse_velocity_limits(limits, "credit", scale),
         limits_time_zone=limits_time_zone,
@@ -693,6 +717,8 @@ def _report_outcome(
         raise EngineStopped(code, format_fault(result.fault))
     if ignored_limits(request, result):
         raise EngineStopped(ExitCode.REFUSED, LIMITS_IGNORED)
+    if ignored_metadata(request, result):
+        raise EngineStopped(ExitCode.REFUSED, METADATA_IGNORED)
     name = enum_value_name(Outcome, result.outcome)
     if as_json:
         print_json(

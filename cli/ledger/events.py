@@ -33,6 +33,7 @@ from apps.relay.envelope import get_changed_limits, get_event_balances
 from cli.ledger.accounts import require_accounts_exist
 from cli.ledger.event_options import EventFilterOptions, build_event_filter, with_event_filter
 from cli.options import with_cluster, with_server
+from cli.texts import format_metadata
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_json_for_terminal
 from postingengine import AccountFlag, Client, Event, EventKind, Fault
@@ -217,7 +218,7 @@ def _format_event(server: Server, event: Event, names: Mapping[bytes, str] | Non
         fields += [f"balances {' and '.join(balances)}"] if balances else []
     if names and not names.keys().isdisjoint(_get_account_ids(event)):  # Names come after the ids, which scripts parse.
         fields.append(f"({' -> '.join(names.get(id) or id_text(id) for id in _get_account_ids(event))})")
-    fields += [text for text in (event.reference.text, event.description) if text]
+    fields += [text for text in (event.reference.text, event.description, format_metadata(event.metadata)) if text]
     if not event.posted:
         fields.append(event.outcome.name)
     return " ".join(fields)
@@ -253,6 +254,9 @@ def _event_to_json(event: Event) -> dict[str, object]:
         "reference": event.reference.hex() if event.reference != NO_ID else "",
         "reference_text": event.reference.text,
         "description": event.description,
+        "metadata": dict(event.metadata),
+        **({"replaces_metadata": True} if event.replaces_metadata else {}),
+        **({} if event.new_description is None else {"new_description": event.new_description}),
         "followed": _format_optional_id(event.followed),
         "timestamp": format_timestamp(event.timestamp),
         "effective_at": format_timestamp(event.effective_at),

@@ -1,47 +1,42 @@
 """The `post` command, which submits a single transfer."""
 
 import re
-import time
 from typing import Final
 
 import click
-import grpc
-from google.rpc.status_pb2 import Status
 
-from apps.common.connection import (
-    RETRY_PAUSE_S,
-    TRANSIENT_CODES,
-    LedgerInfo,
-    Server,
-    enum_value_name,
-    format_fault,
-    is_known_not_logged,
-    is_permission_denied,
-    most_informative_status,
-    size_limit_failure,
-    status_of,
-)
+from apps.common.connection import LedgerInfo, Server
 from apps.common.output import json_option, print_json
 from apps.common.references import Reference
-from apps.common.values import format_timestamp, id_text, parse_amount
-from cli.ledger.accounts import describe_remaining_limit, fetch_account_ledger
-from cli.options import ID, TIME, build_transfer_refusal, with_server
-from cli.texts import description_option, reference_option
+from apps.common.values import id_text
+from cli.ledger.submit import (
+    accounts_ledger_option,
+    balances_option,
+    code_option,
+    format_details,
+    format_outcome,
+    id_option,
+    parse_amount_argument,
+    post_with_retries,
+    require_posted,
+    reserve_option,
+    resolve_ledger,
+    result_to_json,
+    timeout_option,
+)
+from cli.options import ID, TIME, with_server
+from cli.texts import description_option, metadata_option, reference_option
 from engine.core.records import AMOUNT_ALL
-from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.amounts import uint128
 from postingengine.ids import new_id_bytes
 from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.posting_service_pb2 import PostTransfersRequest
-from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind, TransferResult
+from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind
 
 DEPENDENT_KINDS: Final = {
     "commit": TransferKind.TRANSFER_KIND_COMMIT,
     "release": TransferKind.TRANSFER_KIND_RELEASE,
     "reverse": TransferKind.TRANSFER_KIND_REVERSE,
 }
-CODE_MAX: Final = (1 << 16) - 1
-TIMEOUT_S_MAX: Final = (1 << 32) - 1
 ALL_REMAINING_ARGUMENT: Final = "all"
 NEGATIVE_NUMBER: Final = re.compile(r"-[0-9.]+")
 
@@ -62,20 +57,20 @@ class _AmountCommand(click.Command):
 @click.argument("debit", type=ID)
 @click.argument("credit", type=ID)
 @click.argument("amount")
-@click.option("--id", "transfer_id", type=ID, help="Idempotency key. Defaults to a new id, which is printed.")
-@click.option("--reserve", is_flag=True, help="Reserve the amount instead of posting it.")
-@click.option(
-    "--timeout",
-    type=click.IntRange(0, TIMEOUT_S_MAX),
-    default=0,
-    help="With --reserve, seconds until the reservation expires. 0 means never.",
-)
+@id_option
+@reserve_option
+@timeout_option
 @click.option("--commit", type=ID, help="Commit AMOUNT of this reservation. AMOUNT may be `all`.")
 @click.option("--release", type=ID, help="Release this reservation. AMOUNT must be 0.")
 @click.option(
-    "--reverse", type=ID, help="Reverse AMOUNT of this transfer. Give DEBIT and CREDIT as in the original transfer."
+    "--reverse",
+    type=ID,
+    help="Reverse AMOUNT of this transfer, or `all`. Give DEBIT and CREDIT as in the original transfer.",
 )
 @click.option("--keep-rest", is_flag=True, help="With --commit, keep the remaining amount reserved.")
+@click.option(
+    "--up-to", is_flag=True, help="Move only what DEBIT has available, up to AMOUNT, and show the amount that moved."
+)
 @click.option(
     "--force",
     is_flag=True,
@@ -95,12 +90,12 @@ class _AmountCommand(click.Command):
     help="Allow --effective to lie in a closed business day. This changes that day's value-dated balances and "
     "interest, but not its report.",
 )
-@click.option(
-    "--code", type=click.IntRange(0, CODE_MAX), default=0, help="Transfer code, with a meaning that you define."
-)
-@click.option("--ledger", "code_or_number", help="Ledger of the accounts. Needed only if you may post but not read.")
+@code_option
+@accounts_ledger_option
 @reference_option("Your business reference")
 @description_option
+@metadata_option
+@balances_option
 @json_option
 @with_server
 def post(
@@ -112,6 +107,7 @@ def post(
     reserve: bool,
     timeout: int,
     keep_rest: bool,
+    up_to: bool,
     force: bool,
     limit_exempt: bool,
     effective_at_ns: int,
@@ -120,6 +116,8 @@ def post(
     code_or_number: str | None,
     reference: Reference,
     description: str,
+    metadata: dict[str, str],
+    balances: bool,
     as_json: bool,
     **followed: bytes | None,
 ) -> None:
@@ -131,10 +129,7 @@ def post(
 
     Example: `posting-engine post name:alice name:bob 12.50 --id name:order-17`
     """
-    try:
-        ledger = _resolve_ledger(server, debit) if code_or_number is None else server.ledger(code_or_number)
-    except EngineStopped as error:
-        raise EngineStopped(error.code, f"nothing was sent: {error}") from error
+    ledger = resolve_ledger(server, debit, code_or_number)
     kind, original_id = _select_kind(reserve, followed)
     transfer = Transfer(
         id=transfer_id or new_id_bytes(),
@@ -143,75 +138,31 @@ def post(
         amount=uint128(_parse_transfer_amount(amount, kind, ledger)),
         ledger=ledger.number,
         kind=kind,
-        flags=_build_flags(keep_rest, force, late, limit_exempt),
+        flags=_build_flags(keep_rest, up_to, force, late, limit_exempt),
         followed=original_id,
         **reference._asdict(),
         description=description,
+        metadata=metadata,
         code=code,
         timeout_s=timeout,
         effective_at=effective_at_ns,
     )
     if transfer_id is None and not as_json:
         click.echo(f"id {id_text(transfer.id)}", err=True)
-    result = _post_with_retries(server, transfer)
-    _print_outcome(result, transfer.id, transfer.kind, as_json=as_json)
-    if result.outcome != Outcome.OUTCOME_POSTED:
-        raise build_transfer_refusal(
-            transfer.id, result.outcome, describe_remaining_limit(server, result.outcome, debit, credit)
-        )
-
-
-def _resolve_ledger(server: Server, account: bytes) -> LedgerInfo:
-    """Return an account's ledger.
-
-    If the caller may not read accounts, return the cluster's only ledger, or raise `EngineStopped` if there are
-    several.
-    """
-    try:
-        return server.ledgers[fetch_account_ledger(server, account)]
-    except EngineStopped as error:
-        if not is_permission_denied(error):
-            raise
-        first_ledger, *other_ledgers = server.ledgers.values()
-        if other_ledgers:
-            message = f"you may not read accounts, so name their ledger, such as --ledger {first_ledger.code}"
-            raise EngineStopped(ExitCode.REFUSED, message) from error
-        return first_ledger
-
-
-def _post_with_retries(server: Server, transfer: Transfer) -> TransferResult:
-    """Post a transfer, retrying transient faults until the deadline.
-
-    Raises `EngineStopped` with a message that says whether the money may have moved.
-    """
-    request, deadline_s = PostTransfersRequest(transfers=[transfer]), time.monotonic() + server.deadline_s
-    may_be_logged, reported_fault = False, Status()
-    while True:
-        remaining_s = max(deadline_s - time.monotonic(), RETRY_PAUSE_S)
-        try:
-            result = server.posting.PostTransfers(request, timeout=remaining_s, wait_for_ready=True).results[0]
-        except grpc.RpcError as error:
-            if (too_large := size_limit_failure(error)) is not None:
-                may_be_logged |= too_large.may_be_logged
-                reported_fault = Status(code=too_large.code.value[0], message=too_large.message)
-                break
-            fault = status_of(error)
-        else:
-            if not result.HasField("fault"):
-                return result
-            fault = result.fault
-        reported_fault = most_informative_status(fault, reported_fault)
-        may_be_logged |= fault.code in TRANSIENT_CODES and not is_known_not_logged(fault)
-        if fault.code not in TRANSIENT_CODES or time.monotonic() + RETRY_PAUSE_S > deadline_s:
-            break
-        time.sleep(RETRY_PAUSE_S)
-    if not may_be_logged:
-        code = ExitCode.UNREACHABLE if reported_fault.code in TRANSIENT_CODES else ExitCode.REFUSED
-        raise EngineStopped(code, f"nothing was posted: {format_fault(reported_fault)}")
-    advice = f"the money may have moved: post it again with --id {id_text(transfer.id)}, and it moves once"
-    raise EngineStopped(
-        ExitCode.UNREACHABLE, f"{server.address} gave no outcome, {format_fault(reported_fault)}; {advice}"
-    )
+    (result,) = post_with_retries(server, [transfer], transfer.id, with_balances=balances)
+    if as_json:
+        print_json(result_to_json(transfer, result))
+    else:
+        click.echo(f"{id_text(transfer.id)}: {format_outcome(transfer, result)}")
+        is_requested = balances or up_to
+        is_news = is_requested or result.moved != transfer.amount
+        if (
+            result.outcome == Outcome.OUTCOME_POSTED
+            and is_news
+            and (details := format_details(ledger, transfer, result))
+        ):
+            click.echo(details, err=not is_requested)  # Without these options, scripts expect a single line.
+    require_posted(server, [transfer], [result])
 
 
 def _select_kind(reserve: bool, original_ids: dict[str, bytes | None]) -> tuple[TransferKind, bytes]:
@@ -229,42 +180,17 @@ def _parse_transfer_amount(text: str, kind: TransferKind, ledger: LedgerInfo) ->
         if text.strip("0.") != "":
             raise click.BadParameter("a release gives back all that is left: write 0", param_hint="AMOUNT")
         return 0
-    if kind == TransferKind.TRANSFER_KIND_COMMIT and text == ALL_REMAINING_ARGUMENT:
+    if kind in DEPENDENT_KINDS.values() and text == ALL_REMAINING_ARGUMENT:
         return AMOUNT_ALL
-    try:
-        return parse_amount(text, ledger.scale)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="AMOUNT") from error
+    return parse_amount_argument(text, ledger.scale)
 
 
-def _build_flags(keep_rest: bool, force: bool, late: bool, limit_exempt: bool) -> list[TransferFlag]:
+def _build_flags(keep_rest: bool, up_to: bool, force: bool, late: bool, limit_exempt: bool) -> list[TransferFlag]:
     flags = {
         TransferFlag.TRANSFER_FLAG_KEEP_REST: keep_rest,
+        TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT: up_to,
         TransferFlag.TRANSFER_FLAG_FORCE: force,
         TransferFlag.TRANSFER_FLAG_LATE: late,
         TransferFlag.TRANSFER_FLAG_LIMIT_EXEMPT: limit_exempt,
     }
     return [flag for flag, is_set in flags.items() if is_set]
-
-
-def _print_outcome(result: TransferResult, transfer_id: bytes, kind: TransferKind, *, as_json: bool) -> None:
-    """Print a transfer's outcome as text or JSON."""
-    name = enum_value_name(Outcome, result.outcome)
-    is_reserved = kind == TransferKind.TRANSFER_KIND_RESERVE and result.outcome == Outcome.OUTCOME_POSTED
-    if as_json:
-        print_json(
-            {
-                "id": id_text(transfer_id),
-                "outcome": name,
-                "reserved": is_reserved,
-                "replayed": result.replayed,
-                "in_flight": result.in_flight,
-                "timestamp": format_timestamp(result.timestamp),
-                "group": result.group,
-                "position": result.position if result.HasField("position") else None,
-            }
-        )
-    else:
-        click.echo(
-            f"{id_text(transfer_id)}: {'RESERVED' if is_reserved else name}{' (replayed)' if result.replayed else ''}"
-        )

@@ -30,6 +30,7 @@ from apps.common.values import format_amount as amount_text
 from apps.common.values import format_timestamp, id_text
 from cli.ledger.transfers import format_optional_id, get_flag_names, transfer_to_json
 from cli.options import ID, explain_outcome, format_typed_id, stale_option, with_server_to_read
+from cli.texts import format_metadata
 from engine.exit_codes import EngineStopped
 from postingengine import AMOUNT_ALL
 from postingengine.amounts import signed, unsigned
@@ -311,6 +312,7 @@ def _format_transfer_rows(
         ("value date", format_timestamp(request.effective_at)),
         ("reference", format_reference(request)),
         ("description", request.description),
+        ("metadata", format_metadata(request.metadata)),
         ("code", str(request.code or "")),
         (
             "chain",

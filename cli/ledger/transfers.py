@@ -31,10 +31,17 @@ from apps.common.transfer_display import (
 from apps.common.values import format_amount, format_requested_amount, format_timestamp, id_text, parse_amount
 from cli.ledger.accounts import fetch_account_ledger
 from cli.options import ID, TIME, stale_option, with_server_to_read
-from cli.texts import add_description_column, is_same_text, search_reference_option, text_fields_to_json
+from cli.texts import (
+    add_description_column,
+    build_metadata_option,
+    is_same_text,
+    search_reference_option,
+    text_fields_to_json,
+)
 from engine.core.records import AMOUNT_ALL
 from engine.exit_codes import EngineStopped
 from postingengine.amounts import uint128, unsigned
+from postingengine.metadata import contains_pairs
 from postingengine.v1.admin_service_pb2 import OpenLeg, UnreachableGroup
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.outcome_pb2 import Outcome
@@ -150,7 +157,8 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
     def iter_transfers() -> Iterator[StoredTransfer]:
         for page in read_pages(server, server.posting.ListTransfers, request, limit):
             responses.append(page)
-            yield from page.transfers
+            # An older engine ignores the metadata filter.
+            yield from (item for item in page.transfers if contains_pairs(item.transfer.metadata, request.metadata))
 
     transfers, more_follow = take_first(limit, iter_transfers())
     missing_groups, read_at = (
@@ -206,6 +214,7 @@ def _iter_matching_legs(transaction: MergedTransaction, request: ListTransfersRe
                     reference=leg.reference,
                     reference_text=leg.reference_text,
                     description=leg.description,
+                    metadata=leg.metadata,
                 ),
                 moved=leg.amount if is_posted else None,
                 outcome=Outcome.OUTCOME_POSTED if is_posted else None,
@@ -232,6 +241,7 @@ def _matches_filter(leg: OpenLeg, request: ListTransfersRequest) -> bool:
         (not request.account or request.account in accounts)
         and (not request.reference or request.reference == leg.reference)
         and (not request.reference_text or is_same_text(request.reference_text, leg.reference_text))
+        and contains_pairs(leg.metadata, request.metadata)
         and request.ledger in (0, leg.ledger)
         and (not request.kinds or leg.kind in request.kinds)
         and (not request.codes or leg.code in request.codes)
@@ -249,11 +259,14 @@ KINDS = ("post", "reserve", "commit", "release", "reverse")
 SIDES = {"debit": EntrySide.ENTRY_SIDE_DEBIT, "credit": EntrySide.ENTRY_SIDE_CREDIT}
 COLUMNS = ("booked", "kind", "debit", "credit", "amount", "ledger", "outcome", "transfer", "reference", "code")
 
-MISSING_FILTER_MESSAGE = "name a --reference or an --account whose transfers to show, or give --code, --from or --to"
+MISSING_FILTER_MESSAGE = (
+    "name a --reference or an --account whose transfers to show, or give --metadata, --code, --from or --to"
+)
 
 
 @click.command()
 @search_reference_option("Show only transfers with this reference")
+@build_metadata_option("Show only transfers with this pair in their metadata. If it is repeated, all must match.")
 @click.option("--account", type=ID, help="Show only transfers of this account.")
 @click.option("--side", type=click.Choice(list(SIDES)), help="Show only transfers that have --account on this side.")
 @click.option(
@@ -286,6 +299,7 @@ MISSING_FILTER_MESSAGE = "name a --reference or an --account whose transfers to 
 def transfers(
     server: Server,
     references: tuple[Reference, ...],
+    metadata: dict[str, str],
     account: bytes | None,
     side: str | None,
     kinds: tuple[str, ...],
@@ -301,7 +315,7 @@ def transfers(
     consistency: Consistency | None,
     as_json: bool,
 ) -> None:
-    """Find transfers by reference, account, code or time.
+    """Find transfers by reference, metadata, account or time.
 
     Transfers are listed oldest first. A reversal shows the accounts of the original transfer, but --side matches the
     direction in which its money moved. --reference also finds the commits, releases and reversals that have no
@@ -311,7 +325,7 @@ def transfers(
     """
     if account is None and side is not None:
         raise click.UsageError("--side requires --account")
-    if account is None and not (any(references[0]) or codes or from_ns or to_ns):
+    if account is None and not (any(references[0]) or metadata or codes or from_ns or to_ns):
         raise click.UsageError(MISSING_FILTER_MESSAGE)
     ledger_number = server.ledger(ledger).number if ledger else 0
     if (least or most) and not ledger_number:
@@ -320,6 +334,7 @@ def transfers(
         ledger_number = fetch_account_ledger(server, account)
     request = ListTransfersRequest(
         account=account or b"",
+        metadata=metadata,
         ledger=ledger_number,
         side=SIDES[side] if side else None,
         kinds=[f"TRANSFER_KIND_{kind.upper()}" for kind in kinds],

@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from apps.common.connection import Server
-from cli.ledger.post import _post_with_retries
+from cli.ledger.submit import post_with_retries
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.transfer_pb2 import Transfer
 
@@ -39,7 +39,7 @@ def test_the_message_size_limit_ends_the_retries(
     engine.start()
     try:
         with Server(f"127.0.0.1:{port}", 10) as server, pytest.raises(EngineStopped, match=advice) as stopped:
-            _post_with_retries(server, Transfer(id=b"t" * 16))
+            post_with_retries(server, [Transfer(id=b"t" * 16)], b"t" * 16, with_balances=False)
     finally:
         engine.stop(None)
     assert "too large for gRPC" in str(stopped.value)

@@ -1,0 +1,291 @@
+"""The `pay`, `commit`, `release` and `refund` commands, which each post one chain that the client library builds."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from decimal import Decimal, InvalidOperation
+from functools import wraps
+from typing import Any, Final, NamedTuple
+
+import click
+
+from apps.common.connection import Server
+from apps.common.output import json_option
+from apps.common.references import Reference
+from apps.common.values import id_text
+from cli.ledger.submit import (
+    accounts_ledger_option,
+    balances_option,
+    code_option,
+    id_option,
+    parse_amount_argument,
+    post_with_retries,
+    print_chain_results,
+    require_posted,
+    reserve_option,
+    resolve_ledger,
+    timeout_option,
+)
+from cli.options import ID, format_typed_id, with_server
+from cli.texts import description_option, metadata_option, reference_option
+from engine.exit_codes import EngineStopped, ExitCode
+from postingengine import (
+    AMOUNT_ALL,
+    Flag,
+    InvalidItem,
+    Kind,
+    Outcome,
+    StoredTransfer,
+    Transfer,
+    commit_legs,
+    leg_id,
+    legs_from_sources,
+    refund_in_proportion,
+    release_legs,
+    split_by_percentages,
+    split_by_shares,
+)
+from postingengine.ids import new_id_bytes
+from postingengine.messages import stored_transfer, transfer_message
+from postingengine.v1.posting_service_pb2 import GetChainRequest
+from postingengine.v1.transfer_pb2 import TransferFlag
+
+_PERCENT: Final = "%"
+
+
+class _Recipient(NamedTuple):
+    """One `--to` of `pay`."""
+
+    account: bytes
+    share: Decimal | None
+    is_percentage: bool
+
+
+class _RecipientType(click.ParamType[_Recipient]):
+    """A click parameter type for ACCOUNT, ACCOUNT=WEIGHT or ACCOUNT=PERCENTAGE%."""
+
+    name = "account[=share]"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> _Recipient:
+        """Split the text at its last equals sign, or fail with a usage error."""
+        account, separator, share = value.rpartition("=")
+        if not separator:
+            return _Recipient(ID.convert(value, param, ctx), None, False)
+        try:
+            number = Decimal(share.removesuffix(_PERCENT))
+        except InvalidOperation:
+            self.fail(f"{share!r} is not a share: write a weight such as 3, or a percentage such as 2.5%", param, ctx)
+        return _Recipient(ID.convert(account, param, ctx), number, share.endswith(_PERCENT))
+
+
+class _Submission(NamedTuple):
+    """The options that all commands of this module share."""
+
+    server: Server
+    id: bytes
+    is_new_id: bool
+    fields: dict[str, Any]
+    """The `Transfer` fields that the options set on every leg."""
+    with_balances: bool
+    as_json: bool
+
+    def post(self, transfers: Sequence[Transfer]) -> None:
+        """Post the transfers as one chain and print their results. Raises `EngineStopped` unless it took effect."""
+        legs = [transfer_message(replace(transfer, **self.fields)) for transfer in transfers]
+        for leg in legs[:-1]:
+            leg.flags.append(TransferFlag.TRANSFER_FLAG_LINKED)
+        if self.is_new_id and not (self.as_json and legs[0].id == self.id):
+            click.echo(f"id {id_text(self.id)}", err=True)
+        results = post_with_retries(self.server, legs, self.id, with_balances=self.with_balances)
+        print_chain_results(self.server, legs, results, as_json=self.as_json)
+        require_posted(self.server, legs, results)
+
+
+def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the shared options to a command, and pass it their values as a `_Submission` in its first argument."""
+
+    @wraps(command)
+    def submit(
+        server: Server,
+        *,
+        transfer_id: bytes | None,
+        code: int,
+        reference: Reference,
+        description: str,
+        metadata: dict[str, str],
+        balances: bool,
+        as_json: bool,
+        **arguments: Any,
+    ) -> None:
+        fields = {
+            "code": code,
+            "reference": reference.reference_text or reference.reference,
+            "description": description,
+            "metadata": metadata,
+        }
+        given_fields = {name: value for name, value in fields.items() if value}
+        chain_id = transfer_id or new_id_bytes()
+        try:
+            command(_Submission(server, chain_id, transfer_id is None, given_fields, balances, as_json), **arguments)
+        except InvalidItem as fault:  # Only the builders of the legs raise it, before anything is sent.
+            raise click.UsageError(fault.message) from fault
+
+    decorated: Callable[..., None] = with_server(submit)
+    options = (id_option, code_option, reference_option("Your business reference"), description_option)
+    for option in reversed((*options, metadata_option, balances_option, json_option)):
+        decorated = option(decorated)
+    return decorated
+
+
+@click.command()
+@click.argument("amount")
+@click.option(
+    "--from",
+    "sources",
+    type=ID,
+    multiple=True,
+    required=True,
+    help="Account that pays. If it is repeated, each account pays what it has available, and the last pays the rest.",
+)
+@click.option(
+    "--to",
+    "recipients",
+    type=_RecipientType(),
+    multiple=True,
+    required=True,
+    help="Account that receives. Repeat it with weights (name:ann=3) or percentages (name:fees=2.5%) to split the "
+    "amount. With percentages, one account without a share receives the rest.",
+)
+@click.option("--via", type=ID, help="Account that the money passes through. Needed for several --from and --to.")
+@reserve_option
+@timeout_option
+@accounts_ledger_option
+@_with_submission
+def pay(
+    submission: _Submission,
+    amount: str,
+    sources: tuple[bytes, ...],
+    recipients: tuple[_Recipient, ...],
+    via: bytes | None,
+    reserve: bool,
+    timeout: int,
+    code_or_number: str | None,
+) -> None:
+    """Pay from several accounts, or split among several.
+
+    Moves AMOUNT, in major units, in one chain: all legs take effect or none does. The parts add up exactly, and a part
+    of zero is left out. `chain` and `refund` find the legs by the payment's id. After a failure, run the command again
+    with the --id that it printed. The money moves only once.
+
+    Example: `posting-engine pay 30.00 --from name:promo --from name:cash --to name:shop`
+    """
+    if via is None and len(sources) > 1 and len(recipients) > 1:
+        raise click.UsageError("several --from and several --to need --via, an account that the money passes through")
+    if reserve and (via is not None or len(recipients) > 1):
+        raise click.UsageError("--reserve needs a single --to and no --via: split the amount after its commit")
+    if timeout and not reserve:
+        raise click.UsageError("--timeout requires --reserve")
+    ledger = resolve_ledger(submission.server, sources[0], code_or_number)
+    total = parse_amount_argument(amount, ledger.scale)
+    parts = _split(total, recipients)
+    kind = Kind.RESERVE if reserve else Kind.POST
+    payment = Transfer(
+        sources[0], via or recipients[0].account, total, ledger.number, kind, submission.id, expires_after_s=timeout
+    )
+    legs = legs_from_sources(sources, payment) if via is not None or len(recipients) == 1 else []
+    for index, part in parts.items() if via is not None or len(recipients) > 1 else ():
+        own_id = leg_id(submission.id, f"share:{index}") if legs else submission.id
+        legs.append(Transfer(via or sources[0], recipients[index].account, part, ledger.number, id=own_id))
+    submission.post(legs)
+
+
+def _split(total: int, recipients: Sequence[_Recipient]) -> dict[int, int]:
+    """Return each recipient's part of `total` by its index, without parts of zero. Raises `InvalidItem`."""
+    shares = {index: recipient.share for index, recipient in enumerate(recipients) if recipient.share is not None}
+    without_share = [index for index in range(len(recipients)) if index not in shares]
+    if all(recipients[index].is_percentage for index in shares) and len(without_share) <= 1:
+        return split_by_percentages(total, shares, remainder_to=without_share[0] if without_share else None)
+    if without_share or any(recipient.is_percentage for recipient in recipients):
+        message = "give every account a weight, or give all accounts but at most one a percentage"
+        raise click.BadParameter(message, param_hint="--to")
+    return split_by_shares(total, shares)
+
+
+@click.command()
+@click.argument("hold", type=ID)
+@click.argument("amount", required=False)
+@_with_submission
+def commit(submission: _Submission, hold: bytes, amount: str | None) -> None:
+    """Commit a reservation, and release the rest.
+
+    HOLD is the id of a reservation, or of a `pay --reserve` from several accounts, which then pay in their original
+    order. AMOUNT is in major units, and defaults to everything that is reserved. To keep the rest reserved, use `post
+    --commit --keep-rest`.
+
+    Example: `posting-engine commit name:ride-7 18.50 --id name:ride-7-paid`
+    """
+    legs = _read_hold(submission.server, hold)
+    units = AMOUNT_ALL if amount is None else parse_amount_argument(amount, _read_scale(submission.server, legs))
+    submission.post(commit_legs(legs, units, id=submission.id))
+
+
+@click.command()
+@click.argument("hold", type=ID)
+@_with_submission
+def release(submission: _Submission, hold: bytes) -> None:
+    """Release a reservation.
+
+    HOLD is the id of a reservation, or of a `pay --reserve` from several accounts.
+    """
+    submission.post(release_legs(_read_hold(submission.server, hold), id=submission.id))
+
+
+@click.command()
+@click.argument("amount")
+@click.argument("originals", metavar="ID...", type=ID, nargs=-1, required=True)
+@click.option(
+    "--refunded-before",
+    metavar="AMOUNT",
+    help="Sum of the earlier refunds of the same transfers, so that rounding differences do not add up.",
+)
+@_with_submission
+def refund(submission: _Submission, amount: str, originals: tuple[bytes, ...], refunded_before: str | None) -> None:
+    """Refund part of a chain, in proportion to its legs.
+
+    Each ID is a posted transfer or any leg of a chain. Give several if an order was paid and split in separate steps.
+    AMOUNT, in major units, is part of the money that entered those transfers. All reversals take effect or none does.
+
+    Example: `posting-engine refund 20.00 name:order-17 --id name:refund-77`
+    """
+    legs_by_id = {leg.transfer.id: leg for id in originals for leg in _read_chain(submission.server, id)}
+    legs = [leg for leg in legs_by_id.values() if leg.transfer.kind is not Kind.RELEASE]
+    legs.sort(key=lambda leg: leg.timestamp)
+    scale = _read_scale(submission.server, [*legs_by_id.values()])
+    is_first = refunded_before is None or refunded_before.strip("0.") == ""
+    before = 0 if is_first else parse_amount_argument(refunded_before or "", scale, "--refunded-before")
+    units = parse_amount_argument(amount, scale)
+    submission.post(refund_in_proportion(legs, units, id=submission.id, refunded_before=before))
+
+
+def _read_chain(server: Server, transfer_id: bytes) -> list[StoredTransfer]:
+    """Return the legs of a transfer's chain. Raises `EngineStopped` unless they took effect."""
+    try:
+        response = server.call(server.posting.GetChain, GetChainRequest(id=transfer_id))
+    except EngineStopped as error:
+        raise EngineStopped(error.code, f"nothing was sent: {error}") from error
+    legs = [stored_transfer(leg) for leg in response.legs]
+    if not all(leg.outcome is Outcome.POSTED for leg in legs):
+        message = f"{format_typed_id(transfer_id)} has not taken effect; `posting-engine chain ID` shows its outcome"
+        raise EngineStopped(ExitCode.REFUSED, f"nothing was sent: {message}")
+    return legs
+
+
+def _read_hold(server: Server, hold: bytes) -> list[StoredTransfer]:
+    """Return the legs of a payment from several sources, or else only the transfer `hold`, even if it is in a chain."""
+    legs = _read_chain(server, hold)
+    if all(Flag.REMAINDER in leg.transfer.flags for leg in legs[1:]):
+        return legs
+    return [leg for leg in legs if leg.transfer.id == hold]
+
+
+def _read_scale(server: Server, legs: Sequence[StoredTransfer]) -> int:
+    return server.scale(int(legs[0].transfer.ledger))

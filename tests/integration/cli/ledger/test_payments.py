@@ -1,0 +1,117 @@
+"""Tests amounts, balances and metadata on the command line, and the commands that post chains."""
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from cli.main import posting_engine as command
+from engine.exit_codes import ExitCode
+from postingengine import Account, AccountFlag, Client, Kind, Transfer, id_of_name, new_id
+from postingengine.testing import Engine
+
+LIMITED = ("promo", "cash", "escrow", "ann", "ben", "fees")
+
+
+class Shell:
+    """Runs commands in which `@name` stands for an id that no other test uses."""
+
+    def __init__(self, engine: Engine, client: Client) -> None:
+        self._engine, self.client, self.prefix = engine, client, str(new_id())
+        limit = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+        accounts = [Account(self.id("bank"), 1), *(Account(self.id(name), 1, flags=limit) for name in LIMITED)]
+        client.create_accounts(accounts).results()
+        for name, amount in (("promo", 1000), ("cash", 5000)):
+            assert client.post(self.id("bank"), self.id(name), amount, ledger=1).posted
+
+    def id(self, name: str) -> Any:
+        return id_of_name(f"{self.prefix}:{name}")
+
+    def run(self, line: str, *arguments: str) -> Result:
+        words = line.replace("@", f"name:{self.prefix}:").split()
+        return CliRunner().invoke(command, [*words, *arguments, "--server", self._engine.address])
+
+    def json(self, line: str, *arguments: str) -> Any:
+        result = self.run(line, *arguments, "--json")
+        assert result.exit_code == 0, (result.output, result.exception)
+        return json.loads(result.stdout)
+
+    def moved(self, line: str) -> list[int]:
+        return [leg["moved"] for leg in self.json(line)]
+
+    def balances(self) -> dict[str, int]:
+        """Return the available amounts that are not zero."""
+        balances = zip(LIMITED, self.client.balances(map(self.id, LIMITED)), strict=True)
+        return {name: balance.available for name, balance in balances if balance and balance.available}
+
+
+@pytest.fixture
+def shell(posting_engine: Engine) -> Iterator[Shell]:
+    with Client(posting_engine.address) as client:
+        yield Shell(posting_engine, client)
+
+
+def test_post_shows_the_amount_and_the_same_balances_on_a_retry(shell: Shell) -> None:
+    sweep = "post @promo @ann 99 --up-to --balances --id @sweep"
+    details = "moved 10.00 EUR, debit balance 0.00, credit balance 10.00"
+    assert shell.run(sweep).stdout.splitlines()[1:] == [details]
+    plain = shell.run("post @cash @ann 1 --id @plain")
+    assert plain.output == f"{shell.id('plain')}: POSTED\n"
+    retry = shell.json(sweep)
+    assert [retry[key] for key in ("replayed", "moved", "debit_balance", "credit_balance")] == [True, 1000, 0, 1000]
+    reversal = shell.run("post @promo @ann all --reverse @sweep --id @back")
+    assert (reversal.stdout, reversal.stderr) == (f"{shell.id('back')}: POSTED\n", "moved 10.00 EUR\n")
+
+
+def test_releasing_a_reservation_leaves_the_other_reservations_of_its_chain(shell: Shell) -> None:
+    holds = [
+        Transfer(shell.id(name), shell.id("ann"), 300, 1, Kind.RESERVE, shell.id(f"{name}-hold"))
+        for name in LIMITED[:2]
+    ]
+    shell.client.post_chain(holds)
+    assert shell.moved("release @cash-hold") == [300]
+    assert shell.balances() == {"promo": 700, "cash": 5000}
+
+
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [
+        ("pay 1 --from @promo --from @cash --to @ann=1 --to @ben=1", "need --via"),
+        ("pay 1 --from @cash --from @cash --to @ann", "twice"),
+        ("pay 1 --from @cash --to @ann=1 --to @ben=5%", "every account a weight"),
+        ("pay 1 --from @cash --to @ann --to @ben", "every account a weight"),
+        ("pay 1 --from @cash --to @ann=60% --to @ben=50%", "add up to 100"),
+        ("pay 1 --from @cash --to @ann=half", "is not a share"),
+        ("pay 1 --from @cash --to @ann=nan --to @ben=1", "numbers"),
+        ("pay 1 --from @cash --to @ann=1 --to @ben=1 --reserve", "single --to"),
+        ("post @cash @ann 1 --metadata order", "KEY=VALUE"),
+        ("post @cash @ann 1 --metadata a=1 --metadata a=2", "two values"),
+        ("post @cash @ann 1 --metadata =1", "empty key"),
+        ("accounts update @ann --metadata a=1 --clear-metadata", "only one"),
+    ],
+)
+def test_bad_arguments_are_explained_and_move_nothing(shell: Shell, line: str, text: str) -> None:
+    result = shell.run(line)
+    assert (result.exit_code, text in result.output) == (ExitCode.USAGE, True), (result.output, result.exception)
+    assert shell.balances() == {"promo": 1000, "cash": 5000}
+
+
+def test_metadata_is_stored_shown_found_and_replaced(shell: Shell) -> None:
+    order = f"--metadata order={shell.prefix}"
+    shell.json(f"post @cash @ann 1 {order} --id @tagged", "--metadata", "note=a=b c")
+    shell.json(f"pay 2 --from @cash --to @ann=1 --to @ben=1 {order}")
+    assert len(shell.json(f"transfers {order}")) == 3
+    (found,) = shell.json(f"transfers {order}", "--metadata", "note=a=b c")
+    assert found["metadata"] == {"note": "a=b c", "order": shell.prefix}
+    for line in ("transfer @tagged", "statement @ann", f"transfers {order}"):
+        assert f"'note=a=b c' order={shell.prefix}" in shell.run(line).stdout
+
+    shell.json(f"accounts create @new --ledger 1 {order} --metadata tier=basic")
+    shell.json(f"accounts update @new {order} --description Gold")
+    (account,) = shell.json(f"accounts list {order}")
+    assert (account["metadata"], account["description"]) == ({"order": shell.prefix}, "Gold")
+    assert f"order={shell.prefix}" in shell.run("accounts show @new").stdout
+    shell.json("accounts update @new --clear-metadata")
+    assert shell.json(f"accounts list {order}") == []
