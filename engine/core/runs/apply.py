@@ -30,7 +30,8 @@ from engine.core.runs.results import NONE_SKIPPED, RunResults
 from engine.exit_codes import ExitCode, require
 
 _NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
-_COUNT_MASK: Final = np.uint64(0xFFFF_FFFF)
+_NO_RANGES: Final[Words] = np.empty((0, 2), np.uint64)
+_RANGE_MASKS: Final = np.array([(1 << 64) - 1, (1 << 32) - 1], np.uint64)
 
 
 class AppliedRuns(NamedTuple):
@@ -49,8 +50,9 @@ class AppliedRuns(NamedTuple):
 
 def list_settled_ranges(settlements: Words) -> Words:
     """Return the (first position, count) of the journal rows that each settlement names, shape (s, 2)."""
-    ranges: Words = settlements[:, (SETTLEMENT_POSITION, SETTLEMENT_COUNT)]
-    ranges[:, 1] &= _COUNT_MASK
+    if not len(settlements):
+        return _NO_RANGES
+    ranges: Words = settlements[:, SETTLEMENT_POSITION :: SETTLEMENT_COUNT - SETTLEMENT_POSITION] & _RANGE_MASKS
     return ranges
 
 

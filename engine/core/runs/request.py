@@ -53,6 +53,8 @@ NO_RUNS: Final[Words] = np.empty((0, RUN_WORDS), np.uint64)
 NO_SETTLEMENTS: Final[Words] = np.empty((0, SETTLEMENT_WORDS), np.uint64)
 
 _VERSION_BYTES: Final = RUNS_VERSION.to_bytes(2, "little")
+_STEP_OFFSET: Final = 4
+"""The offset of the `Step` in the bytes of a run."""
 _MASK_8: Final = np.uint64(0xFF)
 _MASK_16: Final = np.uint64(0xFFFF)
 _MASK_32: Final = np.uint64(0xFFFF_FFFF)
@@ -81,7 +83,7 @@ class RunRequest(NamedTuple):
     @property
     def settled_count(self) -> int:
         """The number of transfers that the settlements cover."""
-        return int((self.settlements[:, SETTLEMENT_COUNT] & _MASK_32).sum()) if len(self.settlements) else 0
+        return sum(word & 0xFFFF_FFFF for word in self.settlements[:, SETTLEMENT_COUNT].tolist())
 
     @property
     def encoded_bytes(self) -> int:
@@ -113,6 +115,13 @@ class RunRequest(NamedTuple):
 def is_run_payload(payload: bytes | memoryview) -> bool:
     """Return whether the payload of a request or a STEPS log record holds runs instead of ordinary steps."""
     return payload[:2] == _VERSION_BYTES
+
+
+def are_reserve_runs(payload: bytes, row_count: int) -> bool:
+    """Return whether the run payload of a journal block describes all of its `row_count` rows as RESERVE rows."""
+    _, _, run_count, described_count, _ = PAYLOAD_HEADER.unpack_from(payload)
+    steps = payload[PAYLOAD_HEADER.size + _STEP_OFFSET :: 8 * RUN_WORDS][:run_count]
+    return bool(described_count == row_count and steps.count(Step.RESERVE) == run_count)
 
 
 def encode_runs(runs: Words, row_count: int, settlements: Words = NO_SETTLEMENTS) -> bytes:

@@ -24,9 +24,10 @@ from engine.core.kernel.prepare import build_transit_id_high
 from engine.core.kernel.tables import find_hashed, prefetch_matching_id, prefetch_row, prefetch_slot
 from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
+from engine.core.log_record import RULES_8, read_format_version
 from engine.core.placement import hash_id
 from engine.core.records import ID, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
-from engine.core.runs.request import is_run_payload
+from engine.core.runs.request import are_reserve_runs
 from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import read_block_sides, read_booking_times
@@ -35,6 +36,8 @@ from engine.storage.views.search_index import NEVER_NS, SearchEntries, SearchInd
 RUN_ROWS: Final = 1 << 19
 """Number of journal rows that the statement index holds in memory before it writes them to disk as one run."""
 
+_SPARE_ROWS_DIVISOR: Final = 16
+"""The arrays have this fraction of spare room, because the last block of a run usually crosses the run's limit."""
 _LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
 _STAGE_ROWS: Final = 5
 """Number of journal rows by which each stage of prefetching runs ahead of the next stage."""
@@ -262,7 +265,7 @@ class ViewsTail:
 
         Releases that would ignore booking ranges cannot read such a block either.
         """
-        self._movements = allocate_movements(rows)
+        self._movements = allocate_movements(rows + rows // _SPARE_ROWS_DIVISOR)
         self._search_entries = SearchIndexTail(rows)
         self._count = 0
 
@@ -271,7 +274,14 @@ class ViewsTail:
 
         If an account is not in the ledger state yet, add nothing and return False.
         """
-        rows, sides, times = block.rows, read_block_sides(block), read_booking_times(block)
+        rows, sides = block.rows, read_block_sides(block)
+        has_runs = sides is not None and read_format_version(block.preamble) == RULES_8
+        if has_runs and self.is_system_owned is None:
+            self.is_system_owned = partial(_is_system_owned, book)
+        if has_runs and are_reserve_runs(block.extra, len(rows)):  # These transfers are indexed when they are settled.
+            self.end_position += len(rows)
+            return True
+        times = read_booking_times(block)
         self._ensure_capacity(len(rows))
         if len(rows):  # Update the bound before readers can see the rows.
             self.first_ns = min(self.first_ns, int(rows[0, 13] if times is None else times.min()))
@@ -281,8 +291,6 @@ class ViewsTail:
         if count < 0:
             return False
         self._search_entries.append(block, offset, book, sides, times)
-        if self.is_system_owned is None and sides is not None and is_run_payload(block.extra):
-            self.is_system_owned = partial(_is_system_owned, book)
         self._count = count
         self.end_position += len(rows)
         return True

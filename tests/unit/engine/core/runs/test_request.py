@@ -12,6 +12,7 @@ from engine.core.log_record import RULES_8, Caller, decode_log_record
 from engine.core.records import Flag, Kind
 from engine.core.runs.request import (
     SETTLED_ROWS_MAX,
+    are_reserve_runs,
     decode_runs,
     describe_as_steps,
     is_run_payload,
@@ -171,3 +172,10 @@ def test_an_invalid_settlement_is_rejected(change: Callable[[Settlement], list[S
 def test_the_largest_settlement_is_valid() -> None:
     request = build_request(SETTLEMENTS[0]._replace(length=SETTLED_ROWS_MAX))
     assert require_valid_runs(request, 0) == SETTLED_ROWS_MAX
+
+
+def test_a_block_counts_as_reserve_runs_only_if_it_has_no_other_row() -> None:
+    assert are_reserve_runs(encode_payload(build_request(RESERVE, RESERVE._replace(credit_group=2))), 4)
+    assert not are_reserve_runs(encode_payload(build_request(RESERVE, DECIDE)), 3)
+    assert not are_reserve_runs(encode_payload(build_request(RESERVE, RESERVE._replace(step=Step.COMMIT))), 4)
+    assert not are_reserve_runs(encode_payload(build_request(RESERVE)), 3), "the first row is an expiry"

@@ -11,6 +11,7 @@ import pytest
 from engine.core.cross_group.states import Step
 from engine.core.record_objects import Event, pack
 from engine.core.records import Flag, Kind
+from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.state_machine import StateMachine
 from engine.storage.views import run
 from engine.storage.views.booking_ranges import TRANSFERS_PER_RANGE_MIN, find_booking_ranges
@@ -52,10 +53,12 @@ def post_between_groups(machine: StateMachine, random: Random, time_ns: int) -> 
             )
         return Run(step, *((OURS, 1) if step is Step.RESERVE else (1, OURS)), rows)
 
-    for _ in range(18):
+    for number in range(20):
         time_ns += 1000
-        due_settlements = [settlements.pop(0)] if len(settlements) > 1 else []
-        request = build_request(draw_run(Step.RESERVE), draw_run(Step.DECIDE), *due_settlements)
+        parts: list[Run | Settlement] = [draw_run(Step.RESERVE)]
+        if number % 7:  # Some blocks have only RESERVE rows.
+            parts += (draw_run(Step.DECIDE), *[settlements.pop(0) for _ in settlements[1:]])
+        request = build_request(*parts)
         results = machine.apply(machine.applied_index + 1, 1, encode_run_record(request, time_ns))
         assert not len(results.skipped)
         decided_ns = results.first_timestamp_ns + random.randrange(30, 1100)
@@ -122,6 +125,16 @@ def test_statement_pages_are_the_same(sample: Sample, basis: StatementBasis) -> 
         times = list_booking_times(sample, account)
         query = account, times[len(times) // 7], times[-len(times) // 3]
         assert read_statement(sample.with_ranges, *query) == read_statement(sample.without_ranges, *query) != []
+
+
+def test_statements_name_the_right_rows_after_blocks_that_only_reserve(sample: Sample) -> None:
+    for account in sample.accounts[:2]:
+        page = sample.with_ranges.list_entries(account, StatementBasis.BOOKED, 0, TIME_MAX, 8190)
+        assert page is not None
+        assert set(read_row_steps(page.rows).tolist()) >= {Step.DECIDE, Step.COMMIT}
+        assert Step.RESERVE not in read_row_steps(page.rows)
+        posted = sample.with_ranges._book.account(account)
+        assert page.posted[-1, ::2].tolist() == [posted["debits_posted_low"][0], posted["credits_posted_low"][0]]
 
 
 def test_searches_by_account_are_the_same(sample: Sample) -> None:
