@@ -2,6 +2,7 @@
 
 from apps.common.connection import enum_value_name
 from engine.core.records import AMOUNT_ALL
+from engine.formatting import NS_PER_S
 from postingengine.amounts import unsigned
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import ChainState, ReservationState, StoredTransfer, Transfer, TransferKind
@@ -22,6 +23,12 @@ def explain_unknown_reversed_amount(stored: StoredTransfer) -> str:
     if not stored.outcome or stored.HasField("reversed"):
         return ""
     return f"not known: group {stored.coordinator}, which decides that, does not answer"
+
+
+def expiry_time_ns(stored: StoredTransfer) -> int:
+    """Return when a reservation expires after its adjustments, or 0 if it never does."""
+    timeout_ns = stored.transfer.timeout_s * NS_PER_S
+    return stored.adjusted_deadline or (stored.timestamp + timeout_ns if timeout_ns else 0)
 
 
 def kind_name(stored: StoredTransfer) -> str:

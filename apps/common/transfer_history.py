@@ -7,8 +7,9 @@ from typing import NamedTuple
 from apps.common.connection import Server
 from apps.common.transfer_display import (
     chain_state_name,
+    expiry_time_ns,
 )
-from apps.common.values import NS_PER_S, format_timestamp
+from apps.common.values import format_timestamp
 from engine.core.outcomes import took_effect
 from engine.exit_codes import EngineStopped
 from postingengine.amounts import signed, unsigned
@@ -37,9 +38,8 @@ def describe_wait(
         return " and ".join(f"group {group}" for group in history.waits_for) + " to decide"
     if stored.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
         return ""
-    if not stored.transfer.timeout_s:
+    if not (expiry_ns := expiry_time_ns(stored)):
         return "a commit or release"
-    expiry_ns = stored.timestamp + stored.transfer.timeout_s * NS_PER_S
     if expiry_ns <= time_ns():  # Expired, but the coordinator has not reported the result.
         return f"group {stored.coordinator} to say how it ended: its time was up at {format_time(expiry_ns)}"
     return f"a commit or release, until {format_time(expiry_ns)}"

@@ -47,6 +47,7 @@ POSTED_TEXTS: Final = {
     "COMMIT": ("committed", "This part of the reserved amount has moved."),
     "RELEASE": ("released", "The reserved amount is available again."),
     "REVERSE": ("reversed", "The money went back."),
+    "ADJUST": ("adjusted", "The reservation now has this total. No money moved."),
 }
 """The label and explanation for each kind of transfer that took effect."""
 ENDED_RESERVATION_TEXTS: Final = {
@@ -54,7 +55,7 @@ ENDED_RESERVATION_TEXTS: Final = {
     "RELEASED": ("released", "The reserved amount is available again; no money moved."),
     "EXPIRED": ("expired", "The reservation was not committed in time, so its amount is available again."),
 }
-KIND_NOUNS: Final = {"POST": "transfer", "RESERVE": "reservation", "REVERSE": "reversal"}
+KIND_NOUNS: Final = {"POST": "transfer", "RESERVE": "reservation", "REVERSE": "reversal", "ADJUST": "adjustment"}
 STUCK_AGE_NS: Final = 5 * NS_PER_S
 """Age after which an open cross-group transaction is highlighted as stuck."""
 STEP_DESCRIPTIONS: Final = {

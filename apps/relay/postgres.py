@@ -239,6 +239,8 @@ class TableChanges:
             self.remaining[reservation] = 0
             self.payers.setdefault(event.id, {})[event.group] = event.debit
             self._adjust_reservation(event, reservation, event.amount)
+        elif kind is EventKind.ADJUST:
+            self._adjust_reservation(event, self._find_reservation(event, event.followed), event.adjusted_by)
         elif kind in (EventKind.RELEASE, EventKind.COMMIT):
             original = self._find_reservation(event, event.followed)
             remaining_amount = self.remaining[original]

@@ -17,7 +17,7 @@ AMOUNT_INDEX: Final = TRANSFER_COLUMNS.index("amount")
 REFUSAL_COLUMNS: Final = ("outcome", *TRANSFER_COLUMNS[:AMOUNT_INDEX], *TRANSFER_COLUMNS[AMOUNT_INDEX + 1 :])
 """Columns of a refused transfer. They omit `amount`, because no money moved."""
 MONEY_MOVING_KINDS: Final = frozenset({EventKind.POST, EventKind.COMMIT, EventKind.REVERSE})
-TRANSFER_KINDS: Final = MONEY_MOVING_KINDS | {EventKind.RESERVE, EventKind.RELEASE}
+TRANSFER_KINDS: Final = MONEY_MOVING_KINDS | {EventKind.RESERVE, EventKind.RELEASE, EventKind.ADJUST}
 
 
 def build_transfer_row(event: Event) -> tuple[Any, ...]:

@@ -28,6 +28,7 @@ from apps.common.connection import (
 from apps.common.output import json_option, print_json, print_line, print_table
 from apps.common.reconciliation import is_bucket_move as is_move
 from apps.common.references import format_reference
+from apps.common.transfer_display import expiry_time_ns
 from apps.common.values import NS_PER_S, format_amount, format_timestamp, id_text
 from cli.ledger.transfers import fetch_transfers, transfer_to_json
 from cli.options import ID, stale_option, with_cluster, with_server_to_read
@@ -305,7 +306,7 @@ def _format_account_reservation_row(server: Server, stored: StoredTransfer) -> l
         format_amount(unsigned(stored.remaining), scale),
         server.code(transfer.ledger),
         format_timestamp(stored.timestamp),
-        format_timestamp(stored.timestamp + transfer.timeout_s * NS_PER_S) if transfer.timeout_s else "never",
+        format_timestamp(expiry_time_ns(stored)) or "never",
         format_reference(transfer),
         str(transfer.code or ""),
     ]

@@ -36,6 +36,7 @@ DEPENDENT_KINDS: Final = {
     "commit": TransferKind.TRANSFER_KIND_COMMIT,
     "release": TransferKind.TRANSFER_KIND_RELEASE,
     "reverse": TransferKind.TRANSFER_KIND_REVERSE,
+    "adjust": TransferKind.TRANSFER_KIND_ADJUST,
 }
 ALL_REMAINING_ARGUMENT: Final = "all"
 NEGATIVE_NUMBER: Final = re.compile(r"-[0-9.]+")
@@ -61,6 +62,9 @@ class _AmountCommand(click.Command):
 @reserve_option
 @timeout_option
 @click.option("--commit", type=ID, help="Commit AMOUNT of this reservation. AMOUNT may be `all`.")
+@click.option(
+    "--adjust", type=ID, help="Raise or lower this reservation to a total of AMOUNT. --timeout gives it a new expiry."
+)
 @click.option("--release", type=ID, help="Release this reservation. AMOUNT must be 0.")
 @click.option(
     "--reverse",
@@ -169,7 +173,7 @@ def _select_kind(reserve: bool, original_ids: dict[str, bytes | None]) -> tuple[
     """Return the transfer kind that the options select, and the original transfer's id (empty if there is none)."""
     selected_kinds = [(DEPENDENT_KINDS[name], value) for name, value in original_ids.items() if value is not None]
     if len(selected_kinds) + reserve > 1:
-        raise click.UsageError("Use only one of --reserve, --commit, --release and --reverse.")
+        raise click.UsageError("Use only one of --reserve, --commit, --adjust, --release and --reverse.")
     if selected_kinds:
         return selected_kinds[0]
     return (TransferKind.TRANSFER_KIND_RESERVE if reserve else TransferKind.TRANSFER_KIND_POST), b""

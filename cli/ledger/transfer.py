@@ -270,7 +270,8 @@ def _format_transfer_rows(
 ) -> list[tuple[str, str]]:
     """Return (label, value) rows that describe a transfer. The caller omits rows with an empty value."""
     request, reservation_state = stored.transfer, reservation_state_name(stored)
-    moved_label = "held" if reservation_state else "given back" if kind_name(stored) == "RELEASE" else "moved"
+    label_by_kind = {"RELEASE": "given back", "ADJUST": "adjusted to"}
+    moved_label = "held" if reservation_state else label_by_kind.get(kind_name(stored), "moved")
 
     def format_units(value: int) -> str:
         return f"{amount_text(value, server.scale(request.ledger))} {server.code(request.ledger)}"
@@ -302,6 +303,7 @@ def _format_transfer_rows(
             "reversed",
             format_amount(stored.reversed) if unsigned(stored.reversed) else explain_unknown_reversed_amount(stored),
         ),
+        ("adjusted to", format_amount(stored.adjusted_amount) if stored.HasField("adjusted_amount") else ""),
         ("reservation", reservation_state.lower()),
         ("committed", format_amount(stored.committed) if reservation_state and stored.HasField("committed") else ""),
         ("given back", format_amount(stored.given_back) if stored.HasField("given_back") else ""),

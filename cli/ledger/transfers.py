@@ -255,7 +255,7 @@ def _matches_filter(leg: OpenLeg, request: ListTransfersRequest) -> bool:
     )
 
 
-KINDS = ("post", "reserve", "commit", "release", "reverse")
+KINDS = ("post", "reserve", "commit", "release", "reverse", "adjust")
 SIDES = {"debit": EntrySide.ENTRY_SIDE_DEBIT, "credit": EntrySide.ENTRY_SIDE_CREDIT}
 COLUMNS = ("booked", "kind", "debit", "credit", "amount", "ledger", "outcome", "transfer", "reference", "code")
 

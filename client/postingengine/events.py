@@ -11,7 +11,7 @@ from sys import byteorder
 from typing import Any, Final, NamedTuple
 
 from postingengine.accounts import Limits
-from postingengine.amounts import unsigned
+from postingengine.amounts import signed, unsigned
 from postingengine.faults import invalid
 from postingengine.ids import IdBytes
 from postingengine.messages import limits_of
@@ -40,6 +40,8 @@ class EventKind(IntEnum):
     """A release of a reservation's remaining amount."""
     REVERSE = 5
     """A reversal of all or part of an earlier transfer."""
+    ADJUST = 6
+    """A change of a reservation's amount or expiry. `amount` is the new total, and `adjusted_by` is the change."""
     CREATE_ACCOUNT = 64
     """The creation of an account."""
     UPDATE_ACCOUNT = 65
@@ -107,7 +109,7 @@ class _Event(NamedTuple):
     reference: IdBytes
     """The business key as 16 bytes, all zeros if there is none. A text reference is in `reference.text`."""
     followed: IdBytes
-    """Id of the original transfer that this event commits, releases or reverses, or all zeros if there is none."""
+    """Id of the original transfer that this event commits, releases, reverses or adjusts, or all zeros."""
     timestamp: int
     """Booking time in nanoseconds since the Unix epoch."""
     effective_at: int
@@ -117,7 +119,7 @@ class _Event(NamedTuple):
     flags: int
     """The `Flag` bits of a transfer, or the `AccountFlag` bits of an account."""
     expires_after_s: int
-    """For a RESERVE, the seconds until it expires. Otherwise 0."""
+    """For a RESERVE or ADJUST, the seconds until the reservation expires, if the request set them. Otherwise 0."""
     leg: int
     """Zero-based index of the transfer within its chain, or 0 for an unlinked transfer."""
     asked_by: str
@@ -161,6 +163,8 @@ class Event(Extended, _Event):
     """For UPDATE_ACCOUNT, whether the account's metadata is replaced with `metadata`, which may be empty."""
     new_description: str | None = None
     """For UPDATE_ACCOUNT, the account's new description, or None if the update keeps the description."""
+    adjusted_by: int = 0
+    """For an ADJUST that took effect, the new total minus the old total, in minor units."""
 
     __repr__ = _Event.__repr__
 
@@ -274,6 +278,7 @@ class EventBatch:
         records = zip(EVENT_RECORD.iter_unpack(self.packed), self.positions, asked_by, strict=False)
         texts = {item.event: item for item in self._answer.texts}
         limits = {item.event: item for item in self._answer.limits}
+        changes = {item.event: signed(item.change) for item in self._answer.adjusted}
         group, places_before = self.group, self.before
         for index, (fields, position, caller_number) in enumerate(records):
             id, debit, credit, low, high, original_id, reference, effective_at, timestamp, ledger, timeout_s = fields[
@@ -296,7 +301,7 @@ class EventBatch:
                 effective_at or timestamp,
                 requested_amounts.get(index, amount) if requested_amounts else amount,
                 flags,
-                timeout_s if kind == EventKind.RESERVE else 0,
+                timeout_s if kind in _EXPIRING_KINDS else 0,
                 leg,
                 names[caller_number],
                 group,
@@ -322,12 +327,15 @@ class EventBatch:
                 event.credit_limits = (
                     limits_of(event_limits.credit_limits) if event_limits.HasField("credit_limits") else None
                 )
+            if changes and index in changes:
+                event.adjusted_by = changes[index]
             if self.balances:
                 event.debit_balance = self.balances.get((event.debit, timestamp))
                 event.credit_balance = self.balances.get((event.credit, timestamp))
             yield event
 
 
+_EXPIRING_KINDS: Final = (int(EventKind.RESERVE), int(EventKind.ADJUST))
 _KINDS: Final = {member.value: member for member in EventKind}
 _PACKED_TAG: Final = b"\x12"
 """Protobuf tag of `SubscribeResponse.packed`. Servers serialize this field first."""

@@ -47,7 +47,15 @@ WITH_BALANCES_MAX: Final = 64
 delivered.
 """
 TRANSFER_EVENT_KINDS: Final = frozenset(
-    (EventKind.POST, EventKind.RESERVE, EventKind.COMMIT, EventKind.RELEASE, EventKind.REVERSE, EventKind.EXPIRE)
+    (
+        EventKind.POST,
+        EventKind.RESERVE,
+        EventKind.COMMIT,
+        EventKind.RELEASE,
+        EventKind.REVERSE,
+        EventKind.ADJUST,
+        EventKind.EXPIRE,
+    )
 )
 _STREAM_TIMED_OUT: Final = Told(grpc.StatusCode.UNAVAILABLE, "the server stopped responding on the event stream")
 _STREAM_ENDED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the server ended the stream of events")

@@ -324,7 +324,7 @@ def stored_transfer(
 ) -> StoredTransfer:
     """Decode a stored transfer, together with any other transfers that took effect under the same id."""
     is_reservation = stored.reservation_state != transfer_pb2.RESERVATION_STATE_UNSPECIFIED
-    return StoredTransfer(
+    decoded = StoredTransfer(
         transfer_of(stored.transfer),
         unsigned(stored.moved),
         OUTCOMES.get(stored.outcome) or Outcome(stored.outcome),
@@ -341,6 +341,9 @@ def stored_transfer(
         tuple(map(stored_transfer, duplicates)),
         unsigned(stored.given_back),
     )
+    if stored.HasField("adjusted_amount"):
+        decoded.adjusted_amount, decoded.adjusted_deadline = unsigned(stored.adjusted_amount), stored.adjusted_deadline
+    return decoded
 
 
 def at_least(log_indexes: Mapping[int, int]) -> types_pb2.Consistency:

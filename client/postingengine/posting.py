@@ -309,6 +309,52 @@ class Posting(ABC):
         )
         return await self.post_transfer(commit, balances=balances, timeout_s=timeout_s)
 
+    async def adjust(
+        self,
+        reservation: Id,
+        debit: Id,
+        credit: Id,
+        new_amount: Amount,
+        *,
+        ledger: LedgerName,
+        expires_after_s: int = 0,
+        id: Id | None = None,
+        code: int = 0,
+        reference: Reference = NO_ID,
+        description: str = "",
+        metadata: Mapping[str, str] = NO_METADATA,
+        balances: bool = False,
+        timeout_s: float | None = None,
+    ) -> Result:
+        """Raise or lower an open reservation, which keeps its id, and return the `Result`.
+
+        - `reservation`: the id of the reservation.
+        - `debit`, `credit`, `ledger`: the same values as in the reservation.
+        - `new_amount`: the reservation's new total, including any part that is already committed.
+        - `expires_after_s`: if it is not 0, the reservation expires this many seconds after the adjustment.
+        - `id`: the adjustment's own idempotency key, which must differ from the reservation's.
+
+        An increase is checked like a new reservation. If it is refused, the reservation stays as it was. The other
+        arguments and the errors are those of `post`. Retry with the same `id`, so that a late retry cannot undo a
+        later adjustment.
+        """
+        adjustment = follower(
+            Kind.ADJUST,
+            reservation,
+            debit,
+            credit,
+            new_amount,
+            ledger,
+            id,
+            code,
+            reference,
+            description,
+            metadata=metadata,
+        )
+        return await self.post_transfer(
+            replace(adjustment, expires_after_s=expires_after_s), balances=balances, timeout_s=timeout_s
+        )
+
     async def release(
         self,
         reservation: Id,

@@ -27,7 +27,7 @@ MOVED_BYTES: Final = 16
 UNREPORTED: Final = AMOUNT_ALL
 """The amount in `packed_moved` of a transfer whose group stopped responding right after the outcome."""
 _AMOUNT_KIND_AND_FLAGS: Final = struct.Struct("<48xQQ58xBB")
-_STATED_KINDS: Final = frozenset({Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.REVERSE})
+_STATED_KINDS: Final = frozenset({Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.REVERSE, Kind.ADJUST})
 _STATED_FLAGS: Final = int(Flag.LINKED | Flag.FORCE | Flag.KEEP_REST | Flag.LATE | Flag.LIMIT_EXEMPT)
 """The flags that have no influence on the amount."""
 

@@ -163,7 +163,7 @@ class _StoredTransfer(NamedTuple):
     moved: int
     """Minor units moved; 0 if the transfer was refused or is undecided.
 
-    For a reservation, the amount originally reserved, however it ended.
+    For a reservation, the amount originally reserved, however it ended. For an adjustment, the new total.
     """
     outcome: Outcome
     """Whether the transfer took effect, or why it was refused."""
@@ -219,6 +219,16 @@ class StoredTransfer(Extended, _StoredTransfer):
     """Other transfers that took effect under the same id in unrelated groups, which is a bug in the caller."""
     given_back: int = 0
     """For a finished reservation, the minor units that were released instead of committed."""
+    adjusted_amount: int | None = None
+    """For a reservation that was adjusted, its total in minor units after the latest adjustment. Otherwise None."""
+    adjusted_deadline: int = 0
+    """For a reservation, the expiry time that an adjustment has set, or 0. See `expires_at`."""
+
+    @property
+    def expires_at(self) -> int | None:
+        """When a reservation expires, in nanoseconds since the Unix epoch, or None if it has no expiry."""
+        timeout_ns = self.transfer.expires_after_s * 1_000_000_000
+        return self.adjusted_deadline or (self.timestamp + timeout_ns if timeout_ns else None)
 
     def __new__(
         cls,

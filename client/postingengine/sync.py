@@ -309,6 +309,7 @@ class Client:
     post_transfer = _run_in_caller_thread(Posting.post_transfer)
     reserve = _run_in_caller_thread(Posting.reserve)
     commit = _run_in_caller_thread(Posting.commit)
+    adjust = _run_in_caller_thread(Posting.adjust)
     release = _run_in_caller_thread(Posting.release)
     post_from = _run_in_caller_thread(Posting.post_from)
     reserve_from = _run_in_caller_thread(Posting.reserve_from)

@@ -62,6 +62,8 @@ class Kind(IntEnum):
     """End the reservation `followed` without moving its remaining amount."""
     REVERSE = 5
     """Move back all or part of the amount of the transfer `followed`."""
+    ADJUST = 6
+    """Change the total amount, and optionally the expiry, of the reservation `followed`."""
 
 
 class Flag(IntFlag):
@@ -116,13 +118,13 @@ class Transfer:
     flags: Flag = Flag.NONE
     """Options that change how the transfer is checked or applied."""
     followed: Id = NO_ID
-    """Id of the original transfer: the reservation to commit or release, or the transfer to reverse."""
+    """Id of the original transfer: the reservation to commit, release or adjust, or the transfer to reverse."""
     reference: Reference = NO_ID
     """Your business key, such as an invoice number. After a read, a text reference is in `reference.text`."""
     code: int = 0
     """Your category or reason for the transfer, 0 to 65535."""
     expires_after_s: int = 0
-    """RESERVE only: seconds until the remaining amount is released automatically; 0 means never."""
+    """Seconds until a reservation is released automatically. 0 means never for RESERVE, and no change for ADJUST."""
     effective_at: Time = 0
     """The value date; 0 means the booking time."""
     description: str = ""
@@ -140,6 +142,10 @@ class Transfer:
     def release(self, *, id: Id | None = None) -> "Transfer":
         """Build a RELEASE of the remaining amount of this reservation. Nothing is posted yet."""
         return self._build_dependent(Kind.RELEASE, 0, id)
+
+    def adjust(self, new_amount: Amount, *, expires_after_s: int = 0, id: Id | None = None) -> "Transfer":
+        """Build an ADJUST that sets the total of this reservation, and optionally its expiry. Nothing is posted yet."""
+        return replace(self._build_dependent(Kind.ADJUST, new_amount, id), expires_after_s=expires_after_s)
 
     def reverse(self, amount: Amount | None = None, *, id: Id | None = None) -> "Transfer":
         """Build a REVERSE of this transfer for `amount`. Nothing is posted yet.

@@ -236,7 +236,7 @@ def replay_rows(ledger_state: LedgerState, rows: Words, timestamp_ns: int, origi
     is_time_valid = not len(rows) or timestamp_ns <= int(writable[0, 13])
     kinds = extract_kinds(writable[:, 15])
     accounts_max = int((kinds == Kind.CREATE_ACCOUNT).sum()) + 2 * int((kinds == Kind.BUCKET).sum())
-    ledger_state.ensure_capacity(accounts_max, int((kinds == Kind.RESERVE).sum()))
+    ledger_state.ensure_capacity(accounts_max, int(((kinds == Kind.RESERVE) | (kinds == Kind.ADJUST)).sum()))
     ledger_state.ensure_velocity_capacity(2 * len(find_limit_commands(writable)))
     ledger_state.set_time(timestamp_ns)
     origin_times = np.zeros(len(rows), np.uint64)

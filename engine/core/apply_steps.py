@@ -187,8 +187,9 @@ def replay_steps(
     work, arrays = _allocate_step_arrays(steps, build_empty_preload(len(steps.rows)))
     start_batch(ledger_state, work, timestamp_ns, expiry_count, rules)
     work.origins[origins[:, 0] - np.uint64(expiry_count)] = origins[:, 1]
-    # Unlocking a reservation adds an entry to the expiry heap, as opening one does.
-    reservation_count = int((kinds == Kind.RESERVE).sum()) + int(np.count_nonzero(arrays.original_coordinators))
+    # Unlocking or adjusting a reservation adds an entry to the expiry heap, as opening one does.
+    reservation_count = int(((kinds == Kind.RESERVE) | (kinds == Kind.ADJUST)).sum())
+    reservation_count += int(np.count_nonzero(arrays.original_coordinators))
     ledger_state.ensure_capacity(2 * len(steps.rows), reservation_count, len(steps.steps))
     position = ledger_state.next_position
     work.counts[FIRST_POSITION] = position  # The step rows come after the expiry rows, which were replayed above.

@@ -36,6 +36,7 @@ ROUNDING_FACTOR: Final = 1 + 1e-9
 _KEY_WORDS: Final = (DEBIT, CREDIT, ID, FOLLOWED)
 _SEVERAL_GROUPS: Final = -1
 _NONE: Final = -1
+_ADJUST: Final = int(Kind.ADJUST)
 _POST, _RESERVE, _COMMIT, _REVERSE = (int(kind) for kind in (Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.REVERSE))
 _BALANCING_BITS: Final = np.uint64((Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24)
 _FORCE_BIT: Final = np.uint64(Flag.FORCE << 24)
@@ -87,7 +88,7 @@ def _list_resources(rows: Words, keys: Integers, is_limited: Mask) -> tuple[Inte
         needs[row, 2] = supplies[row, 4] = 2 * keys[row, 2]
         if kind > _RESERVE:
             needs[row, 3] = 2 * keys[row, 3]
-        if kind <= _RESERVE or kind == _REVERSE:
+        if kind <= _RESERVE or kind >= _REVERSE:
             for column, resource in enumerate((payer + FUNDS, payee + ROOM)):
                 if is_fixed and covering_chain[resource] == chain and covered[resource] >= amount:
                     covered[resource] -= amount
@@ -95,8 +96,10 @@ def _list_resources(rows: Words, keys: Integers, is_limited: Mask) -> tuple[Inte
                 covering_chain[resource] = _NONE
                 if is_limited[resource] or is_balancing:
                     needs[row, column] = resource
-        else:  # A commit or release returns the amount that it does not post.
+        if kind > _RESERVE and kind != _REVERSE:  # A commit, release or adjustment can return a reserved amount.
             supplies[row, 2], supplies[row, 3] = payer + FUNDS, payee + ROOM
+        if kind == _ADJUST:  # A later commit may need the raised amount.
+            supplies[row, 0] = 2 * keys[row, 3]
         if kind in (_POST, _COMMIT, _REVERSE):
             for column, resource in enumerate((payee + FUNDS, payer + ROOM)):
                 supplies[row, column] = resource

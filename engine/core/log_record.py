@@ -59,6 +59,8 @@ The format version also selects the rules, so that a record has the same outcome
 14. Used only for records with a balancing leg of a chain or a balancing reservation, which earlier leaders reject
     (`engine.core.variable_legs`), and for STEPS records that prepare a chain. A participant relies on the amount that a
     leg returns from a reservation only if a later leg can use it (`engine.core.kernel.prepare`).
+15. Used only for records that adjust a reservation. The rules need not test the version, because earlier leaders refuse
+    that kind of transfer (`engine.core.kernel.adjustments`).
 """
 
 import struct
@@ -86,8 +88,9 @@ RULES_11: Final = 11
 RULES_12: Final = 12
 RULES_13: Final = 13
 RULES_14: Final = 14
+RULES_15: Final = 15
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
-READABLE_VERSIONS: Final = range(1, RULES_14 + 1)
+READABLE_VERSIONS: Final = range(1, RULES_15 + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")

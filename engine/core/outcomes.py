@@ -86,6 +86,8 @@ class Outcome(IntEnum):
     RESERVATION_EXPIRED = 107
     AMOUNT_EXCEEDS_RESERVATION = 108
     AMOUNT_EXCEEDS_ORIGINAL = 109
+    AMOUNT_ALREADY_COMMITTED = 110
+    """An adjustment's new amount does not exceed the part of the reservation that is already committed."""
 
     CHAIN_FAILED = 130
     """Another leg of the chain was refused, and that leg's outcome gives the reason."""
@@ -173,6 +175,7 @@ PRECEDENCE: Final = (
     Outcome.RESERVATION_EXPIRED,
     Outcome.AMOUNT_EXCEEDS_RESERVATION,
     Outcome.AMOUNT_EXCEEDS_ORIGINAL,
+    Outcome.AMOUNT_ALREADY_COMMITTED,
     Outcome.DEBIT_ACCOUNT_CLOSED,
     Outcome.CREDIT_ACCOUNT_CLOSED,
     Outcome.DEBIT_ACCOUNT_FROZEN,

@@ -10,7 +10,7 @@ words  field
 2,3    debit account (UPDATE_ACCOUNT: the account to update; BUCKET: the account to split)
 4,5    credit account
 6,7    amount, low word first (account commands: the overdraft limit)
-8,9    followed: the id of the original transfer, which this record commits, releases or reverses
+8,9    followed: the id of the original transfer, which this record commits, releases, reverses or adjusts
 10,11  reference: the business key
 12     effective_at, in nanoseconds UTC; 0 means the same as `timestamp`
 13     timestamp, in nanoseconds UTC, assigned from the leader's clock; 0 on the wire
@@ -19,7 +19,8 @@ words  field
 =====  ====================================================================================================
 
 In the journal, the amount is the amount that moved, or the requested amount if the transfer was refused. An EXPIRE row
-holds the returned amount, and a RELEASE row holds 0. `leg` is the record's index in its chain, and is 0 on the wire.
+holds the returned amount, and a RELEASE row holds 0. An ADJUST row holds the signed change, modulo 2^128. `leg` is the
+record's index in its chain, and is 0 on the wire.
 
 Account commands encode velocity limits in words 4, 5, 8, 9 and 12 (`engine.core.velocity_limits`).
 
@@ -75,6 +76,8 @@ class Kind(IntEnum):
     COMMIT = 3
     RELEASE = 4
     REVERSE = 5
+    ADJUST = 6
+    """Changes the total amount and the deadline of an open reservation (`engine.core.kernel.adjustments`)."""
     CREATE_ACCOUNT = 64
     UPDATE_ACCOUNT = 65
     BUCKET = 66
@@ -88,8 +91,8 @@ class Kind(IntEnum):
     """A journal row that marks a settings change. The block's extra payload holds the settings."""
 
 
-DEPENDENT_KINDS: Final = frozenset({Kind.COMMIT, Kind.RELEASE, Kind.REVERSE})
-CALLER_TRANSFER_KINDS: Final = frozenset({Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kind.REVERSE})
+DEPENDENT_KINDS: Final = frozenset({Kind.COMMIT, Kind.RELEASE, Kind.REVERSE, Kind.ADJUST})
+CALLER_TRANSFER_KINDS: Final = frozenset({Kind.POST, Kind.RESERVE, *DEPENDENT_KINDS})
 
 
 class Flag(IntFlag):
@@ -238,6 +241,7 @@ STEP_SHIFT: Final = np.uint64(61)
 Column = npt.NDArray[np.uint64]
 """An array of shape (n,) that holds the final 64-bit word of each of `n` records, or one field extracted from it."""
 
+_KIND_BYTE: Final = 122
 _BYTE: Final = np.uint64(0xFF)
 _SIXTEEN_BITS: Final = np.uint64(0xFFFF)
 
@@ -250,6 +254,12 @@ def extract_codes(last_words: Column) -> Column:
 def extract_kinds(last_words: Column) -> Column:
     """Extract each record's operation type (`Kind`), given the final 64-bit word of each 128-byte record."""
     return (last_words >> KIND_SHIFT) & _BYTE
+
+
+def find_adjustments(rows: Words) -> npt.NDArray[np.bool_]:
+    """Return which of the records, shape (n, 16), adjust a reservation."""
+    is_adjustment: npt.NDArray[np.bool_] = rows.view(np.uint8)[:, _KIND_BYTE] == Kind.ADJUST
+    return is_adjustment
 
 
 def extract_flags(last_words: Column) -> Column:

@@ -49,12 +49,13 @@ class Fault(IntEnum):
     BALANCING_IN_CHAIN = 32
     CHAIN_INVALID = 33
     LEDGER_ZERO = 34
+    ADJUST_IN_CHAIN = 36
 
 
 FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     Fault.KIND_UNKNOWN: (
         "kind",
-        "The kind is unknown, or not for callers: send POST, RESERVE, COMMIT, RELEASE or REVERSE.",
+        "The kind is unknown, or not for callers: send POST, RESERVE, COMMIT, RELEASE, REVERSE or ADJUST.",
     ),
     Fault.TIMESTAMP_NOT_ZERO: ("timestamp", "The timestamp is assigned by the engine: leave it zero."),
     Fault.OUTCOME_NOT_ZERO: ("outcome", "The outcome is assigned by the engine: leave it zero."),
@@ -74,16 +75,16 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     Fault.ACCOUNTS_SAME: ("credit_account", "Debit and credit account are the same: name two accounts."),
     Fault.AMOUNT_ZERO: ("amount", "The amount is zero: move at least one minor unit."),
     Fault.AMOUNT_UNEXPECTED: ("amount", "RELEASE returns the whole remaining amount: leave the amount zero."),
-    Fault.FOLLOWED_MISSING: ("followed", "COMMIT, RELEASE and REVERSE need the id of the original transfer."),
+    Fault.FOLLOWED_MISSING: ("followed", "COMMIT, RELEASE, REVERSE and ADJUST need the id of the original transfer."),
     Fault.FOLLOWED_UNEXPECTED: (
         "followed",
-        "Only COMMIT, RELEASE and REVERSE refer to an original transfer: leave the field empty.",
+        "Only COMMIT, RELEASE, REVERSE and ADJUST refer to an original transfer: leave the field empty.",
     ),
     Fault.FOLLOWED_ITSELF: ("followed", "A transfer cannot be its own original: give it a new id."),
     Fault.FLAG_UNKNOWN: ("flags", "A flag is unknown, or not valid for this kind of transfer."),
     Fault.BALANCING_BOTH: ("flags", "A transfer balances its debit or its credit account, not both."),
     Fault.BALANCING_OF_WRONG_KIND: ("flags", "Only a POST can be balancing: leave the flag out."),
-    Fault.TIMEOUT_UNEXPECTED: ("timeout_s", "Only a RESERVE has a timeout: leave it zero."),
+    Fault.TIMEOUT_UNEXPECTED: ("timeout_s", "Only RESERVE and ADJUST have a timeout: leave it zero."),
     Fault.ACCOUNT_LIMITED_BOTH_WAYS: ("flags", "An account can be limited on only one side."),
     Fault.ACCOUNT_FLAG_RESERVED: ("flags", "An account flag is unknown, or reserved for the engine."),
     Fault.ACCOUNT_CLOSED_AT_CREATION: ("closed", "An account cannot be created closed."),
@@ -101,6 +102,7 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     Fault.BALANCING_IN_CHAIN: ("flags", "A balancing transfer cannot be a leg of a chain: post it by itself."),
     Fault.CHAIN_INVALID: ("", "Another leg of the chain is invalid: see the error of that leg."),
     Fault.LEDGER_ZERO: ("ledger", "The ledger is zero: name the ledger of the accounts."),
+    Fault.ADJUST_IN_CHAIN: ("flags", "An adjustment cannot be a leg of a chain: send it by itself."),
 }
 """Maps each fault to the API field that it concerns and a one-sentence message.
 

@@ -68,6 +68,7 @@ ACCOUNT_MARKS_FORMAT_LEVEL: Final = 4
 ID_CLAIMS_FORMAT_LEVEL: Final = 4
 VARIABLE_LEGS_FORMAT_LEVEL: Final = 5
 METADATA_FORMAT_LEVEL: Final = 5
+ADJUSTMENTS_FORMAT_LEVEL: Final = 5
 FORMAT_LEVEL: Final = VARIABLE_LEGS_FORMAT_LEVEL
 """Version number that tells peer replicas which kinds of log records this release can apply.
 

@@ -29,7 +29,7 @@ _SMALL_BATCH_ROWS_MAX: Final = 8
 """Up to this many rows are checked one by one, which is faster than NumPy."""
 _STATED_FLAGS: Final = int(Flag.LINKED | Flag.FORCE | Flag.KEEP_REST | Flag.LATE | Flag.LIMIT_EXEMPT)
 """The flags that have no influence on the amount."""
-_STATED_KINDS: Final = (int(Kind.POST), int(Kind.RESERVE), int(Kind.COMMIT), int(Kind.REVERSE))
+_STATED_KINDS: Final = (int(Kind.POST), int(Kind.RESERVE), int(Kind.COMMIT), int(Kind.REVERSE), int(Kind.ADJUST))
 """The kinds that move their stated amount, unless a flag or `AMOUNT_ALL` says otherwise."""
 _IS_OPEN_KIND: Final = ~np.isin(np.arange(256), _STATED_KINDS)
 _OPEN_FLAGS: Final = 0xFF & ~_STATED_FLAGS

@@ -24,6 +24,7 @@ from engine.core.log_record import HEADER, RULES_10, Caller, read_callers, read_
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.record_objects import Event, unpack
 from engine.core.records import (
+    AMOUNT,
     LAST_WORD,
     RECORD_BYTES,
     REFERENCE,
@@ -36,6 +37,7 @@ from engine.core.records import (
     extract_flags,
     extract_kinds,
     extract_outcomes,
+    to_signed,
 )
 from engine.core.texts import ResolvedReference, may_have_texts
 from engine.core.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
@@ -60,7 +62,7 @@ UNKNOWN_LOG_INDEX: Final = -1
 
 EVENT_KINDS: Final = frozenset(
     {
-        *(Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kind.REVERSE),
+        *(Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kind.REVERSE, Kind.ADJUST),
         *(Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT, Kind.EXPIRE, Kind.SETTINGS),
     }
 )
@@ -133,6 +135,8 @@ class JournalEvents(NamedTuple):
     """(event index, stored row) for each account command that sets velocity limits, because `packed` omits the
     limits.
     """
+    adjusted: tuple[tuple[int, int], ...] = ()
+    """(event index, signed change) for each adjustment that took effect, because `packed` holds the new total."""
 
 
 class EventReader:
@@ -289,6 +293,7 @@ class _EventCollector:
         self._kinds: set[int] = set()
         self._requested: list[tuple[int, int, int]] = []
         self._limit_commands: list[tuple[int, Event]] = []
+        self._adjusted: list[tuple[int, int]] = []
 
     def add(self, block: Block, last_words: npt.NDArray[np.uint64], row_indexes: npt.NDArray[np.int64]) -> bool:
         """Add the selected rows of a journal block to the response as events.
@@ -325,6 +330,7 @@ class _EventCollector:
             is_end,
             frozenset(self._kinds),
             limit_commands=tuple(self._limit_commands),
+            adjusted=tuple(self._adjusted),
         )
 
     def _append_rows(
@@ -343,13 +349,21 @@ class _EventCollector:
                 (self._count + limit_rows).tolist(), unpack(rows[limit_rows].tobytes()), strict=True
             )
             rows = without_limits(rows)
+        requested_amounts = zip(block.requested_index.tolist(), block.requested_amount.tolist(), strict=True)
+        for index, (low, high) in requested_amounts:
+            event_index = int(np.searchsorted(row_indexes, index))
+            if event_index == len(row_indexes) or row_indexes[event_index] != index:
+                continue
+            if extract_kinds(rows[event_index, LAST_WORD]) == Kind.ADJUST:  # Subscribers get the new total.
+                rows = rows.copy() if rows is block.rows or not rows.flags.writeable else rows
+                change_low, change_high = rows[event_index, AMOUNT : AMOUNT + 2].tolist()
+                self._adjusted.append((self._count + event_index, to_signed(change_low | change_high << 64)))
+                rows[event_index, AMOUNT : AMOUNT + 2] = low, high
+            else:
+                self._requested.append((self._count + event_index, low, high))
         self._rows.append(rows.tobytes())
         self._positions.append(row_indexes.astype(np.uint64) + np.uint64(block.header.first_position))
         self._caller_numbers.append(self._renumber_callers(*read_row_callers(block))[row_indexes])
-        for index, (low, high) in zip(block.requested_index.tolist(), block.requested_amount.tolist(), strict=True):
-            event_index = int(np.searchsorted(row_indexes, index))
-            if event_index < len(row_indexes) and row_indexes[event_index] == index:
-                self._requested.append((self._count + event_index, low, high))
         self._count += len(row_indexes)
 
     def _renumber_callers(self, names: list[str], block_numbers: npt.NDArray[np.int64]) -> npt.NDArray[np.uint16]:

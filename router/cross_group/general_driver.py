@@ -543,6 +543,7 @@ class TransactionPlanner:
         row = bytearray(self.rows[leg * RECORD_BYTES : (leg + 1) * RECORD_BYTES])
         row[:16], row[64:80] = row[64:80], bytes(16)
         row[48:64], row[122:124] = (1).to_bytes(16, "little"), bytes((Kind.POST, 0))
+        row[116:120] = bytes(4)  # An adjustment's timeout is invalid on a POST.
         return build_transaction(bytes(row), TransactionPlan((LegGroups(group, group),), group))
 
 

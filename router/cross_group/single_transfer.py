@@ -32,7 +32,7 @@ from router.cross_group.vectorized_driver import RESERVE_FAMILY, RerouteCheck, V
 TABLE: Final[BatchedTable] = build_batched_table()
 _STEPS: Final[list[list[list[int]]]] = TABLE.step.tolist()
 _CAN_RESPOND: Final[list[list[list[bool]]]] = TABLE.can_respond.tolist()
-_FAMILIES: Final = {int(Kind.RESERVE): RESERVE_FAMILY, int(Kind.REVERSE): 2, int(Kind.COMMIT): 2}
+_FAMILIES: Final = {int(Kind.RESERVE): RESERVE_FAMILY, int(Kind.REVERSE): 2, int(Kind.COMMIT): 2, int(Kind.ADJUST): 2}
 """Maps a transfer kind to its section of the lookup table that gives the next two-phase commit step.
 
 The section numbers match those of `batched_families`. Kinds that are not listed use section 0.

@@ -2,7 +2,7 @@
 
     account a home=0 limit=debits overdraft=50 frozen
     account a most=5/20/- most_in=-/-/90          # limits per payment, day and month; `update` also accepts `none`
-    post a b 10 id=t1                             # reserve, commit, release, reverse; `all` for all that is left
+    post a b 10 id=t1                             # reserve, commit, release, reverse, adjust; `all` for the remainder
     post a b 10 id=t1 + commit b c 3 id=t2 of=h   # the legs of one chain
     post a b 10 id=t1 ; post a b 10 id=t2         # chains of one batch
     & post a b 10 id=t3                           # another caller runs this concurrently with the previous line
@@ -35,9 +35,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, fields
 from typing import Any, NamedTuple, TypeAlias
 
-from engine.core.records import AMOUNT_ALL, AccountFlag, Flag, Kind
+from engine.core.records import AMOUNT_ALL, CALLER_TRANSFER_KINDS, AccountFlag, Flag, Kind
 
-KINDS = {one.name.lower(): one for one in (Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kind.REVERSE)}
+KINDS = {one.name.lower(): one for one in sorted(CALLER_TRANSFER_KINDS)}
 LIMITS = {
     "": AccountFlag.NONE,
     "debits": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,

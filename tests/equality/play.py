@@ -415,6 +415,11 @@ class Player:
         if stored.reservation_state:
             state = transfer_pb2.ReservationState.Name(stored.reservation_state)
             told.append(state.removeprefix("RESERVATION_STATE_").lower())
+        if stored.HasField("adjusted_amount"):
+            amounts = (number(stored.adjusted_amount), number(stored.committed), number(stored.given_back))
+            told.append("adjusted to {}, committed {}, given back {}".format(*amounts))
+        if stored.adjusted_deadline:
+            told.append(f"expires after {round((stored.adjusted_deadline - stored.timestamp) / 500_000_000) / 2} s")
         if number(stored.reversed):
             told.append(f"reversed {number(stored.reversed)}")
         if stored.transfer != self._asked.get(identity):

@@ -16,12 +16,14 @@ from tests.support.seeds import at_length, play, require_all
 SEEDS = (9, 11, 18, 21, 50, 54, 103, 310, 353, 387, 401)
 """Few whose histories together come upon everything below."""
 RECORDS = 14
-NEVER = {Fault.NONE, Fault.BALANCING_BOTH}
-NOT_YET = {Outcome.UNSPECIFIED, Outcome.CHAIN_ABORTED, Outcome.SECURED, *OF_LIMITS}
-EFFECTIVE = (*CALLER_TRANSFER_KINDS, Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT, Kind.BUCKET, Kind.EXPIRE)
+NEVER = {Fault.NONE, Fault.BALANCING_BOTH, Fault.ADJUST_IN_CHAIN}
+KINDS = CALLER_TRANSFER_KINDS - {Kind.ADJUST}
+"""Adjustments have their own histories in `test_core_adjustments_model_equals_kernel.py`."""
+NOT_YET = {Outcome.UNSPECIFIED, Outcome.CHAIN_ABORTED, Outcome.SECURED, Outcome.AMOUNT_ALREADY_COMMITTED, *OF_LIMITS}
+EFFECTIVE = (*KINDS, Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT, Kind.BUCKET, Kind.EXPIRE)
 HAPPENINGS = (
     *(f"{Kind(kind).name} took effect" for kind in EFFECTIVE),
-    *(f"{Kind(kind).name} taken back" for kind in CALLER_TRANSFER_KINDS),
+    *(f"{Kind(kind).name} taken back" for kind in KINDS),
     *("chain took effect", "chain burned", "balancing moved nothing", "balancing moved something"),
     *(f"{name} replayed" for name in ("POSTED", "ACCOUNT_CREATED", "ACCOUNT_UPDATED", "CHAIN_FAILED", "BUCKET_MADE")),
     *("short of INSUFFICIENT_FUNDS", "short of CREDIT_LIMIT_EXCEEDED"),

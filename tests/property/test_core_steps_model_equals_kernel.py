@@ -38,12 +38,14 @@ DOUBTFUL = (
     *(Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_LIMIT_EXCEEDED),
     *(Outcome.DEBIT_ACCOUNT_OVERFLOW, Outcome.ACCOUNT_NOT_EMPTY),
 )
+KINDS = CALLER_TRANSFER_KINDS - {Kind.ADJUST}
+"""Adjustments have their own histories in `test_core_adjustments_model_equals_kernel.py`."""
 HAPPENINGS = (
     *(word.format(size) for word in WORDS for size in ("plain", "chain")),
     *(f"{step} ignored" for step in STEPS),
     *(f"{step} said {reason.name}" for step in ("RESERVE", "DECIDE") for reason in REFUSALS),
     *(f"DECIDE said {reason.name}" for reason in DECIDED),
-    *(f"{Kind(kind).name} by {step}" for kind in CALLER_TRANSFER_KINDS for step in ("RESERVE", "DECIDE")),
+    *(f"{Kind(kind).name} by {step}" for kind in KINDS for step in ("RESERVE", "DECIDE")),
     *("POST by COMMIT", "REVERSE by COMMIT", "COMMIT by COMMIT", "RELEASE by COMMIT"),
     *("RESERVE short", "DECIDE short", "RESERVE in doubt", "DECIDE in doubt"),
     *(f"in doubt of {reason.name}" for reason in DOUBTFUL),

@@ -11,7 +11,7 @@ from engine.core.cross_group.batched_transactions import with_digests
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import decode_steps, dense_amounts
 from engine.core.outcomes import took_effect
-from engine.core.records import DEPENDENT_KINDS, Flag, Kind, Words
+from engine.core.records import DEPENDENT_KINDS, Flag, Kind, Words, to_signed
 
 UNINDEXED = (Kind.CREATE_ACCOUNT, Kind.BUCKET, Kind.EXPIRE, Kind.SETTINGS)
 AMOUNT = slice(6, 8)
@@ -146,6 +146,8 @@ class KnownIds:
             self.left[original] -= number(words[AMOUNT])
             if not (flags & Flag.KEEP_REST and self.left[original]):
                 self.ended.setdefault(original, ReservationEnd.COMMITTED)
+        elif kind == Kind.ADJUST:
+            self.left[original] += to_signed(number(words[AMOUNT]))
         else:
             self.ended.setdefault(original, ReservationEnd.RELEASED if kind == Kind.RELEASE else ReservationEnd.EXPIRED)
 

@@ -316,7 +316,7 @@ def reservation_row(model: Model, old: StoredRecord) -> list[int]:
     """Return the table row of one open reservation, either local or cross-group."""
     event, numbers = old.event, row_numbers(model)
     words = [int(word) for word in np.frombuffer(event.id + event.debit + event.credit, "<u8")]
-    amount = old.reservation_start.amount if old.reservation_start else event.amount
+    amount = old.total | old.is_being_adjusted << 127
     words += [old.remaining & LOW, old.remaining >> 64, amount & LOW, amount >> 64]
     deadline = (old.deadline or 0) | old.is_locked << 63
     if old.reservation_start is None or old.placement is None:

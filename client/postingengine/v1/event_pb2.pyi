@@ -17,6 +17,7 @@ class EventKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     EVENT_KIND_COMMIT: _ClassVar[EventKind]
     EVENT_KIND_RELEASE: _ClassVar[EventKind]
     EVENT_KIND_REVERSE: _ClassVar[EventKind]
+    EVENT_KIND_ADJUST: _ClassVar[EventKind]
     EVENT_KIND_CREATE_ACCOUNT: _ClassVar[EventKind]
     EVENT_KIND_UPDATE_ACCOUNT: _ClassVar[EventKind]
     EVENT_KIND_EXPIRE: _ClassVar[EventKind]
@@ -35,6 +36,7 @@ EVENT_KIND_RESERVE: EventKind
 EVENT_KIND_COMMIT: EventKind
 EVENT_KIND_RELEASE: EventKind
 EVENT_KIND_REVERSE: EventKind
+EVENT_KIND_ADJUST: EventKind
 EVENT_KIND_CREATE_ACCOUNT: EventKind
 EVENT_KIND_UPDATE_ACCOUNT: EventKind
 EVENT_KIND_EXPIRE: EventKind
@@ -103,6 +105,14 @@ class RequestedAmount(_message.Message):
     amount: _types_pb2.Uint128
     def __init__(self, event: _Optional[int] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ...) -> None: ...
 
+class AdjustedAmount(_message.Message):
+    __slots__ = ("event", "change")
+    EVENT_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_FIELD_NUMBER: _ClassVar[int]
+    event: int
+    change: _types_pb2.Int128
+    def __init__(self, event: _Optional[int] = ..., change: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ...) -> None: ...
+
 class EventTexts(_message.Message):
     __slots__ = ("event", "reference_text", "description", "metadata", "replaces_metadata", "new_description")
     class MetadataEntry(_message.Message):
@@ -137,7 +147,7 @@ class EventLimits(_message.Message):
     def __init__(self, event: _Optional[int] = ..., debit_limits: _Optional[_Union[_account_pb2.Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[_account_pb2.Limits, _Mapping]] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
-    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits")
+    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -148,6 +158,7 @@ class SubscribeResponse(_message.Message):
     AS_OF_FIELD_NUMBER: _ClassVar[int]
     TEXTS_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
+    ADJUSTED_FIELD_NUMBER: _ClassVar[int]
     group: int
     packed: bytes
     positions: bytes
@@ -158,4 +169,5 @@ class SubscribeResponse(_message.Message):
     as_of: int
     texts: _containers.RepeatedCompositeFieldContainer[EventTexts]
     limits: _containers.RepeatedCompositeFieldContainer[EventLimits]
-    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ...) -> None: ...
+    adjusted: _containers.RepeatedCompositeFieldContainer[AdjustedAmount]
+    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ...) -> None: ...

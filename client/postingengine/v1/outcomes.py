@@ -92,7 +92,7 @@ class Outcome(IntEnum):
     FOLLOWED_MISSING = 100
     """The original reservation or transfer, named by `followed`, does not exist or was refused."""
     FOLLOWED_OF_WRONG_KIND = 101
-    """The original is of the wrong kind: COMMIT and RELEASE need a RESERVE, and REVERSE a POST or COMMIT."""
+    """The original is of the wrong kind: COMMIT, RELEASE and ADJUST need a RESERVE, and REVERSE a POST or COMMIT."""
     FOLLOWED_OF_ANOTHER_LEDGER = 102
     """The original reservation or transfer is in a different ledger."""
     FOLLOWED_DEBIT_ACCOUNT_DIFFERS = 103
@@ -109,6 +109,8 @@ class Outcome(IntEnum):
     """The amount exceeds what remains of the reservation."""
     AMOUNT_EXCEEDS_ORIGINAL = 109
     """The reversals would add up to more than the original transfer."""
+    AMOUNT_ALREADY_COMMITTED = 110
+    """The new amount of an adjustment must be greater than the part of the reservation that is already committed."""
     CHAIN_FAILED = 130
     """Another leg of the chain was refused, and that leg's outcome gives the reason."""
     CHAIN_ABORTED = 131

@@ -18,6 +18,7 @@ class TransferKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     TRANSFER_KIND_COMMIT: _ClassVar[TransferKind]
     TRANSFER_KIND_RELEASE: _ClassVar[TransferKind]
     TRANSFER_KIND_REVERSE: _ClassVar[TransferKind]
+    TRANSFER_KIND_ADJUST: _ClassVar[TransferKind]
 
 class TransferFlag(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -50,6 +51,7 @@ TRANSFER_KIND_RESERVE: TransferKind
 TRANSFER_KIND_COMMIT: TransferKind
 TRANSFER_KIND_RELEASE: TransferKind
 TRANSFER_KIND_REVERSE: TransferKind
+TRANSFER_KIND_ADJUST: TransferKind
 TRANSFER_FLAG_UNSPECIFIED: TransferFlag
 TRANSFER_FLAG_LINKED: TransferFlag
 TRANSFER_FLAG_BALANCING_DEBIT: TransferFlag
@@ -165,7 +167,7 @@ class TransferBalances(_message.Message):
     def __init__(self, debit_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., credit_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ...) -> None: ...
 
 class StoredTransfer(_message.Message):
-    __slots__ = ("transfer", "moved", "outcome", "timestamp", "group", "position", "leg", "chain_state", "reservation_state", "reversed", "remaining", "committed", "coordinator", "given_back", "expired_everywhere")
+    __slots__ = ("transfer", "moved", "outcome", "timestamp", "group", "position", "leg", "chain_state", "reservation_state", "reversed", "remaining", "committed", "coordinator", "given_back", "expired_everywhere", "adjusted_amount", "adjusted_deadline")
     TRANSFER_FIELD_NUMBER: _ClassVar[int]
     MOVED_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
@@ -181,6 +183,8 @@ class StoredTransfer(_message.Message):
     COORDINATOR_FIELD_NUMBER: _ClassVar[int]
     GIVEN_BACK_FIELD_NUMBER: _ClassVar[int]
     EXPIRED_EVERYWHERE_FIELD_NUMBER: _ClassVar[int]
+    ADJUSTED_AMOUNT_FIELD_NUMBER: _ClassVar[int]
+    ADJUSTED_DEADLINE_FIELD_NUMBER: _ClassVar[int]
     transfer: Transfer
     moved: _types_pb2.Uint128
     outcome: _outcome_pb2.Outcome
@@ -196,4 +200,6 @@ class StoredTransfer(_message.Message):
     coordinator: int
     given_back: _types_pb2.Uint128
     expired_everywhere: bool
-    def __init__(self, transfer: _Optional[_Union[Transfer, _Mapping]] = ..., moved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., leg: _Optional[int] = ..., chain_state: _Optional[_Union[ChainState, str]] = ..., reservation_state: _Optional[_Union[ReservationState, str]] = ..., reversed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., committed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., coordinator: _Optional[int] = ..., given_back: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., expired_everywhere: _Optional[bool] = ...) -> None: ...
+    adjusted_amount: _types_pb2.Uint128
+    adjusted_deadline: int
+    def __init__(self, transfer: _Optional[_Union[Transfer, _Mapping]] = ..., moved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., leg: _Optional[int] = ..., chain_state: _Optional[_Union[ChainState, str]] = ..., reservation_state: _Optional[_Union[ReservationState, str]] = ..., reversed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., committed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., coordinator: _Optional[int] = ..., given_back: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., expired_everywhere: _Optional[bool] = ..., adjusted_amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., adjusted_deadline: _Optional[int] = ...) -> None: ...

@@ -93,13 +93,14 @@ def build_batched_table() -> BatchedTable:
 def batched_families(rows: Words) -> npt.NDArray[np.uint8]:
     """Classify each transfer by kind into a *family*, which is its first index into the `BatchedTable` lookup tables.
 
-    `rows` has shape (n, 16), and the result has shape (n,). RESERVE is family 1. REVERSE and COMMIT are family 2,
-    because they deliver money or end a reservation at the participant. All other kinds are family 0.
+    `rows` has shape (n, 16), and the result has shape (n,). RESERVE is family 1. REVERSE, COMMIT and ADJUST are
+    family 2, because they deliver money or change a reservation at the participant.
+    All other kinds are family 0.
     """
     kinds = extract_kinds(rows[:, 15])
     families: npt.NDArray[np.uint8] = np.zeros(len(rows), np.uint8)
     families[kinds == np.uint64(Kind.RESERVE)] = 1
-    families[(kinds == np.uint64(Kind.REVERSE)) | (kinds == np.uint64(Kind.COMMIT))] = 2
+    families[(kinds >= np.uint64(Kind.REVERSE)) | (kinds == np.uint64(Kind.COMMIT))] = 2
     return families
 
 

@@ -54,7 +54,7 @@ _KIND_OFFSET: Final = 122
 _FLAGS_OFFSET: Final = 123
 _AMOUNT_ALL_BYTES: Final = AMOUNT_ALL.to_bytes(16, "little")
 _BALANCING_FLAGS: Final = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT
-_DEPENDENT_KINDS: Final = frozenset({Kind.COMMIT, Kind.RELEASE, Kind.REVERSE})
+_DEPENDENT_KINDS: Final = frozenset({Kind.COMMIT, Kind.RELEASE, Kind.REVERSE, Kind.ADJUST})
 _CONFLICT_FIELDS: Final = (
     (Outcome.ID_REUSED_WITH_DIFFERENT_KIND, ("kind",)),
     (Outcome.ID_REUSED_WITH_DIFFERENT_LEDGER, ("ledger",)),
@@ -296,7 +296,7 @@ def build_transaction(rows: bytes, plan: TransactionPlan, first: int | None = No
 
 
 def _credited_groups(kind: int, side: LegGroups) -> tuple[int, ...]:
-    if kind == Kind.COMMIT:
+    if kind in (Kind.COMMIT, Kind.ADJUST):
         return side
     if kind == Kind.POST:
         return (side.credit,)

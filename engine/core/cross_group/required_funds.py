@@ -53,7 +53,7 @@ def required_reservations(
         for account in (debited_account, credited_account):
             net_debits.setdefault(account, 0)
             net_credits.setdefault(account, 0)
-        if kind in (*_POSTING_KINDS, Kind.RESERVE):
+        if kind in (*_POSTING_KINDS, Kind.RESERVE, Kind.ADJUST):
             net_debits[debited_account] += amount
             net_credits[credited_account] += amount
         if kind in (*_POSTING_KINDS, Kind.COMMIT):

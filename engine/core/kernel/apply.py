@@ -36,13 +36,13 @@ from engine.core.kernel.chain import (
 )
 from engine.core.kernel.constants import (
     FLAG_LINKED,
+    KIND_ADJUST,
     KIND_BUCKET,
     KIND_COMMIT,
     KIND_CREATE_ACCOUNT,
     KIND_POST,
     KIND_RELEASE,
     KIND_RESERVE,
-    KIND_REVERSE,
     OUTCOME_ACCOUNT_CREATED,
 )
 from engine.core.kernel.in_doubt import defer_if_dependent
@@ -87,12 +87,12 @@ def scan_batch(batch: Words) -> tuple[I64, I64, I64, I64, I64]:
         kind = extract_kind(last_word)
         accounts_max += kind == KIND_CREATE_ACCOUNT
         accounts_max += 2 * (kind == KIND_BUCKET)
-        reservations_max += kind == KIND_RESERVE
+        reservations_max += kind == KIND_RESERVE or kind == KIND_ADJUST  # A new deadline needs a heap entry.
         velocity_rows_max += 2 * (last_word & SETS_LIMITS_BIT != ZERO)
-        unknown_count += not (KIND_POST <= kind <= KIND_REVERSE or KIND_CREATE_ACCOUNT <= kind <= KIND_BUCKET)
+        unknown_count += not (KIND_POST <= kind <= KIND_ADJUST or KIND_CREATE_ACCOUNT <= kind <= KIND_BUCKET)
         leg_count = leg_count + 1
         legs_max = max(legs_max, leg_count)
-        if extract_flag_bits(last_word) & FLAG_LINKED == ZERO or kind > KIND_REVERSE:
+        if extract_flag_bits(last_word) & FLAG_LINKED == ZERO or kind > KIND_ADJUST:
             leg_count = 0
     return unknown_count, accounts_max, reservations_max, velocity_rows_max, legs_max
 

@@ -16,6 +16,7 @@ from engine.core.kernel.accounts import (
     refund_velocity_usage,
     update_account,
 )
+from engine.core.kernel.adjustments import apply_adjustment
 from engine.core.kernel.arrays import (
     FIRST_POSITION,
     GROUP,
@@ -33,6 +34,7 @@ from engine.core.kernel.check_transfer import check_transfer
 from engine.core.kernel.constants import (
     FLAG_KEEP_REST,
     FLAG_LINKED,
+    KIND_ADJUST,
     KIND_CREATE_ACCOUNT,
     OUTCOME_ACCOUNT_UPDATED,
     OUTCOME_CHAIN_FAILED,
@@ -301,6 +303,8 @@ def _execute_non_post(
         refund_velocity_usage(
             tables, debit, credit, time_ns, work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1]
         )
+    elif kind == KIND_ADJUST:
+        apply_adjustment(tables, work.batch, row_index, work.batch[row_index, TIMESTAMP])
     else:
         update_account(tables, work.batch, row_index, debit)
 

@@ -82,12 +82,12 @@ def is_full_reversal(work: WorkArrays, record_index: I64) -> bool:
     """Return whether a REVERSE record requests the whole remaining amount of its original."""
     if work.counts[RULES_VERSION] < RULES_2:
         return False
-    low, high = _read_requested_amount(work, record_index)
+    low, high = read_requested_amount(work, record_index)
     return bool(low & high == ALL_ONES)
 
 
 @helper
-def _read_requested_amount(work: WorkArrays, record_index: I64) -> tuple[U64, U64]:
+def read_requested_amount(work: WorkArrays, record_index: I64) -> tuple[U64, U64]:
     """Return the amount that the caller requested for a transfer.
 
     In a two-phase commit step, the transfer's own amount field may hold a prepared amount instead.
@@ -132,7 +132,7 @@ def check_variable_amount(
     caps_by_credit = by_credit and is_debit_remote and (is_coordinator or work.counts[RULES_VERSION] < RULES_5)
     determines_amount = (is_reversal and is_coordinator) or caps_by_credit
     if caps_by_credit:
-        low, high = _read_requested_amount(work, record_index)
+        low, high = read_requested_amount(work, record_index)
     refusal = ACCEPTED
     if has_local_side and not is_reversal:
         refusal, low, high = _cap_balancing_amount(tables, work, record_index, low, high)
@@ -372,14 +372,14 @@ def _mark_underfunded_if_bucket(accounts: Words, account_row: I64, reason: U64) 
 @helper
 def check_velocity_limits(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
     """Check a POST or RESERVE against the velocity limits of both accounts."""
-    low, high = _read_requested_amount(work, record_index)
+    low, high = read_requested_amount(work, record_index)
     debit_velocity_row = find_velocity_row(tables.accounts, work.debit_rows[record_index], np.int64(0))
     credit_velocity_row = find_velocity_row(tables.accounts, work.credit_rows[record_index], np.int64(1))
     if _is_clearly_within_limits(tables.velocity_rows, debit_velocity_row, low, high) and _is_clearly_within_limits(
         tables.velocity_rows, credit_velocity_row, low, high
     ):
         return ACCEPTED
-    return _check_velocity_in_full(tables, work, record_index)
+    return check_velocity_in_full(tables, work, record_index, ZERO, ZERO)
 
 
 @helper
@@ -420,8 +420,14 @@ def _is_clearly_within_limits(velocity_rows: Words, velocity_row: I64, low: U64,
 
 
 @outlined
-def _check_velocity_in_full(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
-    """Run the full velocity limit check. The monthly limit is reported before the daily limit."""
+def check_velocity_in_full(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, counted_low: U64, counted_high: U64
+) -> U64:
+    """Run the full velocity limit check. The monthly limit is reported before the daily limit.
+
+    (counted_low, counted_high) is the part of the requested amount that only the limit per payment checks, because it
+    was counted before. It is the old total of a reservation that is being raised.
+    """
     flags, accounts, velocity_rows = (
         extract_flag_bits(work.batch[record_index, LAST_WORD]),
         tables.accounts,
@@ -434,7 +440,7 @@ def _check_velocity_in_full(tables: LedgerTables, work: WorkArrays, record_index
         velocity_row = find_velocity_row(accounts, account_row, side)
         if velocity_row < 0:
             continue
-        low, high = _read_requested_amount(work, record_index)
+        low, high = read_requested_amount(work, record_index)
         if flags & (FLAG_BALANCING_CREDIT if side else FLAG_BALANCING_DEBIT) != ZERO:
             low, high = _cap_at_available(accounts, account_row, side, low, high)
         # A side's outcomes are numbered consecutively: payment, day, month.
@@ -446,6 +452,7 @@ def _check_velocity_in_full(tables: LedgerTables, work: WorkArrays, record_index
             high,
         ):
             return reason
+        low, high = subtract(low, high, counted_low, counted_high)
         if _exceeds_period_limit(tables, velocity_row, MONTH_LIMIT_WORD, MONTH_USAGE, low, high, ZERO, ZERO):
             return (reason + ONE + ONE) | _check_period_in_doubt(
                 tables, account_row, side, MONTH_LIMIT_WORD, MONTH_USAGE, low, high

@@ -17,6 +17,7 @@ from engine.core.kernel.constants import (
     FAULT_ACCOUNT_LIMIT_IN_UPDATE,
     FAULT_ACCOUNT_LIMITED_BOTH_WAYS,
     FAULT_ACCOUNTS_SAME,
+    FAULT_ADJUST_IN_CHAIN,
     FAULT_AMOUNT_UNEXPECTED,
     FAULT_AMOUNT_ZERO,
     FAULT_BALANCING_IN_CHAIN,
@@ -47,12 +48,12 @@ from engine.core.kernel.constants import (
     FAULT_TIMEOUT_UNEXPECTED,
     FAULT_TIMESTAMP_NOT_ZERO,
     FLAG_LINKED,
+    KIND_ADJUST,
     KIND_COMMIT,
     KIND_CREATE_ACCOUNT,
     KIND_POST,
     KIND_RELEASE,
     KIND_RESERVE,
-    KIND_REVERSE,
     KIND_UPDATE_ACCOUNT,
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO
@@ -123,7 +124,7 @@ def _check_common_fields(row: U64Array) -> I64:
     id.
     """
     kind = _read_kind(row)
-    if not (KIND_POST <= kind <= KIND_REVERSE or kind == KIND_CREATE_ACCOUNT or kind == KIND_UPDATE_ACCOUNT):
+    if not (KIND_POST <= kind <= KIND_ADJUST or kind == KIND_CREATE_ACCOUNT or kind == KIND_UPDATE_ACCOUNT):
         return FAULT_KIND_UNKNOWN
     if row[TIMESTAMP] != ZERO:
         return FAULT_TIMESTAMP_NOT_ZERO
@@ -173,13 +174,14 @@ def _check_transfer_flags(row: U64Array) -> I64:
         allowed_flags = _POST_FLAGS
     elif kind == KIND_COMMIT:
         allowed_flags = _COMMIT_FLAGS
-    elif kind == KIND_RELEASE:
+    elif kind == KIND_RELEASE or kind == KIND_ADJUST:
         allowed_flags = _RELEASE_FLAGS
     if flags & ~(allowed_flags | _BALANCING) != ZERO:
         return FAULT_FLAG_UNKNOWN
     if flags & _BALANCING != ZERO and kind != KIND_POST:
         return FAULT_BALANCING_OF_WRONG_KIND
-    return FAULT_TIMEOUT_UNEXPECTED if kind != KIND_RESERVE and row[LEDGER] >> _SHIFT_32 != ZERO else FAULT_NONE
+    can_expire = kind == KIND_RESERVE or kind == KIND_ADJUST
+    return FAULT_TIMEOUT_UNEXPECTED if not can_expire and row[LEDGER] >> _SHIFT_32 != ZERO else FAULT_NONE
 
 
 @helper
@@ -243,7 +245,7 @@ def _check_record(row: U64Array) -> I64:
     fault = _check_common_fields(row)
     if fault != FAULT_NONE:
         return fault
-    fault = _check_transfer_fields(row) if _read_kind(row) <= KIND_REVERSE else _check_account_command(row)
+    fault = _check_transfer_fields(row) if _read_kind(row) <= KIND_ADJUST else _check_account_command(row)
     return FAULT_LEDGER_ZERO if fault == FAULT_NONE and row[LEDGER] & _MASK_32 == ZERO else fault
 
 
@@ -290,6 +292,8 @@ def _check_chain(
             faults[record_index] = FAULT_ID_TWICE_IN_CHAIN
         if faults[record_index] == FAULT_NONE and _read_flags(batch[record_index]) & _BALANCING != ZERO:
             faults[record_index] = FAULT_BALANCING_IN_CHAIN
+        if faults[record_index] == FAULT_NONE and _read_kind(batch[record_index]) == KIND_ADJUST:
+            faults[record_index] = FAULT_ADJUST_IN_CHAIN
         has_fault |= faults[record_index] != FAULT_NONE or (
             record_index == end - 1 and _read_flags(last_leg) & FLAG_LINKED != ZERO
         )

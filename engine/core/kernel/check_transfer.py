@@ -21,6 +21,7 @@ from engine.core.kernel.accounts import (
     has_velocity_rows,
     is_ledger_known,
 )
+from engine.core.kernel.adjustments import is_being_adjusted
 from engine.core.kernel.arrays import (
     ACCOUNT_NOT_FOUND,
     ACCOUNT_REMOTE,
@@ -39,13 +40,17 @@ from engine.core.kernel.check_amount import (
     BALANCING,
     check_balance_limits,
     check_variable_amount,
+    check_velocity_in_full,
     check_velocity_limits,
     is_full_reversal,
+    read_requested_amount,
 )
 from engine.core.kernel.constants import (
     FLAG_LATE,
+    KIND_ADJUST,
     OUTCOME_ACCOUNT_ID_RESERVED,
     OUTCOME_ACCOUNT_IN_ANOTHER_GROUP,
+    OUTCOME_AMOUNT_ALREADY_COMMITTED,
     OUTCOME_AMOUNT_EXCEEDS_ORIGINAL,
     OUTCOME_AMOUNT_EXCEEDS_RESERVATION,
     OUTCOME_CREDIT_ACCOUNT_CLOSED,
@@ -56,6 +61,7 @@ from engine.core.kernel.constants import (
     OUTCOME_DEBIT_ACCOUNT_CLOSED,
     OUTCOME_DEBIT_ACCOUNT_FROZEN,
     OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER,
+    OUTCOME_DEBIT_ACCOUNT_OVERFLOW,
     OUTCOME_DEBIT_ACCOUNT_UNKNOWN,
     OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS,
     OUTCOME_FOLLOWED_DEBIT_ACCOUNT_DIFFERS,
@@ -71,12 +77,14 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT, mark_update_in_doubt
 from engine.core.kernel.marks import check_split_update
+from engine.core.kernel.open_transactions import is_reservation_in_use
 from engine.core.kernel.reservations import (
     COMMITTED,
     DEADLINE,
     OPEN,
     RELEASED,
     REMAINING,
+    RESERVED,
     is_coordinated_here,
     is_reservation_locked,
     read_ended,
@@ -97,7 +105,7 @@ from engine.core.kernel.stored_records import (
     read_stored_state,
 )
 from engine.core.kernel.tables import find_account, find_reservation
-from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO, is_less, subtract
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U8, U64, ZERO, is_less, subtract
 from engine.core.placement import hash_id
 from engine.core.records import AMOUNT, CREDIT, DEBIT, EFFECTIVE_AT, FOLLOWED, LAST_WORD, LEDGER
 
@@ -117,8 +125,8 @@ def check_transfer(
     """Validate one transfer or account update against the ledger state, and return (refusal, low, high, target).
 
     `refusal` is `ACCEPTED` or an outcome, which may carry `UNDERFUNDED_BIT` or `IN_DOUBT_BIT`. (low, high) is the
-    128-bit amount to move. `target` is the reservation's table index for a COMMIT or RELEASE, and the original
-    transfer's stored index (see `WorkArrays`) for a REVERSE.
+    128-bit amount to move. `target` is the reservation's table index for a COMMIT, RELEASE or ADJUST, and the
+    original transfer's stored index (see `WorkArrays`) for a REVERSE.
 
     `is_coordinator` is true for every local transfer. A cross-group leg with no account in this group (`LEG_REMOTE`) is
     checked against its original only by the coordinator.
@@ -138,6 +146,9 @@ def check_transfer(
         refusal = _check_accounts(tables, work, record_index, is_coordinator)
     if refusal == ACCEPTED and kind > RESERVE and (has_local_side or is_coordinator):
         refusal, low, high, target = _check_original(tables, work, record_index, is_coordinator)
+        if refusal == ACCEPTED and kind == KIND_ADJUST:
+            refusal, low, high = _check_adjustment(tables, work, record_index, target, is_coordinator)
+            return refusal, low, high, target
     if refusal == ACCEPTED and kind != RELEASE and has_local_side:
         refusal = _check_account_status(tables, work, record_index)
         if refusal == ACCEPTED and has_velocity_rows(
@@ -362,16 +373,50 @@ def _check_open_reservation(
         refusal = OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS
     elif reservation[OPEN] != ONE:
         refusal = _to_ended_outcome(np.uint8(reservation[OPEN] - ONE))
-    elif is_reservation_locked(tables, reservation_row):
+    elif is_reservation_locked(tables, reservation_row) or is_being_adjusted(tables, reservation_row):
         refusal = _ORIGINAL_LOCKED
     elif is_coordinated_locally and reservation[DEADLINE] != ZERO and reservation[DEADLINE] <= work.counts[RECORD_TIME]:
         # It is due, but the log record reached its maximum number of expiries.
         refusal = OUTCOME_RESERVATION_EXPIRED
+    elif extract_kind(dependent[LAST_WORD]) == KIND_ADJUST:
+        refusal = ACCEPTED
     elif low & high == ALL_ONES:
         if is_coordinated_locally:
             low, high = reservation[REMAINING], reservation[REMAINING + 1]
     elif is_less(reservation[REMAINING], reservation[REMAINING + 1], low, high):
         refusal = OUTCOME_AMOUNT_EXCEEDS_RESERVATION
+    return refusal, low, high
+
+
+@outlined
+def _check_adjustment(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, reservation_row: I64, is_coordinator: bool
+) -> tuple[U64, U64, U64]:
+    """Check the new total of an open reservation, and return (refusal, low, high).
+
+    The amount is the signed change in the coordinator, and the increase or zero in a participant. Only an increase is
+    checked against the accounts (`engine.core.kernel.adjustments`).
+    """
+    if not is_coordinator and is_reservation_in_use(tables, work, record_index):
+        return _ORIGINAL_LOCKED, ZERO, ZERO
+    reservation = tables.reservations[reservation_row]
+    old_low, old_high = reservation[RESERVED], reservation[RESERVED + 1]
+    new_low, new_high = read_requested_amount(work, record_index)
+    committed_low, committed_high = subtract(old_low, old_high, reservation[REMAINING], reservation[REMAINING + 1])
+    if not is_less(committed_low, committed_high, new_low, new_high):
+        return OUTCOME_AMOUNT_ALREADY_COMMITTED, ZERO, ZERO
+    low, high = subtract(new_low, new_high, old_low, old_high)
+    if not is_less(old_low, old_high, new_low, new_high):
+        return (ACCEPTED, low, high) if is_coordinator else (ACCEPTED, ZERO, ZERO)
+    refusal, has_local_side = ACCEPTED, work.debit_rows[record_index] != LEG_REMOTE
+    if has_local_side:
+        refusal = _check_account_status(tables, work, record_index)
+    if refusal == ACCEPTED and has_local_side:
+        refusal = check_velocity_in_full(tables, work, record_index, old_low, old_high)
+    if refusal == ACCEPTED and new_high >= TOP_BIT:
+        refusal = OUTCOME_DEBIT_ACCOUNT_OVERFLOW
+    if refusal == ACCEPTED and has_local_side:
+        refusal = check_balance_limits(tables, work, record_index, low, high)
     return refusal, low, high
 
 

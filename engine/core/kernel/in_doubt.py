@@ -61,13 +61,13 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.constants import (
     FLAG_BALANCING_CREDIT,
     FLAG_BALANCING_DEBIT,
+    KIND_ADJUST,
     OUTCOME_ACCOUNT_NOT_EMPTY,
     OUTCOME_LIMIT_BELOW_USE,
 )
 from engine.core.kernel.reservations import is_stale
 from engine.core.kernel.stored_records import (
     RESERVE,
-    REVERSE,
     extract_flag_bits,
     extract_kind,
     write_provisional_result,
@@ -307,7 +307,7 @@ def check_wait_table(
     deferred records.
     """
     kind = extract_kind(work.batch[row_index, LAST_WORD])
-    is_update = kind > REVERSE
+    is_update = kind > KIND_ADJUST
     is_order_sensitive = is_update or extract_flag_bits(work.batch[row_index, LAST_WORD]) & _BALANCING != ZERO
     has_conflict = _probe_wait_table(
         tables, work, row_index, np.int64(ID), _IS_TRANSFER_ID | _ORDER_SENSITIVE, should_add

@@ -40,7 +40,7 @@ from engine.core.kernel.arrays import (
     StepArrays,
     WorkArrays,
 )
-from engine.core.kernel.constants import STEP_RELEASE
+from engine.core.kernel.constants import KIND_ADJUST, STEP_RELEASE
 from engine.core.kernel.in_doubt import adjust_in_doubt
 from engine.core.kernel.stored_records import COMMIT, POST, RELEASE, RESERVE, REVERSE, extract_kind
 from engine.core.kernel.tables import find_account_anywhere, insert_entry
@@ -131,7 +131,7 @@ def adjust_prepared_leg(
 
     A COMMIT transfer needs nothing, because its reservation already covers the amount.
     """
-    if kind == POST or kind == RESERVE:
+    if kind == POST or kind == RESERVE or kind == KIND_ADJUST:
         _adjust_both_accounts(tables, debit, credit, low, high, is_preparing)
     elif kind == REVERSE:
         _adjust_both_accounts(tables, credit, debit, low, high, is_preparing)
@@ -154,6 +154,8 @@ def refund_unused_amount(
     """
     last_word, low, high = work.batch[row_index, LAST_WORD], prepared_low, prepared_high
     if last_word >> STEP_SHIFT != STEP_RELEASE:
+        if extract_kind(last_word) == KIND_ADJUST:
+            return  # A posted adjustment uses its whole increase.
         low, high = subtract(low, high, work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1])
     kind = extract_kind(last_word)
     if low | high != ZERO and kind != COMMIT and kind != RELEASE:

@@ -12,6 +12,7 @@ from engine.core.kernel.accounts import (
     refund_velocity_usage,
     update_account,
 )
+from engine.core.kernel.adjustments import apply_adjustment
 from engine.core.kernel.arrays import (
     LAST_TIMESTAMP,
     NEXT_POSITION,
@@ -22,7 +23,14 @@ from engine.core.kernel.arrays import (
     U64Array,
 )
 from engine.core.kernel.buckets import create_bucket
-from engine.core.kernel.constants import FLAG_KEEP_REST, KIND_BUCKET, KIND_CREATE_ACCOUNT, KIND_EXPIRE, KIND_SETTINGS
+from engine.core.kernel.constants import (
+    FLAG_KEEP_REST,
+    KIND_ADJUST,
+    KIND_BUCKET,
+    KIND_CREATE_ACCOUNT,
+    KIND_EXPIRE,
+    KIND_SETTINGS,
+)
 from engine.core.kernel.reservations import commit_reservation, release_reservation, reserve
 from engine.core.kernel.stored_records import (
     COMMIT,
@@ -109,6 +117,8 @@ def _replay_row(tables: LedgerTables, rows: Words, row_index: I64, origin_ns: U6
         reserve(
             tables, rows, row_index, debit, credit, tables.counters[NEXT_POSITION], rows[row_index, TIMESTAMP], ZERO
         )
+    elif kind == KIND_ADJUST:
+        return apply_adjustment(tables, rows, row_index, rows[row_index, TIMESTAMP])
     else:
         return _replay_settlement(tables, rows, row_index, kind)
     return True

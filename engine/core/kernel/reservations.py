@@ -221,6 +221,28 @@ def set_reservation_lock(tables: LedgerTables, reservation_row: I64, is_locked: 
 
 
 @outlined
+def move_deadline(tables: LedgerTables, reservation_row: I64, deadline: U64) -> None:
+    """Give an open reservation a new deadline. The caller has ensured the expiry heap's capacity.
+
+    The remote heap must not have two live entries for one reservation, because its entries are summed. Before a
+    deadline moves back, the old entries are therefore invalidated, so that no later deadline can match one of them.
+    """
+    old_deadline, is_local = (
+        tables.reservations[reservation_row, DEADLINE],
+        is_coordinated_here(tables, reservation_row),
+    )
+    if deadline == old_deadline:
+        return
+    if deadline < old_deadline and not is_local:
+        for heap_index in range(np.int64(tables.counters[REMOTE_DEADLINE_COUNT])):
+            if tables.remote_deadlines[heap_index, 2] == np.uint64(reservation_row):
+                tables.remote_deadlines[heap_index, 1] = ALL_ONES
+    tables.reservations[reservation_row, DEADLINE] = deadline
+    mark_reservation_dirty(tables, reservation_row)
+    schedule_expiry(tables, reservation_row, is_local)
+
+
+@outlined
 def settle_reservation(
     tables: LedgerTables, reservation_row: I64, low: U64, high: U64, returned_low: U64, returned_high: U64
 ) -> None:

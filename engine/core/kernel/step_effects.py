@@ -19,6 +19,7 @@ from engine.core.kernel.accounts import (
     settle_velocity_usage,
 )
 from engine.core.kernel.accounts import add_velocity_usage as count_payment
+from engine.core.kernel.adjustments import apply_adjustment
 from engine.core.kernel.arrays import (
     ACCOUNT_NOT_FOUND,
     FIRST_POSITION,
@@ -31,7 +32,7 @@ from engine.core.kernel.arrays import (
     WorkArrays,
 )
 from engine.core.kernel.buckets import truncate_accounts
-from engine.core.kernel.constants import FLAG_KEEP_REST, STEP_RELEASE
+from engine.core.kernel.constants import FLAG_KEEP_REST, KIND_ADJUST, STEP_RELEASE
 from engine.core.kernel.open_transactions import PREPARED_AMOUNT, PREPARED_AT
 from engine.core.kernel.prepare import ensure_transit_account, find_transit_account
 from engine.core.kernel.reservations import (
@@ -331,6 +332,8 @@ def execute_leg(
                 # It was counted on an earlier day, so any refund belongs to that day.
                 if has_day_ended(tables, debit, credit, prepared_ns):
                     tables.reservations[reservation_row, RESERVED_AT] = prepared_ns
+    elif kind == KIND_ADJUST:
+        apply_adjustment(tables, work.batch, row_index, since_ns)
     else:
         coordinates_original = read_original_coordinator(steps, record_index, coordinator) == tables.counters[GROUP]
         if debit >= 0 or coordinates_original:

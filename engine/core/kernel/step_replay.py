@@ -9,6 +9,7 @@ import numpy as np
 
 from engine.core.batch_io import ReservationEnd
 from engine.core.jit import entry, helper, outlined
+from engine.core.kernel.adjustments import end_prepared_adjustment, prepare_adjustment
 from engine.core.kernel.arrays import (
     FIRST_POSITION,
     LAST_TIMESTAMP,
@@ -23,6 +24,7 @@ from engine.core.kernel.arrays import (
     WorkArrays,
 )
 from engine.core.kernel.constants import (
+    KIND_ADJUST,
     OUTCOME_POSTED,
     OUTCOME_SECURED,
     STEP_ABORT,
@@ -110,6 +112,8 @@ def _replay_prepare(
     if leg_count == 1:
         debit, credit = work.debit_rows[first_record], work.credit_rows[first_record]
         adjust_prepared_leg(tables, extract_kind(work.batch[first_record, LAST_WORD]), debit, credit, low, high, True)
+        if extract_kind(work.batch[first_record, LAST_WORD]) == KIND_ADJUST:
+            prepare_adjustment(tables, work.batch, first_record)
         packed_accounts, field_hash = (
             pack_account_rows(debit, credit),
             compute_stored_field_hash(tables, work, first_record),
@@ -190,6 +194,8 @@ def _replay_decision(
             return False
         adjust_prepared_leg(tables, extract_kind(work.batch[first_record, LAST_WORD]), debit, credit, low, high, False)
         refund_unused_amount(tables, work, first_record, debit, credit, low, high)
+        if extract_kind(work.batch[first_record, LAST_WORD]) == KIND_ADJUST:
+            end_prepared_adjustment(tables, work.batch, first_record, transaction_row)
     else:
         uses_peak_need = has_prepared_peak_need(tables, transaction_row)
         adjust_prepared_needs(

@@ -16,6 +16,12 @@ import numpy as np
 from engine.core.batch_io import ReservationEnd
 from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.accounts import ACCEPTED, BUCKET, FLAGS_WORD, MASK_32, SHIFT_32
+from engine.core.kernel.adjustments import (
+    end_prepared_adjustment,
+    is_being_adjusted,
+    is_decided_difference,
+    prepare_adjustment,
+)
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     FIRST_POSITION,
@@ -37,8 +43,10 @@ from engine.core.kernel.chain import add_reversed, save_commit_origin, save_reve
 from engine.core.kernel.check_amount import BALANCING, check_bucket_covers
 from engine.core.kernel.check_transfer import check_transfer, find_original
 from engine.core.kernel.constants import (
+    KIND_ADJUST,
     OUTCOME_ACCOUNT_IN_ANOTHER_GROUP,
     OUTCOME_ACCOUNT_IS_SPLIT,
+    OUTCOME_AMOUNT_ALREADY_COMMITTED,
     OUTCOME_CHAIN_FAILED,
     OUTCOME_FOLLOWED_MISSING,
     OUTCOME_POSTED,
@@ -180,6 +188,10 @@ def is_valid_decision(
                 low, high = read_expected_return(work, steps, record_index)
                 if steps.returned[record_index, 0] != low or steps.returned[record_index, 1] != high:
                     return False
+        elif kind == KIND_ADJUST:
+            total_low, total_high = work.requested[record_index, 0], work.requested[record_index, 1]
+            if not is_decided_difference(tables, work.batch, record_index, total_low, total_high):
+                return False
         elif kind == RESERVE and step != STEP_HOLD:
             return False
         elif kind == RESERVE or read_leg_count(steps.steps, step_index) > 1:
@@ -314,6 +326,10 @@ def choose_first_refusal(
         own_refusal, _, _, _ = check_transfer(tables, work, first_record, True)
         leg = np.int64(0)
     remove_new_transits(tables, work, first_record, leg_count, account_count)
+    is_adjustment = extract_kind(work.batch[first_record, LAST_WORD]) == KIND_ADJUST
+    is_about_accounts = own_refusal < len(_RANKS) and _RANKS[own_refusal] > _RANKS[OUTCOME_AMOUNT_ALREADY_COMMITTED]
+    if is_adjustment and is_about_accounts and reason == OUTCOME_FOLLOWED_MISSING:
+        return reason, failed_leg  # The reservation is still in flight, so the participant's account was not checked.
     return (own_refusal, leg) if _takes_precedence(own_refusal, leg, reason, failed_leg) else (reason, failed_leg)
 
 
@@ -404,11 +420,11 @@ def _is_valid_expiry(
     """Return whether a coordinator's report that a reservation expired can be applied in this group.
 
     The reservation must be open, be coordinated by another group, belong to the step's transaction, and cover the
-    amount to free.
+    amount to free. A prepared adjustment of it must be decided first.
     """
     if tables.reservations[reservation_row, OPEN] != ONE or is_coordinated_here(tables, reservation_row):
         return False
-    if not belongs_to_transaction(work, steps, step_index, stored_index):
+    if is_being_adjusted(tables, reservation_row) or not belongs_to_transaction(work, steps, step_index, stored_index):
         return False
     reservation = tables.reservations[reservation_row]
     return not is_less(
@@ -614,6 +630,8 @@ def _prepare_transaction(
         low, high = work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1]
         debit, credit = work.debit_rows[first_record], work.credit_rows[first_record]
         adjust_prepared_leg(tables, extract_kind(work.batch[row_index, LAST_WORD]), debit, credit, low, high, True)
+        if extract_kind(work.batch[row_index, LAST_WORD]) == KIND_ADJUST:
+            prepare_adjustment(tables, work.batch, row_index)
         packed_accounts, field_hash = (
             pack_account_rows(debit, credit),
             compute_stored_field_hash(tables, work, row_index),
@@ -813,6 +831,8 @@ def _apply_decision(
             tables.transactions[transaction_row, PREPARED_AMOUNT],
             tables.transactions[transaction_row, PREPARED_AMOUNT + 1],
         )
+        if extract_kind(work.batch[row_index, LAST_WORD]) == KIND_ADJUST:
+            end_prepared_adjustment(tables, work.batch, row_index, transaction_row)
     if np.int64(read_leg_count(steps.steps, step_index)) > leg_count:
         set_all_leg_states(work, steps, step_index, row_index, state)
     if not is_single_leg:
@@ -920,7 +940,8 @@ def scan_steps(tables: LedgerTables, work: WorkArrays, steps: StepArrays) -> tup
                 transits_max += np.int64(find_remote_sides(tables, work, record_index))
             elif _is_decision_step(step) and read_leg_count(steps.steps, step_index) > 1:
                 find_leg_accounts(tables, work, record_index, False)
-            reservations_max += np.int64(extract_kind(work.batch[record_index, LAST_WORD]) == RESERVE)
+            kind = extract_kind(work.batch[record_index, LAST_WORD])
+            reservations_max += np.int64(kind == RESERVE or kind == KIND_ADJUST)
     return transits_max, reservations_max, transactions_max
 
 

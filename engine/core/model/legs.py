@@ -152,6 +152,8 @@ class LegRules(LedgerRules):
             refusal = self._check_leg_accounts(event, leg.side, is_coordinator)
         if refusal is None and event.kind in DEPENDENT_KINDS and (accounts or is_coordinator):
             refusal = self._check_leg_original(event, is_coordinator)
+        if refusal is None and event.kind == Kind.ADJUST:
+            return self._check_adjusting_leg(local_event._replace(amount=leg.event.amount), accounts, is_coordinator)
         if refusal is None and accounts and event.kind != Kind.RELEASE:
             refusal = self._check_account_status(local_event) or self._check_velocity_limits(
                 local_event._replace(amount=leg.event.amount)
@@ -167,6 +169,20 @@ class LegRules(LedgerRules):
         if may_exceed_prepared and self.amount_to_move(local_event) > leg.amount:
             return self._choose_remote_refusal(leg), leg.amount
         return refusal, amount
+
+    def _check_adjusting_leg(
+        self, local_event: Event, accounts: AccountPair | None, is_coordinator: bool
+    ) -> tuple[Refusal | None, int]:
+        """Validate an adjustment of an open reservation. A participant prepares only an increase."""
+        if not is_coordinator and self._is_reservation_in_use(local_event.followed):
+            return InDoubt(Outcome.AMOUNT_EXCEEDS_RESERVATION), 0
+        increase = max(0, local_event.amount - self.history[local_event.followed].total)
+        refusal = self._check_adjustment(local_event, has_local_side=accounts is not None)
+        return refusal, self.amount_to_move(local_event) if is_coordinator else increase
+
+    def _is_reservation_in_use(self, reservation_id: bytes) -> bool:
+        """Return whether an open transaction may commit or release this reservation. `StepModel` overrides it."""
+        return False
 
     def check_resolved_leg(self, leg: StepLeg) -> Refusal | None:
         """Validate a resolved leg, and return its first refusal or None.

@@ -223,10 +223,11 @@ class Model(LedgerRules):
         """Expire the reservations that are due at the record's time, ordered by deadline and then by position."""
         while self.deadlines and len(self._rows) < self.expiries_per_record_max:
             deadline, _, record = self.deadlines[0]
-            if record.is_open and deadline > self.time:
+            is_current = record.is_open and deadline == record.deadline
+            if is_current and deadline > self.time:
                 return
             heapq.heappop(self.deadlines)
-            if record.is_open and not record.is_locked:
+            if is_current and not record.is_locked:
                 self._expire(record)
 
     def _expire(self, record: StoredRecord) -> None:

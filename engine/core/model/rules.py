@@ -10,11 +10,20 @@ from typing import Final, NamedTuple
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
 from engine.core.limit_zones import SELECT_BUSINESS_DAYS, LimitZones, default_zone, find_zone_period_ends
 from engine.core.log_record import FORMAT_VERSION, RULES_2, RULES_12
-from engine.core.model.state import ModelAccount, StoredRecord
+from engine.core.model.state import NS_PER_S, ModelAccount, StoredRecord
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.placement import compute_account_slot
 from engine.core.record_objects import Event
-from engine.core.records import AMOUNT_ALL, BALANCE_BITS, DEPENDENT_KINDS, RECORD_WORDS, AccountFlag, Flag, Kind
+from engine.core.records import (
+    AMOUNT_ALL,
+    BALANCE_BITS,
+    DEPENDENT_KINDS,
+    RECORD_WORDS,
+    AccountFlag,
+    Flag,
+    Kind,
+    to_signed,
+)
 from engine.core.settings import Settings
 from engine.core.split.marks import AccountMark, ResolvedMark, resolve_mark
 from engine.core.split.pools import AccountCounters, BucketBalances
@@ -146,6 +155,8 @@ class LedgerRules:
         refusal: Refusal | None = self.check_business_day(event) or self._check_accounts(event)
         if refusal is None and event.kind in DEPENDENT_KINDS:
             refusal = self._check_original(event)
+        if refusal is None and event.kind == Kind.ADJUST:
+            return self._check_adjustment(event)
         if refusal is None and event.kind != Kind.RELEASE:
             refusal = self._check_account_status(event) or self._check_velocity_limits(event)
         if refusal is None and event.kind not in (Kind.COMMIT, Kind.RELEASE):
@@ -245,7 +256,7 @@ class LedgerRules:
         """
         original = self.history[event.followed]
         refusal = self._explain_mismatch(event, original)
-        if refusal is None and original.is_locked:
+        if refusal is None and (original.is_locked or (original.is_being_adjusted and event.kind != Kind.REVERSE)):
             return InDoubt(Outcome.AMOUNT_EXCEEDS_RESERVATION)
         if refusal is not None or event.kind != Kind.REVERSE:
             return refusal or self._check_open_reservation(event, original)
@@ -294,9 +305,27 @@ class LedgerRules:
         decided_here = original.placement is None or original.placement.coordinator == self.group
         if decided_here and original.deadline is not None and original.deadline <= self.time:
             return Outcome.RESERVATION_EXPIRED
-        if event.amount != AMOUNT_ALL and event.amount > original.remaining:
+        if event.kind != Kind.ADJUST and event.amount != AMOUNT_ALL and event.amount > original.remaining:
             return Outcome.AMOUNT_EXCEEDS_RESERVATION
         return None
+
+    def _check_adjustment(self, event: Event, *, has_local_side: bool = True) -> Refusal | None:
+        """Check the new total of an open reservation. Only an increase is checked against the accounts."""
+        original = self.history[event.followed]
+        if event.amount <= original.total - original.remaining:
+            return Outcome.AMOUNT_ALREADY_COMMITTED
+        if event.amount <= original.total:
+            return None
+        overflow = Outcome.DEBIT_ACCOUNT_OVERFLOW if event.amount >= BALANCE_BOUND else None
+        if not has_local_side:
+            return overflow
+        reservation = event._replace(kind=Kind.RESERVE)
+        return (
+            self._check_account_status(reservation)
+            or self._check_velocity_limits(reservation, counted_amount=original.total)
+            or overflow
+            or self._check_balance_limits(reservation._replace(amount=event.amount - original.total))
+        )
 
     def _check_account_status(self, event: Event) -> Outcome | None:
         """Check that neither account is closed or frozen."""
@@ -445,8 +474,10 @@ class LedgerRules:
         """Return the amount that a transfer moves.
 
         A balancing transfer is capped at the available balance. A COMMIT or REVERSE of AMOUNT_ALL moves the remaining
-        amount.
+        amount. An ADJUST moves the difference from the reservation's total, modulo 2^128.
         """
+        if event.kind == Kind.ADJUST:
+            return (event.amount - self.history[event.followed].total) % _U128
         if event.kind == Kind.COMMIT and event.amount == AMOUNT_ALL:
             return self.history[event.followed].remaining
         if self.is_full_reversal(event):
@@ -500,6 +531,8 @@ class LedgerRules:
             self._commit(record, self.history[event.followed])
         elif event.kind == Kind.RELEASE:
             self.end_reservation(self.history[event.followed], Outcome.RESERVATION_ALREADY_RELEASED)
+        elif event.kind == Kind.ADJUST:
+            self.apply_adjustment(event, record.moved, record.timestamp)
         elif event.kind == Kind.BUCKET:
             self._create_bucket(record)
         else:
@@ -521,6 +554,26 @@ class LedgerRules:
         self._adjust_reservation(record, record.moved)
         if record.deadline is not None:
             heapq.heappush(self.deadlines, (record.deadline, record.position, record))
+
+    def apply_adjustment(self, event: Event, amount: int, since_ns: int) -> None:
+        """Change a reservation by the signed `amount`, modulo 2^128. A new timeout counts from `since_ns`."""
+        original, change = self.history[event.followed], to_signed(amount)
+        is_decided_here = original.placement is None or original.placement.coordinator == self.group
+        self._adjust_reservation(original, change)
+        original.adjusted_by += change
+        if change < 0:
+            self.add_returned_amount(original.accounts, -change)
+            self.refund_velocity_usage(original.accounts, original, -change)
+        elif change and is_decided_here:  # A participant counted the increase when it prepared it.
+            self.add_velocity_usage(original.accounts, change)
+        if not event.timeout_s:
+            return
+        original.adjusted_deadline = since_ns + event.timeout_s * NS_PER_S
+        if is_decided_here:
+            position = (original.reservation_start or original).position
+            heapq.heappush(self.deadlines, (original.adjusted_deadline, position, original))
+        elif original not in self.remote_reservations:
+            self.remote_reservations.append(original)
 
     def _commit(self, record: StoredRecord, original: StoredRecord) -> None:
         """Post part of a reservation. The reservation ends unless KEEP_REST is set and an amount remains."""
@@ -550,10 +603,11 @@ class LedgerRules:
 
     # ---- Velocity limits (`engine.core.velocity_limits`) ----
 
-    def _check_velocity_limits(self, event: Event) -> Refusal | None:
+    def _check_velocity_limits(self, event: Event, counted_amount: int = 0) -> Refusal | None:
         """Check a payment against the velocity limits of both accounts.
 
-        The monthly limit is reported before the daily limit, because it determines when a retry can succeed.
+        The monthly limit is reported before the daily limit, because it determines when a retry can succeed. Neither
+        checks `counted_amount`, which is the old total of a reservation that is being raised.
         """
         if not is_payment(event) or event.flags & Flag.FORCE:
             return None
@@ -563,6 +617,7 @@ class LedgerRules:
                 amount = min(amount, max(0, account.available_to_credit() if side else account.available_to_debit()))
             if amount > limits[0]:
                 return reasons[0]
+            amount -= counted_amount
             for period, limit, reason in (
                 (velocity_limit.month, limits[2], reasons[2]),
                 (velocity_limit.day, limits[1], reasons[1]),

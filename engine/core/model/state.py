@@ -83,6 +83,16 @@ class StoredRecord:
     reservation_start: ReservationStart | None = None
     is_locked: bool = False
     """Whether a prepared transaction will commit, release or reverse this transfer, which this group coordinates."""
+    adjusted_by: int = 0
+    """The sum of the changes that adjustments have made to this reservation's amount."""
+    adjusted_deadline: int | None = None
+    is_being_adjusted: bool = False
+    """Whether this participant has prepared an adjustment of this reservation."""
+
+    @property
+    def total(self) -> int:
+        """The committed plus the remaining amount of an open reservation."""
+        return (self.reservation_start.amount if self.reservation_start else self.moved) + self.adjusted_by
 
     @property
     def accounts(self) -> tuple[bytes, bytes] | None:
@@ -92,6 +102,8 @@ class StoredRecord:
     @property
     def deadline(self) -> int | None:
         """The time at which a RESERVE expires, or None if it never does. It is already expired at exactly this time."""
+        if self.adjusted_deadline is not None:
+            return self.adjusted_deadline
         if self.reservation_start is not None:
             return self.reservation_start.deadline
         return self.timestamp + self.event.timeout_s * NS_PER_S if self.event.timeout_s else None

@@ -292,7 +292,9 @@ class StepModel(LegRules, Model):
             )
             self.set_original_locks(legs, is_locked=True)
             for leg in legs:
-                if is_payment(leg.event):
+                if leg.event.kind == Kind.ADJUST:
+                    self.history[leg.event.followed].is_being_adjusted = True
+                if _is_counted(leg):
                     self.add_velocity_usage(
                         self.find_leg_accounts(leg.event, leg.side), leg.amount, undecided=leg.amount
                     )
@@ -319,6 +321,9 @@ class StepModel(LegRules, Model):
             (validation.leg, find_precedence_rank(validation.reason)),
         )
         has_original = validation.leg == decoded_step.leg and decoded_step.reason == Outcome.FOLLOWED_MISSING
+        is_about_accounts = own_rank[1] > find_precedence_rank(Outcome.AMOUNT_ALREADY_COMMITTED)
+        if has_original and is_about_accounts and decoded_step.legs[0].event.kind == Kind.ADJUST:
+            return decoded_step  # The reservation is still in flight, so the participant's account was not checked.
         if has_original or not own_rank[1] or own_rank < carried_rank:
             return decoded_step._replace(reason=validation.reason, leg=validation.leg)
         return decoded_step
@@ -478,6 +483,9 @@ class StepModel(LegRules, Model):
         return records
 
     def _execute_decided_leg(self, leg: StepLeg, stored: StoredRecord, since_ns: int) -> int:
+        if leg.event.kind == Kind.ADJUST:
+            self.apply_adjustment(leg.event, leg.amount, since_ns)
+            return 0
         start = self.build_reservation_start(leg, stored.position, stored.timestamp, since_ns)
         return self.execute_leg(leg, stored, stored.placement, start) if stored.placement else 0
 
@@ -555,6 +563,8 @@ class StepModel(LegRules, Model):
         )
         self.states[decoded_step.transaction_id] = new_state
         for leg in legs:
+            if leg.event.kind == Kind.ADJUST:
+                self.history[leg.event.followed].is_being_adjusted = False
             if new_state.state is State.RELEASED:
                 returned_amount = self._with_prepared_amounts([leg], transaction_state)[0].returned
                 self._write_row(decoded_step.step, leg, Outcome.CHAIN_FAILED, leg.amount, returned_amount)
@@ -570,7 +580,7 @@ class StepModel(LegRules, Model):
         """
         legs = self._with_prepared_amounts(decoded_step.legs, transaction_state)
         for leg, decided_leg in zip(legs, decoded_step.legs, strict=True):
-            if is_payment(leg.event):
+            if _is_counted(leg):
                 payment, moved_amount = (
                     self.history[leg.event.id],
                     0 if decoded_step.step is Step.RELEASE else decided_leg.amount,
@@ -580,7 +590,7 @@ class StepModel(LegRules, Model):
             uses_peak_need = self.prepare_versions[decoded_step.transaction_id] >= RULES_3
             for account_id, amounts in self.compute_required_funds(legs, uses_peak_need).items():
                 self.add_returned_amount([account_id], sum(amounts))
-        elif transaction_state.transaction.leg_count == 1 and legs[0].event.kind not in (Kind.COMMIT, Kind.RELEASE):
+        elif transaction_state.transaction.leg_count == 1 and legs[0].event.kind not in (*_ENDING_KINDS, Kind.ADJUST):
             decided_amount = decoded_step.legs[0].amount
             self.add_returned_amount(
                 self.find_leg_accounts(legs[0].event, legs[0].side), transaction_state.amounts[0] - decided_amount
@@ -599,7 +609,9 @@ class StepModel(LegRules, Model):
     def _execute_committed_leg(self, leg: StepLeg, since_ns: int) -> None:
         stored_record = self.history[leg.event.id]
         start = self.build_reservation_start(leg, self._next_row_position, self.time + len(self._rows), since_ns)
-        if stored_record.placement is not None:
+        if leg.event.kind == Kind.ADJUST:
+            self.apply_adjustment(leg.event, leg.amount, since_ns)
+        elif stored_record.placement is not None:
             self.execute_leg(leg, stored_record, stored_record.placement, start)
 
     def _is_valid_decision(self, decoded_step: DecodedStep, leg: StepLeg, transaction_state: TransactionState) -> bool:
@@ -638,10 +650,11 @@ class StepModel(LegRules, Model):
             return (
                 is_covered and is_requested_amount and is_expected_return and (kind == Kind.COMMIT or leg.amount == 0)
             )
-        if kind == Kind.RESERVE and decoded_step.step is not Step.HOLD:
-            return False
+        if kind == Kind.ADJUST:
+            return self.history[leg.event.followed].is_open and leg.amount == self.amount_to_move(leg.event)
         needs_full_amount = kind == Kind.RESERVE or transaction_state.transaction.leg_count > 1
-        return leg.amount == leg.event.amount if needs_full_amount else leg.amount <= transaction_state.amounts[0]
+        is_covered = leg.amount == leg.event.amount if needs_full_amount else leg.amount <= transaction_state.amounts[0]
+        return is_covered and (kind != Kind.RESERVE or decoded_step.step is Step.HOLD)
 
     def _find_remaining_amount(self, reservation_id: bytes, transaction_state: TransactionState) -> int:
         """Return a reservation's remaining amount, or -1 if it is not open.
@@ -677,6 +690,7 @@ class StepModel(LegRules, Model):
         if (
             transaction_state is None
             or stored_record.ended is not None
+            or stored_record.is_being_adjusted
             or transaction_state.transaction.digest != decoded_step.digest
         ):
             return stored_record.position
@@ -734,6 +748,11 @@ class StepModel(LegRules, Model):
                 if (side, coordinator) != (LegGroups(self.group, self.group), self.group):
                     return coordinator
         return None
+
+
+def _is_counted(prepared_leg: StepLeg) -> bool:
+    """Return whether velocity limits count a prepared leg, which is a payment or raises a reservation."""
+    return is_payment(prepared_leg.event) or (prepared_leg.event.kind == Kind.ADJUST and prepared_leg.amount > 0)
 
 
 def find_precedence_rank(reason: int) -> int:

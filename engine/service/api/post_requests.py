@@ -8,10 +8,10 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.batch_io import NO_POSITION
-from engine.core.records import Words
+from engine.core.records import Words, find_adjustments
 from engine.core.variable_legs import find_variable_legs, has_variable_leg
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
-from engine.replication.interface import LIMITS_FORMAT_LEVEL, VARIABLE_LEGS_FORMAT_LEVEL
+from engine.replication.interface import ADJUSTMENTS_FORMAT_LEVEL, LIMITS_FORMAT_LEVEL, VARIABLE_LEGS_FORMAT_LEVEL
 from engine.rpc.batch import Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
 from engine.rpc.faults import CallFailed, Fault, with_item_index
@@ -139,6 +139,7 @@ def reports_amounts(sender: RequestMetadata, replica: Replica) -> bool:
 _GATED_FEATURES = (
     ("LIMIT_EXEMPT", LIMITS_FORMAT_LEVEL, has_exempt_row, find_exempt_rows),
     ("balancing legs and reservations", VARIABLE_LEGS_FORMAT_LEVEL, has_variable_leg, find_variable_legs),
+    ("ADJUST", ADJUSTMENTS_FORMAT_LEVEL, lambda rows: find_adjustments(rows).any(), find_adjustments),
 )
 """The transfers that get a fault until every replica supports them: a name, a format level, a test and a row mask."""
 

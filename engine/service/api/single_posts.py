@@ -13,7 +13,7 @@ import numpy as np
 
 from engine import short_path
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.records import RECORD_BYTES, Flag, as_words
+from engine.core.records import RECORD_BYTES, Flag, Kind, as_words
 from engine.core.validation import SingleTransferValidator
 from engine.core.velocity_limits import has_exempt_row
 from engine.rpc.batch import SINGLE_RECORD_PREFIX, Batch
@@ -48,6 +48,7 @@ _ROW_END: Final = _ROW_START + RECORD_BYTES
 _FIRST_ATTEMPT: Final = b"\x18\x01"
 """The rest of a request that has no texts and is not a retry."""
 _FLAGS_OFFSET: Final = _ROW_START + 123
+_ADJUST: Final = int(Kind.ADJUST)
 _DECLINED_FLAGS: Final = int(Flag.LIMIT_EXEMPT | Flag.LINKED)
 
 
@@ -63,12 +64,13 @@ class SinglePostHandler:
     def accept(self, data: bytes, context: Context) -> "SinglePost | None":
         """Accept a serialized `PostTransfersRequest` that starts with one packed transfer. Implements `ShortHandler`.
 
-        A LIMIT_EXEMPT transfer is declined, because it needs a check of the other replicas' releases.
+        LIMIT_EXEMPT and ADJUST are declined, because they need a check of the other replicas' releases.
         """
         if (
             len(data) >= _ROW_END
             and data[:_ROW_START] == SINGLE_RECORD_PREFIX
             and not data[_FLAGS_OFFSET] & _DECLINED_FLAGS
+            and data[_FLAGS_OFFSET - 1] != _ADJUST
             and self.replica.can_post_single()
             and short_path.is_taken()
         ):

@@ -24,6 +24,7 @@ from engine.service.replica import Replica
 from engine.service.writing.step_queue import (
     SingleStep,
     SingleStepSubmission,
+    has_adjustment,
     parse_single_step,
     validates_exempt_transfer,
 )
@@ -45,7 +46,7 @@ class SingleStepHandler:
     def accept(self, data: bytes, context: Context) -> "SingleStepCall | None":
         """Accept a serialized `StepRequest` with the first attempt of one valid step. Implements `ShortHandler`.
 
-        A LIMIT_EXEMPT transfer is declined, because it needs a check of the other replicas' releases.
+        LIMIT_EXEMPT and ADJUST are declined, because they need a check of the other replicas' releases.
         """
         if len(data) > REQUEST_BYTES_MAX or not self._replica.can_step_single() or not short_path.is_taken():
             return None
@@ -54,7 +55,7 @@ class SingleStepHandler:
         except DecodeError:
             return None
         step = parse_single_step(request.rows, request.steps, request.group, self._validator)
-        if step is None or request.attempt > 1 or validates_exempt_transfer(step):
+        if step is None or request.attempt > 1 or validates_exempt_transfer(step) or has_adjustment(step):
             return None
         return SingleStepCall(self._replica, request, step, context)
 

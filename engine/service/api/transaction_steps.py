@@ -60,6 +60,7 @@ from engine.core.records import (
     extract_kinds,
 )
 from engine.core.validation import fault_text, faults_of
+from engine.replication.interface import ADJUSTMENTS_FORMAT_LEVEL
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.service.account_metadata import outdated_replicas
 from engine.service.api.underfunded_steps import (
@@ -72,7 +73,7 @@ from engine.service.recovery.outbox import BlockingTransaction
 from engine.service.replica import Replica
 from engine.service.upgrade import resolved_plans_upgrade_fault, upgrade_fault
 from engine.service.writing.in_doubt import accounts_in_doubt
-from engine.service.writing.step_queue import SingleStep, slice_steps, validates_exempt_transfer
+from engine.service.writing.step_queue import SingleStep, has_adjustment, slice_steps, validates_exempt_transfer
 from engine.service.writing.submission import Caller, count_duplicate_prepares
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences, OpenTransaction
 from engine.storage.state_machine import StateMachine
@@ -105,6 +106,8 @@ async def handle_steps(
     if not replica.is_leader:
         raise CallFailed(replica.not_leader_fault())
     if validates_exempt_transfer(record) and (version_fault := upgrade_fault(replica, "LIMIT_EXEMPT")):
+        raise CallFailed(version_fault)
+    if has_adjustment(record) and (version_fault := upgrade_fault(replica, "ADJUST", ADJUSTMENTS_FORMAT_LEVEL)):
         raise CallFailed(version_fault)
     if isinstance(record, SingleStep):
         return await _log_unless_in_doubt(replica, record, caller, deadline_s)

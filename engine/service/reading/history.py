@@ -23,7 +23,7 @@ from engine.rpc.read_checks import require_transfer_id
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.search import still_indexing_error
 from engine.service.reading.statements import StatementReader
-from engine.service.reading.transfers import get_transfers, read_transfers
+from engine.service.reading.transfers import get_transfers, join_words, read_transfers
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences
 from engine.storage.events import read_row_caller
@@ -282,7 +282,7 @@ def _build_event(views: Views, block: Block, row: int, group: int, final_ns: int
         kind=cast("EventKind", event.kind),
         step=_STEPS[Step.EXPIRE if event.kind == Kind.EXPIRE else step],
         outcome=cast("OutcomeMessage", 0 if event.outcome == Outcome.SECURED else event.outcome),
-        amount=uint128(event.amount),
+        amount=uint128(join_words(block.requested_amounts()[row]) if event.kind == Kind.ADJUST else event.amount),
         timestamp=event.timestamp,
         group=group,
         position=block.header.first_position + row,

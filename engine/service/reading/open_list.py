@@ -251,7 +251,7 @@ def _build_reservation_message(row: Words, reserve_event: Event, group: int, now
         debit_account=identities[16:32],
         credit_account=identities[32:48],
         ledger=int(row[14]) & 0xFFFFFFFF,
-        amount=uint128(int(row[8]) | int(row[9]) << 64),
+        amount=uint128(int(row[8]) | int(row[9] & ~TOP_BIT) << 64),  # The top bit marks a prepared adjustment.
         remaining=uint128(int(row[6]) | int(row[7]) << 64),
         timestamp=int(row[_TIMESTAMP]),
         deadline=int(row[10] & ~TOP_BIT),  # The top bit is the reservation's lock.

@@ -52,7 +52,7 @@ _EFFECT_MAX, _POSTED, _CHAIN_FAILED = (
     np.uint64(Outcome.CHAIN_FAILED),
 )
 _POST, _RESERVE, _COMMIT = np.uint64(Kind.POST), np.uint64(Kind.RESERVE), np.uint64(Kind.COMMIT)
-_REVERSE, _LINKED = np.uint64(Kind.REVERSE), np.uint64(Flag.LINKED)
+_ADJUST, _LINKED = np.uint64(Kind.ADJUST), np.uint64(Flag.LINKED)
 _STATE_NONE, _STATE_HELD = np.uint8(State.NONE), np.uint8(State.HELD)
 _STATE_COMMITTED, _STATE_RELEASED = np.uint8(State.COMMITTED), np.uint8(State.RELEASED)
 _STATE_REFUSED, _STATE_TOMBSTONE = np.uint8(State.REFUSED), np.uint8(State.TOMBSTONE)
@@ -195,7 +195,7 @@ def _write_requested_transfer(
     end = _write_id(buffer, end, 3, row[CREDIT], row[CREDIT + 1])
     end = _write_amount(buffer, end, 4, low, high)
     end = _write_varint_field(buffer, end, 5, row[LEDGER] & _LOWER)
-    end = _write_varint_field(buffer, end, 6, kind if kind <= _REVERSE else _ZERO)
+    end = _write_varint_field(buffer, end, 6, kind if kind <= _ADJUST else _ZERO)
     end = _write_flags(buffer, end, 7, (last_word >> FLAGS_SHIFT) & _BYTE)
     end = _write_optional_id(buffer, end, 8, row[FOLLOWED], row[FOLLOWED + 1])
     end = _write_optional_id(buffer, end, 9, row[REFERENCE], row[REFERENCE + 1])
@@ -262,7 +262,7 @@ def _write_transfers(
         is_alone = chain_last[index] and leg == _ZERO and (last_word >> FLAGS_SHIFT) & _LINKED == _ZERO
         # Only the coordinator of a POST or COMMIT knows how much of it was reversed.
         is_known = is_coordinator or kind not in (_POST, _COMMIT) or (outcome != _ZERO and not took_effect)
-        moved_amount = rows[index, AMOUNT : AMOUNT + 2]
+        moved_amount = requested[index] if kind == _ADJUST else rows[index, AMOUNT : AMOUNT + 2]
         end = _write_requested_transfer(buffer, end + 3, rows[index], requested[index, 0], requested[index, 1])
         end = _write_amount(
             buffer, end, 2, moved_amount[0] if took_effect else _ZERO, moved_amount[1] if took_effect else _ZERO

@@ -35,7 +35,7 @@ from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.inherited_references import find_chains_with_own_originals, read_inherited_references
 from engine.service.reading.snapshot_reads import accounts_at, advance_log_time, transfers_at
 from engine.service.reading.statements import StatementReader
-from engine.service.reading.transfers import RELEASE, PreloadedTransfers, read_transfers
+from engine.service.reading.transfers import PreloadedTransfers, read_transfers
 from engine.service.replica import Replica
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.state_machine import StateMachine
@@ -249,7 +249,7 @@ async def _load_matching_transfers(
         if criteria.only_open_reservations and transfer.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
             continue
         if (
-            transfer.transfer.kind == RELEASE
+            int(transfer.transfer.kind) in (Kind.RELEASE, Kind.ADJUST)
             and not criteria.amount_min <= unsigned(transfer.moved) <= criteria.amount_max
         ):
             continue

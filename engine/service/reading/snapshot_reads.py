@@ -18,7 +18,7 @@ import numpy as np
 from engine.core.cross_group.states import Step
 from engine.core.outcomes import took_effect
 from engine.core.record_objects import Event, unpack
-from engine.core.records import CREDIT, DEBIT, TIMESTAMP, Flag, Kind
+from engine.core.records import CREDIT, DEBIT, TIMESTAMP, Flag, Kind, to_signed
 from engine.core.split.pools import AccountCounters
 from engine.formatting import NS_PER_S
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable
@@ -31,11 +31,11 @@ from engine.service.reading.accounts import (
     subtract_from_limit,
 )
 from engine.service.reading.atomic_reads import CURRENT_STATE
-from engine.service.reading.transfers import join_words, with_decisions_applied
+from engine.service.reading.transfers import join_words, read_deadline_ns, read_reserved_total, with_decisions_applied
 from engine.service.replica import Replica
 from engine.service.writing.clock import REMOTE_TIME_AHEAD_NS_MAX
 from engine.storage.state_machine import StateMachine
-from engine.storage.sums.day_reservations import COMMITTED_TOTALS_VERSION
+from engine.storage.sums.day_reservations import COMMITTED_TOTALS_VERSION, compute_uncommitted_amounts
 from postingengine.amounts import int128, uint128, unsigned
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.statement_pb2 import PostedBalance
@@ -142,8 +142,7 @@ async def accounts_at(
 async def transfers_at(
     replica: Replica, transfers: Sequence[tuple[StoredTransfer, int]], moment_ns: int, deadline_s: float
 ) -> None:
-    """Roll transfer messages back to `moment_ns`, in place, by undoing the commits, releases and reversals booked after
-    it.
+    """Roll transfer messages back to `moment_ns`, in place, by undoing the dependent transfers booked after it.
 
     `transfers` pairs each transfer with the time at which it was read. A reservation that has expired since then stays
     expired, because an idle group's snapshot time may be older than the call. Raises `CallFailed`.
@@ -156,6 +155,7 @@ async def transfers_at(
             unsigned(stored_transfer.reversed)
             or unsigned(stored_transfer.committed)
             or stored_transfer.HasField("given_back")
+            or stored_transfer.HasField("adjusted_amount")
         )
     }
     accounts = {
@@ -164,18 +164,24 @@ async def transfers_at(
         for account in (stored_transfer.transfer.debit_account, stored_transfer.transfer.credit_account)
     }
     later_changes = await find_changes_after(replica, accounts, moment_ns, deadline_s) if accounts else {}
-    for event, stored_ns in {
-        (change.event, change.stored_ns) for changes in later_changes.values() for change in changes
-    }:
+    later_events = {(change.event, change.stored_ns) for changes in later_changes.values() for change in changes}
+    for event, stored_ns in sorted(later_events, key=lambda pair: -pair[1]):  # Undo the newest first.
         stored_transfer, read_ns = originals.get(event.followed, (None, 0))
         if stored_transfer is None or stored_ns > read_ns:
             continue
         if event.kind == Kind.REVERSE and stored_transfer.HasField("reversed"):
             stored_transfer.reversed.CopyFrom(uint128(unsigned(stored_transfer.reversed) - event.amount))
+        elif event.kind == Kind.ADJUST:
+            total = read_reserved_total(stored_transfer) - to_signed(event.amount)
+            stored_transfer.adjusted_amount.CopyFrom(uint128(total))
+            if stored_transfer.reservation_state == ReservationState.RESERVATION_STATE_OPEN:
+                stored_transfer.remaining.CopyFrom(uint128(total - unsigned(stored_transfer.committed)))
+            elif stored_transfer.HasField("given_back"):
+                stored_transfer.given_back.CopyFrom(uint128(total - unsigned(stored_transfer.committed)))
         elif event.kind in (Kind.COMMIT, Kind.RELEASE):
             committed_amount = unsigned(stored_transfer.committed) - event.amount * (event.kind == Kind.COMMIT)
             stored_transfer.committed.CopyFrom(uint128(committed_amount))
-            stored_transfer.remaining.CopyFrom(uint128(unsigned(stored_transfer.moved) - committed_amount))
+            stored_transfer.remaining.CopyFrom(uint128(read_reserved_total(stored_transfer) - committed_amount))
             stored_transfer.reservation_state, stored_transfer.expired_everywhere = (
                 ReservationState.RESERVATION_STATE_OPEN,
                 False,
@@ -279,6 +285,8 @@ def _scan_changes(
 def _reservation_deadline_ns(machine: StateMachine, expiry: Event) -> int:
     """Return a reservation's deadline, measured from the time at which its coordinator decided it."""
     loader = machine.loader
+    if timeout_position := int(loader.ids.read_adjustments(ids_to_words([expiry.id])).timeout_positions[0]):
+        return read_deadline_ns(loader, timeout_position)
     position = loader.find_positions(ids_to_words([expiry.id])).astype(np.uint64)
     rows = loader.stored_rows_at(position).rows
     steps = loader.transaction_states.read_step_details(rows, position)
@@ -297,9 +305,11 @@ def _counted_since_ns(machine: StateMachine, event: Event) -> int:
     """
     if event.flags & Flag.LIMIT_EXEMPT:
         return 0
-    if event.kind in (Kind.POST, Kind.RESERVE) and event.step in (Step.NONE, Step.DECIDE):
+    is_raise = event.kind == Kind.ADJUST and to_signed(event.amount) > 0
+    is_counted_itself = is_raise or event.kind in (Kind.POST, Kind.RESERVE)
+    if is_counted_itself and event.step in (Step.NONE, Step.DECIDE):
         return event.timestamp
-    transfer_id = event.id if event.kind in (Kind.POST, Kind.RESERVE) else event.followed
+    transfer_id = event.id if is_counted_itself else event.followed
     while (position := machine.loader.find_positions(ids_to_words([transfer_id])))[0] >= 0:
         (event,) = unpack(machine.loader.stored_rows_at(position.astype(np.uint64)).rows.tobytes())
         if event.kind != Kind.COMMIT:
@@ -332,9 +342,9 @@ def _compute_effects(
             sides = loader.transaction_states.read_step_details(reservation, position).sides[0].tolist()
         elif loader.versions_at(position)[0] < COMMITTED_TOTALS_VERSION:
             return sides, (None, None)
-        returned = join_words(reservation[0, 6:8]) - join_words(loader.ids.read_committed_amounts(reservation_id)[0])
+        returned = join_words(compute_uncommitted_amounts(loader, reservation_id, reservation[:, 6:8])[0])
     posted_amount = amount if kind in (Kind.POST, Kind.COMMIT) else 0
-    reserved_change = {Kind.POST: 0, Kind.RESERVE: amount, Kind.EXPIRE: -amount}.get(
+    reserved_change = {Kind.POST: 0, Kind.RESERVE: amount, Kind.ADJUST: to_signed(amount), Kind.EXPIRE: -amount}.get(
         Kind(kind), -posted_amount - returned
     )
     return sides, (

@@ -11,6 +11,7 @@ from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import State, Step
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import took_effect
+from engine.core.record_objects import unpack
 from engine.core.records import (
     CALLER_TRANSFER_KINDS,
     FOLLOWED,
@@ -22,7 +23,9 @@ from engine.core.records import (
     Kind,
     Words,
     extract_kinds,
+    to_signed,
 )
+from engine.formatting import NS_PER_S
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
 from engine.rpc.message_codec import ids_to_words
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
@@ -31,7 +34,6 @@ from engine.service.reading.packed_transfers import TransferColumns, stored_tran
 from engine.service.replica import Replica
 from engine.storage.batch_loader import BatchLoader
 from engine.storage.cross_group.open_transactions import OpenReferences
-from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows
 from engine.storage.journal.step_rows import LEG_MASK, StepRows
@@ -55,6 +57,10 @@ class ReservationAmounts(NamedTuple):
     remaining: int
     committed: int | None
     """The amount committed so far, or None if the engine version that stored the reservation did not record it."""
+    adjusted_total: int | None = None
+    """The committed plus the reserved amount after the latest adjustment, or None if there was no adjustment."""
+    adjusted_deadline_ns: int = 0
+    """The deadline that the latest adjustment with a timeout has set, or 0 if there was none."""
 
 
 def read_reservation_amounts(
@@ -63,7 +69,7 @@ def read_reservation_amounts(
     states: npt.NDArray[np.uint8],
     reservation_ends: npt.NDArray[np.uint8],
     book: LedgerState,
-    ids: IdempotencyIndex,
+    loader: BatchLoader,
     journal: Journal,
 ) -> dict[int, ReservationAmounts]:
     """Return the remaining and committed amounts of each successful reservation among these journal rows, by row index.
@@ -80,21 +86,34 @@ def read_reservation_amounts(
     if not reservation_rows:
         return {}
     reservation_ids = np.ascontiguousarray(rows[reservation_rows, 0:2])
-    table_rows, committed_amounts = book.find_reservations(reservation_ids), ids.read_committed_amounts(reservation_ids)
+    table_rows = book.find_reservations(reservation_ids)
+    committed_amounts = loader.ids.read_committed_amounts(reservation_ids)
+    adjustments = loader.ids.read_adjustments(reservation_ids)
+    changes = {
+        reservation_rows[index]: to_signed(join_words(adjustments.changes[index]))
+        for index in np.flatnonzero(adjustments.is_adjusted).tolist()
+    }
     versions = journal.versions_at(positions[reservation_rows])
     amounts = {}
     for index, table_row, committed_words, version in zip(
         reservation_rows, table_rows.tolist(), committed_amounts.tolist(), versions.tolist(), strict=True
     ):
         remaining_amount = join_words(book.tables.reservations[table_row, REMAINING_WORDS]) if table_row >= 0 else 0
+        total = join_words(rows[index, 6:8]) + changes.get(index, 0)
+        committed_amount = join_words(committed_words) if version >= COMMITTED_TOTALS_VERSION else None
         if reservation_ends[index] == ReservationEnd.OPEN:
-            amounts[index] = ReservationAmounts(remaining_amount, join_words(rows[index, 6:8]) - remaining_amount)
-        else:
-            amounts[index] = ReservationAmounts(
-                remaining_amount,
-                committed_words[0] | committed_words[1] << 64 if version >= COMMITTED_TOTALS_VERSION else None,
-            )
+            committed_amount = total - remaining_amount
+        amounts[index] = ReservationAmounts(remaining_amount, committed_amount, total if index in changes else None)
+    for index in np.flatnonzero(adjustments.timeout_positions).tolist():
+        deadline_ns = read_deadline_ns(loader, int(adjustments.timeout_positions[index]))
+        amounts[reservation_rows[index]] = amounts[reservation_rows[index]]._replace(adjusted_deadline_ns=deadline_ns)
     return amounts
+
+
+def read_deadline_ns(loader: BatchLoader, position: int) -> int:
+    """Return the deadline that the adjustment at a journal position has set, counted from its booking time."""
+    (adjustment,) = unpack(loader.rows_with_booking_times(np.array([position], np.uint64)).tobytes())
+    return adjustment.timestamp + adjustment.timeout_s * NS_PER_S
 
 
 def join_words(words: Words | Sequence[int]) -> int:
@@ -310,7 +329,7 @@ def _copy_transfers(replica: Replica, ids: Words, preloaded_transfers: Preloaded
     row_indexes = np.full(len(ids), -1, np.int64)
     row_indexes[id_positions >= 0] = index
     reservations = read_reservation_amounts(
-        rows, positions, states, later_state.ended, machine.book, loader.ids, machine.store.journal
+        rows, positions, states, later_state.ended, machine.book, loader, machine.store.journal
     )
     remote_open_rows = [
         row
@@ -399,10 +418,18 @@ def _encode_snapshot(snapshot: _TransferSnapshot, group: int) -> list[StoredTran
 def _add_reservation_amounts(stored: StoredTransfer, amounts: ReservationAmounts, *, is_open: bool) -> None:
     """Add a successful reservation's remaining, committed and returned amounts to its message."""
     stored.remaining.CopyFrom(uint128(amounts.remaining))
+    if amounts.adjusted_total is not None:
+        stored.adjusted_amount.CopyFrom(uint128(amounts.adjusted_total))
+        stored.adjusted_deadline = amounts.adjusted_deadline_ns
     if amounts.committed is not None:
         stored.committed.CopyFrom(uint128(amounts.committed))
         if not is_open:
-            stored.given_back.CopyFrom(uint128(unsigned(stored.moved) - amounts.committed))
+            stored.given_back.CopyFrom(uint128(read_reserved_total(stored) - amounts.committed))
+
+
+def read_reserved_total(reservation: StoredTransfer) -> int:
+    """Return the amount of a successful reservation after all of its adjustments."""
+    return unsigned(reservation.adjusted_amount if reservation.HasField("adjusted_amount") else reservation.moved)
 
 
 _IS_TRANSFER: Final = np.isin(np.arange(256), list(CALLER_TRANSFER_KINDS))

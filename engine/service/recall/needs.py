@@ -23,6 +23,7 @@ from engine.core.records import (
     Words,
     extract_flags,
     extract_kinds,
+    find_adjustments,
 )
 
 Mask = npt.NDArray[np.bool_]
@@ -41,7 +42,7 @@ class Need(NamedTuple):
     balancing_amount: float = 0.0
     """The most that balancing transfers take from that side."""
     has_unknown_amount: bool = False
-    """Whether a request spends an amount that only the kernel knows, as a full reversal or a lower overdraft does."""
+    """Whether a request spends an amount that only the kernel knows, such as a full reversal or an adjustment."""
     needs_all_groups: bool = False
     """Whether money alone is not enough, for example because a request closes the account."""
 
@@ -106,7 +107,7 @@ class BucketUse:
             is_bucket &= is_local
         self.is_bucket: Mask = is_bucket
         is_limited = account_flags & np.where(kinds == Kind.REVERSE, _LIMIT_FLAGS[::-1], _LIMIT_FLAGS) != 0
-        draws_on_limit = is_bucket & is_limited & np.isin(kinds, (Kind.POST, Kind.RESERVE, Kind.REVERSE))
+        draws_on_limit = is_bucket & is_limited & np.isin(kinds, (Kind.POST, Kind.RESERVE, Kind.REVERSE, Kind.ADJUST))
         self.is_forced: Mask = draws_on_limit & (flags & np.uint64(Flag.FORCE) != 0)
         self.is_balancing: Mask = is_bucket & (kinds == Kind.POST) & (flags & _BALANCING_FLAGS != 0)
         self.is_spending: Mask = draws_on_limit & (~self.is_forced | self.is_balancing)
@@ -139,6 +140,7 @@ class BucketUse:
         ids, first_indexes = np.unique(self._ids[is_drawn], axis=0, return_index=True)
         low, high = self._rows[:, AMOUNT], self._rows[:, AMOUNT + 1]
         amounts, is_all = low + high * 2.0**64, (low & high == _ALL_64_BITS)[:, None] & ~self.is_balancing
+        is_all |= find_adjustments(self._rows)[:, None]  # Only the kernel knows the increase.
         needs = {}
         for account in map(np.ndarray.tobytes, ids[np.argsort(first_indexes)[:accounts_max]]):
             is_own = self.select([account])

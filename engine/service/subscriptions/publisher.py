@@ -25,9 +25,10 @@ from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
 from engine.storage.events import EVENT_KINDS, EventReader, JournalEventCursor, JournalEventFilter, JournalEvents
-from postingengine.amounts import uint128
+from postingengine.amounts import int128, uint128
 from postingengine.v1.account_pb2 import Limits
 from postingengine.v1.event_pb2 import (
+    AdjustedAmount,
     EventLimits,
     EventTexts,
     GroupPosition,
@@ -321,6 +322,7 @@ class EventPublisher:
                 RequestedAmount(event=event_index, amount=Uint128(low=low, high=high))
                 for event_index, low, high in events.requested
             ],
+            adjusted=[AdjustedAmount(event=index, change=int128(change)) for index, change in events.adjusted],
             next=[self._to_group_position(events.cursor)],
             as_of=as_of_ns,
             texts=[_build_event_texts(event_index, texts) for event_index, texts in sorted(events.texts.items())],

@@ -14,9 +14,9 @@ from typing import Final
 import numpy as np
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
-from engine.core.log_record import RULES_12, RecordKind, encode_log_record
+from engine.core.log_record import RULES_12, RULES_15, RecordKind, encode_log_record
 from engine.core.log_record import Caller as RecordCaller
-from engine.core.records import Words
+from engine.core.records import Words, as_words, find_adjustments
 from engine.rpc.faults import CallFailed, Fault, deadline_passed, overloaded
 from engine.service.writing.submission import Caller, DuplicateTally, MissingRows, Proposal, Results, Submission
 
@@ -90,12 +90,13 @@ class MarkedQueue:
             row_count += submission.count
         if not submissions:
             return None
+        pieces = [submission.rows_bytes(0, submission.count) for submission in submissions]
         record = encode_log_record(
             RecordKind.EVENTS,
-            [submission.rows_bytes(0, submission.count) for submission in submissions],
+            pieces,
             timestamp_ns=self._clock_ns(),
             callers=callers,
-            version=RULES_12,
+            version=RULES_15 if any(find_adjustments(as_words(rows)).any() for rows in pieces) else RULES_12,
             duplicates=self._duplicates.take(),
             marks=submissions[0].marks,
         )

@@ -48,11 +48,12 @@ from engine.core.log_record import (
     RULES_10,
     RULES_12,
     RULES_13,
+    RULES_15,
     RecordKind,
     encode_log_record,
 )
 from engine.core.log_record import Caller as RecordCaller
-from engine.core.records import LAST_WORD, RECORD_BYTES, Flag, as_words, extract_flags
+from engine.core.records import LAST_WORD, RECORD_BYTES, Flag, Kind, as_words, extract_flags, find_adjustments
 from engine.core.validation import SingleTransferValidator
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
 from engine.failpoints import Failpoint
@@ -545,6 +546,8 @@ class StepQueue:
             version = RULES_9
         if single_step.row[_FLAGS_BYTE] & _BALANCING and self._needs_mark_rules():
             version = RULES_12
+        if has_adjustment(single_step):
+            version = RULES_15
         return encode_log_record(
             RecordKind.STEPS,
             single_step.row,
@@ -583,6 +586,8 @@ class StepQueue:
             version = RULES_12
         if is_resolved and self.bucket_rules is not None and self.bucket_rules.allow_marks():
             version = RULES_13  # Versions 12 and 13 have the same format level.
+        if has_adjustment(joined_record):
+            version = RULES_15
         return encode_log_record(
             RecordKind.STEPS,
             rows,
@@ -628,6 +633,13 @@ def validates_exempt_transfer(steps: StepRecord | SingleStep) -> bool:
         return False
     is_validating_step = np.isin(steps.steps["step"], (Step.RESERVE, Step.DECIDE, Step.ABORT))
     return bool((np.repeat(is_validating_step, steps.steps["rows"]) & find_exempt_rows(steps.rows)).any())
+
+
+def has_adjustment(steps: StepRecord | SingleStep) -> bool:
+    """Return whether any two-phase commit step carries an adjustment, which earlier releases do not know."""
+    if isinstance(steps, SingleStep):
+        return steps.row[_FLAGS_BYTE - 1] == Kind.ADJUST
+    return bool(find_adjustments(steps.rows).any())
 
 
 _FLAGS_BYTE: Final = 123

@@ -24,13 +24,14 @@ from engine.core.log_record import (
     RULES_7,
     RULES_9,
     RULES_11,
+    RULES_15,
     VELOCITY_LIMITS_VERSION,
     RecordKind,
     encode_log_record,
     encode_single_transfer,
 )
 from engine.core.log_record import Caller as RecordCaller
-from engine.core.records import RECORD_BYTES, Words, as_words
+from engine.core.records import RECORD_BYTES, Words, as_words, find_adjustments
 from engine.core.velocity_limits import has_exempt_row
 from engine.rpc.faults import CallFailed, Fault, deadline_passed, outcome_unknown, overloaded
 from engine.service.writing.submission import (
@@ -442,6 +443,8 @@ class TransferQueue:
             version = RULES_9
         if any(caller.is_tentative for caller in ordered_callers):
             version = RULES_11
+        if find_adjustments(as_words(rows)).any():
+            version = RULES_15
         return encode_log_record(
             RecordKind.EVENTS,
             rows,

@@ -1,6 +1,6 @@
 """Defines the three families of id index entries. An entry is a sequence of u64 words, sorted by its first word.
 
-An original transfer is a transfer that a dependent transfer (COMMIT, RELEASE or REVERSE) refers to.
+An original transfer is a transfer that a dependent transfer (COMMIT, RELEASE, REVERSE or ADJUST) refers to.
 
 ==========  =======  ==============================================================================================
 family      words    meaning
@@ -16,6 +16,10 @@ family      words    meaning
             1,2      the reservation's id
             3,4      total amount that the reservation's COMMITs posted
             5        position of the latest COMMIT << 8
+`FOLLOWED`  0        fingerprint of a reservation's id plus twice `COMMITTED_KEY_OFFSET`, modulo 2^64
+            1,2      the reservation's id
+            3,4      sum of the signed changes that the reservation's ADJUSTs made, modulo 2^128
+            5        position of the latest ADJUST with a timeout << 8, or 0; plus 1, which marks the entry as present
 `CLAIMS`    0        fingerprint of the claimed id, computed with another seed
             1-7      the claim (`engine.core.id_claims`), which starts with the id
 ==========  =======  ==============================================================================================
@@ -42,6 +46,7 @@ import numpy.typing as npt
 from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import Step
 from engine.core.kernel.constants import (
+    KIND_ADJUST,
     KIND_CREATE_ACCOUNT,
     KIND_EXPIRE,
     KIND_RELEASE,
@@ -54,7 +59,7 @@ from engine.core.kernel.constants import (
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.placement import hash_id
 from engine.core.records import DEPENDENT_KINDS, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words
-from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, entry, helper
+from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, SHIFT_32, entry, helper
 
 
 class EntryFamily(IntEnum):
@@ -77,15 +82,15 @@ POSITION_SHIFT: Final = np.uint64(8)
 ENDED_MASK: Final = np.uint64(0xFF)
 
 _FIRST_DEPENDENT_KIND: Final = np.uint64(Kind.COMMIT)
-_LAST_DEPENDENT_KIND: Final = np.uint64(Kind.REVERSE)
+_LAST_DEPENDENT_KIND: Final = np.uint64(Kind.ADJUST)
 _COMMITTED: Final = np.uint64(ReservationEnd.COMMITTED)
 _RELEASED: Final = np.uint64(ReservationEnd.RELEASED)
 _EXPIRED: Final = np.uint64(ReservationEnd.EXPIRED)
 _FIRST_TRANSFER_KIND: Final = np.uint64(Kind.POST)
 _STEP_NONE: Final = np.uint64(Step.NONE)
 
-if frozenset(range(Kind.COMMIT, Kind.REVERSE + 1)) != DEPENDENT_KINDS or min(DEPENDENT_KINDS) != Kind.RESERVE + 1:
-    raise AssertionError("the dependent kinds must be COMMIT to REVERSE, directly after POST and RESERVE")
+if frozenset(range(Kind.COMMIT, Kind.ADJUST + 1)) != DEPENDENT_KINDS or min(DEPENDENT_KINDS) != Kind.RESERVE + 1:
+    raise AssertionError("the dependent kinds must be COMMIT to ADJUST, directly after POST and RESERVE")
 
 
 @helper
@@ -162,7 +167,7 @@ def build_id_entries(rows: Words, first_position: np.uint64, seed: np.uint64, en
 
 @entry("i8(u8[:, ::1], u8, u8, u8[:, ::1])")
 def build_dependent_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries: Words) -> int:
-    """Build the index entries that record commits, releases, reversals and expiries under the original transfer's id.
+    """Build the index entries that record dependent transfers and expiries under the original transfer's id.
 
     Each of those that took effect gets one `FOLLOWED` entry, and a COMMIT gets a second entry for its amount. For a
     journal block of `k` rows, they are written into `entries`, shape (>= 2k, 6). Returns their count.
@@ -186,6 +191,12 @@ def build_dependent_entries(rows: Words, first_position: np.uint64, seed: np.uin
         low, high = (rows[row, 0], rows[row, 1]) if is_expiry else (rows[row, 8], rows[row, 9])
         entry = entries[count]
         entry[0], entry[1], entry[2], entry[3], entry[4] = fingerprint(low, high, seed), low, high, ZERO, ZERO
+        if kind == KIND_ADJUST:
+            entry[0], entry[3], entry[4] = committed_key(committed_key(entry[0])), rows[row, 6], rows[row, 7]
+            has_timeout = rows[row, 14] >> SHIFT_32 != ZERO
+            entry[5] = ((first_position + np.uint64(row)) << POSITION_SHIFT if has_timeout else ZERO) | ONE
+            count += 1
+            continue
         end_state = _COMMITTED
         if is_expiry:
             end_state = _EXPIRED

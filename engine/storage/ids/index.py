@@ -22,6 +22,7 @@ from engine.storage.ids.claims import ClaimDecision, decide_claims
 from engine.storage.ids.entries import (
     ENDED_MASK,
     ENTRY_WORDS,
+    POSITION_SHIFT,
     EntryFamily,
     build_dependent_entries,
     build_id_entries,
@@ -71,6 +72,16 @@ class IndexMatches(NamedTuple):
     """For each of the `r` matching id index entries, the index of the search key that it matched. Shape (r,)."""
     entries: Words
     """The `r` id index entries that matched, each `width` 64-bit words long. Shape (r, width)."""
+
+
+class Adjustments(NamedTuple):
+    """The combined effect of all adjustments of each of `n` reservations."""
+
+    is_adjusted: npt.NDArray[np.bool_]
+    changes: Words
+    """The sum of the signed changes to the reserved amount, modulo 2^128. Shape (n, 2)."""
+    timeout_positions: npt.NDArray[np.uint64]
+    """The journal position of the latest adjustment that set a timeout, or 0 if there is none. Shape (n,)."""
 
 
 class BatchLookup(NamedTuple):
@@ -320,11 +331,7 @@ class IdempotencyIndex:
 
     def read_dependent_totals(self, ids: Words) -> DependentTotals:
         """Return the reversed amount, expired amount and end state of the transfers with `ids`, shape (n, 2)."""
-        keys = self._fingerprint_ids(ids)
-        matches = self._search_family(EntryFamily.FOLLOWED, keys)
-        self.require_undamaged(keys, EntryFamily.FOLLOWED)
-        totals = np.zeros((len(ids), ENTRY_WORDS[EntryFamily.FOLLOWED]), np.uint64)
-        _sum_dependent_entries(ids, matches.key_indexes, matches.entries, totals)
+        totals = self._sum_entries(ids, key_shifts=0)
         end_states = (totals[:, 5] & ENDED_MASK).astype(np.uint8)
         is_reservation, amounts = (end_states != ReservationEnd.OPEN)[:, None], totals[:, 3:5]
         zero = np.uint64(0)
@@ -337,13 +344,23 @@ class IdempotencyIndex:
 
         The total omits commits that were indexed by an early version of the engine.
         """
+        return self._sum_entries(ids, key_shifts=1)[:, 3:5]
+
+    def read_adjustments(self, ids: Words) -> Adjustments:
+        """Return the combined effect of the adjustments of each reservation in `ids`, shape (n, 2)."""
+        totals = self._sum_entries(ids, key_shifts=2)
+        return Adjustments(totals[:, 5] != 0, totals[:, 3:5], totals[:, 5] >> POSITION_SHIFT)
+
+    def _sum_entries(self, ids: Words, key_shifts: int) -> Words:
+        """Add up each id's `FOLLOWED` entries under its fingerprint plus `key_shifts` times `COMMITTED_KEY_OFFSET`."""
         keys = self._fingerprint_ids(ids)
-        _convert_to_committed_keys(keys)
+        for _ in range(key_shifts):
+            _convert_to_committed_keys(keys)
         matches = self._search_family(EntryFamily.FOLLOWED, keys)
         self.require_undamaged(keys, EntryFamily.FOLLOWED)
         totals = np.zeros((len(ids), ENTRY_WORDS[EntryFamily.FOLLOWED]), np.uint64)
         _sum_dependent_entries(ids, matches.key_indexes, matches.entries, totals)
-        return totals[:, 3:5]
+        return totals
 
     def require_undamaged(self, keys: npt.NDArray[np.uint64], family: EntryFamily = EntryFamily.IDS) -> None:
         """Verify the checksums of the id index pages on disk that a search for `keys`, shape (k,), reads.

@@ -164,13 +164,18 @@ def read_ended_reservations(loader: BatchLoader, events: JournalEvents, ending_i
     reservations, is_stored = np.zeros((len(ending_indexes), LAST_WORD + 1), np.uint64), stored_positions >= 0
     positions, index = np.unique(stored_positions[is_stored].astype(np.uint64), return_inverse=True)
     reservations[is_stored] = loader.stored_rows_at(positions).rows[index]
-    amounts = _subtract_amounts(
-        reservations[:, AMOUNT : AMOUNT + 2], loader.ids.read_committed_amounts(reservation_ids)
-    )
+    amounts = compute_uncommitted_amounts(loader, reservation_ids, reservations[:, AMOUNT : AMOUNT + 2])
     is_counted = np.zeros(len(ending_indexes), np.bool_)
     is_counted[is_stored] = (loader.versions_at(positions) >= COMMITTED_TOTALS_VERSION)[index]
     reservations[:, AMOUNT : AMOUNT + 2] = np.where(is_counted[:, None], amounts, np.uint64(0))
     return reservations
+
+
+def compute_uncommitted_amounts(loader: BatchLoader, reservation_ids: Words, first_amounts: Words) -> Words:
+    """Return each reservation's first amount, plus its adjustments, minus its commits. All shapes are (k, 2)."""
+    committed_amounts = loader.ids.read_committed_amounts(reservation_ids)
+    changes = loader.ids.read_adjustments(reservation_ids).changes
+    return _subtract_amounts(first_amounts, _subtract_amounts(committed_amounts, changes))
 
 
 def complete_ending_events(
@@ -201,6 +206,7 @@ def complete_ending_events(
             (int(new_indexes[index]), low, high) for index, low, high in events.requested if is_wanted[index]
         ),
         limit_commands=tuple((int(new_indexes[index]), command) for index, command in events.limit_commands),
+        adjusted=tuple((int(new_indexes[index]), change) for index, change in events.adjusted),
     )
 
 

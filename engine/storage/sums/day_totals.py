@@ -344,7 +344,7 @@ class _DayAccumulator:
         if not is_in_day.any():
             return _NO_POSITIONS
         kinds, steps = extract_kinds(rows[:, LAST_WORD]), read_row_steps(rows)
-        is_decided = _IS_DECIDED_STEP[steps] & ((kinds <= Kind.REVERSE) | (kinds == Kind.EXPIRE))
+        is_decided = _IS_DECIDED_STEP[steps] & ((kinds <= Kind.ADJUST) | (kinds == Kind.EXPIRE))
         abort_indexes = np.flatnonzero(steps == Step.ABORT)
         record = decode_block_steps(block) if len(abort_indexes) else None
         if record is not None:

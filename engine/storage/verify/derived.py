@@ -16,7 +16,7 @@ from engine.core.kernel.open_transactions import FIELD_HASH
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import RULES_10, RecordKind, read_format_version, read_record_kind
 from engine.core.outcomes import took_effect
-from engine.core.records import DEPENDENT_KINDS, Kind, Words, as_records
+from engine.core.records import COUNTER_MODULUS, DEPENDENT_KINDS, Kind, Words, as_records
 from engine.storage.checkpoint import Checkpoints
 from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.ids.index import IdempotencyIndex, find_non_first_legs, read_later_steps
@@ -32,12 +32,13 @@ from engine.storage.views.text_index import ViewsTailWithTexts
 from engine.storage.views.transfer_search import has_search_index
 from engine.storage.views.views import make_run
 
-_KINDS_WITH_ID: Final = np.array([*range(Kind.POST, Kind.REVERSE + 1), Kind.UPDATE_ACCOUNT])
+_KINDS_WITH_ID: Final = np.array([*range(Kind.POST, Kind.ADJUST + 1), Kind.UPDATE_ACCOUNT])
 _ENDED_BY_KIND: Final = {
     Kind.COMMIT: ReservationEnd.COMMITTED,
     Kind.RELEASE: ReservationEnd.RELEASED,
     Kind.EXPIRE: ReservationEnd.EXPIRED,
     Kind.REVERSE: ReservationEnd.OPEN,
+    Kind.ADJUST: ReservationEnd.OPEN,
 }
 _IDS_PER_LOOKUP: Final = 1 << 16
 _EMPTY_SECTION: Final = np.empty(0, np.uint64)
@@ -62,6 +63,8 @@ class IdIndexChecker:
         self._dependent_totals: dict[bytes, tuple[int, int]] = {}
         self._committed: dict[bytes, list[int]] = {}
         """The amounts of each reservation's COMMITs in journal order, keyed by the reservation's id."""
+        self._adjustments: dict[bytes, tuple[int, int]] = {}
+        """Each adjusted reservation's summed changes, and the position of its latest adjustment with a timeout."""
         self._optional_reversals: dict[bytes, list[int]] = {}
         """The amounts of the reversals that earlier releases did not index, in journal order, by the original's id."""
 
@@ -98,9 +101,9 @@ class IdIndexChecker:
         if is_optional.any() and read_format_version(block.preamble) >= RULES_10:
             is_optional[:] = False  # This participant may coordinate the originals.
         is_dependent = np.isin(records["kind"], [*DEPENDENT_KINDS, Kind.EXPIRE]) & (steps != Step.RESERVE)
-        for row, is_row_optional in zip(records[is_dependent], is_optional[is_dependent].tolist(), strict=True):
-            if took_effect(int(row["outcome"])):
-                self._add_dependent(row, is_optional=is_row_optional)
+        for index in np.flatnonzero(is_dependent).tolist():
+            if took_effect(int(records["outcome"][index])):
+                self._add_dependent(records[index], block.header.first_position + index, is_optional=is_optional[index])
 
     def finish(self) -> None:
         """Check the id index's committed, reversed and expired amounts per transfer against the journal.
@@ -127,6 +130,7 @@ class IdIndexChecker:
                 self._ids.read_dependent_totals(np.array(transfer_ids)),
                 self._ids.read_committed_amounts(np.array(transfer_ids)).tolist(),
             )
+            adjustments = self._ids.read_adjustments(np.array(transfer_ids))
             for index, (transfer_id, (reversed_sum, end_state)) in enumerate(batch):
                 low, high = (totals.reversed[index] | totals.expired[index]).tolist()
                 is_same = int(totals.ended[index]) == end_state
@@ -137,6 +141,9 @@ class IdIndexChecker:
                     committed_amounts[index][0] | committed_amounts[index][1] << 64,
                     self._committed.get(transfer_id, []),
                 )
+                low, high = adjustments.changes[index].tolist()
+                indexed_adjustments = low | high << 64, int(adjustments.timeout_positions[index])
+                is_same &= indexed_adjustments == self._adjustments.get(transfer_id, (0, 0))
                 expect(
                     is_same,
                     f"the id index's totals for transfer {transfer_id.hex()} do not match its dependent transfers in "
@@ -164,7 +171,7 @@ class IdIndexChecker:
             raise build_mismatch_error(f"the id index does not lead to the journal row at position {position}")
         return len(hits)
 
-    def _add_dependent(self, row: np.void, *, is_optional: bool) -> None:
+    def _add_dependent(self, row: np.void, position: int, *, is_optional: bool) -> None:
         original_id = row["id" if row["kind"] == Kind.EXPIRE else "followed"].tobytes()
         amount, end_state = self._dependent_totals.get(original_id, (0, 0))
         moved_amount = int(row["amount_low"]) | int(row["amount_high"]) << 64
@@ -174,6 +181,10 @@ class IdIndexChecker:
             amount += moved_amount
         elif row["kind"] == Kind.COMMIT:
             self._committed.setdefault(original_id, []).append(moved_amount)
+        elif row["kind"] == Kind.ADJUST:
+            change, timeout_position = self._adjustments.get(original_id, (0, 0))
+            timeout_position = position if row["timeout_s"] else timeout_position
+            self._adjustments[original_id] = (change + moved_amount) % COUNTER_MODULUS, timeout_position
         self._dependent_totals[original_id] = (amount, max(end_state, _ENDED_BY_KIND[Kind(row["kind"])]))
 
 

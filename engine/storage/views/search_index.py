@@ -28,6 +28,7 @@ from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import Sides
 from engine.core.id_tables import hash_ids
 from engine.core.kernel.constants import (
+    KIND_ADJUST,
     KIND_COMMIT,
     KIND_CREATE_ACCOUNT,
     KIND_EXPIRE,
@@ -139,7 +140,7 @@ def _collect_entries(
             )
             continue
         is_id_conflict = _CONFLICT_MIN <= outcome <= _CONFLICT_MAX  # The id belongs to another transfer.
-        if kind == ZERO or kind > KIND_REVERSE or is_id_conflict or ALL_ONES in (rows[row, 2], rows[row, 4]):
+        if kind == ZERO or kind > KIND_ADJUST or is_id_conflict or ALL_ONES in (rows[row, 2], rows[row, 4]):
             continue
         if kind >= KIND_COMMIT:
             count = _append_entry(

@@ -68,7 +68,7 @@ EXAMINED_ROWS_MAX: Final = 8192
 INDEX_ENTRIES_PER_EXAMINED_ROW: Final = 256
 """Number of index entries whose scan counts as much toward that limit as reading one journal row."""
 AMOUNT_MAX: Final = (1 << 128) - 1
-TRANSFER_KINDS: Final = frozenset((Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kind.REVERSE))
+TRANSFER_KINDS: Final = frozenset((Kind.POST, Kind.RESERVE, *DEPENDENT_KINDS))
 
 SearchSortKey: TypeAlias = tuple[int, int]
 """The sort key of search results: (booking time, position)."""
@@ -617,7 +617,7 @@ def match_rows(rows: Words, query: TransferSearchQuery) -> npt.NDArray[np.bool_]
             matches &= (debits != (kinds == Kind.REVERSE)) == query.debited
     if (query.amount_min, query.amount_max) != (0, AMOUNT_MAX):
         is_within = ~_is_amount_below(rows, query.amount_min) & (_is_amount_below(rows, query.amount_max + 1))
-        matches &= is_within | (kinds == Kind.RELEASE)
+        matches &= is_within | (kinds == Kind.RELEASE) | (kinds == Kind.ADJUST)  # The reader checks their amounts.
     return matches
 
 

@@ -21,7 +21,7 @@ from engine.core.kernel.tables import find_rows
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import took_effect
 from engine.core.record_objects import Event, unpack
-from engine.core.records import RECORD_BYTES, Flag, Kind, Words
+from engine.core.records import RECORD_BYTES, Flag, Kind, Words, to_signed
 from engine.core.reshard_history import POSITION_INFINITY
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.journal.block import Block
@@ -96,7 +96,7 @@ def compute_reserved_at(searcher: TransferSearcher, account: bytes, to_ns: int) 
 
 
 def _compute_remaining(reservations: Iterable[Event], dependents: Iterable[Event]) -> dict[bytes, int]:
-    """Return the remaining amount of each reservation, by id, after its commits, releases and expiry in `dependents`.
+    """Return the remaining amount of each reservation, by id, after the transfers and expiries in `dependents`.
 
     Those may be in any order.
     """
@@ -105,6 +105,9 @@ def _compute_remaining(reservations: Iterable[Event], dependents: Iterable[Event
         if event.kind == Kind.EXPIRE:
             ended_ids.add(event.id)
         elif event.followed in remaining_amounts and took_effect(event.outcome) and event.step != Step.RESERVE:
+            if event.kind == Kind.ADJUST:
+                remaining_amounts[event.followed] += to_signed(event.amount)
+                continue
             remaining_amounts[event.followed] -= event.amount
             if event.kind != Kind.COMMIT or not event.flags & Flag.KEEP_REST:
                 ended_ids.add(event.followed)

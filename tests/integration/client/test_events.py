@@ -304,3 +304,21 @@ async def test_who_does_not_wait_for_ever_is_told_that_a_group_says_no_balances(
         with pytest.raises(Unavailable, match="nobody leads group 1"):
             await anext(events)
         await events.aclose()
+
+
+def test_an_adjustment_reports_the_new_total_and_the_change(client: Client, pair: tuple[uuid.UUID, uuid.UUID]) -> None:
+    wallet, bank = pair
+    since_ns = client.post(bank, wallet, 100, ledger=1).timestamp
+    reservation = client.reserve(wallet, bank, 30, ledger=1)
+    raised = client.adjust(reservation.id, wallet, bank, 36, ledger=1, expires_after_s=3600)
+    refused = client.adjust(reservation.id, wallet, bank, 101, ledger=1)
+    client.adjust(reservation.id, wallet, bank, 35, ledger=1)
+    released = client.release(reservation.id, wallet, bank, ledger=1)
+
+    assert (raised.moved, refused.outcome, released.moved) == (36, Outcome.INSUFFICIENT_FUNDS, 35)
+    (stored,) = client.transfers([reservation.id])
+    assert (stored.moved, stored.adjusted_amount, stored.given_back) == (30, 35, 35)
+    assert stored.expires_at == raised.timestamp + 3600 * 10**9
+    with closing(client.events(since_ns, accounts=[wallet])) as events:
+        reported = [(e.kind, e.amount, e.adjusted_by, e.expires_after_s) for e in itertools.islice(events, 2, 5)]
+    assert reported == [(EventKind.ADJUST, 36, 6, 3600), (EventKind.ADJUST, 35, -1, 0), (EventKind.RELEASE, 35, 0, 0)]

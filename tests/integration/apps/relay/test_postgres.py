@@ -68,7 +68,9 @@ def test_balances_holds_and_statements_equal_the_engines(posting_engine: Engine,
     paid = client.post(alice, shop, 1250, ledger=1, reference=invoice, code=3)
     kept, ended = (client.reserve(alice, shop, 1000, ledger=1) for _ in range(2))
     client.commit(kept.id, alice, shop, 300, ledger=1, keep_rest=True)
+    client.adjust(kept.id, alice, shop, 1500, ledger=1)
     relay_once(posting_engine, database.url, "--schema", "books")
+    client.adjust(kept.id, alice, shop, 1200, ledger=1)
     client.commit(ended.id, alice, shop, 400, ledger=1)
     client.reverse(paid.id, alice, shop, 250, ledger=1)
     client.post(large, shop, (1 << 126) + 1, ledger=1)
@@ -81,7 +83,7 @@ def test_balances_holds_and_statements_equal_the_engines(posting_engine: Engine,
     account = database.rows(f"SELECT {columns} FROM books.accounts WHERE id = '{alice}'")
     assert account == [(1, 7, [limited.name, "FROZEN"], 6000, invoice, 2)]
     holds = f"SELECT amount, remaining FROM books.transfers WHERE id IN ('{kept.id}', '{ended.id}') ORDER BY remaining"
-    assert database.rows(holds) == [(1000, 0), (1000, 700)]
+    assert database.rows(holds) == [(1000, 0), (1000, 900)]
     columns = "transfer_id, amount, running_balance, counter_account"
     entries = f"SELECT {columns} FROM books.entries WHERE account = '{alice}' ORDER BY number"
     told = [(one.transfer_id, one.amount, one.running_balance, one.counter_account) for one in client.statement(alice)]
