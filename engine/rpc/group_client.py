@@ -20,13 +20,18 @@ from engine.config import ClusterConfig, GroupConfig
 from engine.rpc import faults
 from engine.rpc.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX, AdaptiveTimeout
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
-from engine.rpc.message_parts import MessageParts, join_parts
+from engine.rpc.message_parts import MessageParts, count_bytes, join_parts
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.security.certificates import Security
 from engine.rpc.sockets import open_channel
 from engine.rpc.tcp_transport.client import ReplicaConnectionPool, StartedCall, TransportCallFailed
-from engine.rpc.tcp_transport.frames import Metadata, encode_greeting
+from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX, READ_METHODS, Metadata, encode_greeting
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ServedAt
+
+LINK_REQUEST_BYTES_MAX: Final = FRAME_BYTES_MAX - 192
+"""A larger request goes by gRPC, because it does not fit into a frame of the binary transport with a usual header."""
+_READS: Final = frozenset(READ_METHODS)
+_RESPONSE_TOO_LARGE: Final = (Reason.VALUE_OUT_OF_RANGE, "page_size")
 
 # Detecting an unresponsive leader.
 #
@@ -549,9 +554,28 @@ class GroupClient:
         self, address: str, method: str, request: MessageParts, timeout_s: float, metadata: Metadata
     ) -> Coroutine[None, None, bytes]:
         connection = None if self._links is None else self._links.get_ready_connection(address, method)
-        if connection is not None:
-            return connection.call(method, request, timeout_s, metadata)
-        return self._send_by_grpc(address, method, join_parts(request), timeout_s, metadata)
+        if connection is None or count_bytes(request) > LINK_REQUEST_BYTES_MAX:
+            return self._send_by_grpc(address, method, join_parts(request), timeout_s, metadata)
+        call = connection.call(method, request, timeout_s, metadata)
+        return self._finish_read(call, address, method, request, timeout_s, metadata) if method in _READS else call
+
+    async def _finish_read(
+        self,
+        call: Awaitable[bytes],
+        address: str,
+        method: str,
+        request: MessageParts,
+        timeout_s: float,
+        metadata: Metadata,
+    ) -> bytes:
+        """Await a read on the binary transport, and repeat it by gRPC if its response does not fit into a frame."""
+        deadline_s = time.monotonic() + timeout_s
+        try:
+            return await call
+        except TransportCallFailed as error:
+            if error.fault is None or (error.fault.reason, error.fault.field) != _RESPONSE_TOO_LARGE:
+                raise
+        return await self._send_by_grpc(address, method, join_parts(request), deadline_s - time.monotonic(), metadata)
 
     async def _send_by_grpc(
         self, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata
