@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 
 from engine import short_path
 from engine.core.cross_group.step_responses import StepResponses, encode_step_responses
+from engine.core.records import Flag, Kind
 from engine.core.validation import SingleTransferValidator
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault
@@ -24,15 +25,17 @@ from engine.service.replica import Replica
 from engine.service.writing.step_queue import (
     SingleStep,
     SingleStepSubmission,
-    has_adjustment,
     parse_single_step,
-    validates_exempt_transfer,
 )
 
 LOG: Final = logging.getLogger(__name__)
 
 REQUEST_BYTES_MAX: Final = 400
 """A larger request has more than one step, so it is declined without being parsed."""
+_KIND_AND_FLAGS: Final = slice(122, 124)
+_ACCEPTED_KINDS: Final = frozenset(
+    {bytes((kind, Flag.NONE)) for kind in (Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kind.REVERSE)}
+)
 _FLAGS_OFFSET: Final = 17
 """The offset of the first response's flags in what `encode_step_responses` returns."""
 
@@ -46,7 +49,8 @@ class SingleStepHandler:
     def accept(self, data: bytes, context: Context) -> "SingleStepCall | None":
         """Accept a serialized `StepRequest` with the first attempt of one valid step. Implements `ShortHandler`.
 
-        LIMIT_EXEMPT and ADJUST are declined, because they need a check of the other replicas' releases.
+        Only the kinds and flags that every release can apply are accepted, because `handle_steps` must check the other
+        replicas' releases for the newer ones.
         """
         if len(data) > REQUEST_BYTES_MAX or not self._replica.can_step_single() or not short_path.is_taken():
             return None
@@ -55,7 +59,7 @@ class SingleStepHandler:
         except DecodeError:
             return None
         step = parse_single_step(request.rows, request.steps, request.group, self._validator)
-        if step is None or request.attempt > 1 or validates_exempt_transfer(step) or has_adjustment(step):
+        if step is None or request.attempt > 1 or step.row[_KIND_AND_FLAGS] not in _ACCEPTED_KINDS:
             return None
         return SingleStepCall(self._replica, request, step, context)
 
