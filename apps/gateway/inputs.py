@@ -173,6 +173,15 @@ class NewRelease(DependentTransfer, kw_only=True):
     """A request to end a hold without moving its remaining amount."""
 
 
+class NewAdjustment(DependentTransfer, kw_only=True):
+    """A request to raise or lower an open hold, which keeps its id."""
+
+    amount: Amount
+    """The hold's new total, including any part that is already committed."""
+    expires_after_s: Unsigned32 = 0
+    """Seconds from this adjustment until the hold expires. 0 keeps the current expiry."""
+
+
 class NewReversal(DependentTransfer, kw_only=True):
     """A request to move all or part of a transfer back."""
 
@@ -181,18 +190,18 @@ class NewReversal(DependentTransfer, kw_only=True):
 
 
 class Leg(TransferWithAccounts, kw_only=True):
-    """A transfer of any kind in a batch or chain. A commit, release or reversal repeats the original's accounts."""
+    """A transfer of any kind in a batch or chain. A transfer with an `original` repeats the original's accounts."""
 
     kind: KindName = "post"
-    """The operation. `reserve` creates a hold."""
+    """The operation. `reserve` creates a hold. A chain cannot contain `adjust`."""
     amount: Amount | None = None
-    """Required for `post` and `reserve`. For `commit` and `reverse`, the default is all that remains."""
+    """Required for `post`, `reserve` and `adjust`. For `commit` and `reverse`, the default is all that remains."""
     original: Id | None = None
-    """For `commit`, `release` and `reverse`: the hold or transfer to which this transfer refers."""
+    """For `commit`, `release`, `adjust` and `reverse`: the hold or transfer to which this transfer refers."""
     keep_rest: bool = False
     """For `commit`: keep the remaining amount reserved."""
     expires_after_s: Unsigned32 = 0
-    """For `reserve`: seconds until the hold expires. 0 means never."""
+    """Seconds until the hold expires. 0 means never for `reserve`, and no change for `adjust`."""
 
 
 class NewTransfers(Input):

@@ -45,6 +45,7 @@ _EXAMPLES: Final[dict[str, Json]] = {
     "reverse_transfer": {"id": "name:sale-1-refund", "amount": "2.50"},
     "create_hold": {"id": "name:deposit-1", **_EXAMPLE_TRANSFER, "expires_after_s": 3600},
     "commit_hold": {"id": "name:deposit-1-capture", "amount": "10.00"},
+    "adjust_hold": {"id": "name:deposit-1-tip", "amount": "14.00"},
     "release_hold": {"id": "name:deposit-1-cancel"},
     "create_chain": {
         "transfers": [{"id": "name:sale-2", **_EXAMPLE_TRANSFER}, {"id": "name:sale-fee-2", **_EXAMPLE_FEE}]

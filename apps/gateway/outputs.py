@@ -65,11 +65,11 @@ class Receipt(Struct):
     credit: Uuid
     """The credit account. A reversal shows the original's credit account, from which the money is taken."""
     amount: Amount | None
-    """The amount moved, reserved or released. Null if the engine chose it but could not report it in time."""
+    """The amount moved, reserved or released, or a hold's new total. Null if the engine could not report it in time."""
     ledger: LedgerCode
     """The ledger."""
     original: Uuid | None
-    """The hold or transfer that was committed, released or reversed."""
+    """The hold or transfer that was committed, released, adjusted or reversed."""
     booked_at: Time
     """The booking time."""
     debit_balance: SignedAmount | None
@@ -267,6 +267,8 @@ class HoldState(Struct):
 
     state: Literal["open", "committed", "released", "expired"]
     """Whether the hold is still open, or how it ended."""
+    total: Amount
+    """The hold's amount after its latest adjustment, including any part that is committed."""
     remaining: Amount
     """The amount that is still reserved."""
     committed: Amount | None
@@ -311,7 +313,7 @@ class Transfer(Struct):
     flags: list[str]
     """The options of the request."""
     original: Uuid | None
-    """The hold or transfer that this transfer commits, releases or reverses."""
+    """The hold or transfer that this transfer commits, releases, adjusts or reverses."""
     hold: HoldState | None
     """The state of the hold, if this transfer created one."""
     booked_at: Time
@@ -388,8 +390,10 @@ class Event(Struct):
     """The metadata of the request. Null for an `update_account` that keeps the account's metadata."""
     new_description: str | None
     """The description that an `update_account` sets, or null if it keeps the description."""
+    adjusted_by: SignedAmount | None
+    """For an `adjust`, whose `amount` is the hold's new total, the difference from the old total."""
     original: Uuid | None
-    """The hold or transfer that was committed, released or reversed."""
+    """The hold or transfer that was committed, released, adjusted or reversed."""
     caller: str | None
     """The caller's authenticated name, or a network address if the cluster is not secure."""
     booked_at: Time

@@ -77,7 +77,7 @@ _FIELD_BY_OUTCOME_FRAGMENT: Final = {
     "ID_": "id",
 }
 """The request field to which an outcome refers, by a part of the outcome's name. The first match wins."""
-_ENGINE_CONSTANT: Final = re.compile(r"\b(POST|RESERVE|COMMIT|RELEASE|REVERSE|LATE)\b")
+_ENGINE_CONSTANT: Final = re.compile(r"\b(POST|RESERVE|COMMIT|RELEASE|REVERSE|ADJUST|LATE)\b")
 _PAGE_TOKEN: Final = re.compile(r"\bpage[_ ]token\b")
 _EVENT_CURSOR_ADVICE: Final = (
     "the cursor is malformed, belongs to another cluster, or is from before a restore: send the `cursor` of an event "
@@ -85,8 +85,8 @@ _EVENT_CURSOR_ADVICE: Final = (
 )
 _EXPLANATION_BY_OUTCOME: Final = {
     "FOLLOWED_OF_WRONG_KIND": (
-        "The original is of the wrong kind. Only a hold can be committed or released, and only a payment can be "
-        "reversed. To refund a hold that was committed, use the capture's id, which is the id of the commit."
+        "The original is of the wrong kind. Only a hold can be committed, released or adjusted, and only a payment "
+        "can be reversed. To refund a hold that was committed, use the capture's id, which is the id of the commit."
     ),
 }
 """Explanations that replace the client's, because they need the terms of this API."""

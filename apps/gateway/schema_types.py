@@ -31,9 +31,18 @@ Text: TypeAlias = Annotated[str, Meta(max_length=256)]
 Reference: TypeAlias = Annotated[str, Meta(max_length=64)]
 Metadata: TypeAlias = Annotated[dict[str, str], Meta(max_length=20, examples=[{"order": "17"}])]
 
-KindName: TypeAlias = Literal["post", "reserve", "commit", "release", "reverse"]
+KindName: TypeAlias = Literal["post", "reserve", "commit", "release", "reverse", "adjust"]
 EventKindName: TypeAlias = Literal[
-    "post", "reserve", "commit", "release", "reverse", "expire", "create_account", "update_account", "settings"
+    "post",
+    "reserve",
+    "commit",
+    "release",
+    "reverse",
+    "adjust",
+    "expire",
+    "create_account",
+    "update_account",
+    "settings",
 ]
 FlagName: TypeAlias = Literal["balancing_debit", "balancing_credit", "force", "late", "limit_exempt"]
 SideName: TypeAlias = Literal["debit", "credit"]

@@ -28,6 +28,7 @@ KIND_NAMES: Final[dict[Kind, KindName]] = {
     Kind.COMMIT: "commit",
     Kind.RELEASE: "release",
     Kind.REVERSE: "reverse",
+    Kind.ADJUST: "adjust",
 }
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

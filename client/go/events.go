@@ -68,6 +68,8 @@ type Event struct {
 	ReplacesMetadata bool
 	// NewDescription is the description that a KindUpdateAccount sets, or nil if it keeps the description.
 	NewDescription *string
+	// AdjustedBy is the change that a KindAdjust made to its reservation, whose new total is Amount. Otherwise it is zero.
+	AdjustedBy Money
 	// Group and Position identify the event permanently, so use them to detect a redelivery.
 	Group    uint32
 	Position uint64
@@ -215,6 +217,10 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 	for _, text := range response.Texts {
 		texts[int(text.Event)] = text
 	}
+	changes := map[int]*pb.Int128{}
+	for _, adjusted := range response.Adjusted {
+		changes[int(adjusted.Event)] = adjusted.Change
+	}
 	order := binary.LittleEndian
 	for index := range events {
 		record, text := response.Packed[index*eventBytes:], texts[index]
@@ -239,6 +245,7 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 			TookEffect:  tookEffect(outcome),
 			Reference:   text.GetReferenceText(),
 			Description: text.GetDescription(),
+			AdjustedBy:  ledger.decodeBalance(changes[index]),
 			Group:       response.Group,
 			Position:    order.Uint64(response.Positions[8*index:]),
 			before:      s.cursor,

@@ -36,6 +36,10 @@ type StoredTransfer struct {
 	Remaining Money
 	// Committed is the amount of a reservation that was committed so far, or nil if the engine did not report it.
 	Committed *Money
+	// AdjustedAmount is a reservation's total after its latest adjustment, or nil if it was never adjusted.
+	AdjustedAmount *Money
+	// AdjustedDeadline is the expiry time that an adjustment has set in place of ExpiresAfter, or the zero time.
+	AdjustedDeadline time.Time
 	// Duplicates lists other transfers that took effect under the same id, which is a bug in the caller.
 	Duplicates []*StoredTransfer
 }
@@ -113,15 +117,17 @@ func (c *Client) decodeStoredTransfer(ctx context.Context, stored *pb.StoredTran
 		return &money
 	}
 	return &StoredTransfer{
-		Transfer:   decodeTransfer(stored.GetTransfer(), ledger),
-		Outcome:    decodeOutcome(stored.Outcome),
-		TookEffect: tookEffect(stored.Outcome),
-		BookedAt:   decodeTime(stored.Timestamp),
-		Moved:      ledger.decodeAmount(stored.Moved),
-		Reversed:   decodeOptional(stored.Reversed),
-		State:      ReservationState(trimEnum(stored.ReservationState, "RESERVATION_STATE_")),
-		Remaining:  ledger.decodeAmount(stored.Remaining),
-		Committed:  decodeOptional(stored.Committed),
+		Transfer:         decodeTransfer(stored.GetTransfer(), ledger),
+		Outcome:          decodeOutcome(stored.Outcome),
+		TookEffect:       tookEffect(stored.Outcome),
+		BookedAt:         decodeTime(stored.Timestamp),
+		Moved:            ledger.decodeAmount(stored.Moved),
+		Reversed:         decodeOptional(stored.Reversed),
+		State:            ReservationState(trimEnum(stored.ReservationState, "RESERVATION_STATE_")),
+		Remaining:        ledger.decodeAmount(stored.Remaining),
+		Committed:        decodeOptional(stored.Committed),
+		AdjustedAmount:   decodeOptional(stored.AdjustedAmount),
+		AdjustedDeadline: decodeTime(stored.AdjustedDeadline),
 	}, err
 }
 

@@ -20,6 +20,7 @@ const (
 	KindCommit  = Kind(pb.TransferKind_TRANSFER_KIND_COMMIT)
 	KindRelease = Kind(pb.TransferKind_TRANSFER_KIND_RELEASE)
 	KindReverse = Kind(pb.TransferKind_TRANSFER_KIND_REVERSE)
+	KindAdjust  = Kind(pb.TransferKind_TRANSFER_KIND_ADJUST)
 )
 
 // String returns the name that the manual uses, such as "POST".
@@ -59,7 +60,7 @@ type Transfer struct {
 	Ledger string
 	// Kind is the operation. The default is KindPost.
 	Kind Kind
-	// Original is the reservation to commit or release, or the transfer to reverse.
+	// Original is the reservation to commit, release or adjust, or the transfer to reverse.
 	Original ID
 	Flags    TransferFlags
 	// ExpiresAfter is the time, in whole seconds, after which a reservation is released. The default is never.
@@ -94,6 +95,13 @@ func (t Transfer) NewReversal(id ID, amount Amount) Transfer {
 	return t.dependent(KindReverse, id, amount)
 }
 
+// NewAdjustment builds an adjustment of this reservation, for Post or PostBatch. The arguments are those of Adjust.
+func (t Transfer) NewAdjustment(id ID, newAmount Amount, expiresAfter time.Duration) Transfer {
+	adjustment := t.dependent(KindAdjust, id, newAmount)
+	adjustment.ExpiresAfter = expiresAfter
+	return adjustment
+}
+
 func (t Transfer) dependent(kind Kind, id ID, amount Amount) Transfer {
 	return Transfer{ID: id, Debit: t.Debit, Credit: t.Credit, Amount: amount, Ledger: t.Ledger, Kind: kind, Original: t.ID}
 }
@@ -120,6 +128,16 @@ func (c *Client) Commit(ctx context.Context, id ID, reservation Transfer, amount
 // Release makes the remaining amount of a reservation available again. id is the release's own id.
 func (c *Client) Release(ctx context.Context, id ID, reservation Transfer) (Result, error) {
 	return c.Post(ctx, reservation.NewRelease(id))
+}
+
+// Adjust sets the total of an open reservation, including any committed part. id is the adjustment's own id.
+//
+// An increase is checked like a new reservation, and a refusal leaves the reservation as it was. expiresAfter sets a
+// new expiry, counted from now, and 0 keeps the current one.
+func (c *Client) Adjust(
+	ctx context.Context, id ID, reservation Transfer, newAmount Amount, expiresAfter time.Duration,
+) (Result, error) {
+	return c.Post(ctx, reservation.NewAdjustment(id, newAmount, expiresAfter))
 }
 
 // Reverse moves All or a part of a posted transfer or commit back. id is the reversal's own id.

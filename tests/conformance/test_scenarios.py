@@ -3,6 +3,7 @@
 import itertools
 import math
 import uuid
+from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any, Final
 
@@ -38,8 +39,8 @@ def transfer(debit: str, credit: str, amount: str, **fields: object) -> Json:
     return {"id": str(new_id()), "debit": debit, "credit": credit, "amount": amount, "ledger": "EUR", **fields}
 
 
-def dependent(original: Json, **fields: str) -> Json:
-    """Return the fields of a commit, release or reversal."""
+def dependent(original: Json, **fields: object) -> Json:
+    """Return the fields of a commit, release, adjustment or reversal."""
     return {"id": str(new_id()), "original": original, **fields}
 
 
@@ -185,6 +186,30 @@ def test_a_reservation_ends_once_and_shows_how(
     check_balance(driver, accounts.shop, committed)
     expected = {"state": state, "committed": committed, "remaining": "0.00"}
     check(driver.call("lookup", id=reservation["id"]), {"transfer": expected})
+
+
+def test_a_reservation_is_raised_and_lowered_under_its_own_id(
+    driver: Driver, accounts: Accounts, observer: Client
+) -> None:
+    post(driver, accounts.bank, accounts.alice, "50.00")
+    hold = transfer(accounts.alice, accounts.shop, "40.00")
+    check(driver.call("reserve", transfer=hold), result(hold))
+    tip = dependent(hold, amount="46.00", expires_after_s=3600)
+    too_large, discount = dependent(hold, amount="50.01"), dependent(hold, amount="44.00")
+    check(driver.call("adjust", **tip), result(tip))
+    check(driver.call("adjust", **too_large), result(too_large, "INSUFFICIENT_FUNDS"))
+    check_balance(driver, accounts.alice, "50.00", available="4.00")
+    check(driver.call("adjust", **discount), result(discount))
+    check(driver.call("adjust", **tip), result(tip, replayed=True) | {"moved": "46.00"})
+
+    (stored,) = observer.transfers([uuid.UUID(hold["id"])])
+    expires_at = f"{datetime.fromtimestamp(stored.expires_at // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    expected = {"state": "OPEN", "moved": "40.00", "total": "44.00", "remaining": "44.00", "expires_at": expires_at}
+    check(driver.call("lookup", id=hold["id"]), {"transfer": expected})
+    check(driver.call("lookup", id=tip["id"]), {"transfer": {"kind": "ADJUST", "moved": "46.00"}})
+    events = [{"amount": "46.00", "adjusted_by": "6.00"}, {"amount": "44.00", "adjusted_by": "-2.00"}]
+    check(driver.call("events", account=accounts.shop, count=2, kind="ADJUST"), {"events": events})
+    check(driver.call("commit", **dependent(hold)), {"moved": "44.00"})
 
 
 def test_a_result_has_the_amount_moved_and_on_request_the_balances_after_it(driver: Driver, accounts: Accounts) -> None:

@@ -38,7 +38,15 @@ EVENTS_PER_WRITE: Final = 64
 """Most events that are converted before other requests get a turn."""
 
 _TRANSFER_EVENT_KINDS: Final = frozenset(
-    (EventKind.POST, EventKind.RESERVE, EventKind.COMMIT, EventKind.RELEASE, EventKind.REVERSE, EventKind.EXPIRE)
+    (
+        EventKind.POST,
+        EventKind.RESERVE,
+        EventKind.COMMIT,
+        EventKind.RELEASE,
+        EventKind.REVERSE,
+        EventKind.ADJUST,
+        EventKind.EXPIRE,
+    )
 )
 _ACCOUNT_EVENT_KINDS: Final = (EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT)
 _HEADERS: Final = [
@@ -186,6 +194,7 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         description=event.description or None,
         metadata=None if keeps_metadata else dict(event.metadata),
         new_description=event.new_description,
+        adjusted_by=format_amount(event.adjusted_by, ledger.scale) if event.kind is EventKind.ADJUST else None,
         original=format_optional_id(event.followed) if is_transfer else None,
         caller=event.asked_by or None,
         booked_at=format_time(event.timestamp),

@@ -172,6 +172,18 @@ async def release_hold(call: Call, body: inputs.NewRelease) -> outputs.Receipt:
     return await _post(call, prepare_posting(id, Kind.RELEASE, parties, body, None, original=call.path_id))
 
 
+async def adjust_hold(call: Call, body: inputs.NewAdjustment) -> outputs.Receipt:
+    """Raise or lower a hold.
+
+    The hold keeps its id. An increase is checked like a new hold, and a refusal leaves the hold as it was.
+    """
+    id, parties = call.choose_id(body.id), await _find_parties(call, body, "hold")
+    posting = prepare_posting(
+        id, Kind.ADJUST, parties, body, body.amount, original=call.path_id, expires_s=body.expires_after_s
+    )
+    return await _post(call, posting)
+
+
 async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Receipt:
     """Reverse a transfer.
 
@@ -341,7 +353,7 @@ def prepare_posting(
         amount = parse_amount(amount_text, parties.ledger, "amount")
         if not amount:
             raise invalid_field("amount", "must be more than zero")
-    elif kind in (Kind.POST, Kind.RESERVE):
+    elif kind in (Kind.POST, Kind.RESERVE, Kind.ADJUST):
         raise invalid_field("amount", "is required", "FIELD_MISSING")
     else:
         amount = 0 if kind is Kind.RELEASE else AMOUNT_ALL
@@ -407,6 +419,7 @@ OPERATIONS: Final = (
     Operation("POST", "/v1/holds", create_hold, inputs.NewHold, outputs.Receipt, 201),
     Operation("POST", "/v1/holds/{hold}/commit", commit_hold, inputs.NewCommit, outputs.Receipt, 201),
     Operation("POST", "/v1/holds/{hold}/release", release_hold, inputs.NewRelease, outputs.Receipt, 201),
+    Operation("POST", "/v1/holds/{hold}/adjust", adjust_hold, inputs.NewAdjustment, outputs.Receipt, 201),
     Operation("POST", "/v1/chains", create_chain, inputs.NewTransfers, outputs.ChainReceipt, 201),
     Operation("POST", "/v1/batches", create_batch, inputs.NewTransfers, outputs.BatchReceipt, takes_key=False),
 )

@@ -10,7 +10,6 @@ from apps.gateway.resources.accounts import read_account
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
     KIND_NAMES,
-    NS_PER_S,
     format_amount,
     format_id,
     format_optional_amount,
@@ -189,13 +188,13 @@ async def _render_transfer(session: Session, stored: StoredTransfer) -> outputs.
 def _render_hold(stored: StoredTransfer, scale: int) -> outputs.HoldState | None:
     if stored.reservation_state is ReservationState.NONE:
         return None
-    expires_after_s = stored.transfer.expires_after_s
     return outputs.HoldState(
         state=_HOLD_STATES[stored.reservation_state],
+        total=format_amount(stored.adjusted_amount or stored.moved, scale),
         remaining=format_amount(stored.remaining, scale),
         committed=format_optional_amount(stored.committed, scale),
         released=format_amount(stored.given_back, scale),
-        expires_at=format_time(stored.timestamp + expires_after_s * NS_PER_S) if expires_after_s else None,
+        expires_at=None if stored.expires_at is None else format_time(stored.expires_at),
     )
 
 

@@ -1,6 +1,6 @@
 // Validates request fields, with errors that name the invalid field.
 
-export const KINDS = ["POST", "RESERVE", "COMMIT", "RELEASE", "REVERSE"] as const;
+export const KINDS = ["POST", "RESERVE", "COMMIT", "RELEASE", "REVERSE", "ADJUST"] as const;
 
 /** The operation that a transfer performs. */
 export type Kind = (typeof KINDS)[number];

@@ -156,6 +156,16 @@ export class PostingClient {
     return this.post(keepRest ? withFlag(commit, "KEEP_REST") : commit);
   }
 
+  /**
+   * Sets the total of an open reservation, including any committed part. `timeoutS` sets a new expiry, counted from now.
+   *
+   * An increase is checked like a new reservation, and a refusal leaves the reservation as it was. Throws as `post`.
+   * Retry with the same `id`, so that a late retry cannot undo a later adjustment.
+   */
+  adjust(reservation: Followed, newAmount: bigint, options: Omit<Follower, "amount"> & Pick<Transfer, "timeoutS"> = {}): Promise<Result> {
+    return this.post(following("ADJUST", reservation, options, newAmount));
+  }
+
   /** Cancels a reservation, making its remaining amount available again. Throws as `post`. */
   release(reservation: Followed, options: Omit<Follower, "amount"> = {}): Promise<Result> {
     return this.post(following("RELEASE", reservation, options, 0n));

@@ -1,7 +1,7 @@
 // Event types, subscription requests, and the decoding of packed event records.
 
 import { type Limits, type SidesMessage, sidesOf } from "./accounts.js";
-import { type Halves, unsigned } from "./amounts.js";
+import { type Halves, signed, unsigned } from "./amounts.js";
 import { line, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
 import { nameOf, tookEffect } from "./contract.js";
 import { bytesOf, idIfAny, idOf } from "./ids.js";
@@ -9,7 +9,7 @@ import { cursorOf, type PlaceMessage, type Places, placesMessage, placesOf } fro
 import { dateOf, nanoseconds } from "./times.js";
 
 const EVENT_KINDS = [
-  ...(["POST", "RESERVE", "COMMIT", "RELEASE", "REVERSE", "EXPIRE"] as const),
+  ...(["POST", "RESERVE", "COMMIT", "RELEASE", "REVERSE", "ADJUST", "EXPIRE"] as const),
   ...(["CREATE_ACCOUNT", "UPDATE_ACCOUNT", "SETTINGS"] as const),
 ] as const;
 const RECORD_BYTES = 128;
@@ -64,6 +64,8 @@ export interface Event extends Texts {
   amount: bigint;
   /** The requested amount, if it differs from the amount moved. */
   requested?: bigint;
+  /** For an ADJUST that took effect, whose `amount` is the reservation's new total, the difference from the old total. */
+  adjustedBy?: bigint;
   /** The debit account's posted balance after the transfer, if `balances` was requested. */
   debitBalance?: bigint;
   creditBalance?: bigint;
@@ -99,6 +101,7 @@ export interface SubscribeMessage {
   callers: string[];
   askedBy: Buffer;
   requested: { event: number; amount: Halves }[];
+  adjusted: { event: number; change: Halves }[];
   next: PlaceMessage[];
   texts: ({ event: number; replacesMetadata: boolean; newDescription?: string | null } & Texts)[];
   limits: ({ event: number } & SidesMessage)[];
@@ -132,6 +135,7 @@ export function goingOn(request: object, places: Places): object {
 export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<Event, void, undefined> {
   const texts = new Map(answer.texts.map(({ event, ...eventTexts }) => [event, eventTexts]));
   const requested = new Map(answer.requested.map(({ event, amount }) => [event, unsigned(amount)]));
+  const changes = new Map(answer.adjusted.map(({ event, change }) => [event, signed(change)]));
   const limits = new Map(answer.limits.map((eventLimits) => [eventLimits.event, sidesOf(eventLimits)]));
   const callers = ["", ...answer.callers];
   for (let index = 0; index * RECORD_BYTES < answer.packed.length; index++) {
@@ -146,6 +150,7 @@ export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<E
       ...(eventTexts?.replacesMetadata && { metadata: eventTexts.metadata ?? {} }),
       ...(typeof eventTexts?.newDescription === "string" && { newDescription: eventTexts.newDescription }),
       ...(requested.has(index) && { requested: requested.get(index)! }),
+      ...(changes.has(index) && { adjustedBy: changes.get(index)! }),
       ...limits.get(index),
       cursor: cursorOf(new Map(before).set(answer.group, place)),
       askedBy: answer.askedBy.length > 0 ? callers[answer.askedBy.readUInt16LE(index * 2)]! : "",

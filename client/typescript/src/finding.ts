@@ -84,6 +84,10 @@ export interface Found extends Texts {
   committed?: bigint;
   /** For a reservation that has ended, the minor units that were released instead of committed. */
   released?: bigint;
+  /** For a reservation that was adjusted, its total in minor units after the latest adjustment. */
+  adjustedAmount?: bigint;
+  /** For a reservation, the expiry time that an adjustment has set in place of the original one. */
+  adjustedDeadline?: Date;
   /** For a POST or COMMIT, the minor units reversed so far. Undefined if the coordinator group did not respond. */
   reversed?: bigint;
 }
@@ -109,6 +113,8 @@ export interface FoundMessage {
   reservationState: string | number;
   committed: Halves | null;
   givenBack: Halves | null;
+  adjustedAmount: Halves | null;
+  adjustedDeadline: string;
   reversed: Halves | null;
   outcome: string | number;
   timestamp: string;
@@ -184,7 +190,7 @@ export function foundOf(message: FoundMessage): Found {
   };
 }
 
-function decodeReservation({ reservationState, committed, givenBack }: FoundMessage): Partial<Found> {
+function decodeReservation({ reservationState, committed, givenBack, adjustedAmount, adjustedDeadline }: FoundMessage): Partial<Found> {
   const state = memberOf(reservationState, "RESERVATION_STATE_");
   if (state === "UNSPECIFIED") {
     return {};
@@ -193,5 +199,7 @@ function decodeReservation({ reservationState, committed, givenBack }: FoundMess
     reservationState: state as ReservationState,
     ...(committed && { committed: unsigned(committed) }),
     ...(committed && state !== "OPEN" && { released: unsigned(givenBack) }),
+    ...(adjustedAmount && { adjustedAmount: unsigned(adjustedAmount) }),
+    ...(adjustedDeadline !== "0" && { adjustedDeadline: dateOf(adjustedDeadline) }),
   };
 }

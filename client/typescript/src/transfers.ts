@@ -28,13 +28,13 @@ export interface Transfer extends Texts {
   kind?: Kind;
   /** Options such as LINKED, which makes this transfer and the next one take effect together or not at all. */
   flags?: TransferFlag[];
-  /** The id of the original transfer: the reservation to commit or release, or the transfer to reverse. */
+  /** The id of the original transfer: the reservation to commit, release or adjust, or the transfer to reverse. */
   followed?: string;
   /** Your business key, if it is a UUID. Use `referenceText` for any other key. */
   reference?: string;
   /** Your category or reason for the transfer, 0 to 65535. */
   code?: number;
-  /** RESERVE only: seconds until the remaining amount is released automatically. The default is never. */
+  /** Seconds until a reservation is released automatically. The default is never, or no change for an ADJUST. */
   timeoutS?: number;
   /** The value date. The default is the booking time. A date in a closed business day needs the flag LATE. */
   effectiveAt?: Date;

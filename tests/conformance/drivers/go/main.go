@@ -52,6 +52,7 @@ type command struct {
 	Metadata           *pe.Metadata
 	AmountMin          string `json:"amount_min"`
 	TimeoutMs          int64  `json:"timeout_ms"`
+	ExpiresAfterS      int64  `json:"expires_after_s"`
 	CancelAfterMs      int64  `json:"cancel_after_ms"`
 	NoOverdraft        bool   `json:"no_overdraft"`
 }
@@ -117,6 +118,9 @@ func (c command) run(ctx context.Context) (object, error) {
 		return formatCall(client.Commit(ctx, c.ID, c.Original.parse(), c.amountOrAll()))
 	case "release":
 		return formatCall(client.Release(ctx, c.ID, c.Original.parse()))
+	case "adjust":
+		expiresAfter := time.Duration(c.ExpiresAfterS) * time.Second
+		return formatCall(client.Adjust(ctx, c.ID, c.Original.parse(), pe.Decimal(c.Amount), expiresAfter))
 	case "reverse":
 		return formatCall(client.Reverse(ctx, c.ID, c.Original.ID, c.amountOrAll()))
 	case "batch":
@@ -255,8 +259,8 @@ func (c command) totals(ctx context.Context) (object, error) {
 
 func (c command) events(ctx context.Context) (object, error) {
 	query := pe.EventQuery{Cursor: c.Cursor, From: time.Unix(0, 0), Accounts: []pe.ID{c.Account}, Kinds: []pe.Kind{pe.KindPost}}
-	if c.Kind == "UPDATE_ACCOUNT" {
-		query.Kinds = []pe.Kind{pe.KindUpdateAccount}
+	if kind, isListed := map[string]pe.Kind{"UPDATE_ACCOUNT": pe.KindUpdateAccount, "ADJUST": pe.KindAdjust}[c.Kind]; isListed {
+		query.Kinds = []pe.Kind{kind}
 	}
 	var events []object
 	err := client.Events(ctx, query, func(event pe.Event) error {
@@ -264,7 +268,7 @@ func (c command) events(ctx context.Context) (object, error) {
 			"id": event.ID, "kind": event.Kind.String(), "amount": event.Amount, "cursor": event.Cursor(),
 			"debit": event.Debit, "credit": event.Credit, "ledger": event.Ledger, "code": event.Code,
 			"reference": event.Reference, "description": event.Description, "effective_at": formatTime(event.EffectiveAt),
-			"metadata": event.Metadata, "new_description": event.NewDescription,
+			"metadata": event.Metadata, "new_description": event.NewDescription, "adjusted_by": event.AdjustedBy,
 		})
 		if event.Kind == pe.KindUpdateAccount && !event.ReplacesMetadata {
 			events[len(events)-1]["metadata"] = nil
@@ -367,6 +371,7 @@ func formatStored(stored *pe.StoredTransfer) object {
 		"moved": stored.Moved, "outcome": stored.Outcome, "state": stored.State, "committed": stored.Committed,
 		"remaining": stored.Remaining, "ledger": stored.Ledger, "code": stored.Code, "reference": stored.Reference,
 		"description": stored.Description, "expires_after_ms": stored.ExpiresAfter.Milliseconds(), "metadata": stored.Metadata,
+		"total": stored.AdjustedAmount, "expires_at": formatTime(stored.AdjustedDeadline),
 	}
 }
 

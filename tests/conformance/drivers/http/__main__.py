@@ -42,10 +42,17 @@ def add_moved(fields: Json) -> Json:
     return fields | {"moved": fields["amount"]} if "debit_balance" in fields and "outcome" in fields else fields
 
 
+def format_time(text: str) -> str:
+    return f"{datetime.fromisoformat(text):%Y-%m-%dT%H:%M:%SZ}"
+
+
 def format_stored(transfer: Json) -> Json:
     fields = transfer | {"kind": transfer["kind"].upper(), "moved": transfer["amount"]}
     hold = transfer["hold"]
-    return fields if hold is None else fields | hold | {"state": hold["state"].upper()}
+    if hold is None:
+        return fields
+    expires_at = hold["expires_at"] and format_time(hold["expires_at"])
+    return fields | hold | {"state": hold["state"].upper(), "expires_at": expires_at}
 
 
 def format_entry(entry: Json) -> Json:
@@ -56,7 +63,7 @@ def format_entry(entry: Json) -> Json:
         "metadata": entry["metadata"],
         "amount": entry["amount"],
         "balance": entry["running_balance"],
-        "effective_at": f"{datetime.fromisoformat(entry['effective_at']):%Y-%m-%dT%H:%M:%SZ}",
+        "effective_at": format_time(entry["effective_at"]),
     }
 
 
@@ -140,6 +147,9 @@ class Commands:
 
     def release(self, original: Json, **fields: str) -> Json:
         return self._call(f"/v1/holds/{quote(original['id'], safe='')}/release", fields)
+
+    def adjust(self, original: Json, **fields: object) -> Json:
+        return self._call(f"/v1/holds/{quote(original['id'], safe='')}/adjust", fields)
 
     def reverse(self, original: Json, **fields: str) -> Json:
         return self._call(f"/v1/transfers/{quote(original['id'], safe='')}/reversals", fields)

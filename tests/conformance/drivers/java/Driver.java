@@ -73,6 +73,7 @@ public class Driver {
     int count, code;
     boolean refusals;
     @SerializedName("amount_min") BigDecimal amountMin;
+    @SerializedName("expires_after_s") long expiresAfterS;
     @SerializedName("timeout_ms") long timeoutMs;
     @SerializedName("cancel_after_ms") long cancelAfterMs;
     @SerializedName("no_overdraft") boolean noOverdraft;
@@ -98,6 +99,8 @@ public class Driver {
             ? client.commit(Ids.parse(id), original.parse())
             : client.commit(Ids.parse(id), original.parse(), amount));
         case "release" -> formatCall(() -> client.release(Ids.parse(id), original.parse()));
+        case "adjust" -> formatCall(() ->
+            client.adjust(Ids.parse(id), original.parse(), amount, Duration.ofSeconds(expiresAfterS)));
         case "reverse" -> formatCall(() -> amount == null
             ? client.reverse(Ids.parse(id), Ids.parse(original.id))
             : client.reverse(Ids.parse(id), Ids.parse(original.id), amount));
@@ -282,7 +285,8 @@ public class Driver {
         "moved", stored.moved(), "outcome", stored.outcome(), "state", stored.state(), "committed", stored.committed(),
         "remaining", stored.remaining(), "ledger", transfer.ledger(), "code", transfer.code(),
         "reference", transfer.reference(), "description", transfer.description(),
-        "expires_after_ms", transfer.expiresAfter().toMillis(), "metadata", transfer.metadata());
+        "expires_after_ms", transfer.expiresAfter().toMillis(), "metadata", transfer.metadata(),
+        "total", stored.adjustedAmount(), "expires_at", stored.adjustedDeadline());
   }
 
   static Map<String, Object> formatEntry(Entry entry) {
@@ -296,7 +300,8 @@ public class Driver {
     return object("id", event.id(), "kind", event.kind(), "amount", event.amount(), "cursor", event.cursor(),
         "debit", event.debit(), "credit", event.credit(), "ledger", event.ledger(), "code", event.code(),
         "reference", event.reference(), "description", event.description(), "effective_at", event.effectiveAt(),
-        "metadata", keepsMetadata ? null : event.metadata(), "new_description", event.newDescription());
+        "metadata", keepsMetadata ? null : event.metadata(), "new_description", event.newDescription(),
+        "adjusted_by", event.adjustedBy());
   }
 
   /** Builds a JSON object from alternating names and values, with the values in the protocol's forms. */

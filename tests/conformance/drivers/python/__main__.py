@@ -49,6 +49,10 @@ def format_amount(minor: int) -> str:
     return str(whole_units(minor, SCALE))
 
 
+def format_time(time_ns: int) -> str:
+    return f"{datetime.fromtimestamp(time_ns // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
 def format_result(result: Result) -> Json:
     amounts = {name: getattr(result, name) for name in ("moved", "debit_balance", "credit_balance")}
     fields = {name: format_amount(amount) for name, amount in amounts.items() if amount is not None}
@@ -63,6 +67,8 @@ def format_stored(stored: StoredTransfer) -> Json:
     if transfer.kind == Kind.RESERVE:
         fields["state"] = stored.reservation_state.name
         fields |= {"committed": format_amount(stored.committed), "remaining": format_amount(stored.remaining)}
+        if stored.adjusted_deadline:
+            fields |= {"total": format_amount(stored.adjusted_amount), "expires_at": format_time(stored.expires_at)}
     return fields
 
 
@@ -133,9 +139,12 @@ class Commands:
     def release(self, id: str, original: Json) -> Json:
         return self._post_dependent(self.client.release, id, original)
 
-    def _post_dependent(self, method: Any, id: str, original: Json, *amount: Decimal | int) -> Json:
+    def adjust(self, id: str, original: Json, amount: str, **options: int) -> Json:
+        return self._post_dependent(self.client.adjust, id, original, Decimal(amount), **options)
+
+    def _post_dependent(self, method: Any, id: str, original: Json, *amount: Decimal | int, **options: int) -> Json:
         ids = [parse_id(original[name]) for name in ("id", "debit", "credit")]
-        return format_result(method(*ids, *amount, ledger=original["ledger"], id=parse_id(id)))
+        return format_result(method(*ids, *amount, ledger=original["ledger"], id=parse_id(id), **options))
 
     def balance(self, account: str) -> Json:
         (balance,) = self.client.balances([parse_id(account)])
@@ -192,7 +201,7 @@ class Commands:
                 "metadata": dict(entry.metadata),
                 "amount": format_amount(entry.amount),
                 "balance": format_amount(entry.running_balance),
-                "effective_at": f"{datetime.fromtimestamp(entry.effective_at // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}",
+                "effective_at": format_time(entry.effective_at),
             }
             for entry in self.client.statement(parse_id(account))
         ]
@@ -208,6 +217,7 @@ class Commands:
                     "cursor": event.cursor,
                     "metadata": dict(event.metadata) if kind == "POST" or event.replaces_metadata else None,
                     "new_description": event.new_description,
+                    "adjusted_by": format_amount(event.adjusted_by),
                 }
                 for event in islice(stream, count)
             ]

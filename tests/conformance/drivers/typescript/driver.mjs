@@ -13,6 +13,7 @@ let client;
 
 const parseId = (text) => (text.startsWith("name:") ? idOfName(text.slice("name:".length)) : text);
 const format = (minor) => formatAmount(minor, SCALE);
+const formatTime = (date) => date?.toISOString().replace(/\.\d+/, "");
 
 function parseTransfer({ id, debit, credit, amount, ledger, reference, metadata, effective_at, balances }) {
   return {
@@ -32,13 +33,14 @@ function postDependent({ op, id, original, amount }) {
   return client[op](parseTransfer(original), { id: parseId(id), ...(amount && { amount: minorUnits(amount, SCALE) }) });
 }
 
-function formatStored({ id, kind, debit, credit, moved, outcome, metadata = {}, reservationState, committed, remaining }) {
+function formatStored({ id, kind, debit, credit, moved, outcome, metadata = {}, reservationState, committed, remaining, ...adjusted }) {
   const reservation = reservationState && { state: reservationState, committed: format(committed), remaining: format(remaining) };
-  return { id, kind, debit, credit, moved: format(moved), outcome, metadata, ...reservation };
+  const adjustment = { total: adjusted.adjustedAmount, expires_at: formatTime(adjusted.adjustedDeadline) };
+  return { id, kind, debit, credit, moved: format(moved), outcome, metadata, ...reservation, ...adjustment };
 }
 
 function formatEntry({ id, side, amount, balance, effectiveAt, referenceText, metadata }) {
-  const effective_at = effectiveAt.toISOString().replace(/\.\d+/, "");
+  const effective_at = formatTime(effectiveAt);
   return { id, side, amount: format(amount), balance: format(balance), effective_at, reference: referenceText, metadata };
 }
 
@@ -86,6 +88,7 @@ const commands = {
   commit: postDependent,
   release: postDependent,
   reverse: postDependent,
+  adjust: ({ id, original, amount, expires_after_s }) => client.adjust(parseTransfer(original), minorUnits(amount, SCALE), { id, timeoutS: expires_after_s }),
   async batch({ transfers }) {
     const results = await client.postAll(transfers.map(parseTransfer));
     return { results: results.map((result) => (result instanceof Fault ? formatError(result) : result)) };
@@ -134,8 +137,8 @@ const commands = {
   statement: async ({ account }) => ({ entries: await collect(client.statement(parseId(account)), formatEntry) }),
   async events({ account, count, cursor, kind = "POST" }) {
     const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: [kind] });
-    const formatEvent = ({ id, kind, amount, metadata = null, newDescription = null, cursor }) => {
-      return { id, kind, amount: format(amount), metadata, new_description: newDescription, cursor };
+    const formatEvent = ({ id, kind, amount, metadata = null, newDescription = null, adjustedBy, cursor }) => {
+      return { id, kind, amount: format(amount), metadata, new_description: newDescription, adjusted_by: adjustedBy, cursor };
     };
     return { events: await collect(events, formatEvent, count) };
   },

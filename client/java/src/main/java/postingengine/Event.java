@@ -14,6 +14,7 @@ import java.util.UUID;
 import java.util.function.BiFunction;
 import postingengine.v1.EventKind;
 import postingengine.v1.EventTexts;
+import postingengine.v1.Int128;
 import postingengine.v1.Outcome;
 import postingengine.v1.SubscribeResponse;
 import postingengine.v1.Uint128;
@@ -31,6 +32,7 @@ import postingengine.v1.Uint128;
  * @param cursor resumes after this event, so store it together with the result of your work
  * @param replacesMetadata whether an account update replaces the account's metadata with this event's
  * @param newDescription the description that an account update sets, or null if it keeps the description
+ * @param adjustedBy the change that an adjustment made to its reservation, whose new total is the amount, or null
  */
 public record Event(
     UUID id,
@@ -53,16 +55,17 @@ public record Event(
     String cursor,
     Map<String, String> metadata,
     boolean replacesMetadata,
-    String newDescription) {
+    String newDescription,
+    BigDecimal adjustedBy) {
 
   private static final int RECORD_BYTES = 128;
 
-  /** Creates an event without metadata or a new description. */
+  /** Creates an event without metadata, a new description or an adjustment. */
   public Event(UUID id, EventKind kind, UUID debit, UUID credit, BigDecimal amount, String ledger, Outcome outcome,
       boolean tookEffect, UUID original, Instant bookedAt, Instant effectiveAt, int code, String reference,
       UUID referenceId, String description, int group, long position, String cursor) {
     this(id, kind, debit, credit, amount, ledger, outcome, tookEffect, original, bookedAt, effectiveAt, code, reference,
-        referenceId, description, group, position, cursor, Map.of(), false, null);
+        referenceId, description, group, position, cursor, Map.of(), false, null, null);
   }
 
   /** Unpacks the records of a response. SubscribeResponse in event.proto gives the layout. */
@@ -74,6 +77,8 @@ public record Event(
     }
     Map<Integer, EventTexts> textsByEvent = new HashMap<>();
     response.getTextsList().forEach(texts -> textsByEvent.put(texts.getEvent(), texts));
+    Map<Integer, Int128> changes = new HashMap<>();
+    response.getAdjustedList().forEach(adjusted -> changes.put(adjusted.getEvent(), adjusted.getChange()));
     ByteBuffer positions = littleEndian(response.getPositions());
     List<Event> events = new ArrayList<>();
     for (int index = 0; index < count; index++) {
@@ -106,7 +111,8 @@ public record Event(
           before.advancedTo(List.of(Cursor.position(response.getGroup(), position + 1, bookedAt))).toString(),
           texts.getMetadataMap(),
           texts.getReplacesMetadata(),
-          texts.hasNewDescription() ? texts.getNewDescription() : null));
+          texts.hasNewDescription() ? texts.getNewDescription() : null,
+          changes.containsKey(index) ? ledger.decode(changes.get(index)) : null));
     }
     return events;
   }

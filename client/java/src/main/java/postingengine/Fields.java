@@ -4,6 +4,7 @@ import com.google.protobuf.ByteString;
 import java.math.BigDecimal;
 import java.nio.ByteBuffer;
 import java.nio.charset.StandardCharsets;
+import java.time.Duration;
 import java.time.Instant;
 import java.util.Map;
 import java.util.UUID;
@@ -64,6 +65,14 @@ final class Fields {
       throw invalid("code", "must be from 0 to 65535", code);
     }
     return code;
+  }
+
+  /** Rejects fractions, because rounding down could turn a short expiry into "never". */
+  static int seconds(String field, Duration duration) {
+    if (required(field, duration).getNano() != 0 || duration.getSeconds() >>> 32 != 0) {
+      throw invalid(field, "must be whole seconds from 0 to 2^32-1", duration);
+    }
+    return (int) duration.getSeconds();
   }
 
   /** Returns nanoseconds since 1970. */

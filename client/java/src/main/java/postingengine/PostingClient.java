@@ -96,6 +96,16 @@ public final class PostingClient implements AutoCloseable {
     return post(reservation.newCommit(id, part));
   }
 
+  /**
+   * Sets the total of an open reservation, including any committed part. The id is the adjustment's own id.
+   *
+   * <p>An increase is checked like a new reservation, and a refusal leaves the reservation as it was. The duration sets
+   * a new expiry, counted from now, and Duration.ZERO keeps the current one.
+   */
+  public Result adjust(UUID id, Transfer reservation, BigDecimal newAmount, Duration expiresAfter) {
+    return post(reservation.newAdjustment(id, newAmount, expiresAfter));
+  }
+
   /** Makes the remaining amount of a reservation available again. The id is the release's own id. */
   public Result release(UUID id, Transfer reservation) {
     return post(reservation.newRelease(id));

@@ -16,6 +16,8 @@ import postingengine.v1.ReservationState;
  * @param remaining the amount that a reservation still holds
  * @param committed the amount of a reservation that was committed so far, or null if the engine did not report it
  * @param duplicates other transfers that took effect under the same id, which is a bug in the caller
+ * @param adjustedAmount a reservation's total after its latest adjustment, or null if it was never adjusted
+ * @param adjustedDeadline the expiry time that an adjustment has set in place of the original one, or null
  */
 public record StoredTransfer(
     Transfer transfer,
@@ -27,7 +29,16 @@ public record StoredTransfer(
     ReservationState state,
     BigDecimal remaining,
     BigDecimal committed,
-    List<StoredTransfer> duplicates) {
+    List<StoredTransfer> duplicates,
+    BigDecimal adjustedAmount,
+    Instant adjustedDeadline) {
+
+  /** Creates a stored transfer that was never adjusted. */
+  public StoredTransfer(Transfer transfer, Outcome outcome, boolean tookEffect, Instant bookedAt, BigDecimal moved,
+      BigDecimal reversed, ReservationState state, BigDecimal remaining, BigDecimal committed,
+      List<StoredTransfer> duplicates) {
+    this(transfer, outcome, tookEffect, bookedAt, moved, reversed, state, remaining, committed, duplicates, null, null);
+  }
 
   static StoredTransfer decode(postingengine.v1.StoredTransfer stored, Ledger ledger, List<StoredTransfer> duplicates) {
     return new StoredTransfer(
@@ -40,6 +51,8 @@ public record StoredTransfer(
         stored.getReservationState(),
         ledger.decode(stored.getRemaining()),
         stored.hasCommitted() ? ledger.decode(stored.getCommitted()) : null,
-        duplicates);
+        duplicates,
+        stored.hasAdjustedAmount() ? ledger.decode(stored.getAdjustedAmount()) : null,
+        Fields.decodeTime(stored.getAdjustedDeadline()));
   }
 }

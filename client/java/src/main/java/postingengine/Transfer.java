@@ -56,11 +56,7 @@ public final class Transfer {
 
   /** Returns a copy that reserves the amount. It expires after whole seconds, or never for Duration.ZERO. */
   public Transfer asReservation(Duration expiresAfter) {
-    // Fractions are rejected, because rounding down could turn a short expiry into "never".
-    if (Fields.required("timeout_s", expiresAfter).getNano() != 0 || expiresAfter.getSeconds() >>> 32 != 0) {
-      throw Fields.invalid("timeout_s", "must be whole seconds from 0 to 2^32-1", expiresAfter);
-    }
-    int seconds = (int) expiresAfter.getSeconds();
+    int seconds = Fields.seconds("timeout_s", expiresAfter);
     return with(fields.toBuilder().setKind(TransferKind.TRANSFER_KIND_RESERVE).setTimeoutS(seconds));
   }
 
@@ -77,6 +73,12 @@ public final class Transfer {
   /** Builds a release of this reservation. The id is the release's own id. */
   public Transfer newRelease(UUID id) {
     return dependent(TransferKind.TRANSFER_KIND_RELEASE, id, null);
+  }
+
+  /** Builds an adjustment of this reservation. The arguments are those of {@link PostingClient#adjust}. */
+  public Transfer newAdjustment(UUID id, BigDecimal newAmount, Duration expiresAfter) {
+    Transfer adjustment = dependent(TransferKind.TRANSFER_KIND_ADJUST, id, Fields.required("amount", newAmount));
+    return adjustment.with(adjustment.fields.toBuilder().setTimeoutS(Fields.seconds("timeout_s", expiresAfter)));
   }
 
   /** Builds a reversal of all that remains of this transfer. The id is the reversal's own id. */
@@ -157,7 +159,7 @@ public final class Transfer {
     return fields.getKind();
   }
 
-  /** Returns the reservation that this transfer commits or releases, or the transfer that it reverses. */
+  /** Returns the reservation that this transfer commits, releases or adjusts, or the transfer that it reverses. */
   public Optional<UUID> original() {
     return Optional.ofNullable(Fields.decodeId(fields.getFollowed()));
   }
