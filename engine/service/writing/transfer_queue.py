@@ -399,7 +399,9 @@ class TransferQueue:
             if rows >= rows_max or callers > LOG_RECORD_CALLERS_MAX:
                 return target
             room, is_in_order = min(target, rows_max) - rows, self._must_keep_order(submission)
-            if is_in_order and (room := submission.waiting_rows) > min(target, rows_max - rows) and rows:
+            # A router merges calls to save log records, so its request is split only for the sake of live batches.
+            is_kept_whole = is_in_order or (submission.caller.is_merged and target > self._rows_target)
+            if is_kept_whole and (room := submission.waiting_rows) > min(target, rows_max - rows) and rows:
                 return target  # start a new record, or the rows in this one would wait for the whole call
             first_row, taken_count = submission.take(room)
             if not taken_count:  # the next chain does not fit in the remaining room

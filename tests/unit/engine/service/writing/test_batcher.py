@@ -155,6 +155,20 @@ async def test_a_backlog_of_bulk_makes_records_four_times_as_full_unless_live_tr
     await answered(bench, *tasks)
 
 
+@pytest.mark.parametrize(("live_rows", "expected_size"), [(0, 60), (3, 10)])
+async def test_merged_bulk_calls_share_one_record_unless_live_traffic_waits(live_rows: int, expected_size: int) -> None:
+    bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
+    tasks = [bench.post(rows(20))]
+    await bench.settle()
+    tasks.append(bench.post(rows(60, first=100), Caller("router", 1, is_merged=True)))
+    tasks += [bench.post(rows(live_rows, first=200))] if live_rows else []
+    await bench.settle()
+    bench.answer_next()
+    await bench.settle()
+    assert len(bench.log.records()[0].rows) == expected_size
+    await answered(bench, *tasks)
+
+
 async def test_fuller_records_put_no_more_rows_before_a_live_post_than_records_of_the_target_size_would() -> None:
     bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=6, live_batch_transfers_max=4)
     tasks = [bench.post(rows(200))]
