@@ -186,7 +186,7 @@ def test_followers_of_nothing_open_stop_a_replay() -> None:
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
-@pytest.mark.parametrize("kind", [0, 6, 63, 67, Kind.EXPIRE, Kind.SETTINGS, 255])
+@pytest.mark.parametrize("kind", [0, 7, 63, 67, Kind.EXPIRE, Kind.SETTINGS, 255])
 def test_a_record_of_unknown_kinds_stops_the_engine_before_anything_changes(kind: int) -> None:
     group = Group()
     names = group.accounts(5)
@@ -198,7 +198,7 @@ def test_a_record_of_unknown_kinds_stops_the_engine_before_anything_changes(kind
     assert (group.book.account_rows().tobytes(), group.book.scalars()) == before
 
 
-@pytest.mark.parametrize("kind", sorted({*DEPENDENT_KINDS, Kind.CREATE_ACCOUNT} - {Kind.REVERSE}))
+@pytest.mark.parametrize("kind", sorted({*DEPENDENT_KINDS, Kind.CREATE_ACCOUNT} - {Kind.REVERSE, Kind.ADJUST}))
 def test_a_store_that_lacks_what_the_book_refers_to_stops_the_engine(kind: Kind) -> None:
     group = Group()
     alice, bob = group.accounts(6)[:2]

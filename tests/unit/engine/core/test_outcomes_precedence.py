@@ -96,6 +96,9 @@ class Scene:
             amount = 10 if what == "committed" else 0
             follower = event._replace(id=self.story.new_id(), kind=ending, amount=amount, followed=event.id, flags=0)
             assert self.story.tell(follower) == [Outcome.POSTED]
+        if what == "half-committed":
+            commit = event._replace(id=self.story.new_id(), kind=Kind.COMMIT, amount=5, followed=event.id)
+            assert self.story.tell(commit._replace(flags=Flag.KEEP_REST)) == [Outcome.POSTED]
         if what in ("committed", "post"):
             self.story.take(self.credit, 10)
             self.story.give(self.debit, 10)
