@@ -184,7 +184,7 @@ def _parse_transfer_amount(text: str, kind: TransferKind, ledger: LedgerInfo) ->
         if text.strip("0.") != "":
             raise click.BadParameter("a release gives back all that is left: write 0", param_hint="AMOUNT")
         return 0
-    if kind in DEPENDENT_KINDS.values() and text == ALL_REMAINING_ARGUMENT:
+    if kind in (DEPENDENT_KINDS["commit"], DEPENDENT_KINDS["reverse"]) and text == ALL_REMAINING_ARGUMENT:
         return AMOUNT_ALL
     return parse_amount_argument(text, ledger.scale)
 

@@ -35,7 +35,11 @@ from postingengine.v1.transfer_pb2 import Transfer, TransferKind, TransferResult
 CODE_MAX: Final = (1 << 16) - 1
 TIMEOUT_S_MAX: Final = (1 << 32) - 1
 BALANCE_COLUMNS: Final = ("debit balance", "credit balance")
-_VERBS: Final = {TransferKind.TRANSFER_KIND_RESERVE: "reserved", TransferKind.TRANSFER_KIND_RELEASE: "released"}
+_VERBS: Final = {
+    TransferKind.TRANSFER_KIND_RESERVE: "reserved",
+    TransferKind.TRANSFER_KIND_ADJUST: "adjusted to",
+    TransferKind.TRANSFER_KIND_RELEASE: "released",
+}
 
 id_option = click.option(
     "--id", "transfer_id", type=ID, help="Idempotency key. Defaults to a new id, which is printed."

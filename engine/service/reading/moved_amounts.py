@@ -68,7 +68,8 @@ def _read_local_amounts(
 ) -> tuple[Words, npt.NDArray[np.bool_]]:
     """Return the amounts, shape (m, 2), of the journal rows at `positions`, and which of them are valid.
 
-    A RELEASE row stores no amount. It released the reserved amount minus the commits. Runs on the apply thread.
+    A RELEASE row stores no amount. It released the reserved amount minus the commits, unless the reservation was
+    adjusted. Runs on the apply thread.
     """
     journal, loader = machine.store.journal, machine.loader
     rows = journal.rows_at(positions)
@@ -89,4 +90,5 @@ def _read_local_amounts(
         order = np.argsort(reservation_positions)
         is_known[releases[order]] = journal.versions_at(reservation_positions[order]) >= COMMITTED_TOTALS_VERSION
         is_known[releases] &= read_row_steps(reservations) == Step.NONE
+        is_known[releases] &= ~loader.ids.read_adjustments(reservation_ids).is_adjusted
     return amounts, is_known
