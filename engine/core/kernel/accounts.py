@@ -52,6 +52,7 @@ from engine.core.records import (
     AccountFlag,
     Words,
 )
+from engine.core.split.buckets import PAUSED_FLAG
 from engine.core.velocity_limits import (
     DAY_USAGE,
     LIMIT_BITS,
@@ -85,6 +86,7 @@ CLOSED: Final = np.uint64(AccountFlag.CLOSED << 16)
 TRANSIT: Final = np.uint64(AccountFlag.TRANSIT << 16)
 BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 SHARE: Final = np.uint64(AccountFlag.SHARE << 16)
+PAUSED: Final = np.uint64(PAUSED_FLAG << 16)
 _BUCKET_OR_SHARE: Final = np.uint64((AccountFlag.BUCKET | AccountFlag.SHARE) << 16)
 _STATUS_FLAGS: Final = np.uint64((AccountFlag.FROZEN | AccountFlag.CLOSED) << 16)
 _NON_STATUS_MASK: Final = np.uint64(0xFFFFFFFFFFFFFFFF ^ ((AccountFlag.FROZEN | AccountFlag.CLOSED) << 16))

@@ -19,6 +19,7 @@ from engine.core.kernel.accounts import (
     LEDGER_WORD,
     MASK_16,
     MASK_32,
+    PAUSED,
     SHARE,
     SHIFT_32,
     detach_velocity_rows,
@@ -51,10 +52,14 @@ from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
 from engine.core.outcomes import ResultFlag
 from engine.core.placement import hash_id
 from engine.core.records import DEBIT, LAST_WORD, LEDGER, TIMESTAMP, Words
+from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSE_COMMAND, RESUME_COMMAND
 
 _SHIFT_16: Final = np.uint64(16)
 _SHARE_KIND: Final = np.uint64(2)
 _LIMITS: Final = DEBIT_LIMITED | CREDIT_LIMITED
+_COPIED_FLAGS: Final = np.uint64(BUCKET_COPIED_FLAGS)
+_PAUSE: Final = np.uint64(PAUSE_COMMAND)
+_RESUME: Final = np.uint64(RESUME_COMMAND)
 _REPLAYED: Final = np.uint64(ResultFlag.REPLAYED << 16)
 
 
@@ -72,7 +77,7 @@ def apply_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, row_
     if (
         account_row >= 0
         and tables.accounts[account_row, FLAGS_WORD] & BUCKET != ZERO
-        and not _has_newer_version(tables, work, record_index, account_row)
+        and not _changes_bucket(tables, work, record_index, account_row)
     ):
         share = tables.accounts[find_partner_row(tables, account_row)]
         write_result(work, record_index, share[15], share[12], OUTCOME_BUCKET_MADE | _REPLAYED, group)
@@ -102,16 +107,19 @@ def _check_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, acc
 
 
 @outlined
-def _has_newer_version(tables: LedgerTables, work: WorkArrays, record_index: I64, head: I64) -> bool:
-    """Return whether a BUCKET command carries a newer version of a split account than this group's bucket has.
+def _changes_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, head: I64) -> bool:
+    """Return whether a BUCKET command has a newer version than this group's bucket, or pauses or resumes the bucket.
 
     The result is always False in the account's home group.
     """
-    version = tables.accounts[head, LEDGER_WORD] >> SHIFT_32
-    return bool(
-        not is_home_group(tables, work.batch[record_index, DEBIT], work.batch[record_index, DEBIT + 1])
-        and version < work.batch[record_index, LEDGER] >> SHIFT_32
-    )
+    if is_home_group(tables, work.batch[record_index, DEBIT], work.batch[record_index, DEBIT + 1]):
+        return False
+    old_version = tables.accounts[head, LEDGER_WORD] >> SHIFT_32
+    new_version = work.batch[record_index, LEDGER] >> SHIFT_32
+    if old_version != new_version:
+        return bool(old_version < new_version)
+    command = _RESUME if tables.accounts[head, FLAGS_WORD] & PAUSED != ZERO else _PAUSE
+    return bool(extract_flag_bits(work.batch[record_index, LAST_WORD]) & command != ZERO)
 
 
 @outlined
@@ -130,7 +138,8 @@ def create_bucket(tables: LedgerTables, rows: Words, row_index: I64, position: U
     """
     low, high, timestamp_ns = rows[row_index, DEBIT], rows[row_index, DEBIT + 1], rows[row_index, TIMESTAMP]
     ledger, code = rows[row_index, LEDGER] & MASK_32, rows[row_index, LAST_WORD] & MASK_16
-    flags = extract_flag_bits(rows[row_index, LAST_WORD]) << _SHIFT_16
+    row_flags = extract_flag_bits(rows[row_index, LAST_WORD])
+    flags = (row_flags & _COPIED_FLAGS) << _SHIFT_16 | (PAUSED if row_flags & _PAUSE != ZERO else ZERO)
     head = find_account_anywhere(tables, low, high)
     if head >= 0 and tables.accounts[head, FLAGS_WORD] & BUCKET != ZERO:
         other_bits = tables.accounts[head, FLAGS_WORD] & ~(MASK_16 << _SHIFT_16)

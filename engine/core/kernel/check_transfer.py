@@ -17,6 +17,7 @@ from engine.core.kernel.accounts import (
     FROZEN,
     LEDGER_WORD,
     MASK_32,
+    PAUSED,
     check_account_update,
     has_velocity_rows,
     is_ledger_known,
@@ -76,7 +77,7 @@ from engine.core.kernel.constants import (
     STATE_RESERVED,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT, mark_update_in_doubt
-from engine.core.kernel.marks import check_split_update
+from engine.core.kernel.marks import UNDERFUNDED_BIT, check_split_update
 from engine.core.kernel.open_transactions import is_reservation_in_use
 from engine.core.kernel.reservations import (
     COMMITTED,
@@ -537,11 +538,14 @@ def _compute_reversible_amount(work: WorkArrays, stored_index: I64, is_coordinat
 
 @helper
 def _check_account_status(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
-    """Check that neither account is closed or frozen."""
+    """Check that neither account is closed or frozen. A paused bucket cannot tell, so the transfer must wait."""
     debit_flags = tables.accounts[work.debit_rows[record_index], FLAGS_WORD]
     credit_flags = tables.accounts[work.credit_rows[record_index], FLAGS_WORD]
-    if (debit_flags | credit_flags) & (CLOSED | FROZEN) == ZERO:
+    if (debit_flags | credit_flags) & (CLOSED | FROZEN | PAUSED) == ZERO:
         return ACCEPTED
+    if (debit_flags | credit_flags) & PAUSED != ZERO:
+        is_debit = debit_flags & PAUSED != ZERO
+        return (OUTCOME_DEBIT_ACCOUNT_FROZEN if is_debit else OUTCOME_CREDIT_ACCOUNT_FROZEN) | UNDERFUNDED_BIT
     if debit_flags & CLOSED != ZERO:
         return OUTCOME_DEBIT_ACCOUNT_CLOSED
     if credit_flags & CLOSED != ZERO:

@@ -71,7 +71,7 @@ def _describe_side(side: I64) -> tuple[I64, I64, I64, U64]:
 def _compute_whole_available(
     tables: LedgerTables, work: WorkArrays, head: I64, side: I64, extra_low: U64, extra_high: U64
 ) -> tuple[bool, U64, U64]:
-    """Return what a marked account can spend on one side, plus an extra amount, as (is negative, low, high).
+    """Return a marked account's available amount on one side, plus an extra amount, as (is negative, low, high).
 
     The amount is 0 if it is negative.
     """

@@ -22,6 +22,7 @@ from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import DEPENDENT_KINDS, AccountFlag, Flag, Kind
 from engine.core.settings import Settings, SlotCutover, check_change, list_slot_owners
 from engine.core.settings_change import MoveSlots, SettingsChange, apply_settings_change, record_change_position
+from engine.core.split.buckets import PAUSE_COMMAND, PAUSED_FLAG, RESUME_COMMAND
 from engine.core.velocity_limits import SETS_LIMITS_FLAG, VELOCITY_FLAGS
 
 CONFLICT_FIELDS: Final = (
@@ -430,8 +431,7 @@ class Model(LedgerRules):
         if refusal is not None:
             return self._build_unstored_result(refusal)
         account = self.accounts.get(event.debit)
-        is_newer = account is None or (self.has_remote_home(event.debit) and account.version < event.timeout_or_version)
-        if account is not None and account.is_head and not is_newer:
+        if account is not None and account.is_head and not self._changes_bucket(event, account):
             creation_record = self.accounts[account.partner].created
             return self._build_result(creation_record, ResultFlag.REPLAYED)
         row, chain = len(self._rows), RecordedChain()
@@ -441,6 +441,14 @@ class Model(LedgerRules):
         chain.legs.append(creation_record)
         self.execute(creation_record)
         return self._write_chain(chain)[0]
+
+    def _changes_bucket(self, event: Event, head: ModelAccount) -> bool:
+        """Return whether a BUCKET command has a newer version than a bucket, or pauses or resumes the bucket."""
+        if not self.has_remote_home(event.debit):
+            return False
+        if head.version != event.timeout_or_version:
+            return head.version < event.timeout_or_version
+        return bool(event.flags & (RESUME_COMMAND if head.flags & PAUSED_FLAG else PAUSE_COMMAND))
 
     def _apply_create_account(self, event: Event) -> ModelResult:
         """Apply a CREATE_ACCOUNT command. The account's id is the idempotency key, and a refusal stores nothing."""

@@ -25,6 +25,7 @@ from engine.core.records import (
     to_signed,
 )
 from engine.core.settings import Settings
+from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSE_COMMAND, PAUSED_FLAG
 from engine.core.split.marks import AccountMark, ResolvedMark, resolve_mark
 from engine.core.split.pools import AccountCounters, BucketBalances
 from engine.core.velocity_limits import (
@@ -327,9 +328,13 @@ class LedgerRules:
             or self._check_balance_limits(reservation._replace(amount=event.amount - original.total))
         )
 
-    def _check_account_status(self, event: Event) -> Outcome | None:
-        """Check that neither account is closed or frozen."""
+    def _check_account_status(self, event: Event) -> Outcome | Underfunded | None:
+        """Check that neither account is closed or frozen. A paused bucket cannot tell, so the transfer must wait."""
         debit, credit = self.accounts[event.debit], self.accounts[event.credit]
+        if debit.flags & PAUSED_FLAG:
+            return Underfunded(Outcome.DEBIT_ACCOUNT_FROZEN)
+        if credit.flags & PAUSED_FLAG:
+            return Underfunded(Outcome.CREDIT_ACCOUNT_FROZEN)
         if debit.flags & AccountFlag.CLOSED:
             return Outcome.DEBIT_ACCOUNT_CLOSED
         if credit.flags & AccountFlag.CLOSED:
@@ -869,11 +874,12 @@ class LedgerRules:
         """
         event = record.event
         account = self.accounts.get(event.debit)
+        head_flags = event.flags & int(BUCKET_COPIED_FLAGS) | (PAUSED_FLAG if event.flags & PAUSE_COMMAND else 0)
         if account is not None and account.is_head:
-            account.flags, account.version = event.flags | AccountFlag.BUCKET, event.timeout_or_version
+            account.flags, account.version = head_flags | AccountFlag.BUCKET, event.timeout_or_version
             return
         if account is None:
-            account = ModelAccount(event.ledger, event.code, event.flags, 0, record, event.timeout_or_version)
+            account = ModelAccount(event.ledger, event.code, head_flags, 0, record, event.timeout_or_version)
             self.accounts[event.debit] = account
         account_id = build_share_id(self.group, len(self.accounts))
         flags = account.flags & LIMIT_FLAGS | AccountFlag.SHARE

@@ -33,6 +33,14 @@ BUCKET_COPIED_FLAGS: Final = (
     | AccountFlag.CLOSED
 )
 """The account flags that are copied from a split account's home group to its buckets in the other groups."""
+PAUSED_FLAG: Final = 128
+"""The internal flag of a bucket that validates no transfer, because its home group may be changing its status.
+
+`engine.service.recall.pauses` explains it. The bucket in the home group never has this flag.
+"""
+PAUSE_COMMAND: Final = 16
+RESUME_COMMAND: Final = 32
+"""The flags of the BUCKET records that pause and resume a bucket. These also apply to a bucket of the same version."""
 _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 _LOW_HALF: Final = np.uint64(0xFFFFFFFF)
 _PARTNER_SHIFT: Final = np.uint64(32)
