@@ -48,6 +48,7 @@ nav:
       - recipes/card.md
       - recipes/refund.md
       - recipes/marketplace.md
+      - recipes/balancing-legs.md
       - recipes/exchange.md
       - recipes/opening-balances.md
       - recipes/events-to-database.md

@@ -37,19 +37,20 @@ def legs_from_sources(sources: Sequence[Id], payment: Transfer) -> list[Transfer
 def commit_legs(hold: Sequence[StoredTransfer], amount: int = AMOUNT_ALL, *, id: Id | None = None) -> list[Transfer]:
     """Return the legs that commit `amount` minor units of a hold from several sources, and release the rest.
 
-    `hold` is the result of `chain`. The sources pay in their original order. The legs depend only on the amounts that
-    were first reserved, so a retry with the same `id` commits once. Raises `InvalidItem`.
+    `hold` is the result of `chain`. The sources pay in their original order. The legs depend only on the
+    reservations' totals, which a commit does not change, so a retry with the same `id` commits once. Raises
+    `InvalidItem`.
     """
     if amount <= 0:
         raise invalid(f"amount must be above zero; got {amount}. To commit nothing, release the hold", "amount")
     reservations, chain_id = _read_reservations(hold), new_returned_id() if id is None else id
     legs, unpaid = [], amount
     for index, (reservation, stored) in enumerate(zip(reservations, hold, strict=True)):
+        total = stored.moved if stored.adjusted_amount is None else stored.adjusted_amount
         if amount == AMOUNT_ALL:
-            # A refused hold has moved nothing, and the engine refuses its commit like its release.
-            part = AMOUNT_ALL if stored.moved else 0
+            part = AMOUNT_ALL if total else 0
         else:
-            part = unpaid if index == len(hold) - 1 else min(unpaid, stored.moved)
+            part = unpaid if index == len(hold) - 1 else min(unpaid, total)
             unpaid -= part
         own_id = _derive_id(chain_id, index)
         legs.append(reservation.commit(part, id=own_id) if part else reservation.release(id=own_id))

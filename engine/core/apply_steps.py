@@ -31,6 +31,7 @@ from engine.core.cross_group.step_record import (
     dense_amounts,
     encode_steps,
     has_resolved_legs,
+    overlay_refused_bounds,
     overlay_resolved_legs,
     select_steps,
     sparse_amounts,
@@ -254,6 +255,9 @@ def _encode_journal_payload(
         return b""
     if len(arrays.original_coordinators):
         amounts = overlay_resolved_legs(amounts, select_steps(record, arrays.changed).amounts)
+    if len(record.amounts) and stored_count > len(steps):
+        changed_steps = select_steps(record, arrays.changed)._replace(rows=record.rows[:stored_count])
+        amounts = overlay_refused_bounds(amounts, changed_steps)
     return encode_steps(
         StepRecord(record.rows[:stored_count], steps, work.sides[:stored_count], amounts, record.compact)
     )

@@ -39,6 +39,7 @@ _NONE: Final = -1
 _ADJUST: Final = int(Kind.ADJUST)
 _POST, _RESERVE, _COMMIT, _REVERSE = (int(kind) for kind in (Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.REVERSE))
 _BALANCING_BITS: Final = np.uint64((Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24)
+_VARIABLE_BITS: Final = _BALANCING_BITS | np.uint64(Flag.REMAINDER << 24)
 _FORCE_BIT: Final = np.uint64(Flag.FORCE << 24)
 _COVER_MAX: Final = np.uint64(1 << 48)
 """The largest amount that counts as covered within a chain, so that the sum over a whole batch fits in 64 bits."""
@@ -83,7 +84,7 @@ def _list_resources(rows: Words, keys: Integers, is_limited: Mask) -> tuple[Inte
     for row in range(len(rows)):
         last_word, amount = rows[row, LAST_WORD], rows[row, AMOUNT]
         kind, is_balancing = np.int64(last_word >> np.uint64(16)) & 0xFF, last_word & _BALANCING_BITS != 0
-        is_fixed = not is_balancing and rows[row, AMOUNT + 1] == 0 and amount <= _COVER_MAX
+        is_fixed = last_word & _VARIABLE_BITS == 0 and rows[row, AMOUNT + 1] == 0 and amount <= _COVER_MAX
         payer, payee = 2 * keys[row, int(kind == _REVERSE)], 2 * keys[row, int(kind != _REVERSE)]
         needs[row, 2] = supplies[row, 4] = 2 * keys[row, 2]
         if kind > _RESERVE:
@@ -181,7 +182,7 @@ def _drop_hopeless_supplies(rows: Words, needs: Integers, supplies: Integers, bo
     `bounds` holds the most that each resource has before the batch, and is overwritten.
     """
     for row in range(len(rows)):
-        is_fixed = rows[row, AMOUNT + 1] == 0 and rows[row, LAST_WORD] & (_BALANCING_BITS | _FORCE_BIT) == 0
+        is_fixed = rows[row, AMOUNT + 1] == 0 and rows[row, LAST_WORD] & (_VARIABLE_BITS | _FORCE_BIT) == 0
         amount, is_hopeless = np.float64(rows[row, AMOUNT]), False
         for resource in needs[row, :2]:
             is_hopeless |= is_fixed and resource != _NONE and amount > max(bounds[resource], 0.0) * ROUNDING_FACTOR

@@ -111,6 +111,8 @@ class Flag(IntFlag):
     """Allows an effective date in a business day that is already closed."""
     LIMIT_EXEMPT = 64
     """Exempts a POST from being checked or counted by velocity limits. The balance is checked as usual."""
+    REMAINDER = 128
+    """Makes a leg pay the part of its amount that the preceding balancing legs of the same payment left unpaid."""
 
     __rand__ = int.__rand__  # type: ignore[assignment]
     """Makes `int & Flag` return a plain int.
@@ -119,6 +121,8 @@ class Flag(IntFlag):
     """
 
 
+VARIABLE_FLAGS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.REMAINDER)
+"""The flags that make the amount of a POST or RESERVE depend on balances."""
 LINKED_BIT: Final = np.uint64(Flag.LINKED << 24)
 """The bit mask of the LINKED flag within the final 64-bit word of a 128-byte transfer row."""
 LIMIT_EXEMPT_BIT: Final = np.uint64(Flag.LIMIT_EXEMPT << 24)

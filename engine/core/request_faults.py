@@ -47,8 +47,10 @@ class Fault(IntEnum):
     CHAIN_OPEN = 30
     ID_TWICE_IN_CHAIN = 31
     BALANCING_IN_CHAIN = 32
+    """Reported only by earlier engines. A leg of a chain can now be balancing."""
     CHAIN_INVALID = 33
     LEDGER_ZERO = 34
+    REMAINDER_WITHOUT_PAYMENT = 35
     ADJUST_IN_CHAIN = 36
 
 
@@ -83,7 +85,7 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     Fault.FOLLOWED_ITSELF: ("followed", "A transfer cannot be its own original: give it a new id."),
     Fault.FLAG_UNKNOWN: ("flags", "A flag is unknown, or not valid for this kind of transfer."),
     Fault.BALANCING_BOTH: ("flags", "A transfer balances its debit or its credit account, not both."),
-    Fault.BALANCING_OF_WRONG_KIND: ("flags", "Only a POST can be balancing: leave the flag out."),
+    Fault.BALANCING_OF_WRONG_KIND: ("flags", "Only a POST or RESERVE can be balancing: leave the flag out."),
     Fault.TIMEOUT_UNEXPECTED: ("timeout_s", "Only RESERVE and ADJUST have a timeout: leave it zero."),
     Fault.ACCOUNT_LIMITED_BOTH_WAYS: ("flags", "An account can be limited on only one side."),
     Fault.ACCOUNT_FLAG_RESERVED: ("flags", "An account flag is unknown, or reserved for the engine."),
@@ -102,6 +104,10 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     Fault.BALANCING_IN_CHAIN: ("flags", "A balancing transfer cannot be a leg of a chain: post it by itself."),
     Fault.CHAIN_INVALID: ("", "Another leg of the chain is invalid: see the error of that leg."),
     Fault.LEDGER_ZERO: ("ledger", "The ledger is zero: name the ledger of the accounts."),
+    Fault.REMAINDER_WITHOUT_PAYMENT: (
+        "flags",
+        "A REMAINDER leg must follow a balancing leg of the same chain, with the same kind, ledger and amount.",
+    ),
     Fault.ADJUST_IN_CHAIN: ("flags", "An adjustment cannot be a leg of a chain: send it by itself."),
 }
 """Maps each fault to the API field that it concerns and a one-sentence message.

@@ -7,7 +7,7 @@ import numpy.typing as npt
 
 from engine.core.direct_calls import skip_type_checks
 from engine.core.kernel.check_request import find_faults
-from engine.core.records import CALLER_TRANSFER_KINDS, RECORD_BYTES, Flag, Words
+from engine.core.records import CALLER_TRANSFER_KINDS, RECORD_BYTES, VARIABLE_FLAGS, Flag, Kind, Words
 from engine.core.request_faults import FAULT_TEXTS, Fault
 
 __all__ = ["Fault", "FaultText", "SingleTransferValidator", "fault_text", "faults_of"]
@@ -54,8 +54,14 @@ class SingleTransferValidator:
         self._fault_view = self._faults.data
 
     def is_valid(self, row: bytes) -> bool:
-        """Return whether 128 bytes are a transfer that is not linked and for which `faults_of` finds no fault."""
+        """Return whether 128 bytes are a transfer that is not linked and for which `faults_of` finds no fault.
+
+        The result is false for a balancing reservation, because only the general paths check that every replica
+        supports it.
+        """
         if len(row) != RECORD_BYTES or row[_KIND_BYTE] not in CALLER_TRANSFER_KINDS or row[_FLAGS_BYTE] & _LINKED:
+            return False
+        if row[_FLAGS_BYTE] & VARIABLE_FLAGS and row[_KIND_BYTE] == Kind.RESERVE:
             return False
         self._row[:] = row
         _find_faults(self._batch, self._slots, _NO_SEED, self._faults)  # Only chains write to the slots.

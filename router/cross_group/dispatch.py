@@ -19,7 +19,8 @@ from engine.core.cross_group.plan import LegGroups, PlanFault, PlannedTransactio
 from engine.core.cross_group.states import TransactionState
 from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome
-from engine.core.records import LINKED_BIT, Words
+from engine.core.records import LINKED_BIT, Words, as_words
+from engine.core.variable_legs import find_variable_legs, has_variable_leg
 from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown, unavailable
 from engine.rpc.responses import Results
 from engine.rpc.steps import StepRequestOptions
@@ -43,7 +44,10 @@ from router.cross_group.classify import (
     find_full_reversals,
     split_by_group_pair,
 )
+from router.cross_group.coordinator_choice import choose_coordinator
 from router.cross_group.general_driver import (
+    ENTANGLED_AMOUNTS,
+    VARIABLE_LEGS_UNSUPPORTED,
     GeneralDriver,
     OriginalElsewhere,
     TransactionPlanner,
@@ -387,7 +391,14 @@ class BatchDispatcher:
         """
         post = self._post_variable if len(self._variable_rows) else self._local.post
         posting_jobs = [PostingWork(rows, {group}, post(group, rows)) for group, rows in classified_batch.local.items()]
-        if len(unlinked_rows := classified_batch.batched):
+        unlinked_rows, general_chains = classified_batch.batched, classified_batch.general
+        if len(self._variable_rows):  # Only the general path checks that both groups support a balancing reservation.
+            is_general = find_variable_legs(self._transfers)[unlinked_rows]
+            unlinked_rows, general_chains = (
+                unlinked_rows[~is_general],
+                [*general_chains, *unlinked_rows[is_general, None]],
+            )
+        if len(unlinked_rows):
             # `_exclude_unsupported` can wait for a slow group, and must not hold up the other pairs.
             by_pair |= len(unlinked_rows) <= FEW_ROWS_MAX or bool(len(self._variable_rows))
             for row_subset in split_by_group_pair(unlinked_rows, self._sides) if by_pair else [unlinked_rows]:
@@ -397,7 +408,7 @@ class BatchDispatcher:
                     )
                     posting_jobs.append(PostingWork(rows, groups, self._post_batched(rows, groups)))
         posting_jobs += [
-            PostingWork(rows, {*self._sides[rows].flat}, self._post_general(rows)) for rows in classified_batch.general
+            PostingWork(rows, {*self._sides[rows].flat}, self._post_general(rows)) for rows in general_chains
         ]
         return posting_jobs
 
@@ -655,26 +666,41 @@ class BatchDispatcher:
 
     async def _create_driver(self, planner: TransactionPlanner, redirected: bool) -> GeneralDriver:
         transaction, network = planner.build_plan(), self._network
-        if not isinstance(transaction, PlanFault) and transaction.plan.resolved:
-            create = partial(
-                GeneralDriver, sender_of=network.sender_of, sent_as=self._sent_as, deadline_ns=self._deadline_ns
-            )
-            resolved_driver = await start_resolved_plan(
-                planner, network.splits.read_remaining, create, self._deadline_s
-            )
-            return resolved_driver or await self._create_driver(planner, redirected)
-        # An earlier attempt may have been planned when less was known, or before accounts moved.
+        create = partial(
+            GeneralDriver, sender_of=network.sender_of, sent_as=self._sent_as, deadline_ns=self._deadline_ns
+        )
         if isinstance(transaction, PlanFault):
-            earlier_driver = await find_earlier_attempt(
-                planner, network.sender_of, self._sent_as, self._deadline_s, self._deadline_ns
-            )
-            if earlier_driver is None:
-                raise CallFailed(plan_fault_to_error(transaction))
-            return earlier_driver
-        driver = GeneralDriver(transaction, network.sender_of, self._sent_as, self._deadline_ns)
+            return await self._find_earlier_driver(planner, plan_fault_to_error(transaction))
+        choose = partial(choose_coordinator, read_flags=network.splits.read_flags, deadline_s=self._deadline_s)
+        if transaction.plan.resolved:
+            driver = await start_resolved_plan(planner, network.splits.read_remaining, create, self._deadline_s)
+            if driver is not None and not driver.states and await choose(driver.own, is_fixed=True) is None:
+                raise CallFailed(ENTANGLED_AMOUNTS)
+            return driver or await self._create_driver(planner, redirected)
+        if transaction.is_cross_group and transaction.leg_count > 1 and planner.missing_leg is None:
+            chosen_transaction = await choose(transaction, is_fixed=bool(planner.original_ids))
+            if chosen_transaction is None:
+                return await self._find_earlier_driver(planner, ENTANGLED_AMOUNTS)
+            transaction = chosen_transaction
+        driver = create(transaction)
         driver.mismatched_leg = planner.mismatched_leg
+        needs_new_groups = transaction.is_cross_group and has_variable_leg(as_words(planner.rows))
+        if needs_new_groups and not await driver.query_groups(self._deadline_s):
+            raise CallFailed(VARIABLE_LEGS_UNSUPPORTED)
         if planner.missing_leg is not None and (transaction.is_cross_group or redirected):
             await driver.refuse_after_preparing(planner.missing_leg, Outcome.FOLLOWED_MISSING, self._deadline_s)
+        return driver
+
+    async def _find_earlier_driver(self, planner: TransactionPlanner, fault: Fault) -> GeneralDriver:
+        """Return a driver for an earlier attempt of a chain that cannot be planned now, or else raise `fault`.
+
+        That attempt may have been planned when less was known, or before accounts moved or got limits.
+        """
+        driver = await find_earlier_attempt(
+            planner, self._network.sender_of, self._sent_as, self._deadline_s, self._deadline_ns
+        )
+        if driver is None:
+            raise CallFailed(fault)
         return driver
 
 

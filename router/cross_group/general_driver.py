@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from engine.core.cross_group.bounded_legs import list_variable_legs
 from engine.core.cross_group.driver import first_refusal, next_steps, reportable_decision
 from engine.core.cross_group.plan import (
     NO_ORIGINALS,
@@ -21,23 +22,35 @@ from engine.core.cross_group.plan import (
     build_transaction,
     contains_original,
     decode_transaction,
-    depends_on_balances,
     find_original_placement,
     leg_ids,
     original_ids,
     originals_within_chain,
     plan_for_refusal,
     plan_transaction,
+    takes_all_remaining,
 )
-from engine.core.cross_group.resolved_plan import plan_resolved
+from engine.core.cross_group.prepare_order import is_ordered
+from engine.core.cross_group.resolved_plan import plan_resolved, relies_on_returned_amount
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import build_steps, step_time_ns
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, OTHER_TRANSACTION, SHORT, read_state
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import unpack
 from engine.core.records import RECORD_BYTES, Kind
+from engine.core.request_faults import Fault as RequestFault
 from engine.core.split.buckets import choose_anchor_account
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, outcome_unknown, stale_placement, unavailable
+from engine.rpc.faults import (
+    CallFailed,
+    Fault,
+    Logged,
+    Reason,
+    invalid,
+    outcome_unknown,
+    refused,
+    stale_placement,
+    unavailable,
+)
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
 from router.cross_group.step_sender import Sender, wait_before_retry
 from router.split_map import SplitMap
@@ -57,6 +70,13 @@ RECALL_UNAVAILABLE: Final = unavailable(
     "this request needs other buckets of a split account, and its group has not recalled them; finish any upgrade "
     "that is in progress, and retry with the same ids",
 )
+_OUTDATED_GROUP_REASONS: Final = frozenset(
+    (
+        *(Reason.PLAN_DIFFERS, Reason.STEPS_UNREADABLE, RequestFault.FLAG_UNKNOWN.name),
+        *(RequestFault.BALANCING_IN_CHAIN.name, RequestFault.BALANCING_OF_WRONG_KIND.name),
+    )
+)
+"""The reasons with which a group rejects a resolved plan or a variable leg until all of its replicas are upgraded."""
 
 
 class OriginalElsewhere(Exception):
@@ -114,6 +134,8 @@ class GeneralDriver:
         self.log_indexes: dict[int, int] = {}
         self.read_remaining: ReadRemainingAmounts | None = None
         """Reads how much of an original transfer can still be reversed. See `_refuse_for_credit_limit`."""
+        self._asked_groups = set[int]()
+        """The groups to which this driver has sent a RESERVE step."""
         self._transactions_by_digest = {own.digest: own}
         self._sender_of, self._sent_as, self._deadline_ns = sender_of, sent_as, deadline_ns
 
@@ -135,7 +157,7 @@ class GeneralDriver:
         return decision
 
     async def query_groups(self, deadline_s: float) -> bool:
-        """Record each group's state for the transaction's id, and return False if a group rejects its resolved plan.
+        """Record each group's state for the transaction's id, and return False if a group rejects its plan or its legs.
 
         A group does so until all of its replicas are upgraded. No group may prepare the plan in that case, because the
         transaction could then neither be decided nor be refused. Raises `CallFailed`.
@@ -146,7 +168,7 @@ class GeneralDriver:
             try:
                 replies = await self._sender_of(group).send_with_retries(record, self._sent_as, deadline_s)
             except CallFailed as error:
-                if error.fault.reason in (Reason.PLAN_DIFFERS, Reason.STEPS_UNREADABLE):
+                if error.fault.reason in _OUTDATED_GROUP_REASONS:
                     return None
                 raise
             logged_state = self._intern_transaction(read_state(replies.answers, 0, self.own, group))
@@ -176,7 +198,8 @@ class GeneralDriver:
         """
         # After either exception, the group has logged nothing.
         with contextlib.suppress(OriginalElsewhere, BucketUnderfunded):
-            while (self.own.plan.resolved or not depends_on_balances(self.own.rows)) and self._is_preparing():
+            has_amounts = self.own.plan.resolved or not takes_all_remaining(self.own.rows)
+            while has_amounts and not list_variable_legs(self.own) and self._is_preparing():
                 if not await self._run_round(deadline_s):
                     break  # A group is in doubt, but the chain is refused in any case.
         if self.own.coordinator in self.states or any(
@@ -192,8 +215,24 @@ class GeneralDriver:
         await self.refuse(self.own, Outcome(reason), failed_leg, deadline_s)
 
     def _is_preparing(self) -> bool:
-        commands = next_steps(self.own, self.states)
+        commands = self._choose_commands()
         return bool(commands) and all(command.step is Step.RESERVE for command in commands)
+
+    def _choose_commands(self) -> Sequence[StepCommand]:
+        """Return the steps to send next.
+
+        If a chain's groups prepare one after the other and one of them refuses, the later groups are still asked once.
+        They may refuse an earlier leg, and a single group would report that refusal.
+        """
+        commands = next_steps(self.own, self.states)
+        is_refused = any(logged.state is State.REFUSED for logged in self.states.values())
+        if not is_refused or len(commands) != 1 or commands[0].step is not Step.ABORT:
+            return commands
+        transaction = commands[0].transaction
+        if transaction.coordinator in self.states or not is_ordered(transaction):
+            return commands
+        groups = sorted(set(transaction.participants) - self.states.keys() - self._asked_groups)
+        return [StepCommand(Step.RESERVE, group, transaction) for group in groups] or commands
 
     async def refuse_unused_ids(self, deadline_s: float) -> StepReply:
         """Record the transaction's unused ids as refused in all of its groups, and return the coordinator's response.
@@ -224,8 +263,8 @@ class GeneralDriver:
 
     async def _run_round(self, deadline_s: float) -> bool:
         """Send the next two-phase commit steps concurrently, and return whether any group reported a new state."""
-        commands = next_steps(self.own, self.states)
-        states_before = dict(self.states)
+        commands, states_before = self._choose_commands(), dict(self.states)
+        self._asked_groups.update(command.group for command in commands if command.step is Step.RESERVE)
         replies = await asyncio.gather(
             *(self._send(command, deadline_s) for command in commands), return_exceptions=True
         )
@@ -409,12 +448,20 @@ class TransactionPlanner:
             return plan_resolved(self.rows, sides, self._originals, self._remaining_amounts)
         transaction = plan_transaction(self.rows, sides, self._originals or NO_ORIGINALS)
         if not isinstance(transaction, PlanFault):
+            is_better_resolved = self.may_resolve and self._can_lock_first() and relies_on_returned_amount(transaction)
+            if is_better_resolved:
+                return plan_resolved(self.rows, sides, self._originals, self._remaining_amounts)
             return transaction
         if self.missing_leg is not None:
             return plan_for_refusal(self.rows, self._sides)
         if self.may_resolve and transaction in _RESOLVABLE_FAULTS:
             return plan_resolved(self.rows, sides, self._originals, self._remaining_amounts)
         return transaction
+
+    def _can_lock_first(self) -> bool:
+        """Return whether a resolved plan would lock all originals before any other group prepares."""
+        is_valid = (self.missing_leg, self.mismatched_leg) == (None, None)
+        return self.leg_count > 1 and bool(self._originals) and not self._originals_within_chain and is_valid
 
     async def read_remaining_amounts(self, read_remaining: ReadRemainingAmounts, deadline_s: float) -> None:
         """Read how much is left of each original transfer from its coordinator. Raises `CallFailed`.
@@ -604,6 +651,16 @@ async def find_earlier_attempt(
     return None
 
 
+ENTANGLED_AMOUNTS: Final = invalid(
+    PlanFault.BALANCING_IN_CHAIN,
+    "later legs of this chain depend on the amounts of its balancing legs in more than one group, so nothing was "
+    "posted; split the chain, or see the manual's page on transfers for the chains that can span groups",
+)
+VARIABLE_LEGS_UNSUPPORTED: Final = refused(
+    Reason.CALL_UNKNOWN,
+    "a group of this chain is not known to support balancing legs and reservations, so nothing was posted: start all "
+    "of its replicas, or finish `posting-engine upgrade`, and retry",
+)
 PLAN_FAULT_MESSAGES: Final[Mapping[PlanFault, str]] = {
     PlanFault.CHAIN_TOO_LONG: "the chain has too many legs; split it into shorter chains",
     PlanFault.CHAIN_OVER_TOO_MANY_GROUPS: (

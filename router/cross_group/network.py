@@ -150,6 +150,8 @@ class SplitAccountServices(NamedTuple):
     """Returns an upper bound on what a split account could spend at some moment during the call."""
     require_recalls: Callable[[Sequence[bytes], float], Awaitable[None]]
     """Raises `CallFailed` if one of the accounts is split, and one of their home groups cannot recall buckets yet."""
+    read_flags: Callable[[Sequence[bytes], float], Awaitable[list[int]]]
+    """Returns the flags of any accounts, including those for velocity limits. A missing account has none."""
 
 
 class GroupNetwork(NamedTuple):

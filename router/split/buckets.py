@@ -96,6 +96,7 @@ class BucketManager:
             self.read_headroom,
             self.read_available,
             self.require_recalls,
+            self.read_flags,
         )
 
     # ---- The directory of split accounts ----
@@ -201,6 +202,11 @@ class BucketManager:
             for home_accounts, reports in accounts_and_responses
             for account, report in zip(home_accounts, reports, strict=True)
         }
+
+    async def read_flags(self, accounts: Sequence[bytes], deadline_s: float) -> list[int]:
+        """Read each account's flags from its home group. A missing account has none. Raises `CallFailed`."""
+        reports = await self.read_at_home(accounts, deadline_s)
+        return [reports[account].bucket.flags for account in accounts]
 
     async def read_headroom(self, accounts: Sequence[bytes], deadline_s: float) -> list[tuple[float, float]]:
         """Read roughly how much each account can be debited and credited. Raises `CallFailed`.

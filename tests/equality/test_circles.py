@@ -7,10 +7,18 @@ import asyncio
 import pytest
 
 from engine.service.api import transaction_steps
+from router.cross_group import coordinator_choice
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout, cluster
 from tests.equality.play import LATE, Player, play
 from tests.equality.scripts import places
+
+
+@pytest.fixture(autouse=True)
+def usual_coordinators(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give every chain its usual coordinator, as routers of earlier releases do, so that chains can deadlock."""
+    monkeypatch.setattr(coordinator_choice, "_rank_coordinators", lambda transaction: [transaction.coordinator])
+
 
 OF_TWO = """
 account bank home=0

@@ -68,6 +68,25 @@ def test_a_chain_of_one_reservation_is_planned_again_after_a_partial_commit() ->
     assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED", "posted 3/11, available 8"]
 
 
+@pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
+@pytest.mark.parametrize("second_leg", ["post far buyer 1 id=c2", "post buyer third 4 id=c2"], ids=["refund", "spend"])
+def test_a_partial_commit_does_not_abort_a_chain_that_ends_its_reservation(step: Step, second_leg: str) -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        rivals = []
+
+        async def commit_a_part() -> None:
+            line = "commit buyer far 2 id=part of=h2 flags=KEEP_REST"
+            rivals.append(asyncio.create_task(cluster.send(line, OTHER_ROUTER)))
+            await asyncio.sleep(0.2)
+
+        cluster.before(lambda call: call.has_step(step, "c1"), commit_a_part)
+        return [await cluster.send(f"commit buyer far 5 id=c1 of=h2 + {second_leg}"), await rivals[0]]
+
+    response, rival_response = run_scenario(HOMES, HISTORY, scenario)
+    has_locked = step is Step.DECIDE and "third" in second_leg
+    assert (response, rival_response) == ("POSTED, POSTED", "RESERVATION_ALREADY_COMMITTED" if has_locked else "POSTED")
+
+
 def test_a_partial_commit_that_overtakes_a_chain_of_several_coordinators_aborts_it() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         cluster.before(

@@ -15,15 +15,28 @@ OVERDUE = Outcome.CHAIN_ABORTED
 def orders(rules: Rules, own: PlannedTransaction, states: States, facts: DriverContext) -> tuple[StepCommand, ...]:
     """Return the commands that a driver may send: the engine's `next_steps`, modified by any injected bug."""
     if rules is RULES:
-        return next_steps(own, states, facts)
+        return _list_steps(own, states, facts)
     facts = facts._replace(
         is_overdue=facts.is_overdue and (rules.deadline_aborts or not _reserves(states, facts.worker_group))
     )
     seen = states if rules.plans_compared else {at: _taken_for(own, logged) for at, logged in states.items()}
-    sent = [order for order in next_steps(own, seen, facts) if _sends(rules, order)]
+    sent = [order for order in _list_steps(own, seen, facts) if _sends(rules, order)]
     for chain in {own, *(logged.transaction for logged in states.values())}:
         sent += _faulty(rules, chain, states, facts)
     return tuple(sent)
+
+
+def _list_steps(own: PlannedTransaction, states: States, facts: DriverContext) -> tuple[StepCommand, ...]:
+    """Return the engine's next steps, with the RESERVE steps that it only postpones for the order of groups.
+
+    Safety must not depend on that order, because routers of earlier releases prepare all participants at once.
+    """
+    commands = dict.fromkeys(next_steps(own, states, facts))
+    for chain in [command.transaction for command in commands if command.step is Step.RESERVE]:
+        is_begun = any(at in states and states[at].transaction.digest == chain.digest for at in chain.participants)
+        groups = chain.participants if is_begun else chain.first_participants
+        commands |= dict.fromkeys(StepCommand(Step.RESERVE, at, chain) for at in groups if at not in states)
+    return tuple(commands)
 
 
 def _taken_for(own: PlannedTransaction, logged: TransactionState) -> TransactionState:

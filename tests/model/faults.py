@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from tests.model import resolved_scenarios, run_scenarios, scenarios, splits
+from tests.model import resolved_scenarios, run_scenarios, scenarios, splits, variable_scenarios
 from tests.model.rules import RULES
 from tests.model.scenarios import A, B
 from tests.model.setup import Scenario
@@ -72,6 +72,8 @@ def planted() -> tuple[Fault, ...]:
         fault("originals_locked", resolved_scenarios.two_reversals(), "I2"),
         fault("locks_delay_expiry", resolved_scenarios.two_reservations(), "I7"),
         fault("resolved_amounts_checked", resolved_scenarios.all_that_is_left(), "I7"),
+        fault("bounds_checked", variable_scenarios.two_sources(), "I5"),
+        fault("bound_reasons_checked", variable_scenarios.two_sources(), "I2"),
         fault("skipped_not_decided", run_scenarios.scarce_funds(), "I9"),
         fault("skipped_not_settled", run_scenarios.refused_credit(), "I9"),
         fault("skipped_take_no_position", run_scenarios.neighboring_calls(), "I9"),

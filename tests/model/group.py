@@ -13,9 +13,10 @@ from engine.core.cross_group.states import (
     is_accepted,
     next_state,
 )
+from engine.core.records import Kind
 from tests.model.judge import LOCKED, SHORT, Draft, judge, run_leg
 from tests.model.ledger import FROZEN, hold, reserve
-from tests.model.setup import Group, Setup, find_resolved, original_coordinator, transit
+from tests.model.setup import Group, Setup, bounded_legs, find_resolved, original_coordinator, transit
 
 
 def apply(setup: Setup, at: int, group: Group, request: int, order: StepCommand) -> Group:
@@ -144,7 +145,11 @@ def net(setup: Setup, at: int, chain: PlannedTransaction, amounts: tuple[int, ..
     """Return the debits and credits to reserve for each account slot."""
     legs = [
         (
-            LegAmounts(setup.legs[chain][leg].kind, amounts[leg], resolved.returned if resolved else 0),
+            LegAmounts(
+                Kind.RESERVE if leg in bounded_legs(chain, at) else setup.legs[chain][leg].kind,
+                amounts[leg],
+                resolved.returned if resolved else 0,
+            ),
             *setup.slots_of(at, chain, leg),
         )
         for leg, resolved in ((leg, find_resolved(chain, leg)) for leg in setup.own_legs(at, chain))

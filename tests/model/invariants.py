@@ -3,7 +3,7 @@
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, TransactionState, took_effect
 from engine.core.outcomes import Outcome, is_conflict
-from engine.core.records import Kind
+from engine.core.records import Flag, Kind
 from tests.model.group import net
 from tests.model.ledger import CREDITS_LIMITED, DEBITS_LIMITED, Account
 from tests.model.setup import Group, Setup, transit
@@ -117,6 +117,8 @@ def _check_decision(setup: Setup, groups: Groups, request: int) -> None:
     name, states = setup.requests[request].name, _states(groups, request)
     decided = [logged for at, logged in states if at == logged.transaction.coordinator and took_effect(logged)]
     require(len(decided) <= 1, f"I2 {name} took effect twice")
+    for logged in decided:
+        _check_payment(setup, name, logged)
     for at, logged in states:
         if at == logged.transaction.coordinator:
             continue
@@ -127,6 +129,14 @@ def _check_decision(setup: Setup, groups: Groups, request: int) -> None:
             )
         if logged.state is State.RELEASED:
             require(ours is None, f"I9 {name} released in group {LETTERS[at]}, yet it took effect")
+
+
+def _check_payment(setup: Setup, name: str, decided: TransactionState) -> None:
+    """Check I2: a payment whose last source is not balancing pays exactly its amount."""
+    paid = 0
+    for one, amount in zip(setup.legs[decided.transaction], decided.amounts, strict=True):
+        paid = amount + paid * bool(one.flags & Flag.REMAINDER)
+        require(one.flags != Flag.REMAINDER or paid == one.amount, f"I2 {name} paid {paid} of {one.amount}")
 
 
 def _check_answers(world: World, state: WorldState, request: int) -> None:

@@ -17,10 +17,10 @@ from engine.core.cross_group.states import (
     took_effect,
 )
 from engine.core.outcomes import Outcome
-from engine.core.records import Flag, Kind
+from engine.core.records import VARIABLE_FLAGS, Flag, Kind
 from tests.model.chains import ALL, Following
 from tests.model.ledger import FROZEN, Account, hold, post, room_to_credit, room_to_debit
-from tests.model.setup import Setup, find_resolved, original_coordinator
+from tests.model.setup import Setup, bounded_legs, find_resolved, original_coordinator
 
 ACCEPTED = 0
 SHORT = -1
@@ -49,8 +49,15 @@ def judge(setup: Setup, at: int, draft: Draft, request: int, order: StepCommand)
     asked = tuple(leg.amount for leg in setup.legs[chain])
     secured = order.amounts if order.amounts and setup.rules.secured_amount_decided else asked
     amounts, given_back = list(secured if decides else asked), [0] * chain.leg_count
-    for leg in range(chain.leg_count):
-        reason, amount, back = _judge_leg(setup, at, draft, request, chain, leg, amounts[leg])
+    unpaid = 0
+    for leg, one in enumerate(setup.legs[chain]):
+        if chain.leg_count > 1 and one.flags & VARIABLE_FLAGS:
+            wanted = unpaid if one.flags & Flag.REMAINDER else one.amount
+            reason, amount, back = _judge_variable_leg(setup, at, draft, request, order, leg, wanted)
+            is_known = decides or (at in chain.plan.sides[leg] and leg not in bounded_legs(chain, at))
+            unpaid = wanted - amount * is_known
+        else:
+            reason, amount, back = _judge_leg(setup, at, draft, request, chain, leg, amounts[leg])
         if reason:
             return LegValidation(reason, leg)
         amounts[leg], given_back[leg] = amount, back
@@ -59,6 +66,24 @@ def judge(setup: Setup, at: int, draft: Draft, request: int, order: StepCommand)
         elif at in chain.plan.sides[leg]:
             _try_leg(setup, at, draft, chain, leg, amount)
     return LegValidation(0, 0, tuple(amounts), tuple(given_back) if any(given_back) else ())
+
+
+def _judge_variable_leg(
+    setup: Setup, at: int, draft: Draft, request: int, order: StepCommand, leg: int, wanted: int
+) -> tuple[int, int, int]:
+    """Validate a variable leg, and return (refusal reason, amount or bound, refusal for an amount above the bound)."""
+    chain = order.transaction
+    reason, amount, _ = _judge_leg(setup, at, draft, request, chain, leg, wanted)
+    if order.step is Step.DECIDE and order.amounts and setup.rules.bounds_checked:
+        bound_reason = order.given_back[leg] if order.given_back and setup.rules.bound_reasons_checked else 0
+        if not bound_reason:
+            return _judge_leg(setup, at, draft, request, chain, leg, min(wanted, order.amounts[leg]))
+        return reason or bound_reason * (amount > order.amounts[leg]), amount, 0
+    bound_reason = ACCEPTED
+    while reason in (Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_LIMIT_EXCEEDED) and leg in bounded_legs(chain, at):
+        bound_reason, wanted = reason, wanted - 1
+        reason, amount, _ = _judge_leg(setup, at, draft, request, chain, leg, wanted)
+    return reason, amount, bound_reason
 
 
 def _judge_leg(
@@ -210,7 +235,8 @@ def _end_followed(
 def _try_leg(setup: Setup, at: int, draft: Draft, chain: PlannedTransaction, leg: int, amount: int) -> None:
     """Apply a leg to the draft so that later legs see its effect. A COMMIT's reservation is not validated here."""
     one, slots = setup.legs[chain][leg], setup.slots_of(at, chain, leg)
-    if one.kind is Kind.RESERVE or (one.kind is not Kind.RELEASE and not setup.rules.legs_in_order):
+    only_reserves = one.kind is Kind.RESERVE or leg in bounded_legs(chain, at)
+    if only_reserves or (one.kind is not Kind.RELEASE and not setup.rules.legs_in_order):
         hold(draft.accounts, *slots, amount)
     elif one.kind in (Kind.POST, Kind.REVERSE):
         post(draft.accounts, *slots, amount)

@@ -44,6 +44,8 @@ class Rules(NamedTuple):
     originals_locked: bool = True  # off: a prepared resolved leg does not delay other transfers of its original
     locks_delay_expiry: bool = True  # off: a locked reservation can expire
     resolved_amounts_checked: bool = True  # off: an original's coordinator trusts the amounts in a resolved plan
+    bounds_checked: bool = True  # off: the coordinator ignores the participants' bounds for variable legs
+    bound_reasons_checked: bool = True  # off: a bound that must refuse a larger amount only caps it
     frozen_checked: bool = True  # off: a COMMIT ignores whether its accounts are frozen
 
     # Rules for a router that sends runs.

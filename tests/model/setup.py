@@ -1,10 +1,13 @@
 """The static tables of one scenario, which do not change during a search."""
 
 from collections.abc import Iterable
+from functools import cache
 from typing import NamedTuple
 
+from engine.core.cross_group.bounded_legs import find_bounded_legs
 from engine.core.cross_group.plan import PlannedTransaction, ResolvedLeg
 from engine.core.cross_group.states import State, TransactionState
+from engine.core.record_objects import unpack
 from engine.core.records import Kind
 from tests.model.chains import Following, Leg, Request, chains_of, ids_of, index_of_ids
 from tests.model.ledger import Account, Accounts
@@ -127,6 +130,12 @@ class Setup:
 def find_resolved(chain: PlannedTransaction, leg: int) -> ResolvedLeg | None:
     """Return a leg's entry in a resolved plan, or None if it has none."""
     return next((resolved for resolved in chain.plan.resolved if resolved.leg == leg), None)
+
+
+@cache
+def bounded_legs(chain: PlannedTransaction, group: int) -> set[int]:
+    """Return the legs whose amounts a participant can only bound. The coordinator has none."""
+    return set() if group == chain.coordinator else find_bounded_legs(list(unpack(chain.rows)), chain.plan.sides, group)
 
 
 def original_coordinator(chain: PlannedTransaction, leg: int) -> int:

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.model import resolved_scenarios, run_scenarios, splits
+from tests.model import resolved_scenarios, run_scenarios, splits, variable_scenarios
 from tests.model.cost import costs
 from tests.model.cuts import Rules as CutRules
 from tests.model.cuts import explore_cuts
@@ -23,7 +23,15 @@ def title_of(one: Scenario | Fault) -> str:
 
 
 @pytest.mark.parametrize(
-    "scenario", [*holding(), *splits.holding(), *run_scenarios.holding(), *resolved_scenarios.holding()], ids=title_of
+    "scenario",
+    [
+        *holding(),
+        *splits.holding(),
+        *run_scenarios.holding(),
+        *resolved_scenarios.holding(),
+        *variable_scenarios.holding(),
+    ],
+    ids=title_of,
 )
 def test_the_protocol_holds(scenario: Scenario) -> None:
     found = explore(scenario)

@@ -13,10 +13,10 @@ from tests.support.core_histories import OF_LIMITS
 from tests.support.model_and_kernel import run_history
 from tests.support.seeds import at_length, play, require_all
 
-SEEDS = (9, 11, 18, 21, 50, 54, 103, 310, 353, 387, 401)
+SEEDS = (1, 9, 11, 18, 21, 50, 54, 103, 310, 353, 387, 401)
 """Few whose histories together come upon everything below."""
 RECORDS = 14
-NEVER = {Fault.NONE, Fault.BALANCING_BOTH, Fault.ADJUST_IN_CHAIN}
+NEVER = {Fault.NONE, Fault.BALANCING_BOTH, Fault.BALANCING_IN_CHAIN, Fault.ADJUST_IN_CHAIN}
 KINDS = CALLER_TRANSFER_KINDS - {Kind.ADJUST}
 """Adjustments have their own histories in `test_core_adjustments_model_equals_kernel.py`."""
 NOT_YET = {Outcome.UNSPECIFIED, Outcome.CHAIN_ABORTED, Outcome.SECURED, Outcome.AMOUNT_ALREADY_COMMITTED, *OF_LIMITS}

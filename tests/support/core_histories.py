@@ -125,8 +125,12 @@ class History:
             return [self.account_command()]
         legs = self.random.randint(2, 5) if self.chance(5) else 1
         unit = [self.transfer() for _ in range(legs)]
-        if legs > 1 and not self.chance(30):
-            unit = [event._replace(flags=event.flags & ~BALANCING) for event in unit]
+        if legs > 1:  # `test_variable_legs` covers valid balancing legs.
+            invalid_flag = Flag.REMAINDER if self.chance(30) else Flag.NONE
+            unit = [
+                event._replace(flags=event.flags & ~BALANCING | invalid_flag) if event.flags & BALANCING else event
+                for event in unit
+            ]
         linked = [event._replace(flags=event.flags | Flag.LINKED) for event in unit[:-1]]
         if self.chance(60):
             return [*linked, unit[-1]._replace(flags=unit[-1].flags | Flag.LINKED)]
@@ -225,7 +229,8 @@ class History:
         if kind in (Kind.POST, Kind.RESERVE, Kind.REVERSE) and self.chance(6):
             return Flag.FORCE
         if self.chance(80):
-            return self.random.choice((6, 2, 16))
+            flags = self.random.choice((6, 2, 16))
+            return Flag.KEEP_REST if kind == Kind.RESERVE else flags
         return Flag.KEEP_REST if kind == Kind.COMMIT and self.chance(2) else 0
 
     def following(self, event: Event) -> Event:

@@ -30,6 +30,7 @@ class TransferFlag(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     TRANSFER_FLAG_KEEP_REST: _ClassVar[TransferFlag]
     TRANSFER_FLAG_LATE: _ClassVar[TransferFlag]
     TRANSFER_FLAG_LIMIT_EXEMPT: _ClassVar[TransferFlag]
+    TRANSFER_FLAG_REMAINDER: _ClassVar[TransferFlag]
 
 class ChainState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -60,6 +61,7 @@ TRANSFER_FLAG_FORCE: TransferFlag
 TRANSFER_FLAG_KEEP_REST: TransferFlag
 TRANSFER_FLAG_LATE: TransferFlag
 TRANSFER_FLAG_LIMIT_EXEMPT: TransferFlag
+TRANSFER_FLAG_REMAINDER: TransferFlag
 CHAIN_STATE_UNSPECIFIED: ChainState
 CHAIN_STATE_OPEN: ChainState
 CHAIN_STATE_POSTED: ChainState

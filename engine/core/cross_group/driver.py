@@ -54,7 +54,9 @@ for two different transfers.
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
+from engine.core.cross_group.bounded_legs import choose_bound_reason, list_variable_legs
 from engine.core.cross_group.plan import PlannedTransaction, conflict_outcomes
+from engine.core.cross_group.prepare_order import select_next_groups
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState, took_effect
 from engine.core.outcomes import Outcome, build_precedence_ranks, is_conflict
 
@@ -218,7 +220,8 @@ def _before_decision(
     if len(prepared_states) < len(participant_states):
         return [_query_command(transaction)] if _should_query_coordinator(transaction, states, context) else []
     groups_to_prepare = transaction.participants if same_plan else transaction.first_participants
-    return [StepCommand(Step.RESERVE, group, transaction) for group in groups_to_prepare if group not in states]
+    next_groups = select_next_groups(transaction, [group for group in groups_to_prepare if group not in states])
+    return [StepCommand(Step.RESERVE, group, transaction) for group in next_groups]
 
 
 def _may_be_decided(chain_id: bytes, states: Mapping[int, TransactionState]) -> bool:
@@ -277,9 +280,10 @@ def _should_query_coordinator(
 def _decide_command(transaction: PlannedTransaction, prepared_states: list[TransactionState]) -> StepCommand:
     amounts = tuple(map(min, zip(*(logged_state.amounts for logged_state in prepared_states), strict=True)))
     expected_returns = [logged_state.given_back for logged_state in prepared_states if logged_state.given_back]
-    return StepCommand(
-        Step.DECIDE, transaction.coordinator, transaction, amounts, tuple(map(max, zip(*expected_returns, strict=True)))
-    )
+    given_back = list(map(max, zip(*expected_returns, strict=True)))
+    for leg in list_variable_legs(transaction) if given_back else ():
+        given_back[leg] = choose_bound_reason(leg, prepared_states)
+    return StepCommand(Step.DECIDE, transaction.coordinator, transaction, amounts, tuple(given_back))
 
 
 def _abort_command(transaction: PlannedTransaction, reason: int, leg: int) -> StepCommand:

@@ -1,10 +1,11 @@
 """Plans a transaction: which group runs each side of each leg, and which group is the coordinator.
 
 A *plan* lists the debit group and the credit group of every leg, in the order of the row's accounts. The coordinator is
-the home group of the last leg's credit account. A dependent transfer (COMMIT, RELEASE or REVERSE) ignores the current
-placement and takes the groups and coordinator of its original transfer, so that one log orders the whole life of a
-reservation. If that is not enough, a chain gets a resolved plan (`engine.core.cross_group.resolved_plan`). A
-`PlannedTransaction` holds the rows, their plan and the digest by which groups identify both.
+the home group of the last leg's credit account, unless `router.cross_group.coordinator_choice` finds a reason for
+another. A dependent transfer (COMMIT, RELEASE or REVERSE) ignores the current placement and takes the groups and
+coordinator of its original transfer, so that one log orders the whole life of a reservation. If that is not enough, a
+chain gets a resolved plan (`engine.core.cross_group.resolved_plan`). A `PlannedTransaction` holds the rows, their plan
+and the digest by which groups identify both.
 
 The encoding is little-endian, format version 1::
 
@@ -51,9 +52,7 @@ _RESOLVED_LEG: Final = struct.Struct("<HH16s16s")
 _AMOUNT_OFFSET: Final = 48
 _ORIGINAL_ID_OFFSET: Final = 64
 _KIND_OFFSET: Final = 122
-_FLAGS_OFFSET: Final = 123
 _AMOUNT_ALL_BYTES: Final = AMOUNT_ALL.to_bytes(16, "little")
-_BALANCING_FLAGS: Final = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT
 _DEPENDENT_KINDS: Final = frozenset({Kind.COMMIT, Kind.RELEASE, Kind.REVERSE, Kind.ADJUST})
 _CONFLICT_FIELDS: Final = (
     (Outcome.ID_REUSED_WITH_DIFFERENT_KIND, ("kind",)),
@@ -86,7 +85,7 @@ class PlanFault(StrEnum):
     CHAIN_OF_SEVERAL_DECIDERS = "CHAIN_OF_SEVERAL_DECIDERS"
     """The chain's original transfers have different coordinators, and one of its groups is still being upgraded."""
     BALANCING_IN_CHAIN = "BALANCING_IN_CHAIN"
-    """A cross-group chain commits or reverses the whole remaining amount while one of its groups is being upgraded."""
+    """The amounts of a cross-group chain depend on each other across groups, or one of its groups is being upgraded."""
     GROUP_UNKNOWN = "GROUP_UNKNOWN"
     """An account's slot maps to a group number of `GROUPS_MAX` or more."""
 
@@ -243,22 +242,13 @@ def check_plan(rows: bytes, plan: TransactionPlan) -> PlanFault | None:
         return PlanFault.GROUP_UNKNOWN
     if len(groups) > TRANSACTION_GROUPS_MAX:
         return PlanFault.CHAIN_OVER_TOO_MANY_GROUPS
-    has_unknown_amount = _has_balancing_leg if plan.resolved else depends_on_balances
-    if len(groups) > 1 and len(plan.sides) > 1 and has_unknown_amount(rows):
+    if len(groups) > 1 and len(plan.sides) > 1 and not plan.resolved and takes_all_remaining(rows):
         return PlanFault.BALANCING_IN_CHAIN
     return None
 
 
-def _has_balancing_leg(rows: bytes) -> bool:
-    return any(flags & _BALANCING_FLAGS for flags in rows[_FLAGS_OFFSET::RECORD_BYTES])
-
-
-def depends_on_balances(rows: bytes) -> bool:
-    """Return whether any leg is a balancing transfer, or commits or reverses all that remains of its original
-    transfer.
-    """
-    if _has_balancing_leg(rows):
-        return True
+def takes_all_remaining(rows: bytes) -> bool:
+    """Return whether any leg commits or reverses all that remains of its original transfer."""
     amount_offsets = range(_AMOUNT_OFFSET, len(rows), RECORD_BYTES)
     kinds = zip(rows[_KIND_OFFSET::RECORD_BYTES], amount_offsets, strict=True)
     return any(

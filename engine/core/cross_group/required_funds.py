@@ -4,11 +4,12 @@ This is the plain Python version of `engine.core.kernel.prepare`, which has a wo
 """
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
-from engine.core.cross_group.plan import PlannedTransaction
-from engine.core.record_objects import unpack
+from engine.core.cross_group.bounded_legs import find_bounded_legs
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction
+from engine.core.record_objects import Event, unpack
 from engine.core.records import AMOUNT_ALL, Kind, to_signed
 
 AccountKey = TypeVar("AccountKey", bound=Hashable)
@@ -68,6 +69,22 @@ def required_reservations(
     return required_amounts
 
 
+def can_use_return(legs: Sequence[tuple[Event, LegGroups]], index: int, group: int) -> bool:
+    """Return whether a later leg can use, in `group`, the amount that the commit or release `legs[index]` returns."""
+
+    def list_ends(event: Event, side: LegGroups) -> list[tuple[bytes, int]]:
+        ends = [(event.debit, side.debit), (event.credit, side.credit)]
+        return ends[::-1] if event.kind == Kind.REVERSE else ends
+
+    freed_ends = list_ends(*legs[index])
+    return any(
+        end == freed_end and end[1] == group
+        for event, side in legs[index + 1 :]
+        if event.kind not in (Kind.COMMIT, Kind.RELEASE)
+        for end, freed_end in zip(list_ends(event, side), freed_ends, strict=True)
+    )
+
+
 class GroupLeg(NamedTuple):
     """A leg as one group books it, with a transit account in place of an account in another group."""
 
@@ -79,6 +96,8 @@ class GroupLeg(NamedTuple):
     credited: bytes | int
     given_back: int = 0
     """The amount that the leg returns from the reservation that it commits or releases."""
+    is_bounded: bool = False
+    """Whether `amount` is only an upper bound (`engine.core.cross_group.bounded_legs`)."""
 
 
 def legs_in_group(
@@ -89,15 +108,19 @@ def legs_in_group(
     `given_back` holds the amount that each leg returns from a reservation, and is empty if nothing is returned.
     """
     returned_amounts = given_back or (0,) * transaction.leg_count
-    for event, side, amount, returned_amount in zip(
-        unpack(transaction.rows), transaction.plan.sides, amounts, returned_amounts, strict=True
-    ):
+    events, sides = list(unpack(transaction.rows)), transaction.plan.sides
+    bounded_legs = find_bounded_legs(events, sides, group)
+    for leg, (event, side, amount) in enumerate(zip(events, sides, amounts, strict=True)):
         if group in side:
             debited_account = event.debit if side.debit == group else side.debit
             credited_account = event.credit if side.credit == group else side.credit
             if event.kind == Kind.REVERSE:
                 debited_account, credited_account = credited_account, debited_account
-            yield GroupLeg(event.kind, event.ledger, amount, debited_account, credited_account, returned_amount)
+            is_bounded = leg in bounded_legs
+            returned_amount = 0 if is_bounded else returned_amounts[leg]
+            yield GroupLeg(
+                event.kind, event.ledger, amount, debited_account, credited_account, returned_amount, is_bounded
+            )
 
 
 def prepared_by_ledger(legs: Iterable[GroupLeg], *, each: bool) -> dict[int, int]:
@@ -107,7 +130,11 @@ def prepared_by_ledger(legs: Iterable[GroupLeg], *, each: bool) -> dict[int, int
     `required_reservations` for `each`.
     """
     leg_effects = (
-        (LegAmounts(leg.kind, leg.amount, leg.given_back), (leg.ledger, leg.debited), (leg.ledger, leg.credited))
+        (
+            LegAmounts(Kind.RESERVE if leg.is_bounded else leg.kind, leg.amount, leg.given_back),
+            (leg.ledger, leg.debited),
+            (leg.ledger, leg.credited),
+        )
         for leg in legs
     )
     debits, credits = defaultdict[int, int](int), defaultdict[int, int](int)

@@ -5,6 +5,9 @@ fails if there are several such groups, or if the participants need the remainin
 *resolved* plan therefore states, for each commit, release and reversal, the coordinator of its original, the amount
 that it moves and the amount that it returns from its reservation. These values are part of the digest.
 
+A chain in which a participant spends what a commit or release returns gets a resolved plan too. Under an ordinary plan,
+a concurrent partial commit could take that money after the participant has prepared, which would abort the chain.
+
 1. The router reads the remaining amounts from the originals' coordinators, and computes the plan. It then sends the
    plan to every group as a query, which finds an earlier attempt and any group that is not upgraded yet.
 2. Each original's coordinator takes part in the transaction, even if it books no leg. It validates the leg as a single
@@ -31,6 +34,7 @@ prepares and locks Bob's reservation, group 1 posts 50 to Carol as the coordinat
 
 from collections.abc import Mapping, Sequence
 
+from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.cross_group.plan import (
     LegGroups,
     OriginalPlacement,
@@ -42,6 +46,7 @@ from engine.core.cross_group.plan import (
     check_plan,
     original_ids,
 )
+from engine.core.cross_group.required_funds import can_use_return
 from engine.core.record_objects import unpack
 from engine.core.records import AMOUNT_ALL, DEPENDENT_KINDS, Flag, Kind
 
@@ -90,6 +95,23 @@ def plan_resolved(
     )
     plan = TransactionPlan(tuple(sides), coordinator, resolved)
     return check_plan(rows, plan) or build_transaction(rows, plan, first_group if originals else None)
+
+
+def relies_on_returned_amount(transaction: PlannedTransaction) -> bool:
+    """Return whether a participant of a chain of fixed legs can use the amount that a commit or release returns.
+
+    The result is false for a chain that uses a split account in several buckets, which has its own checks.
+    """
+    legs = list(zip(unpack(transaction.rows), transaction.plan.sides, strict=True))
+    ends = {end for event, side in legs for end in zip((event.debit, event.credit), side, strict=True)}
+    if any(is_variable(event) for event, _ in legs) or len(ends) > len({account for account, _ in ends}):
+        return False
+    return any(
+        can_use_return(legs, leg, group)
+        for leg, (event, side) in enumerate(legs)
+        if event.kind in (Kind.COMMIT, Kind.RELEASE) and not event.flags & Flag.KEEP_REST
+        for group in set(side) - {transaction.coordinator}
+    )
 
 
 def list_locked_originals(transaction: PlannedTransaction, group: int) -> list[bytes]:

@@ -175,7 +175,7 @@ class TransactionState(NamedTuple):
     """For each leg, the amount that a commit or release returns from its reservation; empty if nothing is returned.
 
     In the states RESERVED and RELEASED, these are the returned amounts that the participant relied on to fund later
-    legs.
+    legs. Bounded legs use this field too (`engine.core.cross_group.bounded_legs`).
     """
     reason: int = 0
     """For a refusal, the `Outcome` of the leg that failed."""
@@ -320,7 +320,9 @@ def is_open(logged: TransactionState) -> bool:
     """Return whether the group still waits for the decision, or still holds money for one of the caller's
     reservations.
     """
-    return logged.state is State.RESERVED or any(reservation.remaining for reservation in logged.reservations)
+    return logged.state is State.RESERVED or any(
+        reservation.remaining or reservation.state is State.HELD for reservation in logged.reservations
+    )
 
 
 def took_effect(logged: TransactionState) -> bool:

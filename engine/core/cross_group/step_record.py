@@ -37,7 +37,7 @@ four steps include the leg's index, because some legs may be absent.
 
 A journal block has the same payload format. It lists only the steps that changed something, with the amounts that the
 group prepared, decided or was sent. It keeps the entries of resolved legs even for a refusal, because they are part of
-the plan.
+the plan. It also keeps the bounds of the variable legs that a coordinator refused, because `verify` needs them.
 """
 
 import struct
@@ -50,7 +50,17 @@ import numpy.typing as npt
 from engine.core.cross_group.plan import PlannedTransaction, ResolvedLeg
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
 from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT, decode_step_runs, encode_step_runs
-from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words, as_words
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
+from engine.core.records import (
+    LAST_WORD,
+    RECORD_BYTES,
+    RECORD_WORDS,
+    VARIABLE_FLAGS,
+    Words,
+    as_words,
+    extract_flags,
+    extract_outcomes,
+)
 
 STEPS_VERSION: Final = 1
 COMPACT_VERSION: Final = 2
@@ -388,6 +398,21 @@ def overlay_resolved_legs(amounts: npt.NDArray[np.void], source: npt.NDArray[np.
     All three arrays have dtype `STEP_AMOUNT` and are in ascending row order.
     """
     entries = join_tables((source[source["original_coordinator"] != 0], amounts))
+    return entries[np.unique(entries["row"], return_index=True)[1]]
+
+
+def find_bound_rows(record: StepRecord) -> npt.NDArray[np.bool_]:
+    """Return a mask of the variable legs in DECIDE steps, whose amounts are bounds (`bounded_legs`)."""
+    decides_chain = (record.steps["step"] == Step.DECIDE) & (record.steps["rows"] > 1)
+    is_variable = extract_flags(record.rows[:, LAST_WORD]) & np.uint64(VARIABLE_FLAGS) != 0
+    is_bound: npt.NDArray[np.bool_] = np.repeat(decides_chain, record.steps["rows"]) & is_variable
+    return is_bound
+
+
+def overlay_refused_bounds(amounts: npt.NDArray[np.void], source: StepRecord) -> npt.NDArray[np.void]:
+    """Return `amounts` with the bounds of the refused DECIDE steps of `source`, whose rows are journal rows."""
+    is_kept = find_bound_rows(source) & (extract_outcomes(source.rows[:, LAST_WORD]) > EFFECTIVE_OUTCOME_MAX)
+    entries = join_tables((source.amounts[is_kept[source.amounts["row"]]], amounts))
     return entries[np.unique(entries["row"], return_index=True)[1]]
 
 

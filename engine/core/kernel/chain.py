@@ -81,7 +81,7 @@ from engine.core.kernel.stored_records import (
     write_unstored_result,
 )
 from engine.core.kernel.tables import find_reservation
-from engine.core.kernel.u128 import I64, ONE, U64, ZERO, add
+from engine.core.kernel.u128 import I64, ONE, U64, ZERO, add, subtract
 from engine.core.kernel.undo import (
     log_reservation_ended,
     log_reservation_opened,
@@ -90,6 +90,7 @@ from engine.core.kernel.undo import (
     save_remaining_amount,
     save_reversed_total,
 )
+from engine.core.kernel.variable_legs import check_exact_leg, is_remainder, is_variable
 from engine.core.outcomes import Outcome
 from engine.core.records import AMOUNT, FOLLOWED, ID, LAST_WORD, TIMESTAMP
 
@@ -129,10 +130,17 @@ def apply_new_chain(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
     Return the index of the next journal row.
     """
     group, in_chain = tables.counters[GROUP], end > start + 1
-    work.counts[UNDO_COUNT] = ZERO
+    work.counts[UNDO_COUNT] = unpaid_low = unpaid_high = ZERO
     for record_index in range(start, end):
         leg_row, leg = row_index + record_index - start, np.uint64(record_index - start)
-        refusal, low, high, target = check_transfer(tables, work, record_index, True)
+        if in_chain and is_variable(work.batch[record_index, LAST_WORD]):
+            if not is_remainder(work.batch[record_index, LAST_WORD]):
+                unpaid_low, unpaid_high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
+            refusal, low, high = check_exact_leg(tables, work, record_index, unpaid_low, unpaid_high)
+            unpaid_low, unpaid_high = subtract(unpaid_low, unpaid_high, low, high)
+            target = np.int64(-1)
+        else:
+            refusal, low, high, target = check_transfer(tables, work, record_index, True)
         if refusal != ACCEPTED:
             if refusal & _PROVISIONAL == ZERO and is_tentative(work, start):
                 refusal |= IN_DOUBT_BIT

@@ -135,7 +135,7 @@ def check_variable_amount(
         low, high = read_requested_amount(work, record_index)
     refusal = ACCEPTED
     if has_local_side and not is_reversal:
-        refusal, low, high = _cap_balancing_amount(tables, work, record_index, low, high)
+        refusal, low, high = cap_balancing_amount(tables, work, record_index, low, high)
     if has_local_side and refusal == ACCEPTED and (low | high != ZERO or work.counts[RULES_VERSION] < RULES_2):
         refusal = check_balance_limits(tables, work, record_index, low, high)
     if (
@@ -149,7 +149,7 @@ def check_variable_amount(
 
 
 @outlined
-def _cap_balancing_amount(
+def cap_balancing_amount(
     tables: LedgerTables, work: WorkArrays, record_index: I64, low: U64, high: U64
 ) -> tuple[U64, U64, U64]:
     """Cap a balancing transfer's amount at the available balance, and return (refusal, low, high).

@@ -20,7 +20,6 @@ from engine.core.kernel.constants import (
     FAULT_ADJUST_IN_CHAIN,
     FAULT_AMOUNT_UNEXPECTED,
     FAULT_AMOUNT_ZERO,
-    FAULT_BALANCING_IN_CHAIN,
     FAULT_BALANCING_OF_WRONG_KIND,
     FAULT_CHAIN_INVALID,
     FAULT_CHAIN_OPEN,
@@ -45,9 +44,11 @@ from engine.core.kernel.constants import (
     FAULT_NONE,
     FAULT_OUTCOME_NOT_ZERO,
     FAULT_OVERDRAFT_TOO_LARGE,
+    FAULT_REMAINDER_WITHOUT_PAYMENT,
     FAULT_TIMEOUT_UNEXPECTED,
     FAULT_TIMESTAMP_NOT_ZERO,
     FLAG_LINKED,
+    FLAG_REMAINDER,
     KIND_ADJUST,
     KIND_COMMIT,
     KIND_CREATE_ACCOUNT,
@@ -81,7 +82,8 @@ from engine.core.velocity_limits import SETS_LIMITS_FLAG
 _BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _COMMIT_FLAGS: Final = np.uint64(Flag.LINKED | Flag.KEEP_REST | Flag.LATE)
 _OTHER_FLAGS: Final = np.uint64(Flag.LINKED | Flag.FORCE | Flag.LATE)
-_POST_FLAGS: Final = _OTHER_FLAGS | np.uint64(Flag.LIMIT_EXEMPT)
+_RESERVE_FLAGS: Final = _OTHER_FLAGS | FLAG_REMAINDER
+_POST_FLAGS: Final = _RESERVE_FLAGS | np.uint64(Flag.LIMIT_EXEMPT)
 _RELEASE_FLAGS: Final = np.uint64(Flag.LINKED | Flag.LATE)
 _LIMITS: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _FROZEN: Final = np.uint64(AccountFlag.FROZEN)
@@ -172,13 +174,15 @@ def _check_transfer_flags(row: U64Array) -> I64:
     allowed_flags = _OTHER_FLAGS
     if kind == KIND_POST:
         allowed_flags = _POST_FLAGS
+    elif kind == KIND_RESERVE:
+        allowed_flags = _RESERVE_FLAGS
     elif kind == KIND_COMMIT:
         allowed_flags = _COMMIT_FLAGS
     elif kind == KIND_RELEASE or kind == KIND_ADJUST:
         allowed_flags = _RELEASE_FLAGS
     if flags & ~(allowed_flags | _BALANCING) != ZERO:
         return FAULT_FLAG_UNKNOWN
-    if flags & _BALANCING != ZERO and kind != KIND_POST:
+    if flags & _BALANCING != ZERO and kind > KIND_RESERVE:
         return FAULT_BALANCING_OF_WRONG_KIND
     can_expire = kind == KIND_RESERVE or kind == KIND_ADJUST
     return FAULT_TIMEOUT_UNEXPECTED if not can_expire and row[LEDGER] >> _SHIFT_32 != ZERO else FAULT_NONE
@@ -272,6 +276,14 @@ def _is_duplicate_in_chain(
 
 
 @helper
+def _continues_payment(previous_leg: U64Array, leg: U64Array) -> bool:
+    """Return whether a leg follows a balancing leg of the same kind, ledger and amount."""
+    differing_bits = (previous_leg[AMOUNT] ^ leg[AMOUNT]) | (previous_leg[AMOUNT + 1] ^ leg[AMOUNT + 1])
+    differing_bits |= ((previous_leg[LEDGER] ^ leg[LEDGER]) & _MASK_32) | (_read_kind(previous_leg) ^ _read_kind(leg))
+    return bool(differing_bits == ZERO and _read_flags(previous_leg) & _BALANCING != ZERO)
+
+
+@helper
 def _check_chain(
     batch: Words, start: I64, end: I64, slots: npt.NDArray[np.uint32], seed: U64, faults: npt.NDArray[np.uint16]
 ) -> None:
@@ -290,8 +302,12 @@ def _check_chain(
         is_duplicate = _is_duplicate_in_chain(batch, start, record_index, slots, seed)
         if faults[record_index] == FAULT_NONE and is_duplicate:
             faults[record_index] = FAULT_ID_TWICE_IN_CHAIN
-        if faults[record_index] == FAULT_NONE and _read_flags(batch[record_index]) & _BALANCING != ZERO:
-            faults[record_index] = FAULT_BALANCING_IN_CHAIN
+        if (
+            faults[record_index] == FAULT_NONE
+            and _read_flags(batch[record_index]) & FLAG_REMAINDER != ZERO
+            and not (record_index > start and _continues_payment(batch[record_index - 1], batch[record_index]))
+        ):
+            faults[record_index] = FAULT_REMAINDER_WITHOUT_PAYMENT
         if faults[record_index] == FAULT_NONE and _read_kind(batch[record_index]) == KIND_ADJUST:
             faults[record_index] = FAULT_ADJUST_IN_CHAIN
         has_fault |= faults[record_index] != FAULT_NONE or (
@@ -321,6 +337,6 @@ def find_faults(batch: Words, slots: npt.NDArray[np.uint32], seed: U64, faults: 
         is_linked = is_transfer and _read_flags(row) & FLAG_LINKED != ZERO
         has_next_transfer = record_index + 1 < len(batch) and _read_kind(batch[record_index + 1]) < KIND_CREATE_ACCOUNT
         if not (is_linked and has_next_transfer):
-            if is_linked or record_index > start:
+            if is_linked or record_index > start or (is_transfer and _read_flags(row) & FLAG_REMAINDER != ZERO):
                 _check_chain(batch, start, record_index + 1, slots, seed, faults)
             start = np.int64(record_index + 1)

@@ -170,6 +170,16 @@ def check_transfer(
     return refusal, low, high, target
 
 
+@outlined
+def check_without_amount(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
+    """Return the first reason to refuse a POST or RESERVE that does not depend on its amount, or `ACCEPTED`."""
+    refusal = _check_business_day(tables, work, record_index)
+    if refusal != ACCEPTED or work.debit_rows[record_index] == LEG_REMOTE:
+        return refusal
+    refusal = _check_accounts(tables, work, record_index, True)
+    return refusal if refusal != ACCEPTED else _check_account_status(tables, work, record_index)
+
+
 @helper
 def _check_business_day(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
     """Return DAY_CLOSED if a transfer is dated in a closed business day and does not have the LATE flag."""

@@ -250,6 +250,13 @@ def open_transaction(
 
 
 @helper
+def read_prepare_version(tables: LedgerTables, transaction_row: I64) -> U64:
+    """Return the format version of the log record that prepared a transaction, or 1 if it is below 3."""
+    version: U64 = tables.transactions[transaction_row, _OPEN]
+    return version
+
+
+@helper
 def has_prepared_peak_need(tables: LedgerTables, transaction_row: I64) -> bool:
     """Return whether a prepared transaction reserved the most that each account needs after any of its transfers.
 

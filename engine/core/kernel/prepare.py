@@ -10,6 +10,10 @@ take the account below its limit, regardless of other transfers in the meantime:
 
 An amount that a leg returns from a reservation counts as incoming money, because the reservation itself keeps that
 amount reserved until the decision. The coordinator must return at least as much (`engine.core.kernel.step_scratch`).
+From format version 14 on, the amount counts only if a later leg can use it, so that a concurrent partial commit does
+not abort the other chains.
+
+A bounded leg (`engine.core.cross_group.bounded_legs`) takes its bound from both accounts, and brings nothing.
 """
 
 from typing import Final
@@ -35,18 +39,23 @@ from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     FIRST_POSITION,
     FIRST_TIMESTAMP,
+    GROUP,
     HASH_SEED,
+    RULES_3,
+    RULES_14,
     LedgerTables,
     StepArrays,
     WorkArrays,
 )
 from engine.core.kernel.constants import KIND_ADJUST, STEP_RELEASE
 from engine.core.kernel.in_doubt import adjust_in_doubt
+from engine.core.kernel.resolved_legs import is_resolved
 from engine.core.kernel.stored_records import COMMIT, POST, RELEASE, RESERVE, REVERSE, extract_kind
 from engine.core.kernel.tables import find_account_anywhere, insert_entry
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, subtract
+from engine.core.kernel.variable_legs import follows_leg, is_exact_leg, is_variable
 from engine.core.placement import hash_id
-from engine.core.records import AMOUNT, LAST_WORD, STEP_SHIFT
+from engine.core.records import AMOUNT, DEBIT, LAST_WORD, STEP_SHIFT
 
 # Transit accounts, which keep a group's ledger balanced when money moves to or from another group.
 #
@@ -173,20 +182,39 @@ def adjust_prepared_needs(
     leg_count: I64,
     coordinator: U64,
     is_preparing: bool,
-    uses_peak_need: bool,
+    rules: U64,
 ) -> None:
     """Reserve or free the funds that a cross-group transaction with several transfers (legs) needs on each account.
 
-    The `leg_count` legs start at batch index `first_record`, and their journal rows start at `first_row`. If
-    `uses_peak_need` is set, each account needs its largest running total after any leg, counting money that legs free
-    from reservations. Before log format version 3, only the total after the last leg counted.
+    The `leg_count` legs start at batch index `first_record`, and their journal rows start at `first_row`. `rules`
+    is the format version under which the transaction was prepared. Each account needs its largest running total after
+    any leg, counting money that legs free from reservations. Before version 3, only the last total counted.
     """
-    account_entry_count = np.int64(0)
+    account_entry_count, uses_peak_need, is_exact = np.int64(0), rules >= RULES_3, False
     for leg in range(leg_count):
-        if work.debit_rows[first_record + leg] >= 0:
-            account_entry_count = _add_leg(
-                work, steps, first_record + leg, first_row + leg, account_entry_count, uses_peak_need
-            )
+        record_index, row_index = first_record + leg, first_row + leg
+        last_word = work.batch[row_index, LAST_WORD]
+        kind, low, high = extract_kind(last_word), work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1]
+        is_exact = is_variable(last_word) and is_exact_leg(
+            tables, work, row_index, is_exact and follows_leg(work, row_index, first_row)
+        )
+        if work.debit_rows[record_index] < 0:
+            continue
+        if is_variable(last_word) and not is_exact:
+            kind = RESERVE
+            if not is_preparing:
+                unused_low, unused_high = steps.returned[row_index, 0], steps.returned[row_index, 1]
+                low, high = add(low, high, unused_low, unused_high)
+                add_returned_amount(tables, work.debit_rows[record_index], unused_low, unused_high)
+                add_returned_amount(tables, work.credit_rows[record_index], unused_low, unused_high)
+        counts_return = (kind == COMMIT or kind == RELEASE) and (
+            rules < RULES_14
+            or is_resolved(steps, record_index)
+            or can_use_return(tables, work, row_index, first_row + leg_count)
+        )
+        account_entry_count = _add_leg(
+            work, steps, record_index, row_index, kind, low, high, account_entry_count, uses_peak_need, counts_return
+        )
     ledger_entry_count, is_released = np.int64(0), work.batch[first_row, LAST_WORD] >> STEP_SHIFT == STEP_RELEASE
     for entry_index in range(account_entry_count):
         if not uses_peak_need:
@@ -199,23 +227,42 @@ def adjust_prepared_needs(
         _balance_on_transit(tables, work, steps, entry_index, first_row, coordinator, is_preparing)
 
 
+@outlined
+def can_use_return(tables: LedgerTables, work: WorkArrays, row_index: I64, end_index: I64) -> bool:
+    """Return whether a later leg, before `end_index`, can use in this group what a commit or release returns."""
+    for later_index in range(row_index + 1, end_index):
+        kind = extract_kind(work.batch[later_index, LAST_WORD])
+        if kind == COMMIT or kind == RELEASE:
+            continue
+        for side in range(2):
+            later_side = 1 - side if kind == REVERSE else side
+            word, later_word = DEBIT + 2 * side, DEBIT + 2 * later_side
+            if (
+                work.batch[row_index, word] == work.batch[later_index, later_word]
+                and work.batch[row_index, word + 1] == work.batch[later_index, later_word + 1]
+                and work.sides[row_index, side] == tables.counters[GROUP]
+                and work.sides[later_index, later_side] == tables.counters[GROUP]
+            ):
+                return True
+    return False
+
+
 @helper
 def _add_leg(
     work: WorkArrays,
     steps: StepArrays,
     record_index: I64,
     row_index: I64,
+    kind: U64,
+    low: U64,
+    high: U64,
     account_entry_count: I64,
     uses_peak_need: bool,
+    counts_return: bool,
 ) -> I64:
     """Add one transfer of a transaction to its two accounts' running totals, and return how many accounts have
     totals.
     """
-    kind, low, high = (
-        extract_kind(work.batch[row_index, LAST_WORD]),
-        work.batch[row_index, AMOUNT],
-        work.batch[row_index, AMOUNT + 1],
-    )
     debit, credit = work.debit_rows[record_index], work.credit_rows[record_index]
     if kind == REVERSE:
         debit, credit = credit, debit
@@ -230,7 +277,7 @@ def _add_leg(
         _decrease_net(steps, debit_entry, _INFLOW, low, high)
         _decrease_net(steps, credit_entry, _OUTFLOW, low, high)
     if uses_peak_need:
-        if kind == COMMIT or kind == RELEASE:
+        if counts_return:
             _decrease_net(steps, debit_entry, _OUTFLOW, steps.returned[row_index, 0], steps.returned[row_index, 1])
             _decrease_net(steps, credit_entry, _INFLOW, steps.returned[row_index, 0], steps.returned[row_index, 1])
         _update_peaks(steps, debit_entry)

@@ -58,7 +58,8 @@ from engine.core.kernel.stored_records import (
     is_payment,
 )
 from engine.core.kernel.tables import find_account, find_account_anywhere, find_reservation
-from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO, subtract
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO, add, subtract
+from engine.core.kernel.variable_legs import is_variable
 from engine.core.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, LAST_WORD, LEDGER, STEP_SHIFT
 
 _SHIFT_16: Final = np.uint64(16)
@@ -226,6 +227,7 @@ def add_prepared_usage(
 def settle_prepared_usage(
     tables: LedgerTables,
     work: WorkArrays,
+    steps: StepArrays,
     first_record: I64,
     first_row: I64,
     leg_count: I64,
@@ -238,12 +240,18 @@ def settle_prepared_usage(
     """
     if tables.counters[VELOCITY_ROW_COUNT] != ZERO:
         for leg in range(leg_count):
-            _settle_leg_usage(tables, work, first_record + leg, first_row + leg, transaction_row, is_single_leg)
+            _settle_leg_usage(tables, work, steps, first_record + leg, first_row + leg, transaction_row, is_single_leg)
 
 
 @outlined
 def _settle_leg_usage(
-    tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64, transaction_row: I64, is_single_leg: bool
+    tables: LedgerTables,
+    work: WorkArrays,
+    steps: StepArrays,
+    record_index: I64,
+    row_index: I64,
+    transaction_row: I64,
+    is_single_leg: bool,
 ) -> None:
     debit, credit, last_word = (
         work.debit_rows[record_index],
@@ -261,6 +269,8 @@ def _settle_leg_usage(
         if is_single_leg
         else (low, high)
     )
+    if not is_single_leg and is_variable(last_word):
+        prepared_amount = add(low, high, steps.returned[row_index, 0], steps.returned[row_index, 1])
     low, high = (
         prepared_amount
         if last_word >> STEP_SHIFT == STEP_RELEASE

@@ -41,13 +41,13 @@ from engine.core.kernel.open_transactions import (
     close_transaction,
     compute_stored_field_hash,
     find_transaction,
-    has_prepared_peak_need,
     has_same_digest,
     open_transaction,
     pack_account_rows,
     read_coordinator,
     read_first_record,
     read_leg_count,
+    read_prepare_version,
     read_record_count,
     read_step_kind,
     track_reservations,
@@ -120,7 +120,6 @@ def _replay_prepare(
         )
     else:
         low = high = ZERO
-        uses_peak_need = work.counts[RULES_VERSION] >= RULES_3
         adjust_prepared_needs(
             tables,
             work,
@@ -130,7 +129,7 @@ def _replay_prepare(
             leg_count,
             read_coordinator(steps.steps, step_index),
             True,
-            uses_peak_need,
+            work.counts[RULES_VERSION],
         )
         set_original_locks(tables, work, steps, first_record, first_record, leg_count, True)
     add_prepared_usage(tables, work, first_record, first_record, leg_count)
@@ -197,7 +196,6 @@ def _replay_decision(
         if extract_kind(work.batch[first_record, LAST_WORD]) == KIND_ADJUST:
             end_prepared_adjustment(tables, work.batch, first_record, transaction_row)
     else:
-        uses_peak_need = has_prepared_peak_need(tables, transaction_row)
         adjust_prepared_needs(
             tables,
             work,
@@ -207,12 +205,13 @@ def _replay_decision(
             leg_count,
             read_coordinator(steps.steps, step_index),
             False,
-            uses_peak_need,
+            read_prepare_version(tables, transaction_row),
         )
         set_original_locks(tables, work, steps, first_record, first_record, leg_count, False)
     settle_prepared_usage(
         tables,
         work,
+        steps,
         first_record,
         first_record,
         leg_count,

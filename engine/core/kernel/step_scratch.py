@@ -18,6 +18,7 @@ from engine.core.kernel.arrays import (
     RECORD_TIME,
     RULES_2,
     RULES_3,
+    RULES_14,
     RULES_VERSION,
     UNDO_COUNT,
     LedgerTables,
@@ -25,11 +26,13 @@ from engine.core.kernel.arrays import (
     WorkArrays,
 )
 from engine.core.kernel.chain import add_reversed, save_commit_origin, save_reversal_origin
-from engine.core.kernel.check_transfer import check_transfer, find_original
+from engine.core.kernel.check_transfer import check_transfer, check_without_amount, find_original
 from engine.core.kernel.constants import (
     OUTCOME_AMOUNT_EXCEEDS_RESERVATION,
     OUTCOME_CHAIN_ABORTED,
     OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN,
+    STEP_ABORT,
+    STEP_DECIDE,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT
 from engine.core.kernel.open_transactions import (
@@ -37,7 +40,9 @@ from engine.core.kernel.open_transactions import (
     read_coordinator,
     read_first_record,
     read_record_count,
+    read_step_kind,
 )
+from engine.core.kernel.prepare import can_use_return
 from engine.core.kernel.reservations import (
     COMMITTED,
     RELEASED,
@@ -65,13 +70,21 @@ from engine.core.kernel.stored_records import (
     is_payment,
     remove_from_id_table,
 )
-from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO, is_less
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO, is_less, subtract
 from engine.core.kernel.undo import (
     log_reservation_ended,
     log_reservation_opened,
     roll_back,
     save_accounts,
     save_remaining_amount,
+)
+from engine.core.kernel.variable_legs import (
+    check_bounded_leg,
+    check_decided_leg,
+    check_exact_leg,
+    is_exact_leg,
+    is_remainder,
+    is_variable,
 )
 from engine.core.records import AMOUNT, LAST_WORD
 
@@ -85,19 +98,45 @@ def check_legs(
 
     Returns the refusal reason or `ACCEPTED`, and the refused leg's number. Each accepted record's amount is replaced
     with the amount that it will move.
+
+    An ABORT step carries no bounds, so from its first bounded leg on only the checks without an amount are made.
     """
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
     coordinator, can_be_original = read_coordinator(steps.steps, step_index), work.counts[RULES_VERSION] >= RULES_2
     uses_peak_need = work.counts[RULES_VERSION] >= RULES_3
     work.counts[UNDO_COUNT] = ZERO
     refusal, failed_leg, listed_end = ACCEPTED, np.int64(0), first_record
+    step, unpaid_low, unpaid_high = read_step_kind(steps.steps, step_index), ZERO, ZERO
+    is_exact = lacks_amounts = False
     for leg in range(leg_count):
         record_index = first_record + leg
         failed_leg = np.int64(leg)
         if leg > 0 and find_stored_by_id(work, record_index) >= 0:
             refusal = OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN
             break
-        if is_resolved(steps, record_index):
+        last_word = work.batch[record_index, LAST_WORD]
+        is_exact = is_variable(last_word) and is_exact_leg(tables, work, record_index, is_exact)
+        is_bounded = is_variable(last_word) and not is_exact and (step == STEP_ABORT or not is_coordinator)
+        lacks_amounts |= is_bounded and step == STEP_ABORT
+        if lacks_amounts:
+            refusal = (
+                check_without_amount(tables, work, record_index) if extract_kind(last_word) <= RESERVE else ACCEPTED
+            )
+            if refusal != ACCEPTED:
+                break
+            continue
+        if is_variable(last_word):
+            if not is_remainder(last_word):
+                unpaid_low, unpaid_high = work.requested[record_index, 0], work.requested[record_index, 1]
+            refusal, target = (
+                _check_variable_leg(tables, work, steps, record_index, step, is_bounded, unpaid_low, unpaid_high),
+                np.int64(-1),
+            )
+            if not is_bounded:
+                unpaid_low, unpaid_high = subtract(
+                    unpaid_low, unpaid_high, work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
+                )
+        elif is_resolved(steps, record_index):
             refusal, target = check_resolved_leg(tables, work, steps, record_index)
             is_outdated = refusal == OUTCOME_CHAIN_ABORTED and not is_coordinator
             if is_outdated and can_be_planned_again(tables, work, steps, first_record, leg_count):
@@ -105,12 +144,14 @@ def check_legs(
         else:
             refusal, low, high, target = check_transfer(tables, work, record_index, is_coordinator)
             if refusal == ACCEPTED and uses_peak_need:
-                refusal = _check_expected_return(tables, work, steps, record_index, target, low, high, is_coordinator)
+                refusal = _check_expected_return(
+                    tables, work, steps, record_index, first_record + leg_count, target, low, high, is_coordinator
+                )
             if refusal == ACCEPTED and extract_kind(work.batch[record_index, LAST_WORD]) != RELEASE:
                 work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = low, high
         if refusal != ACCEPTED:
             break
-        _execute_tentatively(tables, work, steps, record_index, target, coordinator, can_be_original)
+        _execute_tentatively(tables, work, steps, record_index, target, coordinator, can_be_original, is_bounded)
         if can_be_original:
             add_to_id_table(work, work.hashes[record_index], record_index)
             listed_end = record_index + 1
@@ -122,11 +163,36 @@ def check_legs(
 
 
 @outlined
+def _check_variable_leg(
+    tables: LedgerTables,
+    work: WorkArrays,
+    steps: StepArrays,
+    record_index: I64,
+    step: U64,
+    is_bounded: bool,
+    wanted_low: U64,
+    wanted_high: U64,
+) -> U64:
+    """Validate a variable leg, and write its amount or its bound to its row."""
+    bound_reason = steps.returned[record_index, 0]
+    steps.returned[record_index, 0] = steps.returned[record_index, 1] = ZERO
+    if step == STEP_DECIDE:
+        refusal, low, high = check_decided_leg(tables, work, record_index, bound_reason, wanted_low, wanted_high)
+    elif is_bounded:
+        refusal, low, high = check_bounded_leg(tables, work, steps, record_index, wanted_low, wanted_high)
+    else:
+        refusal, low, high = check_exact_leg(tables, work, record_index, wanted_low, wanted_high)
+    work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = low, high
+    return refusal
+
+
+@outlined
 def _check_expected_return(
     tables: LedgerTables,
     work: WorkArrays,
     steps: StepArrays,
     record_index: I64,
+    end_index: I64,
     target: I64,
     low: U64,
     high: U64,
@@ -137,7 +203,8 @@ def _check_expected_return(
 
     `target` is the reservation's table index. A participant records the amount, but reports the transfer as in doubt
     while another open transaction uses the reservation. The coordinator aborts the transaction if less remains than the
-    participant expected, which happens if part of the reservation was committed in the meantime.
+    participant expected, which happens if part of the reservation was committed in the meantime. A
+    participant expects nothing if no leg before the batch index `end_index` can use the amount.
     """
     expected_low, expected_high = steps.returned[record_index, 0], steps.returned[record_index, 1]
     steps.returned[record_index, 0] = steps.returned[record_index, 1] = ZERO
@@ -150,6 +217,8 @@ def _check_expected_return(
     if is_coordinator:
         return OUTCOME_CHAIN_ABORTED if is_less(returned_low, returned_high, expected_low, expected_high) else ACCEPTED
     if returned_low | returned_high == ZERO:
+        return ACCEPTED
+    if work.counts[RULES_VERSION] >= RULES_14 and not can_use_return(tables, work, record_index, end_index):
         return ACCEPTED
     if is_reservation_in_use(tables, work, record_index):
         return OUTCOME_AMOUNT_EXCEEDS_RESERVATION | IN_DOUBT_BIT
@@ -166,11 +235,13 @@ def _execute_tentatively(
     target: I64,
     coordinator: U64,
     can_be_original: bool,
+    is_bounded: bool,
 ) -> None:
     """Execute one transfer of a transaction with undo logging, so that later transfers are validated against its
     effects.
 
     If `can_be_original` is set, later transfers can also commit or release the reservation that this transfer opens.
+    A bounded POST only reserves its amount, because it may bring less.
     """
     kind, debit, credit = (
         extract_kind(work.batch[record_index, LAST_WORD]),
@@ -183,7 +254,7 @@ def _execute_tentatively(
         if is_payment(work.batch[record_index, LAST_WORD]):
             count_payment(tables, debit, credit, low, high, False)
     save_commit_origin(tables, work, record_index)
-    if kind == POST and debit >= 0:
+    if kind == POST and debit >= 0 and not is_bounded:
         post_amount(tables, debit, credit, low, high)
     elif kind == RESERVE and can_be_original:
         if debit >= 0 or coordinator == tables.counters[GROUP]:
@@ -193,7 +264,7 @@ def _execute_tentatively(
             )
             tables.reservations[reservation_row, RESERVED_AT] = work.counts[RECORD_TIME]
             log_reservation_opened(work, reservation_row)
-    elif kind == RESERVE and debit >= 0:
+    elif kind <= RESERVE and debit >= 0:
         increase_counter(tables.accounts, debit, DEBITS_RESERVED, low, high)
         increase_counter(tables.accounts, credit, CREDITS_RESERVED, low, high)
     elif kind == REVERSE:

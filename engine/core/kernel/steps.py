@@ -31,6 +31,7 @@ from engine.core.kernel.arrays import (
     RULES_5,
     RULES_9,
     RULES_12,
+    RULES_14,
     RULES_VERSION,
     STEPS_TYPE,
     TABLES_TYPE,
@@ -85,13 +86,14 @@ from engine.core.kernel.open_transactions import (
     read_coordinator,
     read_first_record,
     read_leg_count,
+    read_prepare_version,
     read_record_count,
     read_step_kind,
     read_step_leg,
     read_step_reason,
     track_reservations,
 )
-from engine.core.kernel.prepare import adjust_prepared_leg, adjust_prepared_needs, refund_unused_amount
+from engine.core.kernel.prepare import adjust_prepared_leg, adjust_prepared_needs, can_use_return, refund_unused_amount
 from engine.core.kernel.reservations import OPEN, REMAINING, apply_remote_settlement, is_coordinated_here, mark_ended
 from engine.core.kernel.resolved_legs import is_resolved, read_original_coordinator, set_original_locks
 from engine.core.kernel.step_effects import (
@@ -140,7 +142,8 @@ from engine.core.kernel.tables import (
     prefetch_row,
     prefetch_slot,
 )
-from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO, add, is_less
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO, add, is_less, subtract
+from engine.core.kernel.variable_legs import follows_leg, is_exact_leg, is_variable
 from engine.core.outcomes import build_precedence_ranks
 from engine.core.prefetch import prefetch
 from engine.core.records import AMOUNT, DEBIT, EFFECTIVE_AT, FOLLOWED, ID, LAST_WORD, LEDGER, REFERENCE, TIMESTAMP, Kind
@@ -160,10 +163,15 @@ def is_valid_decision(
     if np.int64(read_leg_count(steps.steps, step_index)) < leg_count:
         return False
     needs_requested_amount = read_leg_count(steps.steps, step_index) > 1 and work.counts[RULES_VERSION] >= RULES_2
+    is_exact = False
     for record_index in range(first_record, first_record + leg_count):
         if not _is_prepared_leg(tables, work, steps, step_index, record_index, transaction_row):
             return False
         kind = extract_kind(work.batch[record_index, LAST_WORD])
+        has_variable_amount = is_variable(work.batch[record_index, LAST_WORD])
+        is_exact = has_variable_amount and is_exact_leg(
+            tables, work, record_index, is_exact and follows_leg(work, record_index, first_record)
+        )
         if is_resolved(steps, record_index):
             if not _is_valid_resolved_decision(tables, work, steps, step_index, step, record_index):
                 return False
@@ -184,7 +192,14 @@ def is_valid_decision(
                 or not _is_covered_by_reservation(tables, work, steps, step_index, record_index)
             ):
                 return False
-            if has_prepared_peak_need(tables, transaction_row) and read_leg_count(steps.steps, step_index) > 1:
+            if (
+                has_prepared_peak_need(tables, transaction_row)
+                and read_leg_count(steps.steps, step_index) > 1
+                and (
+                    read_prepare_version(tables, transaction_row) < RULES_14
+                    or can_use_return(tables, work, record_index, first_record + leg_count)
+                )
+            ):
                 low, high = read_expected_return(work, steps, record_index)
                 if steps.returned[record_index, 0] != low or steps.returned[record_index, 1] != high:
                     return False
@@ -194,7 +209,14 @@ def is_valid_decision(
                 return False
         elif kind == RESERVE and step != STEP_HOLD:
             return False
-        elif kind == RESERVE or read_leg_count(steps.steps, step_index) > 1:
+        elif has_variable_amount and read_leg_count(steps.steps, step_index) > 1:
+            low, high = _read_prepared_amount(work, record_index)
+            decided_low, decided_high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
+            if is_less(low, high, decided_low, decided_high) or (
+                is_exact and is_less(decided_low, decided_high, low, high)
+            ):
+                return False
+        elif (kind == RESERVE and not has_variable_amount) or read_leg_count(steps.steps, step_index) > 1:
             if (
                 work.batch[record_index, AMOUNT] != work.requested[record_index, 0]
                 or work.batch[record_index, AMOUNT + 1] != work.requested[record_index, 1]
@@ -208,6 +230,28 @@ def is_valid_decision(
         ):
             return False
     return True
+
+
+@outlined
+def _read_prepared_amount(work: WorkArrays, record_index: I64) -> tuple[U64, U64]:
+    """Return the amount or the bound that this group prepared for a leg of a decision."""
+    stored_index, preloaded_count = find_stored_by_id(work, record_index), len(work.preloaded_rows)
+    if stored_index < preloaded_count:
+        return work.preloaded_rows[stored_index, AMOUNT], work.preloaded_rows[stored_index, AMOUNT + 1]
+    return work.batch[stored_index - preloaded_count, AMOUNT], work.batch[stored_index - preloaded_count, AMOUNT + 1]
+
+
+@outlined
+def _record_unused_amounts(work: WorkArrays, steps: StepArrays, first_record: I64, leg_count: I64, step: U64) -> None:
+    """Make the amount and the returned amount of each variable leg of a decision add up to the prepared amount."""
+    for record_index in range(first_record, first_record + leg_count):
+        if is_variable(work.batch[record_index, LAST_WORD]):
+            low, high = _read_prepared_amount(work, record_index)
+            if step == STEP_RELEASE:
+                work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = low, high
+            steps.returned[record_index, 0], steps.returned[record_index, 1] = subtract(
+                low, high, work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
+            )
 
 
 @outlined
@@ -637,7 +681,6 @@ def _prepare_transaction(
             compute_stored_field_hash(tables, work, row_index),
         )
     else:
-        uses_peak_need = work.counts[RULES_VERSION] >= RULES_3
         adjust_prepared_needs(
             tables,
             work,
@@ -647,7 +690,7 @@ def _prepare_transaction(
             leg_count,
             read_coordinator(steps.steps, step_index),
             True,
-            uses_peak_need,
+            work.counts[RULES_VERSION],
         )
         set_original_locks(tables, work, steps, first_record, row_index, leg_count, True)
     add_prepared_usage(tables, work, first_record, row_index, leg_count)
@@ -806,6 +849,7 @@ def _apply_decision(
                 steps.returned[record_index, 0], steps.returned[record_index, 1] = read_expected_return(
                     work, steps, record_index
                 )
+        _record_unused_amounts(work, steps, first_record, leg_count, step)
     for record_index in range(first_record, first_record + leg_count):
         set_leg_state(work, record_index, state)
         leg = np.int64(extract_leg(work.batch[record_index, LAST_WORD]))
@@ -836,7 +880,6 @@ def _apply_decision(
     if np.int64(read_leg_count(steps.steps, step_index)) > leg_count:
         set_all_leg_states(work, steps, step_index, row_index, state)
     if not is_single_leg:
-        uses_peak_need = has_prepared_peak_need(tables, transaction_row)
         adjust_prepared_needs(
             tables,
             work,
@@ -846,10 +889,10 @@ def _apply_decision(
             leg_count,
             read_coordinator(steps.steps, step_index),
             False,
-            uses_peak_need,
+            read_prepare_version(tables, transaction_row),
         )
         set_original_locks(tables, work, steps, first_record, row_index, leg_count, False)
-    settle_prepared_usage(tables, work, first_record, row_index, leg_count, transaction_row, is_single_leg)
+    settle_prepared_usage(tables, work, steps, first_record, row_index, leg_count, transaction_row, is_single_leg)
     if step != STEP_RELEASE:
         since_ns = steps.steps[step_index, 4]
         for record_index in range(first_record, first_record + leg_count):

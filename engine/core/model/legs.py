@@ -63,6 +63,8 @@ class StepLeg(NamedTuple):
     """The unused amount that this transfer frees from the reservation that it commits or releases."""
     original_coordinator: int | None = None
     """The coordinator of the original transfer if this is a resolved leg, whose amounts are part of the plan."""
+    is_bounded: bool = False
+    """Whether this participant knows only an upper bound of the amount (`engine.core.cross_group.bounded_legs`)."""
 
     @property
     def is_resolved(self) -> bool:
@@ -273,7 +275,7 @@ class LegRules(LedgerRules):
         event, side = leg.event, leg.side
         if self.is_full_reversal(event):
             return AmountRole.FINDS if is_coordinator else AmountRole.SECURES
-        by_credit = event.kind == Kind.POST and event.flags & _BALANCING == Flag.BALANCING_CREDIT
+        by_credit = event.kind <= Kind.RESERVE and event.flags & _BALANCING == Flag.BALANCING_CREDIT
         if not by_credit or self.rules < RULES_2 or side.debit == side.credit:
             return AmountRole.GIVEN
         if side.credit == self.group:
@@ -435,7 +437,7 @@ class LegRules(LedgerRules):
                 return
         if accounts is None and not is_coordinator:
             return
-        if kind == Kind.RESERVE and accounts:
+        if (kind == Kind.RESERVE or leg.is_bounded) and accounts:
             self.accounts[accounts[0]].debits.reserved += leg.amount
             self.accounts[accounts[1]].credits.reserved += leg.amount
         elif kind == Kind.COMMIT and leg.amount == AMOUNT_ALL:
@@ -543,7 +545,12 @@ class LegRules(LedgerRules):
             if accounts is not None
         ]
         movements = [
-            (LegAmounts(event.kind, leg.amount, leg.returned), *self._order_accounts(event))
+            (
+                LegAmounts(Kind.RESERVE, leg.amount, 0)
+                if leg.is_bounded
+                else LegAmounts(event.kind, leg.amount, leg.returned),
+                *self._order_accounts(event),
+            )
             for leg, event in local_legs
         ]
         return required_reservations(movements, each=uses_peak_need)

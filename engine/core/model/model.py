@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX
 from engine.core.business_days import DayEnds
+from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.id_claims import CLAIM_BYTES, FIELD_CONFLICTS
 from engine.core.limit_zones import LimitZone, with_zone
 from engine.core.log_record import RULES_2, RULES_9, RULES_11
@@ -286,9 +287,15 @@ class Model(LedgerRules):
         a retry may succeed.
         """
         accounts, originals = self._take_snapshot(events)
-        chain, has_failed = RecordedChain(), False
+        chain, has_failed, unpaid_amount = RecordedChain(), False, 0
         for event in events:
-            refusal = Outcome.CHAIN_FAILED if has_failed else self.check_transfer(event)
+            amount = None
+            if len(events) > 1 and is_variable(event) and not has_failed:
+                wanted_amount = unpaid_amount if event.flags & Flag.REMAINDER else event.amount
+                refusal, amount = self.check_variable_leg(event, wanted_amount)
+                unpaid_amount = wanted_amount - amount
+            else:
+                refusal = Outcome.CHAIN_FAILED if has_failed else self.check_transfer(event)
             if self._is_tentative and isinstance(refusal, Outcome):
                 refusal = InDoubt(refusal)
             if isinstance(refusal, Underfunded | InDoubt):
@@ -296,7 +303,7 @@ class Model(LedgerRules):
                 self._discard_chain(chain)
                 flag = ResultFlag.SHORT if isinstance(refusal, Underfunded) else ResultFlag.IN_DOUBT
                 return [ModelResult(len(chain.legs), refusal.reason, 0, flag, self.group)] * len(events)
-            record = self._store(event, chain, refusal)
+            record = self._store(event, chain, refusal, amount)
             if refusal is None:
                 self.execute(record)
             elif not has_failed:
@@ -334,11 +341,16 @@ class Model(LedgerRules):
         self.deadlines = [heap_entry for heap_entry in self.deadlines if heap_entry[2].chain is not chain]
         heapq.heapify(self.deadlines)
 
-    def _store(self, event: Event, chain: RecordedChain, refusal: Outcome | None) -> StoredRecord:
-        """Record the permanent outcome of an id, and assign it the next journal position."""
+    def _store(
+        self, event: Event, chain: RecordedChain, refusal: Outcome | None, amount: int | None = None
+    ) -> StoredRecord:
+        """Record the permanent outcome of an id, and assign it the next journal position.
+
+        `amount` is the amount of a variable leg.
+        """
         outcome = Outcome.ACCOUNT_UPDATED if event.kind == Kind.UPDATE_ACCOUNT else Outcome.POSTED
         row = len(self._rows) + len(chain.legs)
-        moved_amount = self.amount_to_move(event) if refusal is None else event.amount
+        moved_amount = event.amount if refusal else self.amount_to_move(event) if amount is None else amount
         record = StoredRecord(event, refusal or outcome, self.next_position + row, self.time + row, chain, moved_amount)
         chain.legs.append(record)
         self.history[event.id] = record

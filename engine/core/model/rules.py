@@ -19,6 +19,7 @@ from engine.core.records import (
     BALANCE_BITS,
     DEPENDENT_KINDS,
     RECORD_WORDS,
+    VARIABLE_FLAGS,
     AccountFlag,
     Flag,
     Kind,
@@ -349,13 +350,8 @@ class LedgerRules:
         Overflow outcomes name the account field of the record. Limit outcomes name the side that is debited or
         credited, which a REVERSE swaps.
         """
-        tightest_side = min(self._list_balancing_sides(event), key=lambda side: side.available, default=None)
-        if tightest_side is not None and tightest_side.available < event.amount and not tightest_side.is_complete:
-            return Underfunded(tightest_side.reason)  # Other buckets may have the remaining amount.
-        if tightest_side is not None and tightest_side.available < event.amount:
-            account_id = event.debit if tightest_side.reason == Outcome.INSUFFICIENT_FUNDS else event.credit
-            if any(self.sum_undecided(account_id)):
-                return InDoubt(tightest_side.reason)
+        if (refusal := self._check_balancing_sides(event)) is not None:
+            return refusal
         debit, credit, amount = self.accounts[event.debit], self.accounts[event.credit], self.amount_to_move(event)
         if amount == 0 and self.rules >= RULES_2:
             return None
@@ -372,6 +368,32 @@ class LedgerRules:
             return None
         debited_id, credited_id = (event.credit, event.debit) if is_reversal else (event.debit, event.credit)
         return self._check_limit(debited_id, 0, amount) or self._check_limit(credited_id, 1, amount)
+
+    def _check_balancing_sides(self, event: Event) -> Underfunded | InDoubt | None:
+        """Return a provisional refusal if the balance that caps a balancing transfer is not certain yet."""
+        tightest_side = min(self._list_balancing_sides(event), key=lambda side: side.available, default=None)
+        if tightest_side is None or tightest_side.available >= event.amount:
+            return None
+        if not tightest_side.is_complete:
+            return Underfunded(tightest_side.reason)  # Other buckets may have the remaining amount.
+        account_id = event.debit if tightest_side.reason == Outcome.INSUFFICIENT_FUNDS else event.credit
+        return InDoubt(tightest_side.reason) if any(self.sum_undecided(account_id)) else None
+
+    def check_variable_leg(self, event: Event, wanted_amount: int) -> tuple[Refusal | None, int]:
+        """Validate a balancing or REMAINDER leg of a local chain, and return its refusal or None, and its amount."""
+        if (refusal := self.check_business_day(event) or self._check_accounts(event)) is not None:
+            return refusal, 0
+        measuring_refusal, amount = self.measure_leg(event._replace(amount=wanted_amount))
+        return measuring_refusal or self.check_leg_amount(event, amount), amount
+
+    def measure_leg(self, event: Event) -> tuple[Refusal | None, int]:
+        """Check the status of a variable leg's accounts, and cap its amount by its balancing sides in this group."""
+        return self._check_account_status(event) or self._check_balancing_sides(event), self.amount_to_move(event)
+
+    def check_leg_amount(self, event: Event, amount: int) -> Refusal | None:
+        """Check a variable leg against velocity and balance limits, as if it had the fixed amount `amount`."""
+        fixed_event = event._replace(amount=amount, flags=event.flags & ~VARIABLE_FLAGS)
+        return self._check_velocity_limits(fixed_event) or self._check_balance_limits(fixed_event) if amount else None
 
     def _check_limit(self, account_id: bytes, side: int, amount: int) -> Refusal | None:
         """Check an amount against the balance limit of an account's debits (side 0) or credits (side 1).
@@ -501,7 +523,7 @@ class LedgerRules:
         sides = [
             self._describe_balancing_side(account_id, side)
             for side, account_id in enumerate((event.debit, event.credit))
-            if event.flags & _BALANCING_FLAGS[side] and event.kind == Kind.POST
+            if event.flags & _BALANCING_FLAGS[side] and event.kind <= Kind.RESERVE
         ]
         return [side for side in sides if not side.account.flags & AccountFlag.TRANSIT]
 

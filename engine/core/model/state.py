@@ -112,7 +112,7 @@ class StoredRecord:
     def is_open(self) -> bool:
         """Whether this record is a reservation that still reserves an amount."""
         if self.placement is not None:
-            return self.reservation_start is not None and self.remaining > 0
+            return self.reservation_start is not None and (self.remaining > 0 or self.ended is None)
         return self.event.kind == Kind.RESERVE and took_effect(self.outcome) and self.ended is None
 
     def copy(self) -> "StoredRecord":

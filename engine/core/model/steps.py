@@ -9,7 +9,9 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine.core.batch_io import NO_POSITION
+from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, ResolvedLeg, TransactionPlan, build_transaction
+from engine.core.cross_group.required_funds import can_use_return
 from engine.core.cross_group.states import (
     STEPS_WITH_ALL_LEGS,
     VALIDATED_STEPS,
@@ -26,6 +28,7 @@ from engine.core.cross_group.step_record import (
     StepRecord,
     dense_amounts,
     encode_steps,
+    overlay_refused_bounds,
     overlay_resolved_legs,
     read_resolved_legs,
     select_steps,
@@ -33,15 +36,16 @@ from engine.core.cross_group.step_record import (
     split_into_words,
 )
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, ReportedState, requested_leg_amount
-from engine.core.log_record import RULES_2, RULES_3, RULES_5, RULES_13
-from engine.core.model.legs import LegRules, StepLeg
+from engine.core.log_record import RULES_2, RULES_3, RULES_5, RULES_13, RULES_14
+from engine.core.model.legs import StepLeg
 from engine.core.model.model import Model, ModelResult
-from engine.core.model.rules import InDoubt, Underfunded
+from engine.core.model.rules import InDoubt, Refusal, Underfunded
 from engine.core.model.state import RecordedChain as StoredChain
 from engine.core.model.state import StoredRecord
+from engine.core.model.variable_legs import VariableLegRules
 from engine.core.outcomes import PRECEDENCE, Outcome, ResultFlag, took_effect
 from engine.core.record_objects import Event, pack, unpack
-from engine.core.records import DEPENDENT_KINDS, Flag, Kind
+from engine.core.records import DEPENDENT_KINDS, Flag, Kind, as_words
 from engine.core.velocity_limits import is_payment
 
 # ---- Decoding a STEPS record ----
@@ -131,7 +135,7 @@ class ModelStepResult(NamedTuple):
     timestamp_ns: int
 
 
-class StepModel(LegRules, Model):
+class StepModel(VariableLegRules, Model):
     """The reference model of one group, extended to apply the two-phase commit steps of cross-group transactions."""
 
     def __init__(self, group: int, **bounds: int) -> None:
@@ -188,6 +192,8 @@ class StepModel(LegRules, Model):
             split_into_words([returned_amount for _, returned_amount in self._row_amounts]),
         )
         changed_record = select_steps(record, changed)
+        journal_rows = as_words(b"".join(self._rows[expired_count:]))
+        amounts = overlay_refused_bounds(amounts, changed_record._replace(rows=journal_rows))
         return encode_steps(changed_record._replace(amounts=overlay_resolved_legs(amounts, changed_record.amounts)))
 
     def _apply_step(self, decoded_step: DecodedStep) -> TransactionState | int | ReportedState:
@@ -246,6 +252,8 @@ class StepModel(LegRules, Model):
     # ---- RESERVE, DECIDE and ABORT: a transaction's first step in this group ----
 
     def _apply_first_step(self, decoded_step: DecodedStep) -> TransactionState | int | ReportedState:
+        if decoded_step.step is not Step.DECIDE and len(decoded_step.legs) > 1:
+            decoded_step = decoded_step._replace(legs=self.mark_bounded_legs(decoded_step.legs))
         legs, validation = decoded_step.legs, LegValidation()
         existing_position = self._find_position(legs[0].event.id)
         if existing_position == NO_POSITION and decoded_step.step in VALIDATED_STEPS:
@@ -361,25 +369,46 @@ class StepModel(LegRules, Model):
     def _check_legs(self, decoded_step: DecodedStep) -> LegValidation | ReportedState:
         """Validate a cross-group transaction's transfers in order, each against the effects of the earlier ones.
 
-        All effects are undone afterwards.
+        All effects are undone afterwards. An ABORT step carries no bounds, so from its first bounded leg on only the
+        checks without an amount are made.
         """
+        legs, is_abort = decoded_step.legs, decoded_step.step is Step.ABORT
+        known_count = next((leg.number for leg in legs if leg.is_bounded and is_abort), len(legs))
+        validation = self._check_first_legs(decoded_step, known_count)
+        for leg in legs[known_count:] if isinstance(validation, LegValidation) and not validation.reason else ():
+            if leg.number and leg.event.id in self.history:
+                return LegValidation(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, leg.number)
+            if leg.event.kind <= Kind.RESERVE and (reason := self.check_leg_without_amount(leg)):
+                return LegValidation(reason, leg.number) if isinstance(reason, Outcome) else validation
+        return validation
+
+    def _check_one_leg(
+        self, decoded_step: DecodedStep, leg: StepLeg, wanted_amount: int
+    ) -> tuple[Refusal | None, int, int]:
+        """Validate one leg, and return its refusal or None, its amount, and for a bound the refusal of any more."""
+        if len(decoded_step.legs) > 1 and is_variable(leg.event):
+            if decoded_step.step is Step.DECIDE:
+                return *self.decide_variable_leg(leg, wanted_amount), 0
+            return self.prepare_variable_leg(leg, wanted_amount)
+        if leg.is_resolved:
+            return self.check_resolved_leg(leg), leg.amount, 0
+        refusal, amount = self.check_leg(leg, decoded_step.step is not Step.RESERVE)
+        is_measured = decoded_step.reason and decoded_step.step in VALIDATED_STEPS and len(decoded_step.legs) == 1
+        if refusal is None and is_measured:
+            refusal = self.check_bucket_covers(leg._replace(amount=amount), Outcome(decoded_step.reason))
+        return refusal, amount, 0
+
+    def _check_first_legs(self, decoded_step: DecodedStep, leg_count: int) -> LegValidation | ReportedState:
         amounts, returned_amounts, is_coordinator = [], [], decoded_step.step is not Step.RESERVE
+        unpaid_amount = 0
         with self.tentatively(decoded_step.legs):
-            for leg in decoded_step.legs:
+            for leg in decoded_step.legs[:leg_count]:
                 if leg.number and leg.event.id in self.history:
                     return LegValidation(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, leg.number)
-                refusal, amount = (
-                    (self.check_resolved_leg(leg), leg.amount)
-                    if leg.is_resolved
-                    else self.check_leg(leg, is_coordinator)
-                )
-                if (
-                    refusal is None
-                    and decoded_step.reason
-                    and decoded_step.step in VALIDATED_STEPS
-                    and len(decoded_step.legs) == 1
-                ):
-                    refusal = self.check_bucket_covers(leg._replace(amount=amount), Outcome(decoded_step.reason))
+                wanted_amount = unpaid_amount if leg.event.flags & Flag.REMAINDER else leg.event.amount
+                refusal, amount, bound_reason = self._check_one_leg(decoded_step, leg, wanted_amount)
+                if is_variable(leg.event):
+                    unpaid_amount = wanted_amount - (0 if leg.is_bounded else amount)
                 is_single_prepare = not is_coordinator and len(decoded_step.legs) == 1
                 if isinstance(refusal, Outcome) and is_single_prepare and self.has_outdated_route(leg):
                     refusal = InDoubt(Outcome.ACCOUNT_IS_SPLIT)
@@ -391,7 +420,7 @@ class StepModel(LegRules, Model):
                 if refusal is not None:
                     return LegValidation(refusal, leg.number)
                 returned_amount = (
-                    self._compute_expected_return(leg._replace(amount=amount), is_coordinator)
+                    self._compute_expected_return(decoded_step.legs, leg._replace(amount=amount), is_coordinator)
                     if len(decoded_step.legs) > 1
                     else 0
                 )
@@ -400,7 +429,7 @@ class StepModel(LegRules, Model):
                 if returned_amount is None:
                     return ReportedState(None, IN_DOUBT, reason=Outcome.AMOUNT_EXCEEDS_RESERVATION, leg=leg.number)
                 amounts.append(amount)
-                returned_amounts.append(returned_amount)
+                returned_amounts.append(returned_amount or bound_reason)
                 if len(decoded_step.legs) > 1:
                     self.execute_tentatively(
                         leg._replace(amount=amount), decoded_step.transaction_id, decoded_step.coordinator
@@ -412,7 +441,7 @@ class StepModel(LegRules, Model):
         coordinators = {leg.original_coordinator for leg in decoded_step.legs if leg.is_resolved}
         return self.rules >= RULES_13 and coordinators == {self.group}
 
-    def _compute_expected_return(self, leg: StepLeg, is_coordinator: bool) -> int | None:
+    def _compute_expected_return(self, legs: list[StepLeg], leg: StepLeg, is_coordinator: bool) -> int | None:
         """Return the amount that a participant expects a commit or release to free, which later transfers may spend.
 
         Returns None if the amount is uncertain. In a participant, that happens if another open transaction may use the
@@ -428,7 +457,14 @@ class StepModel(LegRules, Model):
         returned_amount = 0 if keeps_remaining else self.history[event.followed].remaining - moved_amount
         if is_coordinator:
             return None if returned_amount < leg.returned else 0
-        return None if returned_amount and self._is_reservation_in_use(event.followed) else returned_amount
+        if not returned_amount or (self.rules >= RULES_14 and not self._can_use_return(legs, leg)):
+            return 0
+        return None if self._is_reservation_in_use(event.followed) else returned_amount
+
+    def _can_use_return(self, legs: list[StepLeg], leg: StepLeg) -> bool:
+        """Return whether a later one of a step's `legs` can use the amount that `leg` returns from its reservation."""
+        index = [other.number for other in legs].index(leg.number)
+        return can_use_return([(other.event, other.side) for other in legs], index, self.group)
 
     def _is_reservation_in_use(self, reservation_id: bytes) -> bool:
         """Return whether an open transaction may commit or release this reservation.
@@ -545,8 +581,13 @@ class StepModel(LegRules, Model):
             return self._find_position(legs[0].event.id)
         if transaction_state.transaction.digest != decoded_step.digest:
             return transaction_state.position
+        is_chain = transaction_state.transaction.leg_count > 1
+        legs = self.mark_bounded_legs(legs) if is_chain else legs
         if not all(self._is_valid_decision(decoded_step, leg, transaction_state) for leg in legs):
             return self._find_position(legs[0].event.id)
+        if is_chain:
+            legs = [self._record_unused_amount(decoded_step.step, leg, transaction_state) for leg in legs]
+            decoded_step = decoded_step._replace(legs=legs)
         command = self._build_command(decoded_step, transaction_state.transaction)
         if not is_accepted(transaction_state, command):
             return self._find_position(legs[0].event.id)
@@ -566,12 +607,21 @@ class StepModel(LegRules, Model):
             if leg.event.kind == Kind.ADJUST:
                 self.history[leg.event.followed].is_being_adjusted = False
             if new_state.state is State.RELEASED:
-                returned_amount = self._with_prepared_amounts([leg], transaction_state)[0].returned
+                prepared_leg = self._with_prepared_amounts([leg], transaction_state)[0]
+                returned_amount = 0 if leg.is_bounded else prepared_leg.returned
                 self._write_row(decoded_step.step, leg, Outcome.CHAIN_FAILED, leg.amount, returned_amount)
             else:
                 self._execute_committed_leg(leg, decoded_step.time_ns)
                 self._write_row(decoded_step.step, leg, Outcome.POSTED, leg.amount, leg.returned)
         return new_state
+
+    def _record_unused_amount(self, step: Step, leg: StepLeg, transaction_state: TransactionState) -> StepLeg:
+        """Make the amount and the returned amount of a decision's variable leg add up to the prepared amount."""
+        if not is_variable(leg.event):
+            return leg
+        prepared_amount = transaction_state.amounts[leg.number]
+        amount = prepared_amount if step is Step.RELEASE else leg.amount
+        return leg._replace(amount=amount, returned=prepared_amount - amount)
 
     def _refund_unused_amounts(self, decoded_step: DecodedStep, transaction_state: TransactionState) -> None:
         """Account for the amounts that a cross-group transaction reserved but will not move after its decision.
@@ -586,6 +636,8 @@ class StepModel(LegRules, Model):
                     0 if decoded_step.step is Step.RELEASE else decided_leg.amount,
                 )
                 self.refund_velocity_usage(payment.accounts, payment, leg.amount - moved_amount, decided=leg.amount)
+            if leg.is_bounded:
+                self.add_returned_amount(self.find_leg_accounts(leg.event, leg.side), decided_leg.returned)
         if decoded_step.step is Step.RELEASE:
             uses_peak_need = self.prepare_versions[decoded_step.transaction_id] >= RULES_3
             for account_id, amounts in self.compute_required_funds(legs, uses_peak_need).items():
@@ -644,16 +696,23 @@ class StepModel(LegRules, Model):
                 transaction_state.transaction.leg_count > 1
                 and self.prepare_versions[decoded_step.transaction_id] >= RULES_3
             )
+            relies_on_return = uses_peak_need and (
+                self.prepare_versions[decoded_step.transaction_id] < RULES_14
+                or self._can_use_return(decoded_step.legs, leg)
+            )
             is_expected_return = (
-                not uses_peak_need or leg.returned == self._with_prepared_amounts([leg], transaction_state)[0].returned
+                not relies_on_return
+                or leg.returned == self._with_prepared_amounts([leg], transaction_state)[0].returned
             )
             return (
                 is_covered and is_requested_amount and is_expected_return and (kind == Kind.COMMIT or leg.amount == 0)
             )
         if kind == Kind.ADJUST:
             return self.history[leg.event.followed].is_open and leg.amount == self.amount_to_move(leg.event)
-        needs_full_amount = kind == Kind.RESERVE or transaction_state.transaction.leg_count > 1
-        is_covered = leg.amount == leg.event.amount if needs_full_amount else leg.amount <= transaction_state.amounts[0]
+        is_chain, prepared_amount = transaction_state.transaction.leg_count > 1, transaction_state.amounts[leg.number]
+        may_shrink = leg.is_bounded if is_chain else kind != Kind.RESERVE or is_variable(leg.event)
+        full_amount = prepared_amount if is_variable(leg.event) else leg.event.amount
+        is_covered = leg.amount <= prepared_amount if may_shrink else leg.amount == full_amount
         return is_covered and (kind != Kind.RESERVE or decoded_step.step is Step.HOLD)
 
     def _find_remaining_amount(self, reservation_id: bytes, transaction_state: TransactionState) -> int:

@@ -15,6 +15,7 @@ from engine import short_path
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import RECORD_BYTES, Flag, Kind, as_words
 from engine.core.validation import SingleTransferValidator
+from engine.core.variable_legs import has_variable_leg
 from engine.core.velocity_limits import has_exempt_row
 from engine.rpc.batch import SINGLE_RECORD_PREFIX, Batch
 from engine.rpc.checks import find_item_faults
@@ -161,7 +162,13 @@ class SinglePost(SingleSubmission):
         request = read_post_request(replica, self._data, self._context, None)
         rows, texts = request.batch.words, request.batch.texts
         # A later field of the message can replace the packed transfer with which it starts.
-        if len(rows) != 1 or request.faults or has_exempt_row(rows) or find_item_faults(rows, []):
+        if (
+            len(rows) != 1
+            or request.faults
+            or has_exempt_row(rows)
+            or has_variable_leg(rows)
+            or find_item_faults(rows, [])
+        ):
             self._continue_in_task(serve_post(replica, request, self.deadline_s, self._handler.count))
         else:
             self.row, self.caller = rows.tobytes(), request.caller

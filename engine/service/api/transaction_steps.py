@@ -60,6 +60,7 @@ from engine.core.records import (
     extract_kinds,
 )
 from engine.core.validation import fault_text, faults_of
+from engine.core.variable_legs import has_variable_leg
 from engine.replication.interface import ADJUSTMENTS_FORMAT_LEVEL
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.service.account_metadata import outdated_replicas
@@ -71,7 +72,7 @@ from engine.service.api.underfunded_steps import (
 )
 from engine.service.recovery.outbox import BlockingTransaction
 from engine.service.replica import Replica
-from engine.service.upgrade import resolved_plans_upgrade_fault, upgrade_fault
+from engine.service.upgrade import resolved_plans_upgrade_fault, upgrade_fault, variable_legs_upgrade_fault
 from engine.service.writing.in_doubt import accounts_in_doubt
 from engine.service.writing.step_queue import SingleStep, has_adjustment, slice_steps, validates_exempt_transfer
 from engine.service.writing.submission import Caller, count_duplicate_prepares
@@ -116,6 +117,9 @@ async def handle_steps(
             f"replica {outdated_ids[0]} of group {replica.identity.group} would stop at these steps: finish the upgrade"
         )
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, message))
+    has_new_legs = has_variable_leg(record.rows) and not _is_recovery_worker(caller)
+    if has_new_legs and (version_fault := variable_legs_upgrade_fault(replica)):
+        raise CallFailed(version_fault)
     if _starts_resolved_plan(record, caller) and (version_fault := resolved_plans_upgrade_fault(replica)):
         raise CallFailed(version_fault)
     needs_lookup = np.full(len(record.steps), check_stored_first) | (record.steps["step"] == Step.ASK)
@@ -443,6 +447,7 @@ Every later two-phase commit step must fit in one log record, even with an amoun
 """
 
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
+_WITHOUT_REMAINDER: Final = ~np.uint64(Flag.REMAINDER << 24)
 _IS_KNOWN_STEP: Final = np.zeros(256, np.bool_)
 _IS_KNOWN_STEP[[step for step in Step if step]] = True
 _CARRIES_ALL_LEGS: Final = np.zeros(256, np.bool_)
@@ -582,11 +587,11 @@ def _require_valid(record: StepRecord, is_complete: Flags) -> None:
 
 
 def _faults(record: StepRecord, is_complete: Flags) -> npt.NDArray[np.uint16]:
-    if is_complete.all():
-        return faults_of(np.ascontiguousarray(record.rows))
-    is_in_complete_step = np.repeat(is_complete, record.steps["rows"])
-    faults = np.zeros(len(record.rows), np.uint16)
-    faults[is_in_complete_step] = faults_of(record.rows[is_in_complete_step])
+    rows, is_in_complete_step = record.rows.copy(), np.repeat(is_complete, record.steps["rows"])
+    # A refusal may list only the unused ids of a chain, so a REMAINDER leg may lack the leg before it.
+    rows[np.repeat(record.steps["step"] > Step.DECIDE, record.steps["rows"]), 15] &= _WITHOUT_REMAINDER
+    faults = np.zeros(len(rows), np.uint16)
+    faults[is_in_complete_step] = faults_of(rows[is_in_complete_step])
     return faults
 
 

@@ -29,6 +29,7 @@ from engine.core.records import (
 Mask = npt.NDArray[np.bool_]
 
 _BALANCING_FLAGS: Final = np.array([Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT], np.uint64)
+_REMAINDER_FLAG: Final = np.uint64(128)
 _LIMIT_FLAGS: Final = np.array([DEBIT_LIMITED, CREDIT_LIMITED], np.uint64)
 _ALL_64_BITS: Final = np.uint64((1 << 64) - 1)
 _NO_AMOUNTS: Final = np.empty(0, np.float64)
@@ -109,7 +110,9 @@ class BucketUse:
         is_limited = account_flags & np.where(kinds == Kind.REVERSE, _LIMIT_FLAGS[::-1], _LIMIT_FLAGS) != 0
         draws_on_limit = is_bucket & is_limited & np.isin(kinds, (Kind.POST, Kind.RESERVE, Kind.REVERSE, Kind.ADJUST))
         self.is_forced: Mask = draws_on_limit & (flags & np.uint64(Flag.FORCE) != 0)
-        self.is_balancing: Mask = is_bucket & (kinds == Kind.POST) & (flags & _BALANCING_FLAGS != 0)
+        self.is_balancing: Mask = is_bucket & (kinds <= Kind.RESERVE) & (flags & _BALANCING_FLAGS != 0)
+        """The sides that may take less than the stated amount, because they are balancing or pay a remainder."""
+        self.is_balancing |= draws_on_limit & ~self.is_forced & (flags & _REMAINDER_FLAG != 0)
         self.is_spending: Mask = draws_on_limit & (~self.is_forced | self.is_balancing)
         """The sides that a balance limit can refuse or cap."""
         is_update = is_bucket & (kinds == Kind.UPDATE_ACCOUNT) & np.array([True, False])

@@ -52,13 +52,14 @@ class BucketRules:
 
     def are_in_force(self) -> bool:
         """Return whether the next log record should have format version 9. Call this on the event loop."""
-        return self.has_buckets and self._is_readable(BUCKET_RULES_FORMAT_LEVEL)
+        return self.has_buckets and self.is_readable(BUCKET_RULES_FORMAT_LEVEL)
 
     def allow_marks(self) -> bool:
         """Return whether every reader of the log knows format version 12. Call this on the event loop."""
-        return self._is_readable(ACCOUNT_MARKS_FORMAT_LEVEL)
+        return self.is_readable(ACCOUNT_MARKS_FORMAT_LEVEL)
 
-    def _is_readable(self, format_level: int) -> bool:
+    def is_readable(self, format_level: int) -> bool:
+        """Return whether every reader of the log knows a format level. Call this on the event loop."""
         if self._has_outdated_backup():
             return False
         status = self._status()

@@ -14,9 +14,10 @@ from typing import Final
 import numpy as np
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
-from engine.core.log_record import RULES_12, RULES_15, RecordKind, encode_log_record
+from engine.core.log_record import RULES_12, RULES_14, RULES_15, RecordKind, encode_log_record
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import Words, as_words, find_adjustments
+from engine.core.variable_legs import has_variable_leg
 from engine.rpc.faults import CallFailed, Fault, deadline_passed, overloaded
 from engine.service.writing.submission import Caller, DuplicateTally, MissingRows, Proposal, Results, Submission
 
@@ -96,7 +97,7 @@ class MarkedQueue:
             pieces,
             timestamp_ns=self._clock_ns(),
             callers=callers,
-            version=RULES_15 if any(find_adjustments(as_words(rows)).any() for rows in pieces) else RULES_12,
+            version=max(map(_choose_version, map(as_words, pieces))),
             duplicates=self._duplicates.take(),
             marks=submissions[0].marks,
         )
@@ -105,6 +106,12 @@ class MarkedQueue:
     def _dequeue(self) -> MarkedSubmission:
         self._waiting_bytes -= self._queue[0].queued_bytes
         return self._queue.popleft()
+
+
+def _choose_version(rows: Words) -> int:
+    if find_adjustments(rows).any():
+        return RULES_15
+    return RULES_14 if has_variable_leg(rows) else RULES_12
 
 
 def _store_results(submissions: list[MarkedSubmission], log_index: int, results: Results) -> None:

@@ -48,6 +48,7 @@ from engine.core.log_record import (
     RULES_10,
     RULES_12,
     RULES_13,
+    RULES_14,
     RULES_15,
     RecordKind,
     encode_log_record,
@@ -55,8 +56,10 @@ from engine.core.log_record import (
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import LAST_WORD, RECORD_BYTES, Flag, Kind, as_words, extract_flags, find_adjustments
 from engine.core.validation import SingleTransferValidator
+from engine.core.variable_legs import has_variable_leg
 from engine.core.velocity_limits import find_exempt_rows, has_exempt_row
 from engine.failpoints import Failpoint
+from engine.replication.interface import VARIABLE_LEGS_FORMAT_LEVEL
 from engine.rpc.faults import CallFailed, Fault, Logged, deadline_passed, outcome_unknown, overloaded
 from engine.rpc.steps import has_reserve_step
 from engine.service.writing.bucket_rules import BucketRules
@@ -586,6 +589,10 @@ class StepQueue:
             version = RULES_12
         if is_resolved and self.bucket_rules is not None and self.bucket_rules.allow_marks():
             version = RULES_13  # Versions 12 and 13 have the same format level.
+        has_chain, rules = len(joined_record.rows) > len(joined_record.steps), self.bucket_rules
+        is_upgraded_chain = has_chain and rules is not None and rules.is_readable(VARIABLE_LEGS_FORMAT_LEVEL)
+        if is_upgraded_chain or has_variable_leg(joined_record.rows):
+            version = RULES_14
         if has_adjustment(joined_record):
             version = RULES_15
         return encode_log_record(

@@ -24,6 +24,7 @@ from engine.core.log_record import (
     RULES_7,
     RULES_9,
     RULES_11,
+    RULES_14,
     RULES_15,
     VELOCITY_LIMITS_VERSION,
     RecordKind,
@@ -32,6 +33,7 @@ from engine.core.log_record import (
 )
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import RECORD_BYTES, Words, as_words, find_adjustments
+from engine.core.variable_legs import has_variable_leg
 from engine.core.velocity_limits import has_exempt_row
 from engine.rpc.faults import CallFailed, Fault, deadline_passed, outcome_unknown, overloaded
 from engine.service.writing.submission import (
@@ -445,6 +447,8 @@ class TransferQueue:
             version = RULES_9
         if any(caller.is_tentative for caller in ordered_callers):
             version = RULES_11
+        if has_variable_leg(as_words(rows)):
+            version = RULES_14
         if find_adjustments(as_words(rows)).any():
             version = RULES_15
         return encode_log_record(

@@ -9,7 +9,7 @@ import numpy.typing as npt
 from engine.core.cross_group.batched_transactions import with_digests
 from engine.core.cross_group.plan import DIGEST_BYTES
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, LegValidation, State, Step
-from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, measured_step_mask
+from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, find_bound_rows, measured_step_mask
 from engine.core.cross_group.step_responses import ReportedState
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import (
@@ -66,7 +66,7 @@ class _VerificationModel(CutoverModel):
         validate, leg = super()._check_legs, decoded_step.legs[0]
         validation, stored_outcome = validate(decoded_step), self.refusals.get(leg.event.id, 0)
         remote_flags = (flag for flag, group in zip(_BALANCING_FLAGS, leg.side, strict=True) if group != self.group)
-        is_amount_unknown = leg.event.kind == Kind.POST and any(leg.event.flags & flag for flag in remote_flags)
+        is_amount_unknown = len(decoded_step.legs) == 1 and any(leg.event.flags & flag for flag in remote_flags)
         if decoded_step.step is not Step.DECIDE or not is_amount_unknown or not stored_outcome:
             return validation
 
@@ -264,7 +264,7 @@ def _restore_logged_amounts(steps: StepRecord, rows: Words, outcomes: npt.NDArra
     The journal also omits the returned amount that a participant expected from a reservation if the coordinator aborted
     the chain because less was left. An amount above every valid one is substituted.
     """
-    is_decide_row = np.repeat(steps.steps["step"] == Step.DECIDE, steps.steps["rows"])
+    is_decide_row = np.repeat(steps.steps["step"] == Step.DECIDE, steps.steps["rows"]) & ~find_bound_rows(steps)
     is_decide_row[steps.amounts["row"][steps.amounts["original_coordinator"] != 0]] = False
     underfunded_rows = np.flatnonzero(is_decide_row & np.isin(outcomes, _UNDERFUNDED_OUTCOMES))
     coordinators = np.repeat(steps.steps["decider"], steps.steps["rows"])
@@ -313,7 +313,7 @@ def _is_measured_elsewhere(row: npt.NDArray[np.uint64], side: list[int], coordin
     if event.kind == Kind.REVERSE:
         return event.amount == AMOUNT_ALL
     is_balancing_credit = event.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) == Flag.BALANCING_CREDIT
-    return event.kind == Kind.POST and is_balancing_credit and side[0] != side[1] == coordinator
+    return is_balancing_credit and side[0] != side[1] == coordinator
 
 
 def _group_into_chains(block: Block) -> tuple[list[list[Event]], set[int]]:

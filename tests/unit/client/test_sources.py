@@ -11,7 +11,10 @@ from postingengine.sources import commit_legs, legs_from_sources, release_legs
 PROMO, GIFT, CASH, SHOP, ORDER, CAPTURE = map(id_of_name, ("promo", "gift", "cash", "shop", "order", "capture"))
 PAYMENT = Transfer(PROMO, SHOP, 100, 1, Kind.RESERVE, ORDER, Flag.LATE, code=7)
 LEGS = legs_from_sources([PROMO, GIFT, CASH], PAYMENT)
-HOLD: list[Any] = [SimpleNamespace(transfer=leg, moved=moved) for leg, moved in zip(LEGS, (30, 0, 70), strict=True)]
+HOLD: list[Any] = [
+    SimpleNamespace(transfer=leg, moved=moved, adjusted_amount=None)
+    for leg, moved in zip(LEGS, (30, 0, 70), strict=True)
+]
 
 
 def test_every_source_but_the_last_is_balancing_and_every_one_but_the_first_pays_the_remainder() -> None:
@@ -39,6 +42,11 @@ def test_a_commit_takes_from_the_sources_in_order_and_releases_the_others(amount
     assert [(leg.kind, leg.amount) for leg in legs] == [(Kind.COMMIT if part else Kind.RELEASE, part) for part in parts]
     assert [leg.followed for leg in legs] == [leg.id for leg in LEGS]
     assert [leg.id for leg in legs] == [leg.id for leg in release_legs(HOLD, id=CAPTURE)]
+
+
+def test_a_commit_counts_what_an_adjustment_has_added() -> None:
+    raised_hold = [HOLD[0], SimpleNamespace(transfer=LEGS[1], moved=0, adjusted_amount=5), HOLD[2]]
+    assert [leg.amount for leg in commit_legs(raised_hold, 45)] == [30, 5, 10]
 
 
 @pytest.mark.parametrize(("hold", "amount"), [(HOLD, 0), ([], 1)])

@@ -21,6 +21,7 @@ VALID = (
     POST,
     POST._replace(amount=AMOUNT_ALL, effective_at=5, code=7, reference=name(3)),
     POST._replace(flags=Flag.BALANCING_DEBIT),
+    RESERVE._replace(flags=Flag.BALANCING_DEBIT),
     POST._replace(flags=Flag.BALANCING_CREDIT | Flag.FORCE),
     POST._replace(flags=Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT),
     RESERVE,
@@ -38,7 +39,7 @@ VALID = (
 INVALID: tuple[tuple[Fault, Event], ...] = (
     *(
         (Fault.KIND_UNKNOWN, POST._replace(kind=kind))
-        for kind in (0, 6, 63, Kind.BUCKET, 67, Kind.EXPIRE, Kind.SETTINGS, 255)
+        for kind in (0, 7, 63, Kind.BUCKET, 67, Kind.EXPIRE, Kind.SETTINGS, 255)
     ),
     *((Fault.TIMESTAMP_NOT_ZERO, event._replace(timestamp=1)) for event in (POST, CREATE)),
     *((Fault.OUTCOME_NOT_ZERO, event._replace(outcome=1)) for event in (POST, UPDATE)),
@@ -55,13 +56,14 @@ INVALID: tuple[tuple[Fault, Event], ...] = (
     *((Fault.FOLLOWED_MISSING, event._replace(followed=NO_ID)) for event in (COMMIT, RELEASE, REVERSE)),
     *((Fault.FOLLOWED_UNEXPECTED, event._replace(followed=name(9))) for event in (POST, RESERVE, CREATE, UPDATE)),
     (Fault.FOLLOWED_ITSELF, COMMIT._replace(followed=COMMIT.id)),
-    *((Fault.FLAG_UNKNOWN, event._replace(flags=128)) for event in (POST, RESERVE, COMMIT, RELEASE, REVERSE)),
+    *((Fault.FLAG_UNKNOWN, event._replace(flags=128)) for event in (COMMIT, RELEASE, REVERSE)),
+    *((Fault.REMAINDER_WITHOUT_PAYMENT, event._replace(flags=Flag.REMAINDER)) for event in (POST, RESERVE)),
     *((Fault.FLAG_UNKNOWN, event._replace(flags=64)) for event in (RESERVE, COMMIT, RELEASE, REVERSE)),
     *((Fault.FLAG_UNKNOWN, event._replace(flags=Flag.KEEP_REST)) for event in (POST, RESERVE, RELEASE, REVERSE)),
     *((Fault.FLAG_UNKNOWN, event._replace(flags=Flag.FORCE)) for event in (COMMIT, RELEASE)),
     *(
         (Fault.BALANCING_OF_WRONG_KIND, event._replace(flags=Flag.BALANCING_DEBIT))
-        for event in (RESERVE, COMMIT, RELEASE, REVERSE)
+        for event in (COMMIT, RELEASE, REVERSE)
     ),
     *((Fault.TIMEOUT_UNEXPECTED, event._replace(timeout_or_version=1)) for event in (POST, COMMIT, RELEASE, CREATE)),
     (Fault.ACCOUNT_LIMITED_BOTH_WAYS, CREATE._replace(flags=3)),
@@ -97,8 +99,9 @@ def test_an_invalid_item_has_its_own_fault_and_spares_its_neighbours(fault: Faul
 
 
 def test_every_fault_of_an_item_is_among_the_examples_and_has_a_field_and_a_sentence() -> None:
-    of_chains = {Fault.CHAIN_OPEN, Fault.ID_TWICE_IN_CHAIN, Fault.BALANCING_IN_CHAIN, Fault.CHAIN_INVALID}
-    assert {fault for fault, _ in INVALID} == set(Fault) - of_chains - {Fault.NONE, Fault.BALANCING_BOTH}
+    of_chains = {Fault.CHAIN_OPEN, Fault.ID_TWICE_IN_CHAIN, Fault.ADJUST_IN_CHAIN, Fault.CHAIN_INVALID}
+    retired = {Fault.BALANCING_BOTH, Fault.BALANCING_IN_CHAIN}
+    assert {fault for fault, _ in INVALID} == set(Fault) - of_chains - retired - {Fault.NONE}
     for fault in set(Fault) - {Fault.NONE}:
         text = fault_text(fault)
         assert text.reason == fault.name
@@ -141,13 +144,9 @@ def test_one_id_twice_in_a_chain_is_invalid_and_twice_in_a_batch_is_not() -> Non
     assert told(linked(1), linked(2, flags=0), linked(1), linked(2, flags=0)) == [Fault.NONE] * 4
 
 
-def test_balancing_in_a_chain_is_refused_by_name() -> None:
+def test_a_leg_of_a_chain_can_be_balancing() -> None:
     balancing = linked(2, flags=Flag.LINKED | Flag.BALANCING_DEBIT)
-    assert told(linked(1), balancing, linked(3, flags=0)) == [
-        Fault.CHAIN_INVALID,
-        Fault.BALANCING_IN_CHAIN,
-        Fault.CHAIN_INVALID,
-    ]
+    assert told(linked(1), balancing, linked(3, flags=0)) == [Fault.NONE] * 3
 
 
 def test_a_read_only_and_an_empty_batch_are_fine() -> None:
@@ -156,5 +155,5 @@ def test_a_read_only_and_an_empty_batch_are_fine() -> None:
 
 
 def test_the_numbers_of_faults_are_for_ever() -> None:
-    assert [fault.value for fault in Fault] == list(range(35))
+    assert [fault.value for fault in Fault] == list(range(37))
     assert (Fault.KIND_UNKNOWN, Fault.AMOUNT_ZERO, Fault.CHAIN_INVALID, Fault.LEDGER_ZERO) == (1, 12, 33, 34)

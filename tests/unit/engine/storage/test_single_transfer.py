@@ -113,6 +113,8 @@ def test_a_single_transfer_is_valid_exactly_if_a_batch_of_it_is() -> None:
         row[rng.integers(96, 128)] ^= 1 << int(rng.integers(0, 8))
         is_valid = not faults_of(np.frombuffer(row, np.uint64).reshape(1, 16))[0]
         is_expected = is_valid and row[KIND_BYTE] < Kind.CREATE_ACCOUNT and not row[FLAGS_BYTE] & Flag.LINKED
+        if row[KIND_BYTE] == Kind.RESERVE and row[FLAGS_BYTE] & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT):
+            is_expected = False
         assert validator.is_valid(bytes(row)) == is_expected
         verdicts[bool(is_expected)] += 1
     assert min(verdicts[True], verdicts[False]) > 20

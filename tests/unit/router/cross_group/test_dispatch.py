@@ -164,16 +164,17 @@ def test_following_what_nobody_knows_is_refused_by_name() -> None:
     ]
 
 
-def test_a_balancing_leg_in_a_chain_over_groups_is_a_fault_of_the_whole_chain() -> None:
+def test_a_chain_whose_amounts_two_groups_need_is_a_fault_of_the_whole_chain() -> None:
     async def work() -> None:
         net = world()
-        legs = (row("c1", debit=A1, credit=B1, flags=Flag.BALANCING_DEBIT), row("c2", debit=A3, credit=B1))
-        batch = await post(net.router(), linked(*legs), row("t1", debit=A3, credit=B3))
-        assert [(item, fault.reason) for item, fault in sorted(batch.faults.items())] == [
-            (0, "BALANCING_IN_CHAIN"),
-            (1, "BALANCING_IN_CHAIN"),
+        sweeps = enumerate(((A1, B1), (B1, A1), (A1, B3)))
+        legs = [
+            row(f"c{leg}", debit=debit, credit=credit, flags=Flag.BALANCING_DEBIT) for leg, (debit, credit) in sweeps
         ]
-        assert batch.results["outcome"].tolist() == [0, 0, Outcome.POSTED]
+        batch = await post(net.router(), linked(*legs), row("t1", debit=A3, credit=B3))
+        reasons = {item: fault.reason for item, fault in batch.faults.items()}
+        assert reasons == dict.fromkeys(range(3), "BALANCING_IN_CHAIN")
+        assert batch.results["outcome"].tolist() == [0, 0, 0, Outcome.POSTED]
         await post_and_settle(
             net, net.router(), row("t2", debit=A1, credit=B1, flags=Flag.BALANCING_DEBIT, amount=5000)
         )

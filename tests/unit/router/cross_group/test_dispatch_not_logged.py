@@ -136,7 +136,7 @@ def test_what_a_group_may_have_reserved_is_not_denied_where_anothers_bucket_cann
         first, second, last = (names_in(at, 3, 1, "account")[0] for at in range(3))
         cluster.ways[0].says = lambda *_: unsettled(SHORT)
         cluster.ways[1].says = lambda *_: CallFailed(outcome_unknown("no answer"))
-        answers = await cluster.post(linked(row("c1", debit=first, credit=last), row("c2", debit=second, credit=last)))
+        answers = await cluster.post(linked(row("c1", debit=first, credit=second), row("c2", debit=first, credit=last)))
         assert [fault.logged for fault in answers.faults.values()] == [Logged.UNKNOWN] * 2
 
     run(work())

@@ -31,8 +31,14 @@ def steps(
     return [(order.step, order.group) for order in next_steps(own, states, facts)]
 
 
-def test_a_chain_is_reserved_everywhere_but_at_its_decider() -> None:
-    assert steps(WIDE, {}) == [(Step.RESERVE, A), (Step.RESERVE, C)]
+def test_a_chain_that_spends_in_several_groups_prepares_them_in_ascending_order() -> None:
+    assert steps(WIDE, {}) == steps(WIDE, {C: logged(State.RESERVED, WIDE)}) == [(Step.RESERVE, A)]
+    assert steps(WIDE, {A: logged(State.RESERVED, WIDE)}) == [(Step.RESERVE, C)]
+
+
+def test_a_chain_that_spends_in_one_group_prepares_all_participants_at_once() -> None:
+    chain = laid_out(row("a"), row("b"), sides=((A, C), (A, B)))
+    assert steps(chain, {}) == [(Step.RESERVE, A), (Step.RESERVE, C)]
 
 
 def test_a_chain_in_one_group_is_decided_at_once() -> None:

@@ -108,15 +108,8 @@ def test_an_account_of_no_group_is_a_fault() -> None:
     assert plan_transaction(row(), [LegGroups(A, GROUPS_MAX)]) is PlanFault.GROUP_UNKNOWN
 
 
-@pytest.mark.parametrize(
-    "leg",
-    [
-        row("b", flags=Flag.BALANCING_DEBIT),
-        row("b", flags=Flag.BALANCING_CREDIT),
-        row("b", kind=Kind.COMMIT, amount=AMOUNT_ALL, followed="h"),
-    ],
-)
-def test_amounts_that_depend_on_balances_stand_alone_across_groups(leg: bytes) -> None:
+def test_an_ordinary_chain_across_groups_cannot_take_all_that_is_left() -> None:
+    leg = row("b", kind=Kind.COMMIT, amount=AMOUNT_ALL, followed="h")
     assert plan_transaction(linked(row("a"), leg), [LegGroups(A, B), LegGroups(A, B)]) is PlanFault.BALANCING_IN_CHAIN
     assert isinstance(plan_transaction(linked(row("a"), leg), [LegGroups(B, B), LegGroups(B, B)]), PlannedTransaction)
     assert isinstance(plan_transaction(leg, [LegGroups(A, B)]), PlannedTransaction)

@@ -1,0 +1,49 @@
+"""Tests that chains which spend in several groups neither deadlock nor report another refusal than one group does."""
+
+import asyncio
+
+import pytest
+
+from engine.core.cross_group.states import Step
+from tests.equality.cluster import OTHER_ROUTER
+from tests.support.split_cluster import SplitCluster, run_scenario
+
+HOMES = {"bank": 0, "p": 0, "q": 1, "r": 2, "x": 0, "y": 1, "z": 2}
+HISTORY = """
+account bank
+account p limit=debits
+account q limit=debits
+account r limit=debits
+account x
+account y
+account z
+post bank p 10 id=f1 ; post bank q 10 id=f2 ; post bank r 10 id=f3
+"""
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("post p y 10 id=a1 + post q y 10 id=a2", "post q x 10 id=b1 + post p x 10 id=b2"),
+        ("post p z 10 id=a1 + post r z 10 id=a2", "post r y 10 id=b1 + post p y 10 id=b2"),
+    ],
+)
+def test_of_two_chains_that_need_the_same_money_one_is_posted_and_none_is_aborted(first: str, second: str) -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        rivals = []
+
+        async def start_rival() -> None:
+            rivals.append(asyncio.create_task(cluster.send(second, OTHER_ROUTER)))
+            await asyncio.sleep(0.2)
+
+        cluster.before(lambda call: call.has_step(Step.DECIDE, "a1"), start_rival)
+        return [await cluster.send(first), await rivals[0]]
+
+    assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED", "INSUFFICIENT_FUNDS, CHAIN_FAILED"]
+
+
+def test_the_first_leg_that_fails_is_reported_although_its_group_prepares_last() -> None:
+    async def scenario(cluster: SplitCluster) -> str:
+        return await cluster.send("post q z 11 id=a1 + post p z 11 id=a2")
+
+    assert run_scenario(HOMES, HISTORY, scenario) == "INSUFFICIENT_FUNDS, CHAIN_FAILED"
