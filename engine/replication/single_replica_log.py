@@ -30,7 +30,7 @@ from engine.replication.interface import (
 )
 from engine.replication.wal.disk import BytesLike, Disk
 from engine.replication.wal.segment_format import LogOwner
-from engine.replication.wal.segmented_log import CACHE_BYTES_DEFAULT, SegmentedLog
+from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT
 from engine.replication.worker import ThreadWorker
 
@@ -52,7 +52,8 @@ class SingleLogLimits(NamedTuple):
     barriers_max: int = 65536
     """Maximum number of callers waiting for a read barrier."""
     segment_bytes: int = SEGMENT_BYTES_DEFAULT
-    cache_bytes: int = CACHE_BYTES_DEFAULT
+    cache_bytes: int = 0
+    """Size of the cache of synced records, which only a replay reads, because there is no follower to send them to."""
 
 
 class _Proposal(NamedTuple):
