@@ -474,6 +474,12 @@ class TransportListener:
 
 CAMPAIGN_DELAY_AFTER_PAUSE_S: Final = 0.05
 """How long a campaign is postponed after a process pause, so that queued leader messages can be read first."""
+FOLLOWER_RUN_RECORDS: Final = 8
+"""On the short path, a follower delivers committed records after this many have collected, or else on the next tick.
+
+Applying each record after its acknowledgement would take a processor just when the leader and the caller need one, if
+they share a machine. A run of records also costs less, because its code stays in the processor's caches.
+"""
 
 
 class RaftLog:
@@ -787,6 +793,9 @@ class RaftLog:
 
     def _deliver_now(self) -> None:
         """Pass the committed records to the service and run their callbacks, after a step of the short path."""
+        core = self._core
+        if not core.is_leader and core.commit_index - core.applied_index < FOLLOWER_RUN_RECORDS:
+            return
         self._delivery.advance()
         self._pending.run_callbacks()
         if self._read_index.is_busy:  # its reads may have waited for this delivery
