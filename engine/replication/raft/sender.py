@@ -113,9 +113,14 @@ class FastQuorum:
             return
         self._deferred_index, self._sent_at_s = last_index, self._now()
         wait_s = min(max(DEFERRAL_MULTIPLIER * self._average_response_s, DEFERRAL_S_MIN), DEFERRAL_S_MAX)
-        if self._deferral_timer is not None:
-            self._deferral_timer.cancel()  # avoid a needless wake-up
+        self.cancel_timer()
         self._deferral_timer = self._call_later(wait_s, self._end_deferral, last_index)
+
+    def cancel_timer(self) -> None:
+        """Stop waiting for the held-back record to commit, because it has. This avoids a needless wake-up."""
+        if self._deferral_timer is not None:
+            self._deferral_timer.cancel()
+            self._deferral_timer = None
 
     def is_deferred(self, peer: str, last_index: int) -> bool:
         """Return whether the log records up to `last_index` are being held back from this follower as a slower one."""
@@ -264,6 +269,10 @@ class AppendSender:
     def defer_single(self, log_index: int, size: int) -> None:
         """Send the record of `send_single` to the other followers too, unless it is committed soon."""
         self._fast_quorum.defer(log_index, size)
+
+    def note_single_committed(self) -> None:
+        """Record that the record of `defer_single` is committed, and that no record follows it."""
+        self._fast_quorum.cancel_timer()
 
     def send_heartbeats(self) -> None:
         """Send each follower the next log records that fit its send window, or an empty append as a heartbeat."""

@@ -77,4 +77,5 @@ class SingleRecordPath:
         if not short_path.is_taken():
             return False
         core.commit(quorum_index)
+        self._sender.note_single_committed()
         return True
