@@ -29,6 +29,16 @@ def test_what_continues_the_log_is_acknowledged_once_it_is_durable(follower):
     assert follower.told(Ack, "b")[-1] == Ack(1, 4, reset=False, success=True, learner=False)
 
 
+def test_single_records_are_delivered_in_runs_and_the_remainder_on_a_tick(follower):
+    run_records = applying.FOLLOWER_RUN_RECORDS
+    for log_index in range(1, run_records + 3):
+        follower.append(1, (log_index, 1), [(1, RECORD)], commit=log_index)
+        assert follower.told(Ack, "b")[-1].next_index == log_index + 2
+        assert len(follower.applied) == log_index // run_records * run_records
+    follower.run(applying.TICK_S)
+    assert len(follower.applied) == run_records + 2
+
+
 def test_nothing_is_committed_here_that_is_not_here(follower):
     follower.append(1, (1, 1), [(1, RECORD)], commit=9)
     follower.run()
