@@ -30,7 +30,7 @@ FOCUS = {
     "wiped-may-vote": "wipe",
 }
 """What brings a fault to light soonest. Without it they are found, too, the rarest in a few hundred seeds."""
-FIRST_SEED = {"early-own-copy": 21, "no-flush": 7, "no-term-in-acks": 17, "unsettled-voters": 23}
+FIRST_SEED = {"early-own-copy": 21, "no-flush": 7, "no-term-in-acks": 17, "unsettled-voters": 61}
 """Where the search begins for the rare ones, shortly before a seed that finds them today."""
 
 
