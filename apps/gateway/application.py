@@ -23,7 +23,7 @@ from apps.gateway.openapi import REPLAYED_HEADER, build_document
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value, request_error
 from apps.gateway.reference_page import render_reference_page
-from apps.gateway.resources import accounts, events, orders, posting, totals, transfers
+from apps.gateway.resources import accounts, events, orders, payments, posting, totals, transfers
 from apps.gateway.sessions import ROLE_MISSING, Session, SessionPool
 from apps.gateway.values import NAME_PREFIX, parse_id
 from postingengine import Fault, NotAllowed
@@ -33,6 +33,7 @@ LOG: Final = logging.getLogger(__name__)
 OPERATIONS: Final = (
     *posting.OPERATIONS,
     *orders.OPERATIONS,
+    *payments.OPERATIONS,
     *transfers.OPERATIONS,
     *accounts.OPERATIONS,
     *totals.OPERATIONS,

@@ -118,7 +118,8 @@ class TransferInput(Input, kw_only=True):
     """The value date. The default is the booking time."""
     flags: list[FlagName] = []
     """`balancing_debit` and `balancing_credit` move as much as that account allows, up to the amount. `force` and
-    `limit_exempt` skip limits and need the `force` role. `late` allows a value date in a closed day."""
+    `limit_exempt` skip limits and need the `force` role. `late` allows a value date in a closed day. In a chain,
+    `remainder` pays the part of the amount that the preceding balancing transfers left unpaid."""
     balances: bool = False
     """Also return both accounts' balances right after the transfer, which needs the `read` role. In a batch or chain,
     this applies to all transfers if any sets it. It may differ in a retry."""
@@ -209,6 +210,39 @@ class NewTransfers(Input):
 
     transfers: Annotated[list[Leg], Meta(min_length=1, max_length=TRANSFERS_PER_REQUEST_MAX)]
     """The transfers, in the order in which they are applied."""
+
+
+class NewPayment(TransferInput, kw_only=True):
+    """A payment or hold that takes its amount from several accounts in order. The other fields apply to every leg."""
+
+    sources: Annotated[list[Id], Meta(min_length=1, max_length=TRANSFERS_PER_REQUEST_MAX)]
+    """The accounts that pay, in order. A source without a `limit` pays all that is still unpaid."""
+    credit: Id
+    """The account that receives."""
+    amount: Amount
+    """The amount that the sources pay together."""
+    ledger: LedgerCode
+    """The ledger of all accounts."""
+    kind: Literal["post", "reserve"] = "post"
+    """The operation. `reserve` creates one hold per source."""
+    expires_after_s: Unsigned32 = 0
+    """For `reserve`: seconds until the holds expire. 0 means never."""
+
+
+class NewPaymentRelease(Input, kw_only=True):
+    """A request to end a hold from several accounts."""
+
+    id: Id | None = None
+    """The id of this request, which makes it safe to resend. Required unless the `Idempotency-Key` header is sent."""
+    balances: bool = False
+    """Also return both accounts' balances right after each leg."""
+
+
+class NewPaymentCommit(NewPaymentRelease, kw_only=True):
+    """A request to move all or part of the money that a hold from several accounts reserves."""
+
+    amount: Amount | None = None
+    """The amount to move. The default is the whole hold."""
 
 
 class SplitPart(Input):

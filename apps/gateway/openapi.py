@@ -23,7 +23,18 @@ Json = dict[str, Any]
 
 REPLAYED_HEADER: Final = "Idempotent-Replayed"
 SCHEMA_PREFIX: Final = "#/components/schemas/"
-TAGS: Final = ("accounts", "transfers", "holds", "chains", "splits", "batches", "events", "totals", "ledgers")
+TAGS: Final = (
+    "accounts",
+    "transfers",
+    "holds",
+    "chains",
+    "payments",
+    "splits",
+    "batches",
+    "events",
+    "totals",
+    "ledgers",
+)
 INTRODUCTION: Final = """\
 A double-entry ledger over HTTP. Requests and responses are JSON.
 
@@ -50,6 +61,16 @@ _EXAMPLES: Final[dict[str, Json]] = {
     "create_chain": {
         "transfers": [{"id": "name:sale-2", **_EXAMPLE_TRANSFER}, {"id": "name:sale-fee-2", **_EXAMPLE_FEE}]
     },
+    "create_payment": {
+        "id": "name:sale-5",
+        "sources": ["name:dana-promo", "name:dana"],
+        "credit": "name:bakery",
+        "amount": "12.50",
+        "ledger": "EUR",
+        "kind": "reserve",
+    },
+    "commit_payment": {"id": "name:sale-5-capture", "amount": "10.00"},
+    "release_payment": {"id": "name:sale-5-cancel"},
     "create_split": {
         "id": "name:sale-4",
         "debit": "name:dana",
@@ -64,7 +85,12 @@ _EXAMPLES: Final[dict[str, Json]] = {
         "transfers": [{"id": "name:sale-3", **_EXAMPLE_TRANSFER}, {"id": "name:sale-fee-3", **_EXAMPLE_FEE}]
     },
 }
-_EXAMPLE_PATH_IDS: Final = {"account": "name:dana", "transfer": "name:sale-1", "hold": "name:deposit-1"}
+_EXAMPLE_PATH_IDS: Final = {
+    "account": "name:dana",
+    "transfer": "name:sale-1",
+    "hold": "name:deposit-1",
+    "payment": "name:sale-5",
+}
 _REPLAYED: Final = {
     "description": "Present if the response is the stored outcome of an earlier request.",
     "schema": {"type": "string", "enum": ["true"]},

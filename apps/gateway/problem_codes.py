@@ -36,6 +36,6 @@ PROBLEM_CODES: Final = {
     "TOO_MANY_TOKENS": ProblemCode(429, "Too many other tokens are in use or are being checked."),
     "HEADERS_TOO_LARGE": ProblemCode(431, "The URL and headers exceed their size limit."),
     "INTERNAL": ProblemCode(500, "The gateway failed, and its log has the cause."),
-    "NOT_READY": ProblemCode(503, "The cluster is not ready to serve, or the chain to refund has no outcome yet."),
+    "NOT_READY": ProblemCode(503, "The cluster is not ready to serve, or the chain in the path has no outcome yet."),
     "DEADLINE_EXCEEDED": ProblemCode(504, "The engine did not respond in time."),
 }

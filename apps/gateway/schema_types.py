@@ -44,7 +44,7 @@ EventKindName: TypeAlias = Literal[
     "update_account",
     "settings",
 ]
-FlagName: TypeAlias = Literal["balancing_debit", "balancing_credit", "force", "late", "limit_exempt"]
+FlagName: TypeAlias = Literal["balancing_debit", "balancing_credit", "remainder", "force", "late", "limit_exempt"]
 SideName: TypeAlias = Literal["debit", "credit"]
 BasisName: TypeAlias = Literal["booked", "value"]
 BalanceLimit: TypeAlias = Literal["debits", "credits"]

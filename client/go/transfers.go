@@ -44,6 +44,8 @@ const (
 	Late = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_LATE)
 	// LimitExempt keeps velocity limits from checking or counting a fee. It requires the same role as Force.
 	LimitExempt = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_LIMIT_EXEMPT)
+	// Remainder pays the part of the amount that the preceding balancing legs left unpaid. PostFrom sets it.
+	Remainder = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_REMAINDER)
 )
 
 // Transfer is an instruction to move an amount from a debit account to a credit account.

@@ -433,6 +433,72 @@ def test_a_proportional_refund_is_the_same_chain_in_every_client(
         assert {balance.posted for balance in observer.balances(list(ids.values()))} == {0}
 
 
+@pytest.fixture
+def sources(driver: Driver, accounts: Accounts, observer: Client) -> list[str]:
+    """Three accounts that cannot overdraw, in both groups, with 3.00, nothing and 10.00."""
+    promo, empty = observer.ids_near(uuid.UUID(accounts.shop), 2)
+    limit = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+    observer.create_accounts(Account(id, "EUR", flags=limit) for id in (promo, empty)).results()
+    post(driver, accounts.bank, str(promo), "3.00")
+    post(driver, accounts.bank, accounts.alice, "10.00")
+    return [str(promo), str(empty), accounts.alice]
+
+
+def source_results(request: Json, *amounts: str, replayed: bool = False) -> Json:
+    """Return the expected response to a command on several sources."""
+    ids = [request["id"], *(str(leg_id(uuid.UUID(request["id"]), f"source:{index}")) for index in (1, 2))]
+    results = [result({"id": id}, replayed=replayed) | {"moved": moved} for id, moved in zip(ids, amounts, strict=True)]
+    return {"results": results}
+
+
+def test_a_payment_from_several_sources_takes_them_in_order(
+    driver: Driver, accounts: Accounts, sources: list[str], observer: Client
+) -> None:
+    too_large, payment = (transfer(sources[0], accounts.shop, amount, reference="A-1") for amount in ("13.01", "5.00"))
+    response = driver.call("post_from", sources=sources, transfer=too_large)
+    check(response.get("results", [response])[-1], {"outcome": "INSUFFICIENT_FUNDS"})
+    for mistake in ([], [sources[0], sources[0]]):
+        check(driver.call("post_from", sources=mistake, transfer=payment), {"error": "invalid"})
+    for replayed in (False, True):
+        response = driver.call("post_from", sources=sources, transfer=payment)
+        check(response, source_results(payment, "3.00", "0.00", "2.00", replayed=replayed))
+        post(driver, accounts.bank, sources[0], "9.00")
+    id, shop = uuid.UUID(payment["id"]), uuid.UUID(accounts.shop)
+    retry = observer.post_from([*map(uuid.UUID, sources)], shop, 500, ledger="EUR", id=id, reference="A-1")
+    assert [(leg.posted, leg.replayed) for leg in retry] == [(True, True)] * 3
+    check_balance(driver, accounts.shop, "5.00")
+
+
+@pytest.mark.parametrize(
+    ("op", "fields", "amounts", "paid", "left"),
+    [
+        ("commit_from", {}, ("3.00", "0.00", "5.00"), "8.00", "5.00"),
+        ("commit_from", {"amount": "4.00"}, ("3.00", "0.00", "1.00"), "4.00", "9.00"),
+        ("commit_from", {"amount": "2.00"}, ("2.00", "0.00", "5.00"), "2.00", "10.00"),
+        ("release_from", {}, ("3.00", "0.00", "5.00"), "0.00", "10.00"),
+    ],
+    ids=["commit-all", "commit-part", "commit-first-source", "release"],
+)
+def test_a_hold_from_several_sources_ends_in_one_step(
+    driver: Driver,
+    accounts: Accounts,
+    sources: list[str],
+    op: str,
+    fields: Json,
+    amounts: tuple[str, ...],
+    paid: str,
+    left: str,
+) -> None:
+    hold = transfer(sources[0], accounts.shop, "8.00")
+    check(driver.call("reserve_from", sources=sources, transfer=hold), source_results(hold, "3.00", "0.00", "5.00"))
+    ending = {"id": str(new_id()), "hold": hold["id"], **fields}
+    for replayed in (False, True):
+        check(driver.call(op, **ending), source_results(ending, *amounts, replayed=replayed))
+    check_balance(driver, accounts.shop, paid)
+    check_balance(driver, accounts.alice, left, available=left)
+    check(driver.call("lookup_chain", id=hold["id"]), {"transfers": [{"remaining": "0.00"}] * 3})
+
+
 def test_searches_and_statements_continue_on_the_next_page(driver: Driver, accounts: Accounts) -> None:
     payments = [transfer(accounts.bank, accounts.alice, "0.01") for _ in range(MORE_THAN_A_PAGE)]
     for batch in (payments[:500], payments[500:]):

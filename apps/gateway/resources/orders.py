@@ -8,11 +8,10 @@ from typing import Final
 
 from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation, derive_leg_id
-from apps.gateway.problems import invalid_field, request_error
-from apps.gateway.resources.posting import Parties, Posting, post_chain, prepare_posting
+from apps.gateway.problems import invalid_field
+from apps.gateway.resources.posting import Parties, Posting, post_chain, prepare_posting, read_decided_chain
 from apps.gateway.values import format_amount, format_id, parse_amount, parse_id, parse_share
 from postingengine import (
-    ChainState,
     InvalidItem,
     Kind,
     Outcome,
@@ -52,7 +51,7 @@ async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainRecei
     order. The ids of the reversals derive from the request's id and the ids of the legs. The request also needs the
     `read` role.
     """
-    id, legs = call.choose_id(body.id), await call.session.client.chain(call.path_id)
+    id, legs = call.choose_id(body.id), await read_decided_chain(call)
     _require_refundable(legs)
     ledger = await call.session.ledger_by_number(int(legs[0].transfer.ledger))
     amount = parse_amount(body.amount, ledger, "amount")
@@ -82,8 +81,6 @@ def _divide(body: inputs.NewSplit, debit: bytes, amount: int) -> dict[bytes, int
 
 
 def _require_refundable(legs: list[StoredTransfer]) -> None:
-    if any(leg.chain_state is ChainState.OPEN for leg in legs):
-        raise request_error(503, "NOT_READY", "the chain has no outcome yet: resend the refund later with the same id")
     for leg in legs:
         transfer = leg.transfer
         is_payment = leg.outcome is Outcome.POSTED and transfer.kind in (Kind.POST, Kind.COMMIT)

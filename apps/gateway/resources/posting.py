@@ -16,6 +16,7 @@ from apps.gateway.problems import (
     invalid_field,
     locate_in_item,
     problem_of_fault,
+    request_error,
 )
 from apps.gateway.resources.transfers import read_transfer
 from apps.gateway.values import (
@@ -32,6 +33,7 @@ from apps.gateway.values import (
 )
 from postingengine import (
     AMOUNT_ALL,
+    ChainState,
     Fault,
     Flag,
     Kind,
@@ -40,6 +42,7 @@ from postingengine import (
     NotAllowed,
     Outcome,
     Result,
+    StoredTransfer,
     Transfer,
     as_id,
     original_of,
@@ -219,6 +222,14 @@ async def post_chain(call: Call, postings: list[Posting], *, has_listed_legs: bo
         raise ProblemError(locate_in_item(problem, cause) if has_listed_legs else problem)
     receipts = [_build_receipt(call, posting, result) for posting, result in zip(postings, results, strict=True)]
     return outputs.ChainReceipt(receipts, all(result.replayed for result in results))
+
+
+async def read_decided_chain(call: Call) -> list[StoredTransfer]:
+    """Read the chain in the path. Only a decided chain has final amounts, from which a retry derives the same legs."""
+    legs = await call.session.client.chain(call.path_id)
+    if any(leg.chain_state is ChainState.OPEN for leg in legs):
+        raise request_error(503, "NOT_READY", "the chain has no outcome yet: resend the request later with the same id")
+    return legs
 
 
 async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchReceipt:

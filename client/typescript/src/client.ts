@@ -40,6 +40,7 @@ import { follow } from "./following.js";
 import { type History, type HistoryMessage, historyMessage, historyOf } from "./history.js";
 import { bytesOf, idOf, newId } from "./ids.js";
 import { Routers } from "./routers.js";
+import { endingLegs, legsFromSources, type Payment } from "./sources.js";
 import { type EntriesPage, type Entry, entryOf, type Period, statementMessage } from "./statements.js";
 import { buildCredentials, type TlsOptions } from "./tls.js";
 import { type Totals, type TotalsMessage, totalsMessage, totalsOf, type TotalsSearch } from "./totals.js";
@@ -210,6 +211,38 @@ export class PostingClient {
       throw new Fault(told, ids.length > 0, ids);
     }
     return results as Result[];
+  }
+
+  /**
+   * Pays from several accounts in order, all or nothing, and returns one `Result` per source. Throws as `postChain`.
+   *
+   * Each source pays what it has available, and the last source pays the rest or refuses the payment. The `moved` of
+   * each result is that source's part, which may be zero. The first leg has the payment's `id`.
+   */
+  async postFrom(sources: readonly string[], payment: Payment): Promise<Result[]> {
+    return this.postChain(legsFromSources(sources, payment));
+  }
+
+  /** Like `postFrom`, but makes one reservation per source. End the hold with `commitFrom` or `releaseFrom`. */
+  async reserveFrom(sources: readonly string[], payment: Payment): Promise<Result[]> {
+    return this.postChain(legsFromSources(sources, { ...payment, kind: "RESERVE" }));
+  }
+
+  /**
+   * Posts an `amount` of a hold from `reserveFrom` in the order of its sources, by default all, and releases the rest.
+   *
+   * It looks up the hold by its id. A retry is safe only with the same `id`, which is the commit's own idempotency key.
+   */
+  async commitFrom(hold: string, { amount = AMOUNT_ALL, ...options }: Follower = {}): Promise<Result[]> {
+    if (amount === 0n) {
+      throw new RangeError("amount must be above zero; to commit nothing, release the hold");
+    }
+    return this.postChain(endingLegs(await this.chain(hold), amount, options));
+  }
+
+  /** Releases all reservations of a hold from `reserveFrom`. It looks up the hold by its id. */
+  async releaseFrom(hold: string, options: Omit<Follower, "amount"> = {}): Promise<Result[]> {
+    return this.postChain(endingLegs(await this.chain(hold), 0n, options));
   }
 
   /** Creates one account and returns its result. Throws a `Fault` if there is no outcome. A retry is safe. */

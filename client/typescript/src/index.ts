@@ -14,6 +14,7 @@ export { refundInProportion } from "./refunds.js";
 export type { Refund } from "./refunds.js";
 export { splitByPercentages, splitByShares } from "./shares.js";
 export type { Share } from "./shares.js";
+export type { Payment } from "./sources.js";
 export type { Entry, Period } from "./statements.js";
 export type { Total, Totals, TotalsSearch } from "./totals.js";
 export type { Followed, Follower, Result, Transfer, TransferFlag } from "./transfers.js";

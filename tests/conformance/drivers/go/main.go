@@ -33,7 +33,8 @@ type transferFields struct {
 type command struct {
 	Op, Ledger, Amount, Reference, Cursor, Name, Text string
 	CA, Cert, Key, Token                              string
-	ID, Account, Debit, Leg                           pe.ID
+	ID, Account, Debit, Leg, Hold                     pe.ID
+	Sources                                           []pe.ID
 	By, Kind                                          string
 	Parts                                             []struct {
 		Credit pe.ID
@@ -128,6 +129,14 @@ func (c command) run(ctx context.Context) (object, error) {
 		return object{"results": convert(results, formatResult)}, err
 	case "chain":
 		return formatChain(client.PostChain(ctx, convert(c.Transfers, transferFields.parse)...))
+	case "post_from":
+		return formatChain(client.PostFrom(ctx, c.Sources, c.Transfer.parse()))
+	case "reserve_from":
+		return formatChain(client.ReserveFrom(ctx, c.Sources, c.Transfer.parse()))
+	case "commit_from":
+		return formatChain(client.CommitFrom(ctx, c.ID, c.Hold, c.amountOrAll()))
+	case "release_from":
+		return formatChain(client.ReleaseFrom(ctx, c.ID, c.Hold))
 	case "split":
 		return c.split(ctx)
 	case "refund":

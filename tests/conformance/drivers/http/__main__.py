@@ -136,6 +136,19 @@ class Commands:
         others = refusal | {"outcome": "CHAIN_FAILED"}
         return {"results": [refusal if leg["id"] == refusal["id"] else others | {"id": leg["id"]} for leg in transfers]}
 
+    def post_from(self, transfer: Json, **fields: object) -> Json:
+        del transfer["debit"]
+        return {"results": self._call("/v1/payments", transfer | fields)["transfers"]}
+
+    def reserve_from(self, transfer: Json, sources: list[str]) -> Json:
+        return self.post_from(transfer, sources=sources, kind="reserve")
+
+    def commit_from(self, hold: str, **fields: str) -> Json:
+        return {"results": self._call(f"/v1/payments/{quote(hold, safe='')}/commit", fields)["transfers"]}
+
+    def release_from(self, hold: str, **fields: str) -> Json:
+        return {"results": self._call(f"/v1/payments/{quote(hold, safe='')}/release", fields)["transfers"]}
+
     def split(self, **fields: object) -> Json:
         return {"results": self._call("/v1/splits", fields)["transfers"]}
 

@@ -63,6 +63,8 @@ public class Driver {
     String op, id, account, ledger, reference, since, cursor, name, text, ca, cert, key, token;
     String debit, leg, by, description, at, kind = "POST";
     Map<String, String> metadata;
+    UUID hold;
+    List<UUID> sources;
     List<Part> parts;
     @SerializedName("remainder_to") String remainderTo;
     @SerializedName("refunded_before") BigDecimal refundedBefore;
@@ -106,6 +108,11 @@ public class Driver {
             : client.reverse(Ids.parse(id), Ids.parse(original.id), amount));
         case "batch" -> object("results", formatResults(client.postBatch(parseTransfers())));
         case "chain" -> formatChain(() -> client.postChain(parseTransfers()));
+        case "post_from" -> formatChain(() -> client.postFrom(sources, transfer.parse()));
+        case "reserve_from" -> formatChain(() -> client.reserveFrom(sources, transfer.parse(), Duration.ZERO));
+        case "commit_from" -> formatChain(() ->
+            amount == null ? client.commitFrom(Ids.parse(id), hold) : client.commitFrom(Ids.parse(id), hold, amount));
+        case "release_from" -> formatChain(() -> client.releaseFrom(Ids.parse(id), hold));
         case "split" -> formatChain(() -> client.postChain(split()));
         case "refund" -> formatChain(() -> client.postChain(
             Refunds.inProportion(Ids.parse(id), client.getChain(Ids.parse(leg)), amount, refundedBefore)));

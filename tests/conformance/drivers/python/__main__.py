@@ -59,6 +59,10 @@ def format_result(result: Result) -> Json:
     return {"id": str(result.uuid), "outcome": result.outcome.name, "replayed": result.replayed, **fields}
 
 
+def format_results(results: list[Result]) -> Json:
+    return {"results": [format_result(result) for result in results]}
+
+
 def format_stored(stored: StoredTransfer) -> Json:
     transfer = stored.transfer
     fields = {name: str(getattr(transfer, name)) for name in ("id", "debit", "credit")}
@@ -102,11 +106,28 @@ class Commands:
 
     def batch(self, transfers: list[Json]) -> Json:
         results = self.client.post_batch([Transfer(**parse_transfer(fields)) for fields in transfers]).results()
-        return {"results": [format_result(result) for result in results]}
+        return format_results(results)
 
     def chain(self, transfers: list[Json]) -> Json:
         requests = [fields.pop("balances", False) for fields in transfers]
         return self._post_chain([Transfer(**parse_transfer(fields)) for fields in transfers], balances=any(requests))
+
+    def post_from(self, sources: list[str], transfer: Json) -> Json:
+        return self._pay_from(self.client.post_from, sources, transfer)
+
+    def reserve_from(self, sources: list[str], transfer: Json) -> Json:
+        return self._pay_from(self.client.reserve_from, sources, transfer)
+
+    def _pay_from(self, method: Any, sources: list[str], transfer: Json) -> Json:
+        del transfer["debit"]
+        return format_results(method([parse_id(source) for source in sources], **parse_transfer(transfer)))
+
+    def commit_from(self, id: str, hold: str, amount: str | None = None) -> Json:
+        part = Decimal(amount) if amount else AMOUNT_ALL
+        return format_results(self.client.commit_from(parse_id(hold), part, id=parse_id(id)))
+
+    def release_from(self, id: str, hold: str) -> Json:
+        return format_results(self.client.release_from(parse_id(hold), id=parse_id(id)))
 
     def split(self, id: str, debit: str, amount: str, ledger: str, parts: list[Json], **options: str) -> Json:
         order, shares = parse_id(id), {parse_id(part["credit"]): Decimal(part["share"]) for part in parts}
@@ -128,7 +149,7 @@ class Commands:
         )
 
     def _post_chain(self, legs: list[Transfer], **options: bool) -> Json:
-        return {"results": [format_result(result) for result in self.client.post_chain(legs, **options)]}
+        return format_results(self.client.post_chain(legs, **options))
 
     def commit(self, id: str, original: Json, amount: str | None = None) -> Json:
         return self._post_dependent(self.client.commit, id, original, Decimal(amount) if amount else AMOUNT_ALL)

@@ -94,6 +94,10 @@ const commands = {
     return { results: results.map((result) => (result instanceof Fault ? formatError(result) : result)) };
   },
   chain: async ({ transfers }) => ({ results: await client.postChain(transfers.map(parseTransfer)) }),
+  post_from: async ({ sources, transfer }) => ({ results: await client.postFrom(sources, parseTransfer(transfer)) }),
+  reserve_from: async ({ sources, transfer }) => ({ results: await client.reserveFrom(sources, parseTransfer(transfer)) }),
+  commit_from: async ({ id, hold, amount }) => ({ results: await client.commitFrom(hold, { id, amount: amount && minorUnits(amount, SCALE) }) }),
+  release_from: async ({ id, hold }) => ({ results: await client.releaseFrom(hold, { id }) }),
   async split({ id, debit, amount, ledger, parts, by, remainder_to }) {
     const shares = parts.map(({ credit, share }) => [credit, share]);
     const amounts = (by === "shares" ? splitByShares : splitByPercentages)(minorUnits(amount, SCALE), shares, { remainderTo: remainder_to });

@@ -6,7 +6,7 @@ from typing import Any
 
 import schemathesis
 
-EXISTING = {"ledger": "EUR", "debit": "name:dana", "credit": "name:bakery"}
+EXISTING = {"ledger": "EUR", "debit": "name:dana", "credit": "name:bakery", "sources": ["name:dana-promo", "name:dana"]}
 
 
 def use_existing_records(fields: dict[str, Any], id: str) -> None:
@@ -16,6 +16,8 @@ def use_existing_records(fields: dict[str, Any], id: str) -> None:
             use_existing_records(transfer, f"{id}/{index}")
         return
     fields |= {name: value for name, value in EXISTING.items() if name in fields} | {"id": id}
+    for part in fields.get("parts", ())[:1]:
+        part["credit"] = EXISTING["credit"]
     if fields.get("amount"):
         fields["amount"] = "1" + re.sub(r"(\.\d\d)\d+", r"\1", fields["amount"][1:])
 

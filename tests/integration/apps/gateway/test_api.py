@@ -437,7 +437,7 @@ def test_schemathesis_finds_no_server_error_and_no_departure_from_the_document(t
     # The generated requests create and close arbitrary accounts, so they get a cluster of their own.
     with gateway_cluster(tmp_path, "--groups", "1", "--replicas", "1") as cluster, cluster.connect() as http:
         payment = {"debit": "name:dana", "credit": "name:bakery", "amount": "12.50", "ledger": "EUR"}
-        for name in ("dana", "bakery", "bakery-fees"):
+        for name in ("dana", "dana-promo", "bakery", "bakery-fees"):
             http.post("/v1/accounts", json={"id": f"name:{name}", "ledger": "EUR"}).raise_for_status()
         http.post("/v1/transfers", json={"id": "name:sale-1", **payment}).raise_for_status()
         http.post("/v1/holds", json={"id": "name:deposit-1", **payment, "expires_after_s": 3600}).raise_for_status()

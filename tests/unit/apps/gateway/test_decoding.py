@@ -29,9 +29,9 @@ def test_every_query_parameter_rejects_an_empty_value_as_the_document_says() -> 
 @pytest.mark.parametrize(
     ("body", "body_type", "message"),
     [
-        (b'{"flags": ["LATE"]}', inputs.NewTransfer, "'late', 'limit_exempt'; got 'LATE'"),
+        (b'{"flags": ["LATE"]}', inputs.NewTransfer, "'late', 'limit_exempt', 'remainder'; got 'LATE'"),
         (b'{"limit": "debit"}', inputs.NewAccount, "limit must be one of 'credits', 'debits'; got 'debit'"),
-        (b'{"transfers": [{"kind": "hold"}]}', inputs.NewTransfers, "kind must be one of 'commit', 'post', "),
+        (b'{"transfers": [{"kind": "hold"}]}', inputs.NewTransfers, "kind must be one of 'adjust', 'commit', 'post', "),
     ],
 )
 def test_an_invalid_choice_in_a_body_lists_the_choices(

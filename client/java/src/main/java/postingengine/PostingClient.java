@@ -129,6 +129,40 @@ public final class PostingClient implements AutoCloseable {
     return lookUpAndReverse(original, transfer -> transfer.newReversal(id, part));
   }
 
+  /**
+   * Pays from several accounts in order, all or nothing, and returns one result per source.
+   *
+   * <p>Each source pays what it has available, and the last source pays the rest or refuses the payment. The amount
+   * moved in each result is that source's part, which may be zero. The sources replace the payment's debit account. The
+   * first leg has the payment's id.
+   */
+  public List<Result> postFrom(List<UUID> sources, Transfer payment) {
+    return postChain(Sources.buildLegs(sources, payment));
+  }
+
+  /** Like {@link #postFrom}, but makes one reservation per source. End the hold with commitFrom or releaseFrom. */
+  public List<Result> reserveFrom(List<UUID> sources, Transfer reservation, Duration expiresAfter) {
+    return postFrom(sources, reservation.asReservation(expiresAfter));
+  }
+
+  /** Looks up a hold from {@link #reserveFrom}, and posts all of it. The id is the commit's own id. */
+  public List<Result> commitFrom(UUID id, UUID hold) {
+    return endHold(id, hold, null);
+  }
+
+  /** Posts a part of a hold from {@link #reserveFrom}, in the order of its sources, and releases the rest. */
+  public List<Result> commitFrom(UUID id, UUID hold, BigDecimal part) {
+    if (Fields.required("amount", part).signum() <= 0) {
+      throw Fields.invalid("amount", "must be above zero", part);
+    }
+    return endHold(id, hold, part);
+  }
+
+  /** Looks up a hold from {@link #reserveFrom}, and releases all its reservations. The id is the release's own id. */
+  public List<Result> releaseFrom(UUID id, UUID hold) {
+    return endHold(id, hold, BigDecimal.ZERO);
+  }
+
   /** Reads an account with its balances. */
   public Optional<AccountState> getAccount(UUID id) {
     return getAccounts(List.of(id)).get(0);
@@ -200,6 +234,11 @@ public final class PostingClient implements AutoCloseable {
   @Override
   public void close() {
     routers.close();
+  }
+
+  private List<Result> endHold(UUID id, UUID hold, BigDecimal amount) {
+    Deadline deadline = routers.newDeadline();
+    return writes.postChain(Sources.buildEnding(id, reads.getChain(hold, deadline), amount), deadline);
   }
 
   private Result lookUpAndReverse(UUID original, UnaryOperator<Transfer> toReversal) {

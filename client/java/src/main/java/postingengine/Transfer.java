@@ -235,6 +235,10 @@ public final class Transfer {
     return new Transfer(fields, hasNoAmount ? null : ledger.decode(stored.getAmount()), ledger.code());
   }
 
+  Transfer asLeg(UUID id, UUID debit) {
+    return with(fields.toBuilder().setId(Fields.id("id", id)).setDebitAccount(Fields.id("sources", debit)));
+  }
+
   private static boolean takesAllRemaining(TransferKind kind) {
     return kind == TransferKind.TRANSFER_KIND_COMMIT || kind == TransferKind.TRANSFER_KIND_REVERSE;
   }

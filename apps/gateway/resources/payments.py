@@ -1,0 +1,78 @@
+"""Operations that pay or reserve an amount from several accounts in order, and that end such a hold."""
+
+from typing import Final
+
+from apps.gateway import inputs, outputs
+from apps.gateway.operations import Call, Operation
+from apps.gateway.problems import invalid_field
+from apps.gateway.resources.posting import Parties, Posting, post_chain, prepare_posting, read_decided_chain
+from apps.gateway.values import parse_amount, parse_id
+from postingengine import (
+    AMOUNT_ALL,
+    Kind,
+    Ledger,
+    StoredTransfer,
+    Transfer,
+    commit_legs,
+    legs_from_sources,
+    release_legs,
+)
+
+
+async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainReceipt:
+    """Pay or reserve from several accounts in order.
+
+    Each source pays what it has available, and the last source pays the rest or refuses the whole payment. The
+    response has one transfer per source, whose amount may be zero. The first transfer gets the request's id.
+    """
+    id, credit = call.choose_id(body.id), parse_id(body.credit, "credit")
+    sources = [parse_id(source, f"sources[{index}]") for index, source in enumerate(body.sources)]
+    if credit in sources:
+        raise invalid_field("credit", "must differ from all sources")
+    parties = Parties(sources[0], credit, await call.session.ledger_by_code(body.ledger))
+    payment = prepare_posting(id, Kind[body.kind.upper()], parties, body, body.amount, expires_s=body.expires_after_s)
+    legs = legs_from_sources(sources, payment.to_transfer())
+    return await _post_legs(call, legs, parties.ledger, wants_balances=body.balances)
+
+
+async def commit_payment(call: Call, body: inputs.NewPaymentCommit) -> outputs.ChainReceipt:
+    """Commit a hold from several accounts.
+
+    The sources pay in their original order, and the rest is released. The request also needs the `read` role.
+    """
+    id, (hold, ledger) = call.choose_id(body.id), await _read_hold(call)
+    amount = AMOUNT_ALL if body.amount is None else parse_amount(body.amount, ledger, "amount")
+    return await _post_legs(call, commit_legs(hold, amount, id=id), ledger, wants_balances=body.balances)
+
+
+async def release_payment(call: Call, body: inputs.NewPaymentRelease) -> outputs.ChainReceipt:
+    """Release a hold from several accounts.
+
+    The request also needs the `read` role.
+    """
+    id, (hold, ledger) = call.choose_id(body.id), await _read_hold(call)
+    return await _post_legs(call, release_legs(hold, id=id), ledger, wants_balances=body.balances)
+
+
+async def _read_hold(call: Call) -> tuple[list[StoredTransfer], Ledger]:
+    hold = await read_decided_chain(call)
+    first = hold[0].transfer
+    if any(leg.transfer.kind is not Kind.RESERVE or leg.transfer.ledger != first.ledger for leg in hold):
+        raise invalid_field("payment", 'must have been created with "kind": "reserve"')
+    return hold, await call.session.ledger_by_number(int(first.ledger))
+
+
+async def _post_legs(call: Call, legs: list[Transfer], ledger: Ledger, *, wants_balances: bool) -> outputs.ChainReceipt:
+    postings = [Posting.from_transfer(leg, ledger, wants_balances=wants_balances) for leg in legs]
+    return await post_chain(call, postings, has_listed_legs=False)
+
+
+OPERATIONS: Final = (
+    Operation("POST", "/v1/payments", create_payment, inputs.NewPayment, outputs.ChainReceipt, 201),
+    Operation(
+        "POST", "/v1/payments/{payment}/commit", commit_payment, inputs.NewPaymentCommit, outputs.ChainReceipt, 201
+    ),
+    Operation(
+        "POST", "/v1/payments/{payment}/release", release_payment, inputs.NewPaymentRelease, outputs.ChainReceipt, 201
+    ),
+)
