@@ -167,15 +167,14 @@ def _write_message_header(buffer: Bytes, begin: int, field: int, end: int) -> in
 
 @helper
 def _write_flags(buffer: Bytes, offset: int, field: int, flags: np.uint64) -> int:
-    """Write a bit mask as a packed repeated field, with one value per set bit. Only the lowest seven bits are used."""
+    """Write a bit mask as a packed repeated field, with one value per set bit of its lowest byte."""
     if flags == _ZERO:
         return offset
     end = offset + 2
-    for bit in range(7):
+    for bit in range(8):
         flag = flags & (_ONE << np.uint64(bit))
         if flag != _ZERO:
-            buffer[end] = np.uint8(flag)
-            end += 1
+            end = _write_varint(buffer, end, flag)
     buffer[offset], buffer[offset + 1] = np.uint8(field << 3 | 2), np.uint8(end - offset - 2)
     return end
 

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cli.main import posting_engine as command
-from engine.exit_codes import ExitCode
+from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, AccountFlag, Client, Kind, Transfer, id_of_name, new_id
 from postingengine.testing import Engine
 
@@ -65,6 +65,29 @@ def test_post_shows_the_amount_and_the_same_balances_on_a_retry(shell: Shell) ->
     assert (reversal.stdout, reversal.stderr) == (f"{shell.id('back')}: POSTED\n", "moved 10.00 EUR\n")
 
 
+def test_a_payment_passes_from_sources_to_shares_and_is_refunded_in_proportion(shell: Shell) -> None:
+    payment = "pay 40 --from @promo --from @cash --via @escrow --to @fees=2.5% --to @ben=0% --to @ann --id @order"
+    assert shell.moved(payment) == [1000, 3000, 100, 3900]
+    assert shell.moved("refund 10 @order --id @first") == [975, 25, 750, 250]
+    assert shell.moved(payment) == [1000, 3000, 100, 3900]
+    assert shell.balances() == {"promo": 250, "cash": 2750, "ann": 2925, "fees": 75}
+    assert shell.run("refund 30.01 @order --refunded-before 10").exit_code == ExitCode.USAGE
+    assert "REVERSE" in shell.run("refund 30 @order --refunded-before 10 --balances").stdout
+    assert shell.balances() == {"promo": 1000, "cash": 5000}
+    assert shell.moved("pay 0.10 --from @cash --to @ann=1 --to @ben=1 --to @fees=1 --id @thirds") == [4, 3, 3]
+    assert len(shell.json("chain @thirds")) == 3
+
+
+def test_a_hold_from_several_sources_is_committed_in_part_or_released(shell: Shell) -> None:
+    assert shell.moved("pay 25 --from @promo --from @cash --to @ann --reserve --id @first") == [1000, 1500]
+    assert shell.moved("release @first") == [1000, 1500]
+    shell.json("pay 25 --from @promo --from @cash --to @ann --reserve --id @second")
+    legs = shell.json("commit @second 4 --id @capture")
+    assert [(leg["kind"], leg["moved"]) for leg in legs] == [("COMMIT", 400), ("RELEASE", 1500)]
+    assert shell.moved("refund 1 @capture") == [100]
+    assert shell.balances() == {"promo": 700, "cash": 5000, "ann": 300}
+
+
 def test_releasing_a_reservation_leaves_the_other_reservations_of_its_chain(shell: Shell) -> None:
     holds = [
         Transfer(shell.id(name), shell.id("ann"), 300, 1, Kind.RESERVE, shell.id(f"{name}-hold"))
@@ -73,6 +96,18 @@ def test_releasing_a_reservation_leaves_the_other_reservations_of_its_chain(shel
     shell.client.post_chain(holds)
     assert shell.moved("release @cash-hold") == [300]
     assert shell.balances() == {"promo": 700, "cash": 5000}
+
+
+def test_a_refused_payment_names_the_reason_and_cannot_be_refunded(shell: Shell) -> None:
+    for line, text in (
+        ("pay 60.01 --from @promo --from @cash --to @ann --id @big", "INSUFFICIENT_FUNDS"),
+        ("refund 1 @big", "has not taken effect"),
+        ("commit @unknown", "nothing was sent"),
+    ):
+        error = shell.run(line).exception
+        assert isinstance(error, EngineStopped)
+        assert (error.code, text in str(error)) == (ExitCode.REFUSED, True), error
+    assert shell.balances() == {"promo": 1000, "cash": 5000}
 
 
 @pytest.mark.parametrize(
