@@ -73,6 +73,8 @@ def _read_reservations(hold: Sequence[StoredTransfer]) -> list[Transfer]:
     reservations = [stored.transfer for stored in hold if isinstance(stored.transfer, Transfer)]
     if not hold or len(reservations) < len(hold) or any(leg.kind != Kind.RESERVE for leg in reservations):
         raise invalid("the hold is unknown, or has a leg that is not a reservation; check its id", "hold")
+    if not all(leg.flags & Flag.REMAINDER for leg in reservations[1:]):
+        raise invalid("the chain has unrelated reservations; commit or release each one by its own id", "hold")
     return reservations
 
 

@@ -53,3 +53,9 @@ def test_a_commit_counts_what_an_adjustment_has_added() -> None:
 def test_a_commit_needs_a_hold_and_an_amount(hold: list[Any], amount: int) -> None:
     with pytest.raises(InvalidItem):
         commit_legs(hold, amount)
+
+
+def test_a_chain_of_unrelated_reservations_is_not_a_hold() -> None:
+    unrelated = Transfer(CASH, SHOP, 5, 1, Kind.RESERVE)
+    with pytest.raises(InvalidItem, match="unrelated"):
+        release_legs([HOLD[0], SimpleNamespace(transfer=unrelated)])  # type: ignore[list-item]

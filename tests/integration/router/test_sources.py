@@ -1,0 +1,81 @@
+"""Payments and holds from several sources, sent by the Python client to a cluster of two groups."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from itertools import count
+from typing import Final, NamedTuple
+
+import pytest
+import pytest_asyncio
+
+from postingengine import AsyncClient, Outcome
+from postingengine.v1.account_pb2 import ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
+from tests.support.running_cluster import CALL_S, Running, running, two_groups
+from tests.support.running_node import identity
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+LAYOUTS: Final = ("same group", "two groups", "split shop", "split shop and cash")
+NUMBERS: Final = count(6_000_000)
+
+
+class Checkout(NamedTuple):
+    """A customer with 25 of promo credit and 95 of cash, and a shop."""
+
+    client: AsyncClient
+    sources: list[bytes]
+    shop: bytes
+
+    async def available(self) -> list[int]:
+        return [balance.available for balance in await self.client.balances([*self.sources, self.shop])]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[Running, list[list[bytes]]]]:
+    async with running(two_groups(tmp_path_factory.mktemp("two"))) as servers:
+        yield servers, [list(servers.accounts(group, 40)) for group in (0, 1)]
+
+
+@pytest_asyncio.fixture(params=LAYOUTS, loop_scope="module")
+async def checkout(
+    request: pytest.FixtureRequest, cluster: tuple[Running, list[list[bytes]]]
+) -> AsyncIterator[Checkout]:
+    servers, unused = cluster
+    other = int(request.param != "same group")
+    bank, promo, cash, shop = (unused[group].pop() for group in (0, 0, other, other))
+    await servers.node.make_accounts(bank, shop)
+    await servers.node.make_accounts(promo, cash, flags=[ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])
+    async with AsyncClient(servers.node.address, timeout_s=CALL_S) as client:
+        await client.post(bank, promo, 25, ledger=1)
+        await client.post(bank, cash, 95, ledger=1)
+        for name, account in (("split shop", shop), ("and cash", cash)):
+            if name in request.param:
+                await servers.split(account)
+        yield Checkout(client, [promo, cash], shop)
+
+
+async def test_concurrent_payments_use_all_the_money_and_their_retries_return_the_same_parts(
+    checkout: Checkout,
+) -> None:
+    client, sources, shop = checkout
+    ids = [identity(next(NUMBERS)) for _ in range(13)]
+
+    async def pay_all() -> list[list[int | None]]:
+        payments = await asyncio.gather(*(client.post_from(sources, shop, 10, ledger=1, id=id) for id in ids))
+        return [[leg.moved for leg in legs] for legs in payments]
+
+    parts = await pay_all()
+    assert sorted(parts) == [[0, 0], *[[0, 10]] * 9, [5, 5], [10, 0], [10, 0]]
+    assert await pay_all() == parts
+    assert await checkout.available() == [0, 0, 120]
+
+
+async def test_a_hold_is_committed_in_the_order_of_its_sources_or_released(checkout: Checkout) -> None:
+    client, sources, shop = checkout
+    first, second, capture = (identity(next(NUMBERS)) for _ in range(3))
+    assert [leg.moved for leg in await client.reserve_from(sources, shop, 40, ledger=1, id=first)] == [25, 15]
+    assert [leg.moved for leg in await client.reserve_from(sources, shop, 50, ledger=1, id=second)] == [0, 50]
+    for _ in range(2):
+        assert [leg.moved for leg in await client.commit_from(first, 30, id=capture)] == [25, 5]
+    assert [leg.outcome for leg in await client.release_from(second)] == [Outcome.POSTED] * 2
+    assert await checkout.available() == [0, 90, 30]
