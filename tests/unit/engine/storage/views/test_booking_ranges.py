@@ -13,6 +13,7 @@ from engine.core.record_objects import Event, pack
 from engine.core.records import Flag, Kind
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.state_machine import StateMachine
+from engine.storage.verify.derived import check_views
 from engine.storage.views import run
 from engine.storage.views.booking_ranges import TRANSFERS_PER_RANGE_MIN, find_booking_ranges
 from engine.storage.views.query_types import TIME_MAX, StatementBasis
@@ -38,6 +39,7 @@ class Sample(NamedTuple):
     without_ranges: Views
     accounts: list[bytes]
     """The busy account, the quiet account, and their transit account."""
+    machine: StateMachine
 
 
 def post_between_groups(machine: StateMachine, random: Random, time_ns: int) -> None:
@@ -81,7 +83,7 @@ def sample(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sample]:
         with_ranges = covering(stack.enter_context(views_of(machine, folder / "ranges", RUN_ROWS)), machine)
         patch.setattr(run, "find_booking_ranges", lambda *_: None)
         without_ranges = covering(stack.enter_context(views_of(machine, folder / "lists", RUN_ROWS)), machine)
-        yield Sample(with_ranges, without_ranges, [BUSY_ACCOUNT, QUIET_ACCOUNT, transit_account])
+        yield Sample(with_ranges, without_ranges, [BUSY_ACCOUNT, QUIET_ACCOUNT, transit_account], machine)
 
 
 def list_booking_times(sample: Sample, account: bytes) -> list[int]:
@@ -133,8 +135,14 @@ def test_statements_name_the_right_rows_after_blocks_that_only_reserve(sample: S
         assert page is not None
         assert set(read_row_steps(page.rows).tolist()) >= {Step.DECIDE, Step.COMMIT}
         assert Step.RESERVE not in read_row_steps(page.rows)
-        posted = sample.with_ranges._book.account(account)
+        posted = sample.machine.book.account(account)
         assert page.posted[-1, ::2].tolist() == [posted["debits_posted_low"][0], posted["credits_posted_low"][0]]
+
+
+def test_verification_rebuilds_the_same_runs(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run, "find_booking_ranges", find_booking_ranges)
+    views, machine = sample.with_ranges, sample.machine
+    assert check_views(views._store, machine.store, machine.book) >= 3 * RUN_ROWS
 
 
 def test_searches_by_account_are_the_same(sample: Sample) -> None:
