@@ -207,7 +207,7 @@ class OneByOne:
     def __init__(self, request: bytes) -> None:
         self.request = request
 
-    async def serve(self, _: Context, post: PostBatch) -> None:
+    async def serve(self, _: Context, post: PostBatch, short_handler: object) -> None:
         for timeout_ms in (700, 0):
             await post(NumberedBatch(1, self.request, timeout_ms))
 
