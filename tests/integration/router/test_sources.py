@@ -27,7 +27,7 @@ class Checkout(NamedTuple):
     shop: bytes
 
     async def available(self) -> list[int]:
-        return [balance.available for balance in await self.client.balances([*self.sources, self.shop])]
+        return [balance.available for balance in await self.client.balances([*self.sources, self.shop]) if balance]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
