@@ -290,10 +290,6 @@ def deadline_passed(message: str, *, logged: Logged = Logged.NO) -> Fault:
     return Fault(DEADLINE_EXCEEDED, Reason.DEADLINE_PASSED, message, logged)
 
 
-NOT_FROZEN: Final = refused(
-    Reason.ACCOUNT_NOT_FROZEN,
-    "a split account is closed in two updates: freeze it first, so that its sum can be proven to be zero",
-)
 CALLER_CANCELLED: Final = Fault(
     status_code_number(grpc.StatusCode.CANCELLED), "GIVEN_UP", "the caller stopped waiting for the response"
 )

@@ -14,7 +14,6 @@ from engine.core.outcomes import Outcome
 from engine.core.split.buckets import (
     AccountPresence,
     BucketReport,
-    build_bucket_row,
     parse_bucket_report,
     view_bucket_states,
 )
@@ -254,6 +253,10 @@ class BucketManager:
         ):
             raise CallFailed(RECALL_UNAVAILABLE)
 
+    def can_recall(self, group: int) -> bool:
+        """Return whether a group has reported that its leader recalls buckets."""
+        return group in self._recalling_groups
+
     def home_group(self, account: bytes) -> int:
         """Return the home group of an account."""
         return int(self._directory.placement.groups_of_ids([account])[0])
@@ -297,7 +300,7 @@ class BucketManager:
         the update.
         """
         epoch, reports = self._directory.placement.epoch, await self.read_at_home(accounts, deadline_s)
-        rows = [bucket_row_from_report(account, report) for account, report in reports.items() if report.ledger]
+        rows = [report.build_row(account) for account, report in reports.items() if report.ledger]
         if rows:
             await self.send_rows(group, rows, deadline_s, epoch)
 
@@ -341,13 +344,6 @@ class BucketManager:
         results = np.frombuffer(response.results, RESULT_DTYPE)
         self._seen_ns = max(self._seen_ns, int(results["timestamp"].max(initial=0)))
         return [(Outcome(int(result["outcome"])), int(result["position"])) for result in results]
-
-
-def bucket_row_from_report(account: bytes, report: BucketReport) -> bytes:
-    """Build the BUCKET record that copies an account's settings, as its home group reported them, to another group."""
-    return build_bucket_row(
-        account, ledger=report.ledger, code=report.code, flags=report.bucket.flags, version=report.version
-    )
 
 
 def _remaining_amount(stored: StoredTransfer) -> int:

@@ -27,9 +27,10 @@ from postingengine.v1.admin_service_pb2 import (
     SplitAccountRequest,
     SplitAccountResponse,
 )
+from router.cross_group.general_driver import RECALL_UNAVAILABLE
 from router.directory import ClusterDirectory
 from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
-from router.split.buckets import CALLER, DIRECTORY_GROUP, BucketManager, bucket_row_from_report
+from router.split.buckets import CALLER, DIRECTORY_GROUP, BucketManager
 
 SPLITS_MAX: Final = 4096
 """The maximum number of accounts that one cluster can ever split, because every router keeps them in memory."""
@@ -82,15 +83,11 @@ class AccountSplitter:
         )
         self._check_splittable(home_report, directory_report)
         # After this record is logged, the account can no longer move to another group.
-        epoch = await self._create_bucket(
-            home, bucket_row_from_report(account, home_report), deadline_s, placement_epoch
-        )
+        epoch = await self._create_bucket(home, home_report.build_row(account), deadline_s, placement_epoch)
         # Read again, to include any update made meanwhile.
         read_home = partial(self._buckets.read_at_home, [account], deadline_s)
         try:
-            row = bucket_row_from_report(
-                account, (await self._directory.run_with_placement(read_home, deadline_s))[account]
-            )
+            row = (await self._directory.run_with_placement(read_home, deadline_s))[account].build_row(account)
             if home != DIRECTORY_GROUP:
                 epoch = await self._create_bucket(DIRECTORY_GROUP, row, deadline_s)
         except CallFailed as error:  # A background round will finish the split.
@@ -193,18 +190,12 @@ def _internal_account_fault() -> faults.Fault:
     return faults.invalid(Reason.ACCOUNT_IS_INTERNAL, message, field="account")
 
 
-# UpdateAccounts for split accounts. The home group applies an update first, and the router then copies it to the other
-# buckets. A freeze therefore takes effect bucket by bucket, and the caller gets a response after all buckets have it.
-
-
 SendUpdates = Callable[[Sequence[AccountUpdate]], Awaitable[Sequence[AccountResult]]]
 """A function that sends account updates to their home group and returns the results. It raises `CallFailed`."""
 
 
 class SplitAccountUpdater:
-    """Applies account updates, with the extra work that split accounts need before and after the home group's
-    update.
-    """
+    """Sends account updates to their home group, and copies those of split accounts to the other buckets."""
 
     def __init__(self, directory: ClusterDirectory, buckets: BucketManager) -> None:
         """Create the updater for the groups in `directory`."""
@@ -216,15 +207,15 @@ class SplitAccountUpdater:
         """Apply updates to accounts that share a home group, including their buckets. Raises `CallFailed`."""
         if self._directory.placement.single_group is not None or not updates:
             return list(await send(updates))
-        split_reports = await self._read_split_accounts(updates, deadline_s)
-        preparation_faults = await asyncio.gather(
-            *(self._check_update(update, split_reports.get(update.account), deadline_s) for update in updates)
-        )
-        sent_updates = [update for update, fault in zip(updates, preparation_faults, strict=True) if fault is None]
+        # A group of an earlier release would close the account, or lower its overdraft, by its own bucket alone.
+        reports = await self._read_split_accounts(updates, deadline_s)
+        is_held = [_needs_recall(update, reports.get(update.account)) for update in updates]
+        if not any(is_held) or self._buckets.can_recall(self._buckets.home_group(next(iter(reports)))):
+            return await self._propagate_updates(updates, await send(updates), deadline_s)
+        sent_updates = [update for update, held in zip(updates, is_held, strict=True) if not held]
         results = await send(sent_updates) if sent_updates else []
-        final_results = await self._propagate_updates(sent_updates, results, deadline_s)
-        remaining_results = iter(final_results)
-        return [fault or next(remaining_results) for fault in preparation_faults]
+        final_results = iter(await self._propagate_updates(sent_updates, results, deadline_s))
+        return [RECALL_UNAVAILABLE if held else next(final_results) for held in is_held]
 
     async def _read_split_accounts(
         self, updates: Sequence[AccountUpdate], deadline_s: float
@@ -234,26 +225,6 @@ class SplitAccountUpdater:
             [update.account for update in updates if len(update.account) == ID_BYTES], deadline_s
         )
         return {account: report for account, report in reports.items() if report.presence is AccountPresence.BUCKET}
-
-    async def _check_update(
-        self, update: AccountUpdate, report: BucketReport | None, deadline_s: float
-    ) -> Fault | None:
-        """Return the fault that keeps an update of a split account from being sent to its home group, if any.
-
-        A closing needs every bucket to be frozen, because one of them could otherwise be paid after the home's recall.
-        """
-        # For an outdated version, the home group returns the stored outcome or refuses the update.
-        if report is None or update.expected_version < report.version or report.bucket.flags & AccountFlag.CLOSED:
-            return None
-        read_buckets = partial(self._buckets.read_all_buckets, update.account, deadline_s, whole=True)
-        try:
-            if update.closed or unsigned(update.overdraft_limit) < report.bucket.overdraft:
-                await self._buckets.require_recalls([update.account], deadline_s)
-            others = await self._directory.run_with_placement(read_buckets, deadline_s) if update.closed else {}
-        except CallFailed as error:
-            return error.fault
-        states = ((other.version, other.bucket.flags & AccountFlag.FROZEN) for other in others.values())
-        return None if all(state == (report.version, AccountFlag.FROZEN) for state in states) else faults.NOT_FROZEN
 
     async def _propagate_updates(
         self, updates: Sequence[AccountUpdate], results: Sequence[AccountResult], deadline_s: float
@@ -295,6 +266,14 @@ class SplitAccountUpdater:
         except CallFailed as error:
             return _partial_update_fault(error)
         return None
+
+
+def _needs_recall(update: AccountUpdate, report: BucketReport | None) -> bool:
+    """Return whether an update can be validated only against all buckets. `report` is None if there are none."""
+    # For an outdated version, the home group returns the stored outcome or refuses the update.
+    if report is None or update.expected_version < report.version or report.bucket.flags & AccountFlag.CLOSED:
+        return False
+    return update.closed or unsigned(update.overdraft_limit) < report.bucket.overdraft
 
 
 def _partial_update_fault(failed: CallFailed) -> Fault:

@@ -42,5 +42,4 @@ OPEN = (
     Open("a-refusal-is-listed-where-it-follows"),
     Open("a-chain-needs-what-it-frees-in-two-buckets", (r"post: .* \| no answer: FUNDS_IN_ANOTHER_BUCKET",)),
     Open("each-bucket-overflows-by-itself", (r"post: (CREDIT|DEBIT)_ACCOUNT_OVERFLOW \| POSTED",), is_split=True),
-    Open("a-split-account-is-frozen-before-it-is-closed", (r"update: \w+ \| no answer: ACCOUNT_NOT_FROZEN",)),
 )

@@ -220,7 +220,7 @@ def test_an_account_is_not_closed_with_money_that_came_behind_a_split() -> None:
         caller.overtake("UpdateAccounts", "split h\npost b h 100 id=in")
         return await caller.update("h", closed=True) + await caller.say("read h")
 
-    assert lived(TWO, "", live) == ["no answer: ACCOUNT_NOT_FROZEN", "posted 0/100"]
+    assert lived(TWO, "", live) == ["ACCOUNT_NOT_EMPTY", "posted 0/100"]
 
 
 def test_a_freeze_holds_in_all_buckets_though_a_split_had_begun() -> None:

@@ -26,7 +26,6 @@ FINAL_FAULTS: Final = frozenset(
     {
         "ACCOUNT_CLOSED",
         "ACCOUNT_NOT_FOUND",
-        "ACCOUNT_NOT_FROZEN",
         "ACCOUNT_SPLIT_ALREADY",
         "BALANCING_OUT_OF_REACH",
         "FUNDS_IN_ANOTHER_BUCKET",

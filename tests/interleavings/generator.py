@@ -171,10 +171,11 @@ class _Generator:
         if balance and self._random.random() < 0.4:
             pair = (name, "ann") if balance > 0 else ("ann", name)
             self._add(Batch(((Leg(Kind.POST, *pair, abs(balance), self._new_id()),),)))
-        self._add(self._update(name, frozen=True), interruption_chance=0.3)
+        if is_frozen := self._random.random() < 0.5:
+            self._add(self._update(name, frozen=True), interruption_chance=0.5)
         if self._has_rounds:
             self._wait_for_round(is_just_before=True)
-        self._add(self._update(name, frozen=True, closed=True), interruption_chance=1.0)
+        self._add(self._update(name, frozen=is_frozen, closed=True), interruption_chance=1.0)
 
     # ---- Commands ----
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from engine.core.records import AMOUNT_ALL, Flag, Kind
-from tests.equality.acts import Batch, Leg, Update
+from tests.equality.acts import Batch, Leg
 from tests.interleavings.history import FAULT, History, Request, Step
 from tests.interleavings.scenario import legs_of
 
@@ -78,31 +78,8 @@ def _changed_remainder_aborts_chain(mismatch: Mismatch) -> bool:
     return step.response == ABORTED and len(step.chain) > 1 and has_rival and not is_planned_again
 
 
-# ---- Updates of split accounts ----
-
-
-def _closing_needs_freezing(mismatch: Mismatch) -> bool:
-    step = mismatch.step
-    return isinstance(step.item, Update) and step.item.closed and step.response == f"{FAULT}ACCOUNT_NOT_FROZEN"
-
-
-def _concurrent_updates(history: History, step: Step) -> list[Update]:
-    """Return the updates of the step's split accounts that ran at the same time."""
-    accounts = step.accounts & history.split_accounts(step.request)
-    commands = (other.operation.command for other in history.concurrent_with(step.request))
-    return [command for command in commands if isinstance(command, Update) and command.name in accounts]
-
-
-def _update_reaches_buckets_one_by_one(mismatch: Mismatch) -> bool:
-    history, step, expected = mismatch
-    is_status = any(text.endswith(("_ACCOUNT_FROZEN", "_ACCOUNT_CLOSED")) for text in (step.response, expected))
-    return bool(step.chain and _concurrent_updates(history, step)) and is_status
-
-
 KNOWN_DIFFERENCES: Final = (
     KnownDifference("chain-needs-another-bucket", response=_chain_needs_another_bucket),
     KnownDifference("deadlock-aborts-chain", response=_deadlock_aborts_chain),
     KnownDifference("changed-remainder-aborts-chain", response=_changed_remainder_aborts_chain),
-    KnownDifference("closing-needs-freezing", response=_closing_needs_freezing),
-    KnownDifference("update-reaches-buckets-one-by-one", response=_update_reaches_buckets_one_by_one),
 )

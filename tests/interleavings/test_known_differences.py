@@ -9,6 +9,7 @@ from tests.interleavings.known_differences import KNOWN_DIFFERENCES, KnownDiffer
 from tests.interleavings.scenario import parse_script
 
 EXAMPLES = Path(__file__).parent / "examples"
+REGRESSIONS = Path(__file__).parent / "regressions"
 
 
 def test_the_examples_and_the_entries_have_the_same_names() -> None:
@@ -22,3 +23,9 @@ def test_a_known_difference_still_occurs_in_its_example(known: KnownDifference) 
         if known in verdict.known:
             return
     pytest.fail(f"{known.name} no longer occurs; delete its example and its entry in known_differences.py")
+
+
+@pytest.mark.parametrize("path", sorted(REGRESSIONS.iterdir()), ids=lambda path: path.stem)
+def test_a_fixed_difference_does_not_return(path: Path) -> None:
+    for verdict in sweep(parse_script(path.read_text()), seed=1, allowed=()):
+        assert verdict.violation is None, f"{verdict.violation}\n{verdict.history.format()}"

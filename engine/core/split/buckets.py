@@ -137,7 +137,7 @@ def bucket_request_id(account: bytes, version: int) -> bytes:
     return hashlib.blake2b(account + version.to_bytes(4, "little"), digest_size=16, person=b"bucket").digest()
 
 
-def build_bucket_row(account: bytes, *, ledger: int, code: int, flags: int, version: int) -> bytes:
+def build_bucket_row(account: bytes, *, ledger: int, code: int, flags: int, version: int, command: int = 0) -> bytes:
     """Build the 128-byte BUCKET record that copies an account's settings from its home group to a bucket."""
     return pack(
         Event(
@@ -147,7 +147,7 @@ def build_bucket_row(account: bytes, *, ledger: int, code: int, flags: int, vers
             ledger=ledger,
             timeout_or_version=version,
             code=code,
-            flags=flags & BUCKET_COPIED_FLAGS,
+            flags=flags & int(BUCKET_COPIED_FLAGS) | command,
         )
     )
 
@@ -182,6 +182,13 @@ class BucketReport(NamedTuple):
     epoch: int
     share_id: bytes
     bucket: BucketBalances
+
+    def build_row(self, account: bytes, command: int = 0) -> bytes:
+        """Build the BUCKET record that copies these settings to another group, and may pause or resume its bucket."""
+        flags = self.bucket.flags
+        return build_bucket_row(
+            account, ledger=self.ledger, code=self.code, flags=flags, version=self.version, command=command
+        )
 
 
 def parse_bucket_report(entry: np.void) -> BucketReport:

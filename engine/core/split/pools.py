@@ -73,6 +73,12 @@ def spendable_amount(bucket: BucketBalances, side: AccountSide) -> int:
     return head_available(bucket, side) + _inflow(bucket.share, side) - _outflow(bucket.share, side)
 
 
+def is_in_debt(bucket: BucketBalances) -> bool:
+    """Return whether a bucket is negative on the side with a balance limit."""
+    side = limited_side(bucket.flags)
+    return side is not None and spendable_amount(bucket, side) < 0
+
+
 def head_available(bucket: BucketBalances, side: AccountSide) -> int:
     """Return one bucket's part of what the whole account can spend, which moves between buckets do not change."""
     return _inflow(bucket.head, side) - _outflow(bucket.head, side) + _overdraft(bucket, side)

@@ -15,7 +15,7 @@ from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import RECORD_BYTES, RECORD_DTYPE, AccountFlag, Words, extract_kinds
 from engine.core.records import Kind as RecordKind
-from engine.core.split.buckets import BUCKET_COPIED_FLAGS, BUCKET_STATE, AccountPresence, read_states_at
+from engine.core.split.buckets import BUCKET_COPIED_FLAGS, BUCKET_STATE, PAUSE_COMMAND, AccountPresence, read_states_at
 from engine.core.split.pools import AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.core.validation import faults_of
 from engine.peer.v1.peer_service_pb2 import MergeBucketsResponse, ReadBucketsRequest, ReadBucketsResponse
@@ -26,6 +26,7 @@ from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.responses import BatchResponse
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_after_transactions
 from engine.service.recall.peers import REPEAT_AFTER_S
+from engine.service.recall.recalls import UPGRADE_FAULT
 from engine.service.recall.turns import TURN_S_MAX
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, Submission
@@ -117,10 +118,12 @@ async def make_buckets(
     # settings.
     if replica.settings().cuts:
         words = np.repeat(words, 2, axis=0)
-    submission = await replica.post(words, caller, deadline_s)
+    flags = words.view(RECORD_DTYPE).reshape(-1)["flags"]
+    is_pause = flags & PAUSE_COMMAND != 0
+    submission = await (_pause if is_pause.any() else Replica.post)(replica, words, caller, deadline_s)
     if submission.missing:
         raise CallFailed(submission.missing[0].fault)
-    frozen_ids = words[(words.view(RECORD_DTYPE).reshape(-1)["flags"] & AccountFlag.FROZEN) != 0, 2:4]
+    frozen_ids = words[(flags & (AccountFlag.FROZEN | AccountFlag.CLOSED) != 0) & ~is_pause, 2:4]
     if len(frozen_ids):
         machine = replica.machine
         open_transactions = await replica.applier.run(
@@ -128,6 +131,15 @@ async def make_buckets(
         )
         await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
     return submission
+
+
+async def _pause(replica: Replica, words: Words, caller: Caller, deadline_s: float) -> Submission:
+    await replica.wait_for_accounts(deadline_s)
+    if not replica.is_leader or replica.recalls.rounds is None:
+        raise CallFailed(replica.not_leader_fault())
+    if not replica.recalls.rules.allow_pauses():
+        raise CallFailed(UPGRADE_FAULT)
+    return await replica.recalls.rounds.pauses.log_pauses(words, caller, deadline_s)
 
 
 async def read_buckets(
@@ -156,6 +168,8 @@ async def read_buckets(
 
     if request.HasField("recall"):
         return await read_for_recall(replica, request, deadline_s)
+    # This precedes the read, because an update that ends in between must be visible in the read.
+    is_busy = (rounds := replica.recalls.rounds) is not None and rounds.pauses.is_updating(_split_ids(request.ids))
     if not request.whole:
         response = await replica.read(Consistency(), deadline_s, job)
     else:
@@ -163,7 +177,7 @@ async def read_buckets(
         response = await read_after_transactions(
             replica, Consistency(), deadline_s, lambda: _find_unsettled(replica, ids, requester_ids), job
         )
-    response.allows_marks = replica.recalls.rules.allow_marks()
+    response.allows_marks, response.is_busy = replica.recalls.rules.allow_marks(), is_busy
     return response
 
 
@@ -177,10 +191,10 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
     if not replica.is_leader:
         raise CallFailed(replica.not_leader_fault())
     is_busy = False
-    if recall.group != replica.identity.group:
+    if request.HasField("recall") and recall.group != replica.identity.group:
         owing_accounts = _split_ids(recall.owing_ids)
-        turns.debts.end(set(accounts).difference(owing_accounts), recall.group)
-        turns.debts.renew(owing_accounts, recall.group)
+        for account in accounts:
+            turns.debts.add_notice(account, recall.group, account in owing_accounts, recall.ticket)
         is_busy = await turns.admit((recall.ticket, recall.group), accounts, is_judging=recall.is_judging)
     if recall.seals:
         turns.seals.renew(accounts, recall.group)
@@ -339,7 +353,7 @@ def _parse_bucket_rows(packed: bytes) -> Words:
         raise CallFailed(invalid(Reason.BATCH_UNREADABLE, message, field="rows"))
     rows = np.frombuffer(packed, RECORD_DTYPE)
     is_valid = (rows["kind"] == RecordKind.BUCKET) & (rows["timeout_s"] > 0)
-    is_valid &= (rows["flags"] & ~np.uint8(BUCKET_COPIED_FLAGS)) == 0
+    is_valid &= (rows["flags"] & ~np.uint8(int(BUCKET_COPIED_FLAGS) | PAUSE_COMMAND)) == 0
     is_valid &= (rows["flags"] & np.uint8(_BALANCE_LIMIT_FLAGS)) != np.uint8(_BALANCE_LIMIT_FLAGS)
     for name in _UNUSED_FIELDS:
         is_valid &= rows[name] == 0

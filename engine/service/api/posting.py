@@ -11,11 +11,10 @@ import numpy.typing as npt
 from google.protobuf.message import Message
 
 from engine.core.outcomes import Outcome
-from engine.core.records import ACCOUNT_DTYPE, RECORD_DTYPE, AccountFlag, Words
+from engine.core.records import RECORD_DTYPE, AccountFlag, Words
 from engine.core.velocity_limits import find_limit_commands
 from engine.rpc.batch import clamp_attempt, require_count
 from engine.rpc.faults import (
-    NOT_FROZEN,
     CallFailed,
     Fault,
     Logged,
@@ -141,34 +140,19 @@ class FreezeWaiter:
         It is 0 while a transfer is still open.
         """
 
-    async def check_closures(self, words: Words, deadline_s: float) -> list[Fault]:
+    async def wait_before_closures(self, words: Words, deadline_s: float) -> None:
         """Wait for open transactions on the accounts that these updates close, so that their balances are final.
 
-        The updates have shape (n, 16). Returns faults for split accounts that are not frozen, because their other
-        buckets could still be paid. Raises `CallFailed` before anything is logged.
+        The updates have shape (n, 16). Raises `CallFailed` before anything is logged.
         """
         items = np.flatnonzero(words.view(RECORD_DTYPE).reshape(-1)["flags"] & AccountFlag.CLOSED)
         if not len(items):
-            return []
+            return
         replica, machine, accounts = self._replica, self._replica.machine, words[items, 2:4]
         open_transactions = await replica.applier.run(
             lambda: find_undecided(replica, machine.book.find_accounts(accounts))
         )
         await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
-
-        def split_and_open() -> list[int]:
-            rows = machine.book.locate_accounts(np.ascontiguousarray(accounts))
-            local_items, bucket_rows = (
-                items[rows >= 0],
-                machine.book.account_rows()[rows[rows >= 0]].reshape(-1).view(ACCOUNT_DTYPE),
-            )
-            may_pass = (
-                bucket_rows["version"] <= words[local_items].view(RECORD_DTYPE).reshape(-1)["timeout_s"]
-            )  # the expected version
-            is_open = bucket_rows["flags"] & (_FROZEN_OR_CLOSED | AccountFlag.BUCKET) == AccountFlag.BUCKET
-            return list(map(int, local_items[may_pass & is_open]))
-
-        return [with_item_index(NOT_FROZEN, item) for item in await replica.applier.run(split_and_open)]
 
     async def wait_for_freezes(self, rows: Words, answered: BatchResponse, deadline_s: float) -> BatchResponse:
         """Delay the results of account freezes and closures until earlier cross-group transfers on those accounts
@@ -407,10 +391,7 @@ class PostingServicer:
         names_limits = bool(len(find_limit_commands(rows)))
         caller = Caller(caller_identity(context), clamp_attempt(attempt), epoch=sender.epoch, names_limits=names_limits)
         deadline = deadline_s(context, self._post_timeout_s)
-        if closure_faults := await self._freezes.check_closures(rows, deadline):
-            faults = sorted(
-                {**index_faults_by_item(closure_faults), **index_faults_by_item(faults)}.values(), key=fault_item_index
-            )
+        await self._freezes.wait_before_closures(rows, deadline)
         if names_limits:
             require_upgraded(self._replica)
             await ensure_day_ends_logged(self._replica, caller.identity, deadline)

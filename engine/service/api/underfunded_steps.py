@@ -54,7 +54,7 @@ class StepScreening(NamedTuple):
     """The steps of a request that cannot simply be logged. Each mask has one entry per step."""
 
     is_held: Mask
-    """The steps that are in doubt for now, because a bucket is sealed or the group is still being upgraded."""
+    """The steps that are in doubt for now, because of a seal, a new leader or an unfinished upgrade."""
     needs_recall: Mask
     """The steps that must wait for a recall without being logged first."""
     use: BucketUse
@@ -75,6 +75,8 @@ def screen_steps(replica: Replica, record: StepRecord) -> StepScreening:
         return has_side
 
     is_held = select_any(use.is_bucket & use.select(recalls.turns.seals.accounts))
+    if recalls.is_taking_over:
+        is_held |= select_any(use.is_spending)
     if not recalls.rules.allow_marks():
         is_held |= select_any(use.is_balancing) & ~measured_step_mask(record.steps)
     needs_recall = select_any(recalls.find_indebted_sides(use))

@@ -28,6 +28,7 @@ half of group 0's remaining 50, and the payment leaves 25 in each bucket. A furt
 readings show 50, so the leader logs the payment with a mark of 50, and the kernel refuses it.
 
 **Modules.** `needs` estimates what requests need, `peers` reads buckets and moves money, and `rounds` runs the rounds.
-`waits` takes one call through the steps above, and `turns` holds what other leaders have asked of this one. `recalls`
-connects them to a replica, and pays the debts that FORCE leaves. docs/internals/split-accounts.md gives the reasons.
+`waits` takes one call through the steps above, and `turns` tracks the requests of other leaders. `pauses` stops the
+other buckets while an account is frozen or closed. `recalls` connects these modules to a replica, and pays the debts
+that FORCE leaves. docs/internals/split-accounts.md gives the reasons.
 """

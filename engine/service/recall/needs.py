@@ -10,13 +10,23 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.kernel.accounts import BUCKET, CREDIT_LIMITED, DEBIT_LIMITED, FLAGS_WORD, OVERDRAFT
+from engine.core.kernel.accounts import (
+    BUCKET,
+    CREDIT_LIMITED,
+    DEBIT_LIMITED,
+    FLAGS_WORD,
+    FROZEN,
+    LEDGER_WORD,
+    OVERDRAFT,
+    PAUSED,
+)
 from engine.core.ledger_state import LedgerState
 from engine.core.records import (
     AMOUNT,
     CREDIT,
     DEBIT,
     LAST_WORD,
+    LEDGER,
     AccountFlag,
     Flag,
     Kind,
@@ -32,11 +42,12 @@ _BALANCING_FLAGS: Final = np.array([Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT]
 _REMAINDER_FLAG: Final = np.uint64(128)
 _LIMIT_FLAGS: Final = np.array([DEBIT_LIMITED, CREDIT_LIMITED], np.uint64)
 _ALL_64_BITS: Final = np.uint64((1 << 64) - 1)
+_SHIFT_32: Final = np.uint64(32)
 _NO_AMOUNTS: Final = np.empty(0, np.float64)
 
 
 class Need(NamedTuple):
-    """What waiting requests want from one split account. Amounts are approximate, in minor units."""
+    """The requirements of waiting requests on one split account. Amounts are approximate, in minor units."""
 
     amounts: npt.NDArray[np.float64] = _NO_AMOUNTS
     """The fixed amounts that the requests spend on the side with a limit."""
@@ -46,6 +57,10 @@ class Need(NamedTuple):
     """Whether a request spends an amount that only the kernel knows, such as a full reversal or an adjustment."""
     needs_all_groups: bool = False
     """Whether money alone is not enough, for example because a request closes the account."""
+    closed_version: int = 0
+    """The version of the account that a closing expects, or 0 if no request closes the account."""
+    is_paused: bool = False
+    """Whether a transfer waits for the local bucket to be resumed."""
 
     def estimate(self, local_amount: int, total_amount: int, *, takes_all: bool) -> int:
         """Return how much the local bucket should have, given what it and all buckets together can spend.
@@ -79,13 +94,14 @@ def combine_needs(needs_of_calls: Iterable[Needs]) -> Needs:
             sum(need.balancing_amount for need in parts),
             any(need.has_unknown_amount for need in parts),
             any(need.needs_all_groups for need in parts),
+            max(need.closed_version for need in parts),
         )
         for account, parts in needs_by_account.items()
     }
 
 
 class BucketUse:
-    """How some transfers or account updates use this group's buckets.
+    """Describes how some transfers or account updates use this group's buckets.
 
     Each mask has shape (n, 2), with one column for each row's debit field and one for its credit field.
     """
@@ -93,7 +109,7 @@ class BucketUse:
     def __init__(self, book: LedgerState, rows: Words, is_local: Mask | None = None) -> None:
         """Classify `rows`, shape (n, 16). `is_local` selects the sides that run in this group, which default to all.
 
-        Any thread may do this, because the flags that matter never change after a bucket is created.
+        Any thread may do this, because the limit flags never change, and the kernel validates the others again.
         """
         self._rows, self._ids = rows, rows[:, DEBIT : CREDIT + 2].reshape(-1, 2, 2)
         account_rows = book.locate_accounts(self._ids.reshape(-1, 2)).reshape(-1, 2)
@@ -119,6 +135,12 @@ class BucketUse:
         overdrafts = accounts[account_rows[:, 0], OVERDRAFT : OVERDRAFT + 2]
         self._changes_overdraft = is_update & (overdrafts != rows[:, AMOUNT : AMOUNT + 2]).any(axis=1, keepdims=True)
         self._closes = is_update & (flags & np.uint64(AccountFlag.CLOSED) != 0)
+        self._expected_versions = rows[:, LEDGER] >> _SHIFT_32
+        is_current = (self._expected_versions >= accounts[account_rows[:, 0], LEDGER_WORD] >> _SHIFT_32)[:, None]
+        is_toggled = (flags & np.uint64(AccountFlag.FROZEN) != 0) != (account_flags & FROZEN != 0)
+        self.toggles_freeze: Mask = is_update & is_current & is_toggled & ~self._closes
+        """The updates that freeze or unfreeze a split account without closing it."""
+        self._is_paused = is_bucket & (account_flags & PAUSED != 0)
 
     @property
     def needs_mark_rules(self) -> Mask:
@@ -139,7 +161,7 @@ class BucketUse:
 
     def list_needs(self, accounts_max: int) -> Needs:
         """Return the needs of the rows, for the first `accounts_max` accounts that they draw on."""
-        is_drawn = self.is_spending | self.needs_mark_rules
+        is_drawn = self.is_spending | self.needs_mark_rules | self._is_paused
         ids, first_indexes = np.unique(self._ids[is_drawn], axis=0, return_index=True)
         low, high = self._rows[:, AMOUNT], self._rows[:, AMOUNT + 1]
         amounts, is_all = low + high * 2.0**64, (low & high == _ALL_64_BITS)[:, None] & ~self.is_balancing
@@ -148,10 +170,13 @@ class BucketUse:
         for account in map(np.ndarray.tobytes, ids[np.argsort(first_indexes)[:accounts_max]]):
             is_own = self.select([account])
             is_spending = is_own & self.is_spending
+            closed_versions = self._expected_versions[(is_own & self._closes).any(axis=1)]
             needs[account] = Need(
                 amounts[(is_spending & ~self.is_balancing & ~is_all).any(axis=1)],
                 float(amounts[(is_spending & self.is_balancing).any(axis=1)].sum()),
                 bool((is_spending & is_all | is_own & self._changes_overdraft).any()),
                 bool((is_own & (self._closes | self.is_balancing & ~self.is_spending)).any()),
+                int(closed_versions[0]) if len(closed_versions) else 0,
+                bool((is_own & self._is_paused).any()),
             )
         return needs

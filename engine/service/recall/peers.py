@@ -3,9 +3,11 @@
 import asyncio
 import logging
 import secrets
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+import numpy as np
 
 from engine.core.cross_group.driver import next_steps
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction
@@ -16,7 +18,7 @@ from engine.core.record_objects import Event, pack
 from engine.core.records import Kind
 from engine.core.split.buckets import AccountPresence, BucketReport, parse_bucket_report, view_bucket_states
 from engine.core.split.pools import AccountSide, BucketBalances
-from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest, ReadBucketsResponse
+from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.faults import CallFailed, deadline_passed
 from engine.rpc.group_client import GroupClient, epoch_metadata
 from engine.rpc.message_codec import ID_BYTES
@@ -30,6 +32,7 @@ T = TypeVar("T")
 LOG: Final = logging.getLogger(__name__)
 
 READ_BUCKETS: Final = "/engine.peer.v1.PeerService/ReadBuckets"
+MAKE_BUCKETS: Final = "/engine.peer.v1.PeerService/MakeBuckets"
 REPEAT_AFTER_S: Final = 1.0
 """The time after which an unanswered request is sent again. It doubles with each copy."""
 REQUEST_S_MAX: Final = 30.0
@@ -89,7 +92,7 @@ class BucketPeers:
 
     def __init__(self, replica: "Replica", connections: Connections) -> None:
         self._replica, self._connections, self._group = replica, connections, replica.identity.group
-        self._identity = f"recall of group {self._group}"
+        self.identity = f"recall of group {self._group}"
         self._tasks = set[asyncio.Task[Any]]()
         self.silent_groups = list[int]()
         """The groups that the latest reading is still waiting for, or ended without."""
@@ -120,7 +123,7 @@ class BucketPeers:
         """
         loop, groups = asyncio.get_running_loop(), self._list_groups()
         reading, started_s = Reading(groups), loop.time()
-        pending = {self._start(self._read_group(group, request)): group for group in groups}
+        pending = {self._start(self.read_group(group, request)): group for group in groups}
         try:
             while pending and (waited_s := loop.time() - started_s) < timeout_s:
                 if waited_s >= grace_s:
@@ -147,7 +150,31 @@ class BucketPeers:
         for group in self._list_groups():
             self._start(self._send_read(group, request, self._replica.placement_epoch, deadline_s))
 
-    def _read_group(self, group: int, request: ReadBucketsRequest) -> Coroutine[Any, Any, ReadBucketsResponse]:
+    async def send_to_other_buckets(self, rows: Sequence[bytes], timeout_s: float) -> None:
+        """Have all other groups log BUCKET records, and wait up to `timeout_s` for each to succeed or fail."""
+        cluster_id, metadata = self._replica.identity.config.cluster_id, ((_CALLER_KEY, self.identity),)
+
+        async def send(group: int, deadline_s: float) -> bytes:
+            request = MakeBucketsRequest(cluster_id=cluster_id, group=group, rows=b"".join(rows), attempt=1)
+            client = self._connections.client_of(group)
+            return await client.call(MAKE_BUCKETS, request.SerializeToString(), deadline_s, metadata)
+
+        other_groups = (group for group in self._list_groups() if group != self._group)
+        requests = [self._start(_repeat_until_answered(partial(send, group))) for group in other_groups]
+        try:
+            if requests:
+                await asyncio.wait(requests, timeout=timeout_s)
+        finally:
+            for request in requests:
+                request.cancel()
+
+    def find_home(self, account: bytes) -> int:
+        """Return the home group of an account."""
+        (slot,) = self._replica.machine.book.compute_slots(np.frombuffer(account, np.uint64).reshape(1, 2).copy())
+        return next(owned.group for owned in self._replica.settings().slots if owned.first <= slot <= owned.last)
+
+    def read_group(self, group: int, request: ReadBucketsRequest) -> Coroutine[Any, Any, ReadBucketsResponse]:
+        """Read the buckets of one group. Raises `CallFailed`."""
         return _repeat_until_answered(partial(self._send_read, group, request, self._replica.placement_epoch))
 
     async def _send_read(
@@ -158,7 +185,7 @@ class BucketPeers:
             return await self._connections.read_local(request, deadline_s)
         addressed_request = ReadBucketsRequest(cluster_id=self._replica.identity.config.cluster_id, group=group)
         addressed_request.MergeFrom(request)
-        metadata = ((_CALLER_KEY, self._identity), *epoch_metadata(epoch))
+        metadata = ((_CALLER_KEY, self.identity), *epoch_metadata(epoch))
         client = self._connections.client_of(group)
         return ReadBucketsResponse.FromString(
             await client.call(READ_BUCKETS, addressed_request.SerializeToString(), deadline_s, metadata)
@@ -213,10 +240,10 @@ class BucketPeers:
         """Send one step under any placement, because a cutover may be waiting for the transaction that needs it."""
         record = build_steps([command], [time_ns])._replace(compact=True)
         if command.group == self._group:
-            responses = (await self._replica.step(record, Caller(self._identity, 1), deadline_s)).joined_responses()
+            responses = (await self._replica.step(record, Caller(self.identity, 1), deadline_s)).joined_responses()
         else:
             client, cluster_id = self._connections.client_of(command.group), self._replica.identity.config.cluster_id
-            options = StepRequestOptions(((_CALLER_KEY, self._identity),), ANY_PLACEMENT)
+            options = StepRequestOptions(((_CALLER_KEY, self.identity),), ANY_PLACEMENT)
             responses = (
                 await send_steps(client, cluster_id, record._replace(compact=False), options, deadline_s)
             ).answers

@@ -3,18 +3,20 @@
 import asyncio
 import logging
 from collections.abc import Coroutine
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
 from engine.core.records import FLAGS_SHIFT, LAST_WORD, Flag, Kind, Words
-from engine.core.split.buckets import parse_bucket_report, read_states_at
-from engine.core.split.pools import limited_side, spendable_amount
+from engine.core.split.pools import is_in_debt, limited_side
+from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
 from engine.service.recall.needs import BucketUse, Mask, Need, Needs
+from engine.service.recall.pauses import read_local_buckets
 from engine.service.recall.peers import BucketPeers, Connections
 from engine.service.recall.rounds import ROUND_ACCOUNTS_MAX, Rounds
-from engine.service.recall.turns import Turns
+from engine.service.recall.turns import SEAL_S_MAX, Turns
 from engine.service.recall.waits import RecallWait
 from engine.service.writing.bucket_rules import BucketRules
 
@@ -32,6 +34,10 @@ EXTENDED_ROWS_MAX: Final = 1 << 16
 """The maximum number of requests for which recalls go on in the background."""
 DEBT_CHECK_INTERVAL_S: Final = 1.0
 """The interval at which a leader tries to pay the debts of its buckets, and reminds the other groups of them."""
+TAKEOVER_S_MAX: Final = 2.0
+"""How long a new leader delays spending from its buckets, while it waits for the debts of the other groups."""
+FREEZE_WAIT_S_MAX: Final = 2.5
+"""How long a freeze waits for the other groups to pause their buckets, before it goes ahead without them."""
 UPGRADE_FAULT: Final = unavailable(
     Reason.BUCKETS_CONTENDED,
     "this request needs the whole balance of a split account, which requires this release on every replica and backup; "
@@ -56,6 +62,7 @@ class Recalls:
         """The recalls that go on after their calls' deadlines, by the digest of the transfers that are waiting."""
         self._extensions, self._extended_rows = set[asyncio.Task[None]](), 0
         self._debt_check_s, self._checked_leadership = 0.0, -1
+        self._takeover: asyncio.Task[None] | None = None
 
     def connect(self, connections: Connections) -> None:
         """Let this replica run recalls while it leads."""
@@ -72,11 +79,36 @@ class Recalls:
         """Return whether a call's rows, shape (n, 16), may need more than the ordinary write path. This is cheap."""
         if not self.rules.has_buckets or self.rounds is None:
             return False
-        if self.turns.seals or self.turns.debts:
+        if self.turns.seals or self.turns.debts or self.is_taking_over:
             return True
         first_word = rows.item(0, LAST_WORD)
         all_bits = first_word if len(rows) == 1 else int(np.bitwise_or.reduce(rows[:, LAST_WORD]))
         return bool(all_bits & _UNUSUAL_BITS) or first_word & _KIND_BITS == _UPDATE_BITS
+
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether this replica has become the leader, and has not yet read the debts of the other groups."""
+        return self._checked_leadership != self._replica.leader_changes and self._replica.is_leader
+
+    async def wait_for_buckets(self, use: BucketUse, deadline_s: float) -> None:
+        """Delay a call while its buckets are sealed, and delay spending while this leader is taking over."""
+        loop = asyncio.get_running_loop()
+        if self.is_taking_over and use.is_spending.any():
+            self.check_debts()
+            if self._takeover is not None:
+                await asyncio.wait([self._takeover], timeout=max(0.0, deadline_s - loop.time()))
+            if self.is_taking_over:
+                raise CallFailed(self.build_pending_fault()._replace(logged=Logged.NO))
+        if self.turns.seals:
+            timeout_s = min(SEAL_S_MAX, (deadline_s - loop.time()) / 2)
+            await self.turns.seals.wait_until_ended(use.list_accounts(use.is_bucket), timeout_s)
+
+    def pause_for_freezes(self, use: BucketUse, deadline_s: float) -> AbstractAsyncContextManager[None]:
+        """Return a context that pauses the other buckets of the accounts that a call freezes or unfreezes."""
+        if self.rounds is None or not self._replica.is_leader or not use.toggles_freeze.any():
+            return nullcontext()
+        timeout_s = min(FREEZE_WAIT_S_MAX, 0.75 * (deadline_s - asyncio.get_running_loop().time()))
+        return self.rounds.pauses.pause_other_buckets(use.list_accounts(use.toggles_freeze), max(0.0, timeout_s))
 
     def classify(self, rows: Words, is_local: Mask | None = None) -> BucketUse:
         """Return how rows, shape (n, 16), use this group's buckets."""
@@ -87,7 +119,7 @@ class Recalls:
         return use.is_spending & use.select(self.turns.debts.accounts if self.rules.allow_marks() else ())
 
     def list_needs(self, use: BucketUse) -> Needs:
-        """Return what some waiting requests need."""
+        """Return the needs of some waiting requests."""
         debts = self.turns.debts.accounts
         return {
             account: need._replace(needs_all_groups=True) if account in debts else need
@@ -144,22 +176,29 @@ class Recalls:
     def check_debts(self) -> None:
         """Start paying the known debts of this group, if that is due. A new leader examines all of its buckets."""
         now_s, rounds, replica = asyncio.get_running_loop().time(), self.rounds, self._replica
-        if rounds is None or not self.rules.has_buckets or not replica.is_leader or now_s < self._debt_check_s:
+        if rounds is None or not self.rules.has_buckets or not replica.is_leader:
             return
-        self._debt_check_s = now_s + DEBT_CHECK_INTERVAL_S
-        if self._checked_leadership != replica.leader_changes:
-            self.extend(self._pay_all_debts(rounds), 0)
-        elif rounds.owing_accounts:
+        if self.is_taking_over:
+            if self._takeover is None or self._takeover.done():
+                self._takeover = self.extend(self._take_over(rounds), 0)
+        elif rounds.owing_accounts and now_s >= self._debt_check_s:
+            self._debt_check_s = now_s + DEBT_CHECK_INTERVAL_S
             self.extend(self._pay_debts(rounds, sorted(rounds.owing_accounts)), 0)
 
-    async def _pay_all_debts(self, rounds: Rounds) -> None:
-        leadership = self._replica.leader_changes
-        await self._replica.barrier()
+    async def _take_over(self, rounds: Rounds) -> None:
+        """Find the debts and pauses that an earlier leader knew only in memory."""
+        replica, leadership = self._replica, self._replica.leader_changes
+        await replica.barrier()
+        accounts = await replica.applier.run(self.rules.list_split_accounts)
+        rounds.pauses.start_polling(accounts)
+        reports = read_local_buckets(replica, accounts)
+        if limited_accounts := [account for account, report in reports.items() if limited_side(report.bucket.flags)]:
+            await rounds.read_debts(ReadBucketsRequest(ids=b"".join(limited_accounts)), TAKEOVER_S_MAX, lambda _: False)
+            self.extend(self._pay_debts(rounds, limited_accounts), 0)
         self._checked_leadership = leadership
-        await self._pay_debts(rounds, await self._replica.applier.run(self.rules.list_split_accounts))
 
     async def _pay_debts(self, rounds: Rounds, accounts: list[bytes]) -> None:
-        """Run a funding round for those of the accounts that owe money, and tell the other groups what remains."""
+        """Run a funding round for those of the accounts that owe money, and notify the other groups of the rest."""
         for _ in range(2):
             owing_accounts = await self._replica.applier.run(lambda: self._select_owing(accounts))
             paid_accounts = rounds.owing_accounts.intersection(accounts) - owing_accounts
@@ -174,12 +213,5 @@ class Recalls:
 
     def _select_owing(self, accounts: list[bytes]) -> frozenset[bytes]:
         """Return the accounts whose bucket in this group is negative on its limited side. Runs on the apply thread."""
-        book = self._replica.machine.book
-        head_rows = book.locate_accounts(np.frombuffer(b"".join(accounts), np.uint64).reshape(-1, 2))
-        states = read_states_at(book.account_rows(), book.group, head_rows[head_rows >= 0])
-        buckets = {state["id"].tobytes(): parse_bucket_report(state).bucket for state in states}
-        return frozenset(
-            account
-            for account, bucket in buckets.items()
-            if (side := limited_side(bucket.flags)) and spendable_amount(bucket, side) < 0
-        )
+        reports = read_local_buckets(self._replica, accounts)
+        return frozenset(account for account, report in reports.items() if is_in_debt(report.bucket))

@@ -4,11 +4,15 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from engine.core.records import AccountFlag
+from engine.core.split.buckets import PAUSED_FLAG
 from engine.core.split.marks import AccountMark, build_mark
 from engine.core.split.pools import (
     BucketMove,
+    is_in_debt,
     limited_side,
     plan_funding_moves,
     readings_agree,
@@ -17,7 +21,8 @@ from engine.core.split.pools import (
 )
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest, Recall
 from engine.rpc.faults import CallFailed
-from engine.service.recall.needs import Needs, combine_needs
+from engine.service.recall.needs import Need, Needs, combine_needs
+from engine.service.recall.pauses import Pauses
 from engine.service.recall.peers import REQUEST_S_MAX, BucketPeers, Reading
 from engine.service.recall.turns import Turn, Turns
 
@@ -39,7 +44,7 @@ RETRY_WAIT_S_MAX: Final = 0.25
 
 
 class RoundResult(NamedTuple):
-    """What a round has achieved for its calls."""
+    """The result of a round for one of its calls."""
 
     has_money: bool = False
     """Whether the local bucket should now cover some of the requests."""
@@ -120,6 +125,7 @@ class Rounds:
 
     def __init__(self, replica: "Replica", peers: BucketPeers, turns: Turns) -> None:
         self._replica, self.peers, self._turns, self._group = replica, peers, turns, replica.identity.group
+        self.pauses = Pauses(replica, peers)
         self.funding, self.judging = RoundQueue(self._run_funding), RoundQueue(self._run_judging)
         self.owing_accounts = frozenset[bytes]()
         """The accounts whose bucket in this group is known to be negative. Every reading reports them."""
@@ -129,6 +135,7 @@ class Rounds:
         """Cancel all rounds and requests."""
         self.funding.stop()
         self.judging.stop()
+        self.pauses.stop()
         self.peers.stop()
 
     def is_judging(self, accounts: Collection[bytes]) -> bool:
@@ -150,8 +157,11 @@ class Rounds:
         needs = combine_needs(seat.needs for seat in seats)
         gathered_accounts = {account for seat in seats if seat.is_urgent for account in seat.needs}
         turn, seals, leadership = self._begin_turn(needs, is_judging=True), bool(gathered_accounts), self._leadership()
+        pauses = AsyncExitStack()
         try:
             first = second = await self._read(turn, needs, REQUEST_S_MAX, seals=seals)
+            paused = [account for account, need in needs.items() if need.closed_version and _is_zero(first, account)]
+            await pauses.enter_async_context(self.pauses.pause_other_buckets(paused, REQUEST_S_MAX))
             for attempt in range(SEALED_READINGS_MAX if seals else 1):
                 has_moved = await self._move_money(second, needs, REQUEST_S_MAX, gathered_accounts, takes_all=True)
                 if not second.is_complete or (attempt and not has_moved and _agree(first, second)):
@@ -159,11 +169,28 @@ class Rounds:
                 first, second = second, await self._read(turn, needs, REQUEST_S_MAX, seals=seals)
             turn.has_marks = True
             marks = self._build_marks(turn, first, second) if leadership == self._leadership() else ()
+            marks = tuple(self._guard_closing(mark, needs[mark.account], second, paused) for mark in marks)
             await self._let_calls_retry(seats, second, marks)
         finally:
+            await pauses.aclose()
             self._end_turn(turn)
             if seals and self._replica.is_leader:
                 self.peers.notify(self._build_request(turn, Recall(unseals=True)))
+
+    def _guard_closing(self, mark: AccountMark, need: Need, reading: Reading, paused: list[bytes]) -> AccountMark:
+        """Make a mark inexact if it could close an account of which another bucket can still be paid."""
+        if not need.closed_version or not _is_zero(reading, mark.account):
+            return mark
+        reports = reading.reports[mark.account]
+        version = reports[self._group].version
+        # A pause that another round has requested may end at any time. A freeze lasts until the next version.
+        stop_flags = int(AccountFlag.FROZEN) | (PAUSED_FLAG if mark.account in paused else 0)
+        is_safe = need.closed_version <= version and all(
+            group in reports and reports[group].version == version and reports[group].bucket.flags & stop_flags
+            for group in reading.responses
+            if group != self._group
+        )
+        return mark if is_safe else mark._replace(is_exact=False)
 
     def _leadership(self) -> tuple[int, int]:
         """Return numbers that change if this replica stops leading, or if a new group with new buckets is added."""
@@ -192,7 +219,19 @@ class Rounds:
 
         turn.has_yielded = False
         request = self._build_request(turn, Recall(is_judging=turn.is_judging, seals=seals))
-        return await self.peers.read(request, timeout_s, is_enough, SLOW_GROUP_GRACE_S)
+        return await self.read_debts(request, timeout_s, is_enough)
+
+    async def read_debts(
+        self, request: ReadBucketsRequest, timeout_s: float, is_enough: Callable[[Reading], bool]
+    ) -> Reading:
+        """Read buckets in all groups, and record which of the other groups' buckets are negative."""
+        debts = self._turns.debts
+        notice_count = debts.notice_count
+        reading = await self.peers.read(request, timeout_s, is_enough, SLOW_GROUP_GRACE_S)
+        for account, reports in reading.reports.items():
+            for group in reports.keys() - {self._group}:
+                debts.add_reading(account, group, is_in_debt(reports[group].bucket), notice_count)
+        return reading
 
     async def _move_money(
         self,
@@ -259,6 +298,12 @@ def _sum_spendable(reading: Reading, account: bytes) -> int:
     buckets = reading.list_buckets(account)
     side = limited_side(buckets[0].flags) if buckets else None
     return 0 if side is None else total_spendable(buckets, side)
+
+
+def _is_zero(reading: Reading, account: bytes) -> bool:
+    """Return whether all groups have responded, and the posted balances of an account's buckets add up to zero."""
+    heads = [bucket.head for bucket in reading.list_buckets(account)]
+    return reading.is_complete and not sum(head.credits_posted - head.debits_posted for head in heads)
 
 
 def _agree(first: Reading, second: Reading) -> bool:

@@ -1,4 +1,4 @@
-"""Holds what the leaders of other groups have asked of this leader during their recalls: turns, seals and debts.
+"""Tracks the turns, seals and debts that the recalls of other groups impose on this leader.
 
 **Turns.** Two groups that each need 60 of 100 could take the money from each other forever. Each round therefore has a
 ticket, and a leader delays its response to a later round until its own round has ended. This is the mutual exclusion of
@@ -12,7 +12,9 @@ because each would have had to respond to the other before it began its own last
 
 **Seals.** A sealed bucket holds back new transfers, so that two readings agree. It ends with its round or lease.
 
-**Debts.** FORCE can make a bucket negative. Its leader then tells the others, which recall before they spend.
+**Debts.** FORCE can make a bucket negative. Its leader then notifies the others, which recall before they spend. A
+notice never expires, because the debt stays unpaid while its group is unavailable. A new leader reads the other groups'
+buckets before it spends.
 """
 
 import asyncio
@@ -22,9 +24,7 @@ from typing import Final
 TURN_S_MAX: Final = 0.5
 """The age up to which a round delays the later rounds of other groups."""
 SEAL_S_MAX: Final = 1.0
-"""How long a seal lasts after the last request that asked for it."""
-DEBT_NOTICE_S_MAX: Final = 5.0
-"""How long a notice of another bucket's debt is believed. The debtor's leader repeats it every second."""
+"""How long a seal lasts after the last request for it."""
 
 Ticket = tuple[int, int]
 """The time at which a round began, in nanoseconds UTC, and its group. The lower ticket goes first."""
@@ -82,12 +82,46 @@ class Leases:
             await asyncio.wait(endings, timeout=max(0.0, timeout_s))
 
 
+class Debts:
+    """The buckets of other groups that are known to be negative."""
+
+    def __init__(self) -> None:
+        self.notice_count = 0
+        self._notices: dict[tuple[bytes, int], tuple[int, int]] = {}
+        """The ticket of the latest notice and its number, by account and group."""
+
+    def __bool__(self) -> bool:
+        """Return whether any debt is known."""
+        return bool(self._notices)
+
+    @property
+    def accounts(self) -> set[bytes]:
+        """The accounts that have a negative bucket."""
+        return {account for account, _ in self._notices}
+
+    def add_notice(self, account: bytes, group: int, is_owing: bool, ticket_ns: int) -> None:
+        """Record whether a group's round has reported a debt. A delayed request of an earlier round ends no debt."""
+        known_ticket_ns, _ = self._notices.get((account, group), (0, 0))
+        if is_owing:
+            self.notice_count += 1
+            self._notices[account, group] = max(ticket_ns, known_ticket_ns), self.notice_count
+        elif ticket_ns > known_ticket_ns:
+            self._notices.pop((account, group), None)
+
+    def add_reading(self, account: bytes, group: int, is_owing: bool, notice_count: int) -> None:
+        """Record whether a reading has shown a debt. `notice_count` is from before the reading began."""
+        if is_owing:
+            self.add_notice(account, group, True, 0)
+        elif self._notices.get((account, group), (0, 0))[1] <= notice_count:
+            self._notices.pop((account, group), None)
+
+
 class Turns:
     """The running rounds of this leader, and the seals and debts that concern its buckets."""
 
     def __init__(self) -> None:
         self.running = set[Turn]()
-        self.seals, self.debts = Leases(SEAL_S_MAX), Leases(DEBT_NOTICE_S_MAX)
+        self.seals, self.debts = Leases(SEAL_S_MAX), Debts()
 
     async def admit(self, ticket: Ticket, accounts: Collection[bytes], *, is_judging: bool) -> bool:
         """Delay another group's round behind this leader's earlier rounds, and return whether this leader is busy.

@@ -55,6 +55,12 @@ class RecallWait:
         Returns None at `deadline_s` (event loop time). The call then keeps its seats, so that it can go on waiting.
         The marks of `unmarked_accounts` are left out.
         """
+        # A request has no needs if its bucket was resumed after the kernel had found it paused.
+        if (paused_accounts := [account for account, need in needs.items() if need.is_paused]) or not needs:
+            self.close()
+            self.has_gathered_all = False
+            is_resumed = await self._rounds.pauses.wait_until_resumed(paused_accounts, deadline_s)
+            return await log(b"") if is_resumed else None
         while (now_s := self._loop.time()) < deadline_s:
             self._take_seats(needs, now_s)
             seats = [seat for seat in (self._judging_seat, self._funding_seat) if seat is not None]

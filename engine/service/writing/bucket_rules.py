@@ -7,7 +7,12 @@ import numpy as np
 
 from engine.core.kernel.accounts import BUCKET, FLAGS_WORD, SHARE
 from engine.core.ledger_state import LedgerState
-from engine.replication.interface import ACCOUNT_MARKS_FORMAT_LEVEL, BUCKET_RULES_FORMAT_LEVEL, LogStatus
+from engine.replication.interface import (
+    ACCOUNT_MARKS_FORMAT_LEVEL,
+    BUCKET_RULES_FORMAT_LEVEL,
+    PAUSED_BUCKETS_FORMAT_LEVEL,
+    LogStatus,
+)
 from engine.storage.state_machine import StateMachine
 
 ACCOUNTS_PER_SCAN: Final = 1 << 18
@@ -57,6 +62,10 @@ class BucketRules:
     def allow_marks(self) -> bool:
         """Return whether every reader of the log knows format version 12. Call this on the event loop."""
         return self.is_readable(ACCOUNT_MARKS_FORMAT_LEVEL)
+
+    def allow_pauses(self) -> bool:
+        """Return whether every reader of the log knows paused buckets. Call this on the event loop."""
+        return self.is_readable(PAUSED_BUCKETS_FORMAT_LEVEL)
 
     def is_readable(self, format_level: int) -> bool:
         """Return whether every reader of the log knows a format level. Call this on the event loop."""

@@ -32,7 +32,6 @@ from engine.rpc.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
 from engine.rpc.faults import CallFailed, Fault, Reason, after_unknown, unavailable
 from engine.rpc.texts import Texts
 from engine.service.recall.recalls import EXTENSION_S, UPGRADE_FAULT, Recalls
-from engine.service.recall.turns import SEAL_S_MAX
 from engine.service.recall.waits import RecallWait
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import Batcher
@@ -123,22 +122,21 @@ class InDoubtResolver:
     async def post_on_buckets(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts) -> Submission:
         """Log and resolve a call for which `Recalls.needs_attention` is true. Raises `CallFailed`."""
         recalls, use = self._recalls, self._recalls.classify(rows)
-        if recalls.turns.seals:
-            timeout_s = min(SEAL_S_MAX, (deadline_s - asyncio.get_running_loop().time()) / 2)
-            await recalls.turns.seals.wait_until_ended(use.list_accounts(use.is_bucket), timeout_s)
+        await recalls.wait_for_buckets(use, deadline_s)
         is_indebted, needs_mark_rules = recalls.find_indebted_sides(use).any(), use.needs_mark_rules.any()
         if needs_mark_rules and not recalls.rules.allow_marks():
             raise CallFailed(UPGRADE_FAULT)
         if texts and (is_indebted or needs_mark_rules):
             await self._batcher.log_texts(texts, frees=False)
-        if is_indebted:
-            submission: Submission = self._wrap(rows, caller, b"", deadline_s)
-            submission.results["flags"] = ResultFlag.SHORT
-        elif needs_mark_rules:
-            submission = await self._post_marked(rows, caller, deadline_s, b"")
-        else:
-            submission = await self._batcher.post(rows, caller, deadline_s, texts)
-        await self.resolve(submission, rows, deadline_s)
+        async with recalls.pause_for_freezes(use, deadline_s):
+            if is_indebted:
+                submission: Submission = self._wrap(rows, caller, b"", deadline_s)
+                submission.results["flags"] = ResultFlag.SHORT
+            elif needs_mark_rules:
+                submission = await self._post_marked(rows, caller, deadline_s, b"")
+            else:
+                submission = await self._batcher.post(rows, caller, deadline_s, texts)
+            await self.resolve(submission, rows, deadline_s)
         await recalls.pay_forced_debts(use, deadline_s)
         return submission
 

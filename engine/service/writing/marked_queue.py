@@ -16,7 +16,7 @@ import numpy as np
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.log_record import RULES_12, RULES_14, RULES_15, RecordKind, encode_log_record
 from engine.core.log_record import Caller as RecordCaller
-from engine.core.records import Words, as_words, find_adjustments
+from engine.core.records import LAST_WORD, Kind, Words, as_words, extract_kinds, find_adjustments
 from engine.core.variable_legs import has_variable_leg
 from engine.rpc.faults import CallFailed, Fault, deadline_passed, overloaded
 from engine.service.writing.submission import Caller, DuplicateTally, MissingRows, Proposal, Results, Submission
@@ -111,7 +111,7 @@ class MarkedQueue:
 def _choose_version(rows: Words) -> int:
     if find_adjustments(rows).any():
         return RULES_15
-    return RULES_14 if has_variable_leg(rows) else RULES_12
+    return RULES_14 if has_variable_leg(rows) or extract_kinds(rows[:1, LAST_WORD])[0] == Kind.BUCKET else RULES_12
 
 
 def _store_results(submissions: list[MarkedSubmission], log_index: int, results: Results) -> None:

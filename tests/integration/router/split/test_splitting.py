@@ -32,7 +32,7 @@ from postingengine.v1.admin_service_pb2 import SplitAccountResponse
 from postingengine.v1.transfer_pb2 import TransferFlag
 from router.directory import ClusterDirectory
 from router.split import maintenance
-from router.split.buckets import CALLER, MAKE_BUCKETS, bucket_row_from_report
+from router.split.buckets import CALLER, MAKE_BUCKETS
 from tests.support.metrics_scrape import figures
 from tests.support.running_cluster import CALL_S, Running, routing, running, two_groups, until
 from tests.support.running_node import running_node
@@ -192,7 +192,7 @@ async def test_a_split_that_died_behind_its_home_is_finished_by_any_router(tmp_p
         account, customers = await funded(cluster, home=1)
         deadline_s = time.monotonic() + CALL_S
         (held,) = await cluster.buckets.read_group(1, [account], deadline_s)
-        await cluster.buckets.send_rows(1, [bucket_row_from_report(account, held)], deadline_s)
+        await cluster.buckets.send_rows(1, [held.build_row(account)], deadline_s)
         await cluster.maintenance.finish_splits()
         (found,) = await cluster.buckets.read_group(0, [account], deadline_s)
         assert found.presence is AccountPresence.BUCKET and account in cluster.buckets.map
@@ -211,7 +211,7 @@ async def test_a_group_that_was_away_during_a_split_gets_its_bucket_whoever_is_a
         account, _ = await funded(cluster)
         deadline_s = time.monotonic() + CALL_S
         (held,) = await cluster.buckets.read_group(0, [account], deadline_s)
-        await cluster.buckets.send_rows(0, [bucket_row_from_report(account, held)], deadline_s)
+        await cluster.buckets.send_rows(0, [held.build_row(account)], deadline_s)
         await cluster.buckets.refresh()
         with monkeypatch.context() as patched:
             patched.setattr(ClusterDirectory, "groups", [0, 1, 2])
@@ -229,7 +229,7 @@ async def test_a_split_that_cannot_be_finished_keeps_no_other_from_it(
         deadline_s = time.monotonic() + CALL_S
         for account in accounts:
             (held,) = await cluster.buckets.read_group(1, [account], deadline_s)
-            await cluster.buckets.send_rows(1, [bucket_row_from_report(account, held)], deadline_s)
+            await cluster.buckets.send_rows(1, [held.build_row(account)], deadline_s)
         splitting = cluster.maintenance._splitting
         split = splitting.split
 
@@ -261,7 +261,7 @@ async def test_no_group_has_a_bucket_earlier_than_the_home_whatever_the_clocks_s
         made_at = []
         for group in (1, 0):
             request = MakeBucketsRequest(
-                cluster_id=config.cluster_id, group=group, rows=bucket_row_from_report(account, held)
+                cluster_id=config.cluster_id, group=group, rows=held.build_row(account)
             )
             client, until_s = cluster.router._directory.client(group), time.monotonic() + CALL_S
             answer = MakeBucketsResponse.FromString(
@@ -287,7 +287,7 @@ async def test_a_balancing_transfer_empties_an_account_whose_split_is_unfinished
         ]
         deadline_s = time.monotonic() + CALL_S
         (held,) = await cluster.buckets.read_group(1, [account], deadline_s)
-        await cluster.buckets.send_rows(1, [bucket_row_from_report(account, held)], deadline_s)
+        await cluster.buckets.send_rows(1, [held.build_row(account)], deadline_s)
         flag = TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT if pays_in else TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT
         sides = (account, customer) if pays_in else (customer, account)
         assert await cluster.post(cluster.pay(*sides, MONEY, flags=[flag])) == [POSTED]
