@@ -7,7 +7,8 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import lru_cache
+from functools import cache, lru_cache, partial
+from types import ModuleType
 from typing import Final
 from unittest import mock
 
@@ -20,6 +21,7 @@ from tests.interleavings.history import FAULT, History, Request
 from tests.interleavings.model import ID_REUSED, POSTED, has_open_amount
 from tests.interleavings.scenario import Action, Command, Interruption, Operation, Scenario, Until, legs_of
 from tests.interleavings.scheduler import Scheduler
+from tests.simulation.groups.layout import owners
 from tests.simulation.groups.virtual_time import VirtualClock
 
 TRAILING_CALLS_S: Final = 0.03
@@ -28,6 +30,8 @@ BLOCKED_RIVAL_S: Final = 2.0
 """An interruption ends after a rival has waited this long, because the rival may need the interrupted operation."""
 SETTLE_S_MAX: Final = 8.0
 """The time within which every cross-group transaction must end after the last request."""
+VIEW_ROWS: Final = 1024
+"""The capacity of the in-memory statement index, which exceeds the journal of any scenario."""
 
 _cached_config = lru_cache(maxsize=4)(simulated.config_of)
 
@@ -35,13 +39,7 @@ _cached_config = lru_cache(maxsize=4)(simulated.config_of)
 def run_scenario(scenario: Scenario, seed: int) -> History:
     """Run a scenario whose interruptions all have a position. `seed` determines the delays of all messages."""
     history = History(scenario)
-    with (
-        mock.patch.object(simulated, "config_of", _cached_config),
-        # Finding a store's memory map only serves prefetching, and takes a tenth of a run.
-        mock.patch("engine.storage.read_ahead.find_mapped_range", lambda _: (0, 0)),
-        simulated.cluster(seed, scenario.layout()) as cluster,
-        _deterministic(cluster, seed),
-    ):
+    with _cheap_processes(), simulated.cluster(seed, scenario.layout()) as cluster, _deterministic(cluster, seed):
         cluster.loop.run_until_complete(_Run(cluster, history).play())
         history.errors += [("uncaught exception", repr(error)) for error in cluster.raised]
         try:
@@ -53,13 +51,37 @@ def run_scenario(scenario: Scenario, seed: int) -> History:
 
 
 @contextmanager
+def _cheap_processes() -> Iterator[None]:
+    """Leave out the work of starting a server that no response depends on."""
+    replacements = {
+        "tests.equality.cluster.config_of": _cached_config,
+        # A store's memory map is needed only to prefetch and release pages.
+        "engine.storage.read_ahead.find_mapped_range": lambda _: (0, 0),
+        "engine.storage.store.find_mapped_range": lambda _: (0, 0),
+        "engine.service.reading.statements.Views": partial(simulated.StepwiseViews, run_rows=VIEW_ROWS),
+        "engine.core.model.model.list_slot_owners": owners,
+        "engine.core.reshard_history.list_slot_owners": owners,
+    }
+    with ExitStack() as patches:
+        for target, replacement in replacements.items():
+            patches.enter_context(mock.patch(target, replacement))
+        yield
+
+
+@cache
+def _list_clocked_modules() -> list[ModuleType]:
+    """Return the router's modules that read the real clock."""
+    modules = (module for name, module in list(sys.modules.items()) if name.startswith("router."))
+    return [module for module in modules if getattr(module, "time", None) is time]
+
+
+@contextmanager
 def _deterministic(cluster: Cluster, seed: int) -> Iterator[None]:
     """Replace the routers' remaining real clocks and the source of random ids."""
     random_bytes = random.Random(seed).randbytes
     with ExitStack() as patches:
-        for name, module in list(sys.modules.items()):
-            if name.startswith("router.") and getattr(module, "time", None) is time:
-                patches.enter_context(mock.patch.object(module, "time", VirtualClock(cluster.loop)))
+        for module in _list_clocked_modules():
+            patches.enter_context(mock.patch.object(module, "time", VirtualClock(cluster.loop)))
         patches.enter_context(mock.patch("secrets.token_bytes", random_bytes))
         patches.enter_context(mock.patch("os.urandom", random_bytes))
         yield
