@@ -58,6 +58,7 @@ from router.cross_group.classify import (
     split_by_key,
 )
 from router.cross_group.network import BatchContext
+from router.split_map import Sides
 
 SMALL_BATCH_CHAINS_MAX: Final = 8
 """A batch of at most this many single transfers and chains has exactly the outcomes of its order.
@@ -81,6 +82,8 @@ SLOW_STAGE_S: Final = 0.25
 SLOW_STAGE_S_PER_ROW: Final = 0.0001
 """The additional wait per transfer of the batch, because a large batch is slow even if every group responds."""
 _NO_ROWS: Final = np.empty(0, np.int64)
+_UNORDERED_SIDES: Final = np.array([0, 1], np.uint16)
+"""The groups of a transfer whose order no single group keeps."""
 
 PostRows = Callable[[RowIndexes, bool], Coroutine[Any, Any, None]]
 """A function that posts the transfers at some batch indexes, tentatively if so requested, and stores their results."""
@@ -97,7 +100,9 @@ def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes 
     if is_plain and context.routed_by_map is None and sides[:, 0].tobytes() == sides[:, 1].tobytes():
         return None  # Each account is used in one group only, and that group keeps the order.
     if _is_small(transfers):
-        unsent_rows = np.flatnonzero(BatchDependencies(transfers, sides).assign_stages(is_strict=True))
+        unsent_rows = np.flatnonzero(
+            BatchDependencies(transfers, _list_ordering_sides(context)).assign_stages(is_strict=True)
+        )
         return unsent_rows if len(unsent_rows) else None
     is_retry = context.sent_as.attempt > 1
     if is_plain and not is_retry:
@@ -119,9 +124,20 @@ def _is_small(transfers: Words) -> bool:
     return len(starts) <= SMALL_BATCH_CHAINS_MAX and len(chain_starts(transfers)) <= SMALL_BATCH_CHAINS_MAX
 
 
+def _list_ordering_sides(context: BatchContext) -> Sides:
+    """Return the groups that can keep the order of a small batch's transfers.
+
+    In a retry, a bucket's group cannot. A router with an older map may have prepared a transfer on its route from
+    before the split, and the group would go on with the later transfers while that one is undecided.
+    """
+    if context.routed_by_map is None or context.sent_as.attempt <= 1 or not _is_small(context.transfers):
+        return context.sides
+    return np.where(context.routed_by_map[:, None], _UNORDERED_SIDES, context.sides)
+
+
 def _find_first_dependent(context: BatchContext) -> int:
     """Return the index of the first transfer that has a supplier, even if the same group runs both."""
-    unordered_sides = np.tile(np.array([0, 1], np.uint16), (len(context.sides), 1))
+    unordered_sides = np.tile(_UNORDERED_SIDES, (len(context.sides), 1))
     return int(BatchDependencies(context.transfers, unordered_sides).assign_stages().nonzero()[0][0])
 
 
@@ -151,7 +167,7 @@ class DeferredPoster:
         """How many stages of a long sequence are sent before the remaining transfers are planned again."""
         self._is_looked_up = np.zeros(len(context.transfers), np.bool_)
         """For each transfer, whether its groups were queried for its id."""
-        self._is_small = _is_small(context.transfers)
+        self._is_small, self._sides = _is_small(context.transfers), _list_ordering_sides(context)
         self._has_limits: dict[bytes, Mask] = {}
         """For the accounts that were read while a transfer was slow, whether their funds and room are limited."""
         self._has_funds = np.zeros(len(context.transfers), np.bool_)
@@ -182,7 +198,7 @@ class DeferredPoster:
 
     def _analyze(self, rows: RowIndexes) -> BatchDependencies:
         context = self._context
-        dependencies = BatchDependencies(context.transfers.take(rows, axis=0), context.sides.take(rows, axis=0))
+        dependencies = BatchDependencies(context.transfers.take(rows, axis=0), self._sides.take(rows, axis=0))
         if self._has_limits:
             accounts = dependencies.find_repeated_accounts(LIMIT_READS_MAX)
             has_limits = [self._has_limits.get(account.tobytes(), (True, True)) for account in accounts.ids]
