@@ -27,6 +27,7 @@ from engine.core.kernel.accounts import (
     FLAGS_WORD,
     LEDGER_WORD,
     MASK_32,
+    SHARE,
     SHIFT_32,
     TRANSIT,
     add_returned_amount,
@@ -47,6 +48,7 @@ from engine.core.kernel.arrays import (
     StepArrays,
     WorkArrays,
 )
+from engine.core.kernel.buckets import find_partner_row
 from engine.core.kernel.constants import KIND_ADJUST, STEP_RELEASE
 from engine.core.kernel.in_doubt import adjust_in_doubt
 from engine.core.kernel.resolved_legs import is_resolved
@@ -190,7 +192,7 @@ def adjust_prepared_needs(
     is the format version under which the transaction was prepared. Each account needs its largest running total after
     any leg, counting money that legs free from reservations. Before version 3, only the last total counted.
     """
-    account_entry_count, uses_peak_need, is_exact = np.int64(0), rules >= RULES_3, False
+    account_entry_count, uses_peak_need, is_exact, has_move = np.int64(0), rules >= RULES_3, False, False
     for leg in range(leg_count):
         record_index, row_index = first_record + leg, first_row + leg
         last_word = work.batch[row_index, LAST_WORD]
@@ -200,6 +202,8 @@ def adjust_prepared_needs(
         )
         if work.debit_rows[record_index] < 0:
             continue
+        debit_flags = tables.accounts[work.debit_rows[record_index], FLAGS_WORD]
+        has_move |= (debit_flags | tables.accounts[work.credit_rows[record_index], FLAGS_WORD]) & SHARE != ZERO
         if is_variable(last_word) and not is_exact:
             kind = RESERVE
             if not is_preparing:
@@ -213,14 +217,27 @@ def adjust_prepared_needs(
             or can_use_return(tables, work, row_index, first_row + leg_count)
         )
         account_entry_count = _add_leg(
-            work, steps, record_index, row_index, kind, low, high, account_entry_count, uses_peak_need, counts_return
+            tables,
+            work,
+            steps,
+            record_index,
+            row_index,
+            kind,
+            low,
+            high,
+            account_entry_count,
+            uses_peak_need,
+            counts_return,
         )
-    ledger_entry_count, is_released = np.int64(0), work.batch[first_row, LAST_WORD] >> STEP_SHIFT == STEP_RELEASE
+    # A head's reservation for a move is posted on the share account. It counts as returned, because the head's
+    # cumulative outflow must never shrink (`engine.core.split.pools`).
+    ledger_entry_count = np.int64(0)
+    is_returned = has_move or work.batch[first_row, LAST_WORD] >> STEP_SHIFT == STEP_RELEASE
     for entry_index in range(account_entry_count):
         if not uses_peak_need:
             _update_peaks(steps, entry_index)
         ledger_entry_count = _adjust_prepared_account(
-            tables, steps, entry_index, account_entry_count, ledger_entry_count, is_preparing, is_released
+            tables, steps, entry_index, account_entry_count, ledger_entry_count, is_preparing, is_returned
         )
         steps.net_slots[steps.nets[entry_index, _SLOT]] = np.uint32(0)
     for entry_index in range(account_entry_count, account_entry_count + ledger_entry_count):
@@ -248,7 +265,16 @@ def can_use_return(tables: LedgerTables, work: WorkArrays, row_index: I64, end_i
 
 
 @helper
+def _find_reserving_row(tables: LedgerTables, account_row: I64) -> I64:
+    """Return the account that reserves for a leg. A bucket's head reserves for its share account too."""
+    if tables.accounts[account_row, FLAGS_WORD] & SHARE == ZERO:
+        return account_row
+    return find_partner_row(tables, account_row)
+
+
+@helper
 def _add_leg(
+    tables: LedgerTables,
     work: WorkArrays,
     steps: StepArrays,
     record_index: I64,
@@ -263,7 +289,8 @@ def _add_leg(
     """Add one transfer of a transaction to its two accounts' running totals, and return how many accounts have
     totals.
     """
-    debit, credit = work.debit_rows[record_index], work.credit_rows[record_index]
+    debit = _find_reserving_row(tables, work.debit_rows[record_index])
+    credit = _find_reserving_row(tables, work.credit_rows[record_index])
     if kind == REVERSE:
         debit, credit = credit, debit
     if (kind == RELEASE and not uses_peak_need) or low & high == ALL_ONES:
@@ -346,7 +373,7 @@ def _adjust_prepared_account(
     account_entry_count: I64,
     ledger_entry_count: I64,
     is_preparing: bool,
-    is_released: bool,
+    is_returned: bool,
 ) -> I64:
     """Reserve or free the largest debit and credit totals that a cross-group transaction needs on one account.
 
@@ -362,7 +389,7 @@ def _adjust_prepared_account(
     else:
         decrease_counter(tables.accounts, account_row, DEBITS_RESERVED, outflow_low, outflow_high)
         decrease_counter(tables.accounts, account_row, CREDITS_RESERVED, inflow_low, inflow_high)
-        if is_released:
+        if is_returned:
             add_returned_amount(tables, account_row, outflow_low, outflow_high)
             add_returned_amount(tables, account_row, inflow_low, inflow_high)
     adjust_in_doubt(tables, account_row, DEBITS_RESERVED, outflow_low, outflow_high, is_preparing)

@@ -35,6 +35,7 @@ from engine.core.kernel.constants import (
     STEP_DECIDE,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT
+from engine.core.kernel.marks import UNDERFUNDED_BIT
 from engine.core.kernel.open_transactions import (
     is_reservation_in_use,
     read_coordinator,
@@ -57,7 +58,7 @@ from engine.core.kernel.reservations import (
     unlist_reservation,
 )
 from engine.core.kernel.resolved_legs import can_be_planned_again, check_resolved_leg, is_resolved, keeps_rest
-from engine.core.kernel.step_effects import pack_reservation_groups
+from engine.core.kernel.step_effects import is_share_transfer, pack_reservation_groups
 from engine.core.kernel.step_rows import find_stored_by_id
 from engine.core.kernel.stored_records import (
     COMMIT,
@@ -143,6 +144,8 @@ def check_legs(
                 refusal |= IN_DOUBT_BIT
         else:
             refusal, low, high, target = check_transfer(tables, work, record_index, is_coordinator)
+            if refusal != ACCEPTED and is_share_transfer(work, record_index):
+                refusal = refusal & ~IN_DOUBT_BIT | UNDERFUNDED_BIT  # A move leg never refuses the caller's chain.
             if refusal == ACCEPTED and uses_peak_need:
                 refusal = _check_expected_return(
                     tables, work, steps, record_index, first_record + leg_count, target, low, high, is_coordinator

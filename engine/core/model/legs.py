@@ -77,7 +77,7 @@ def build_transit_id(other_group: int, ledger: int) -> bytes:
     return b"\xff" * 8 + (1).to_bytes(2, "little") + other_group.to_bytes(2, "little") + ledger.to_bytes(4, "little")
 
 
-def _is_share_transfer(event: Event, side: LegGroups) -> bool:
+def is_share_transfer(event: Event, side: LegGroups) -> bool:
     """Return whether a transfer moves money between two groups' buckets of a split account.
 
     Such a transfer is between two internal share accounts. The group in each account's id must match the group given
@@ -377,7 +377,7 @@ class LegRules(LedgerRules):
             return Outcome.FOLLOWED_MISSING
         is_local = [group == self.group for group in side]
         refusal = self._check_account_placement(
-            event, is_local, is_share_transfer=_is_share_transfer(event, side), is_original_missing=is_original_missing
+            event, is_local, is_share_transfer=is_share_transfer(event, side), is_original_missing=is_original_missing
         )
         return refusal or (Outcome.FOLLOWED_MISSING if is_original_missing else None)
 
@@ -553,4 +553,17 @@ class LegRules(LedgerRules):
             )
             for leg, event in local_legs
         ]
+        if any(leg.number or leg.event.flags & Flag.LINKED for leg, _ in local_legs):
+            find = self._find_reserving_account
+            movements = [(amounts, find(debited), find(credited)) for amounts, debited, credited in movements]
         return required_reservations(movements, each=uses_peak_need)
+
+    def has_move_leg(self, legs: Iterable[StepLeg]) -> bool:
+        """Return whether this group books one of a chain's legs on a share account."""
+        account_ids = (account for leg in legs for account in self.find_leg_accounts(leg.event, leg.side) or ())
+        return any(self.accounts[account_id].flags & AccountFlag.SHARE for account_id in account_ids)
+
+    def _find_reserving_account(self, account_id: bytes) -> bytes:
+        """Return the account that reserves for a leg of a chain. A bucket's head reserves for its share account too."""
+        account = self.accounts[account_id]
+        return account.partner if account.flags & AccountFlag.SHARE else account_id

@@ -37,7 +37,7 @@ from engine.core.cross_group.step_record import (
 )
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, ReportedState, requested_leg_amount
 from engine.core.log_record import RULES_2, RULES_3, RULES_5, RULES_13, RULES_14
-from engine.core.model.legs import StepLeg
+from engine.core.model.legs import StepLeg, is_share_transfer
 from engine.core.model.model import Model, ModelResult
 from engine.core.model.rules import InDoubt, Refusal, Underfunded
 from engine.core.model.state import RecordedChain as StoredChain
@@ -396,6 +396,8 @@ class StepModel(VariableLegRules, Model):
         is_measured = decoded_step.reason and decoded_step.step in VALIDATED_STEPS and len(decoded_step.legs) == 1
         if refusal is None and is_measured:
             refusal = self.check_bucket_covers(leg._replace(amount=amount), Outcome(decoded_step.reason))
+        if refusal is not None and len(decoded_step.legs) > 1 and is_share_transfer(leg.event, leg.side):
+            refusal = Underfunded(refusal if isinstance(refusal, Outcome) else refusal.reason)
         return refusal, amount, 0
 
     def _check_first_legs(self, decoded_step: DecodedStep, leg_count: int) -> LegValidation | ReportedState:
@@ -638,7 +640,8 @@ class StepModel(VariableLegRules, Model):
                 self.refund_velocity_usage(payment.accounts, payment, leg.amount - moved_amount, decided=leg.amount)
             if leg.is_bounded:
                 self.add_returned_amount(self.find_leg_accounts(leg.event, leg.side), decided_leg.returned)
-        if decoded_step.step is Step.RELEASE:
+        is_chain = transaction_state.transaction.leg_count > 1
+        if decoded_step.step is Step.RELEASE or (is_chain and self.has_move_leg(legs)):
             uses_peak_need = self.prepare_versions[decoded_step.transaction_id] >= RULES_3
             for account_id, amounts in self.compute_required_funds(legs, uses_peak_need).items():
                 self.add_returned_amount([account_id], sum(amounts))
