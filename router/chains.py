@@ -7,6 +7,7 @@
 
 from collections.abc import Iterable
 
+from engine.core.cross_group.move_legs import is_move_leg
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed
 from engine.rpc.read_checks import require_transfer_id
@@ -30,10 +31,13 @@ async def get_chain(reading: ReadHandlers, request: bytes, context: ServerContex
     if not stored.chain_state:
         return GetChainResponse(legs=[stored], read_at=lookup.read_at).SerializeToString()
     listed: GetChainResponse = await reading.bind_caller(context)("GetChain", stored.group, query, GetChainResponse)
-    lookup = await _look_up(reading, (leg.transfer.id for leg in listed.legs), query, context)
+    caller_legs = [
+        leg for leg in listed.legs if not is_move_leg(leg.transfer.debit_account, leg.transfer.credit_account)
+    ]
+    lookup = await _look_up(reading, (leg.transfer.id for leg in caller_legs), query, context)
     legs = [
         record
-        for leg, result in zip(listed.legs, lookup.transfers, strict=True)
+        for leg, result in zip(caller_legs, lookup.transfers, strict=True)
         for record in (result.stored, *result.duplicates)
         # Another group may know the id as that of another transfer.
         if record.chain_state

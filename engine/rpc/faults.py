@@ -103,7 +103,7 @@ class Reason(StrEnum):
     ACCOUNT_NOT_SPLIT = "ACCOUNT_NOT_SPLIT"
     """The account was never split, so there is nothing to merge."""
     ACCOUNT_NOT_FROZEN = "ACCOUNT_NOT_FROZEN"
-    """A split account must be frozen before it can be closed."""
+    """Returned only by earlier releases, in which a split account must be frozen before it can be closed."""
     LEDGER_DIFFERS = "LEDGER_DIFFERS"
     """A different ledger already has that code or number. A ledger's number and scale never change."""
     LEDGER_NOT_FOUND = "LEDGER_NOT_FOUND"
@@ -135,7 +135,7 @@ class Reason(StrEnum):
     Nothing was logged. Post an explicit amount instead.
     """
     FUNDS_IN_ANOTHER_BUCKET = "FUNDS_IN_ANOTHER_BUCKET"
-    """A chain needs funds in one bucket of a split account that it frees in another.
+    """Returned only by earlier releases, if a chain spends in one bucket of a split account what it frees in another.
 
     Nothing was logged. Post the chain in parts.
     """

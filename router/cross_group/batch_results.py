@@ -8,6 +8,7 @@ import numpy.typing as npt
 
 from engine.core.batch_io import NO_POSITION, RESULT_DTYPE
 from engine.core.cross_group.driver import leg_outcomes
+from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState
 from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT, Outcome, ResultFlag
@@ -182,8 +183,8 @@ class BatchResults:
         transaction = driver.own
         results = empty_results(len(rows))
         results["outcome"], results["group"] = leg_outcomes(transaction, logged), logged.transaction.coordinator
-        if logged.transaction.rows == transaction.rows:
-            legs = np.arange(len(rows), dtype=np.uint64)
+        if has_same_transfers(logged.transaction, transaction):
+            legs = np.array(list_caller_legs(logged.transaction), np.uint64)
             results["position"], results["timestamp"] = logged.position + legs, logged.timestamp_ns + legs
             # A decision under another plan must come from an earlier attempt.
             is_replay = replayed or driver.replayed or logged.transaction.digest != transaction.digest

@@ -1,121 +1,132 @@
 """Drives a chain that uses one split account in several buckets, because its original transfers ran in them.
 
-Each group validates only its own legs, so no group can say what the whole chain needs from the account. Before any
-group has the ids, the router therefore compares the account's balance with the chain. It refuses the chain if the
-account has too little. It returns a fault if the account has enough only with money that another bucket frees.
+Move legs make one bucket pay for the whole chain (`engine.core.cross_group.move_legs`). That bucket's leader can fund
+the chain, but cannot refuse it, because a mark does not count the chain's legs in the other groups. If the bucket stays
+underfunded after a recall has gathered all of the money, the router therefore proves the refusal from two readings.
 """
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
+from engine.core.cross_group.move_legs import insert_move_legs, list_effects, plan_moves
 from engine.core.cross_group.plan import PlannedTransaction
-from engine.core.cross_group.states import TransactionState
+from engine.core.cross_group.required_funds import legs_in_group, prepared_by_account
+from engine.core.cross_group.states import State, TransactionState
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import unpack
-from engine.core.records import CREDIT, DEBIT, RECORD_BYTES, Flag, Kind
 from engine.core.split.pools import AccountSide
-from engine.rpc.faults import CallFailed, Reason, refused
+from engine.rpc.faults import CallFailed, stale_placement
 from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver, TransactionPlanner
 from router.cross_group.network import SplitAccountServices
 
-IN_ANOTHER_BUCKET: Final = refused(
-    Reason.FUNDS_IN_ANOTHER_BUCKET,
-    "this chain needs in one bucket of a split account what it frees or pays in at another, so nothing was posted: "
-    "post the transfers that bring the money first, and then those that spend it",
-)
+RECALLS_MAX: Final = 3
+"""How often a chain is sent again while the account has enough, but other payments take the recalled money first."""
 _REFUSALS: Final = {AccountSide.DEBIT: Outcome.INSUFFICIENT_FUNDS, AccountSide.CREDIT: Outcome.CREDIT_LIMIT_EXCEEDED}
 
 
 async def drive_on_buckets(
-    driver: GeneralDriver,
-    planner: TransactionPlanner,
-    splits: SplitAccountServices,
-    is_known: Callable[[], Awaitable[bool]],
-    deadline_s: float,
+    driver: GeneralDriver, planner: TransactionPlanner, splits: SplitAccountServices, deadline_s: float
 ) -> TransactionState:
-    """Drive any transaction to its decision. Raises `CallFailed` or `OriginalElsewhere`.
-
-    `is_known` reports whether a group has logged one of the transaction's ids.
-    """
-    if (accounts := _list_spread_accounts(driver.own)) and not driver.states:
-        await _check_balances(driver, planner, splits, accounts, is_known, deadline_s)
-    try:
-        return await driver.drive_to_decision(deadline_s)
-    except BucketUnderfunded as error:
-        transaction = error.transaction
-        if not error.has_leg or not _list_spread_accounts(transaction):
-            raise
-    await splits.require_recalls(_list_account_ids(transaction), deadline_s)
-    if not driver.may_be_on_record:
-        raise CallFailed(IN_ANOTHER_BUCKET)
-    await driver.refuse(transaction, Outcome.CHAIN_ABORTED, 0, deadline_s)
+    """Drive any transaction to its decision. Raises `CallFailed` or `OriginalElsewhere`."""
+    if not driver.states and planner.may_resolve and planner.mismatched_leg is None:
+        await _add_move_legs(driver, planner, splits, deadline_s)
+    for _ in range(RECALLS_MAX):
+        try:
+            return await driver.drive_to_decision(deadline_s)
+        except BucketUnderfunded as error:
+            transaction = error.transaction
+            if not error.has_leg or not (sides := await _find_spread_accounts(transaction, splits, deadline_s)):
+                raise
+        await _refuse_if_underfunded(driver, transaction, sides, planner, splits, deadline_s)
     return await driver.drive_to_decision(deadline_s)
 
 
-async def _check_balances(
+async def _add_move_legs(
+    driver: GeneralDriver, planner: TransactionPlanner, splits: SplitAccountServices, deadline_s: float
+) -> None:
+    """Give the driver a plan with move legs, if the chain needs any and all of its groups are upgraded."""
+    if not (sides := await _find_spread_accounts(driver.own, splits, deadline_s)):
+        return
+    chain = await _resolve(driver.own, planner, splits, deadline_s)
+    accounts = [
+        await splits.read_limited_account(account, chain.groups, deadline_s)
+        for account, side in sides.items()
+        if chain and any(plan_moves(list(list_effects(chain, account, limits_credits=side is AccountSide.CREDIT))))
+    ]
+    if chain and accounts:
+        plain_plan = driver.replace_plan(insert_move_legs(chain, accounts))
+        if not await driver.query_groups(deadline_s):
+            driver.replace_plan(plain_plan)
+
+
+async def _refuse_if_underfunded(
     driver: GeneralDriver,
+    transaction: PlannedTransaction,
+    sides: Mapping[bytes, AccountSide],
     planner: TransactionPlanner,
     splits: SplitAccountServices,
-    accounts: list[bytes],
-    is_known: Callable[[], Awaitable[bool]],
     deadline_s: float,
 ) -> None:
-    """Refuse a new chain for which one of `accounts` has too little, or raise `CallFailed` if no bucket could pay."""
-    split_map = await splits.fetch_map(accounts, deadline_s)
-    sides = {account: side for account in accounts if (side := split_map.limited_side(account))}
-    chain = await planner.resolve(splits.read_remaining, deadline_s) if sides else None
-    if not isinstance(chain, PlannedTransaction) or not chain.plan.resolved:
+    """Have the coordinator refuse the first leg for which one of the accounts has too little, if there is one."""
+    await splits.require_recalls(list(sides), deadline_s)
+    if (chain := await _resolve(transaction, planner, splits, deadline_s)) is None:
         return
-    refusals, is_out_of_reach = list[tuple[int, int]](), False
+    bounds = {
+        account: await splits.read_available(account, side, chain.transaction_id, deadline_s)
+        for account, side in sides.items()
+    }
+    await driver.query_groups(deadline_s)  # Another driver may have prepared the chain during the readings.
+    refusals = list[tuple[int, Outcome]]()
     for account, side in sides.items():
-        needs, peak_by_group = list(_list_needs(chain, account, side)), Counter[int]()
-        for _, _, group, group_need in needs:
-            peak_by_group[group] = max(peak_by_group[group], group_need)
-        if not peak_by_group.total() or await is_known():
-            continue
-        available = await splits.read_available(account, side, deadline_s)
-        refusals += [(leg, _REFUSALS[side]) for leg, need, _, _ in needs if need > available]
-        is_out_of_reach |= peak_by_group.total() > available
-    # What is left of an original only shrinks, so equal amounts were also true while the balance was read.
-    if refusals and isinstance(again := await planner.resolve(splits.read_remaining, deadline_s), PlannedTransaction):
-        if again.digest == chain.digest:
-            await driver.refuse_after_preparing(*min(refusals), deadline_s)
-    elif is_out_of_reach:
-        raise CallFailed(IN_ANOTHER_BUCKET)
+        available = bounds[account] + _sum_prepared(driver.states, account, side)
+        for effect in list_effects(chain, account, limits_credits=side is AccountSide.CREDIT):
+            available += effect.amount
+            refusals += [(effect.leg, _REFUSALS[side])] if effect.is_checked and available < 0 else []
+    if refusals and not driver.states:
+        # A remainder only shrinks, so equal amounts were also true during the readings.
+        current = await planner.resolve(splits.read_remaining, deadline_s)
+        if not isinstance(current, PlannedTransaction) or _list_amounts(current) != _list_amounts(chain):
+            raise CallFailed(stale_placement("the remainder of an original transfer changed; retry with the same ids"))
+    if refusals:
+        leg, reason = min(refusals)
+        await driver.refuse(transaction, reason, leg, deadline_s)
 
 
-def _list_needs(chain: PlannedTransaction, account: bytes, side: AccountSide) -> Iterator[tuple[int, int, int, int]]:
-    """Yield (leg, need, group, need in that group) for each leg of a resolved chain that the account's limit checks.
-
-    A need is what the legs so far have spent, less what they have paid in or freed.
-    """
-    resolved_legs, need_by_group = {resolved.leg: resolved for resolved in chain.plan.resolved}, Counter[int]()
-    for leg, (event, groups) in enumerate(zip(unpack(chain.rows), chain.plan.sides, strict=True)):
-        amount, returned = resolved_legs[leg][2:] if leg in resolved_legs else (event.amount, 0)
-        ends = [(event.debit, groups.debit), (event.credit, groups.credit)]
-        is_swapped = (side is AccountSide.CREDIT) != (event.kind == Kind.REVERSE)
-        (spender, spender_group), (payee, payee_group) = ends[::-1] if is_swapped else ends
-        if payee == account and event.kind in (Kind.POST, Kind.COMMIT, Kind.REVERSE):
-            need_by_group[payee_group] -= amount
-        elif spender == account and event.kind in (Kind.COMMIT, Kind.RELEASE):
-            need_by_group[spender_group] -= returned
-        elif spender == account:
-            need_by_group[spender_group] += amount
-            if not event.flags & Flag.FORCE:
-                yield leg, need_by_group.total(), spender_group, need_by_group[spender_group]
+def _sum_prepared(states: Mapping[int, TransactionState], account: bytes, side: AccountSide) -> int:
+    """Return the amount that the chain itself has reserved on one side of an account."""
+    total = 0
+    for group, state in states.items():
+        if state.state is State.RESERVED:
+            legs = legs_in_group(state.transaction, state.amounts, group, state.given_back)
+            prepared = prepared_by_account(legs, each=True).items()
+            total += sum(amounts[side is AccountSide.CREDIT] for (_, owner), amounts in prepared if owner == account)
+    return total
 
 
-def _list_account_ids(chain: PlannedTransaction) -> list[bytes]:
-    offsets = (start + field for start in range(0, len(chain.rows), RECORD_BYTES) for field in (8 * DEBIT, 8 * CREDIT))
-    return [chain.rows[offset : offset + 16] for offset in offsets]
+def _list_amounts(chain: PlannedTransaction) -> list[tuple[int, int]]:
+    return [(resolved.amount, resolved.returned) for resolved in chain.plan.resolved]
 
 
-def _list_spread_accounts(chain: PlannedTransaction) -> list[bytes]:
-    """Return the accounts that a transaction uses in several groups."""
-    if chain.leg_count == 1:
-        return []
-    placements = set(
-        zip(_list_account_ids(chain), (group for groups in chain.plan.sides for group in groups), strict=True)
-    )
-    return sorted(account for account, count in Counter(account for account, _ in placements).items() if count > 1)
+async def _resolve(
+    chain: PlannedTransaction, planner: TransactionPlanner, splits: SplitAccountServices, deadline_s: float
+) -> PlannedTransaction | None:
+    """Return a chain with the amounts of all legs, or None if one of its originals is missing."""
+    resolved = chain if chain.plan.resolved else await planner.resolve(splits.read_remaining, deadline_s)
+    return resolved if isinstance(resolved, PlannedTransaction) and resolved.plan.resolved else None
+
+
+async def _find_spread_accounts(
+    chain: PlannedTransaction, splits: SplitAccountServices, deadline_s: float
+) -> dict[bytes, AccountSide]:
+    """Return the limited side of each split account that a transaction uses in several groups."""
+    group_counts = Counter(account for account, _ in set(_list_placements(chain))) if chain.leg_count > 1 else {}
+    if not (accounts := sorted(account for account, count in group_counts.items() if count > 1)):
+        return {}
+    split_map = await splits.fetch_map(accounts, deadline_s)
+    return {account: side for account in accounts if (side := split_map.limited_side(account))}
+
+
+def _list_placements(chain: PlannedTransaction) -> Iterator[tuple[bytes, int]]:
+    for event, groups in zip(unpack(chain.rows), chain.plan.sides, strict=True):
+        yield from zip((event.debit, event.credit), groups, strict=True)

@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.batched_transactions import batched_digests
+from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction, chain_starts
 from engine.core.cross_group.states import REFUSED_STATES, Step, TransactionState
 from engine.core.cross_group.step_record import build_batched_steps
@@ -243,7 +244,7 @@ async def find_logged_chains(
             for index in np.flatnonzero(responses.entries["state"]).tolist():
                 start, end = starts[first_chain + index], ends[first_chain + index]
                 state = _read_single_state(responses, index, first_legs[index], group)
-                if state is not None and state.transaction.rows == transfers[start:end].tobytes():
+                if state is not None and read_caller_rows(state.transaction) == transfers[start:end].tobytes():
                     logged_rows.update(range(start, end))
 
     await asyncio.gather(*map(query, groups))

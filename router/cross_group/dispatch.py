@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from engine.core.batch_routing import locate_plain_posts, partition_unlinked
 from engine.core.cross_group.driver import leg_outcomes
+from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
 from engine.core.cross_group.plan import LegGroups, PlanFault, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import TransactionState
 from engine.core.id_tables import RecentIds
@@ -583,11 +584,8 @@ class BatchDispatcher:
             try:
                 if planner.original_ids and driver.own.is_cross_group:
                     await self._ensure_participant_buckets(rows, driver.own)
-                driver.read_remaining, is_known = (
-                    splits.read_remaining,
-                    partial(self._is_known, rows, driver.own.groups),
-                )
-                decision = await drive_on_buckets(driver, planner, splits, is_known, self._deadline_s)
+                driver.read_remaining = splits.read_remaining
+                decision = await drive_on_buckets(driver, planner, splits, self._deadline_s)
             except OriginalElsewhere as elsewhere:
                 planner.record_originals(elsewhere.transaction)
                 continue
@@ -647,13 +645,14 @@ class BatchDispatcher:
 
     async def _refuse_unused_ids(self, rows: RowIndexes, driver: GeneralDriver, decided: TransactionState) -> None:
         """Record the unused ids of a chain with an id conflict as refused, in every group that their legs touch."""
-        if len(rows) == 1 or decided.transaction.rows == driver.own.rows:
+        if len(rows) == 1 or has_same_transfers(decided.transaction, driver.own):
             return
         unused_legs = [
             leg for leg, outcome in enumerate(leg_outcomes(driver.own, decided)) if outcome is Outcome.CHAIN_FAILED
         ]
         if unused_legs:
-            sides = tuple(driver.own.plan.sides[leg] for leg in unused_legs)
+            planned_legs = list_caller_legs(driver.own)
+            sides = tuple(driver.own.plan.sides[planned_legs[leg]] for leg in unused_legs)
             transfers = self._transfers[rows[unused_legs]]
             transfers[-1, 15] &= ~LINKED_BIT
             unused_transaction = build_transaction(transfers.tobytes(), TransactionPlan(sides, sides[-1].credit))

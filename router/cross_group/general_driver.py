@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from engine.core.cross_group.bounded_legs import list_variable_legs
 from engine.core.cross_group.driver import first_refusal, next_steps, reportable_decision
+from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import (
     NO_ORIGINALS,
     LegGroups,
@@ -138,6 +139,11 @@ class GeneralDriver:
         """The groups to which this driver has sent a RESERVE step."""
         self._transactions_by_digest = {own.digest: own}
         self._sender_of, self._sent_as, self._deadline_ns = sender_of, sent_as, deadline_ns
+
+    def replace_plan(self, own: PlannedTransaction) -> PlannedTransaction:
+        """Drive another plan of the same transfers, before any step was sent, and return the previous plan."""
+        previous, self.own = self.own, self._transactions_by_digest.setdefault(own.digest, own)
+        return previous
 
     async def drive_to_decision(self, deadline_s: float) -> TransactionState:
         """Send two-phase commit steps until the coordinator's decision may be reported to the caller, and return it.
@@ -644,7 +650,7 @@ async def find_earlier_attempt(
         command = StepCommand(Step.ASK, group, transaction)
         replies = await sender_of(group).send_with_retries(build_steps([command]), sent_as, deadline_s)
         logged_state = read_state(replies.answers, 0, transaction, group)
-        if logged_state is not None and logged_state.transaction.rows == planner.rows:
+        if logged_state is not None and read_caller_rows(logged_state.transaction) == planner.rows:
             driver = GeneralDriver(logged_state.transaction, sender_of, sent_as, deadline_ns)
             driver.replayed, driver.states[group] = True, logged_state
             return driver

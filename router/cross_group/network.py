@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.cross_group.move_legs import LimitedAccount
 from engine.core.cross_group.plan import locate_accounts
 from engine.core.placement import compute_account_slots
 from engine.core.records import Words
@@ -146,8 +147,13 @@ class SplitAccountServices(NamedTuple):
 
     Its arguments are the accounts and the deadline. It raises `CallFailed`.
     """
-    read_available: Callable[[bytes, AccountSide, float], Awaitable[int]]
-    """Returns an upper bound on what a split account could spend at some moment during the call."""
+    read_available: Callable[[bytes, AccountSide, bytes, float], Awaitable[int]]
+    """Returns an upper bound on what a split account could spend at some moment during the call.
+
+    It waits for the account's open transactions, except the one with the given id.
+    """
+    read_limited_account: Callable[[bytes, Sequence[int], float], Awaitable[LimitedAccount]]
+    """Returns what move legs between some groups need to know about a split account."""
     require_recalls: Callable[[Sequence[bytes], float], Awaitable[None]]
     """Raises `CallFailed` if one of the accounts is split, and one of their home groups cannot recall buckets yet."""
     read_flags: Callable[[Sequence[bytes], float], Awaitable[list[int]]]

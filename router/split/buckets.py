@@ -10,6 +10,7 @@ from typing import Final
 import numpy as np
 
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.cross_group.move_legs import LimitedAccount
 from engine.core.outcomes import Outcome
 from engine.core.split.buckets import (
     AccountPresence,
@@ -94,6 +95,7 @@ class BucketManager:
             self.read_remaining,
             self.read_headroom,
             self.read_available,
+            self.read_limited_account,
             self.require_recalls,
             self.read_flags,
         )
@@ -178,13 +180,13 @@ class BucketManager:
     # ---- Reading buckets ----
 
     async def read_group(
-        self, group: int, accounts: Sequence[bytes], deadline_s: float, *, whole: bool = False
+        self, group: int, accounts: Sequence[bytes], deadline_s: float, waiter: bytes | None = None
     ) -> list[BucketReport]:
         """Return each account's settings and bucket balances in one group. Raises `CallFailed`.
 
-        If `whole` is set, the group first waits for the open cross-group transactions on these accounts.
+        If `waiter` is given, the group first waits for the accounts' open transactions, except the one with that id.
         """
-        response = await self._read(group, accounts, deadline_s, whole=whole)
+        response = await self._read(group, accounts, deadline_s, waiter=waiter)
         return [parse_bucket_report(entry) for entry in view_bucket_states(response.buckets)]
 
     async def read_at_home(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, BucketReport]:
@@ -223,11 +225,11 @@ class BucketManager:
         return headroom
 
     async def read_all_buckets(
-        self, account: bytes, deadline_s: float, *, whole: bool = False
+        self, account: bytes, deadline_s: float, waiter: bytes | None = None
     ) -> dict[int, BucketReport]:
-        """Read a split account's buckets concurrently, by group. See `read_group` for `whole`. Raises `CallFailed`."""
+        """Read a split account's buckets concurrently, by group. See `read_group` for `waiter`. Raises `CallFailed`."""
         placement = self._directory.placement
-        reads = {group: self.read_group(group, [account], deadline_s, whole=whole) for group in self._directory.groups}
+        reads = {group: self.read_group(group, [account], deadline_s, waiter) for group in self._directory.groups}
         responses = require_all(await gather_responses(reads))
         if self._directory.placement is not placement:  # A new group may have a bucket that was not read.
             raise CallFailed(stale_placement("a group was added while the account's buckets were being read; retry"))
@@ -236,13 +238,22 @@ class BucketManager:
             raise CallFailed(unavailable(Reason.BUCKET_MISSING, "no group has a bucket of that account; try again"))
         return reports
 
-    async def _read_balances(self, account: bytes, deadline_s: float) -> list[BucketBalances]:
-        return [report.bucket for report in (await self.read_all_buckets(account, deadline_s, whole=True)).values()]
+    async def _read_balances(self, account: bytes, deadline_s: float, waiter: bytes = b"") -> list[BucketBalances]:
+        return [report.bucket for report in (await self.read_all_buckets(account, deadline_s, waiter)).values()]
 
-    async def read_available(self, account: bytes, side: AccountSide, deadline_s: float) -> int:
+    async def read_available(self, account: bytes, side: AccountSide, waiter: bytes, deadline_s: float) -> int:
         """Return an upper bound on what a split account could spend at some moment of the call. Raises `CallFailed`."""
-        first_reading = await self._read_balances(account, deadline_s)
-        return spendable_upper_bound(first_reading, await self._read_balances(account, deadline_s), side)
+        first_reading = await self._read_balances(account, deadline_s, waiter)
+        return spendable_upper_bound(first_reading, await self._read_balances(account, deadline_s, waiter), side)
+
+    async def read_limited_account(self, account: bytes, groups: Sequence[int], deadline_s: float) -> LimitedAccount:
+        """Read a split account's settings and its share accounts in some groups. Raises `CallFailed`."""
+        await asyncio.gather(*(self.ensure_buckets(group, [account], deadline_s) for group in groups))
+        responses = await asyncio.gather(*(self.read_group(group, [account], deadline_s) for group in groups))
+        share_ids = {group: report.share_id for group, (report,) in zip(groups, responses, strict=True)}
+        (report,) = responses[0]
+        limits_credits = limited_side(report.bucket.flags) is AccountSide.CREDIT
+        return LimitedAccount(account, limits_credits, report.ledger, report.code, share_ids)
 
     async def require_recalls(self, accounts: Sequence[bytes], deadline_s: float) -> None:
         """Raise `CallFailed` if one of the accounts is split, and one of their homes cannot recall buckets yet."""
@@ -259,7 +270,7 @@ class BucketManager:
 
     def home_group(self, account: bytes) -> int:
         """Return the home group of an account."""
-        return int(self._directory.placement.groups_of_ids([account])[0])
+        return self._directory.placement.home_group(account)
 
     async def read_remaining(self, group: int, ids: Sequence[bytes], deadline_s: float) -> Mapping[bytes, int]:
         """Read from a group how much is left of reservations or reversible transfers. Raises `CallFailed`."""
@@ -272,7 +283,7 @@ class BucketManager:
         return {transfer.transfer.id: _remaining_amount(transfer) for transfer in stored_transfers}
 
     async def _read(
-        self, group: int, accounts: Sequence[bytes], deadline_s: float, from_epoch: int = 0, *, whole: bool = False
+        self, group: int, accounts: Sequence[bytes], deadline_s: float, from_epoch: int = 0, waiter: bytes | None = None
     ) -> ReadBucketsResponse:
         client, caller = self._directory.client(group), CALLER
         if accounts:
@@ -282,7 +293,8 @@ class BucketManager:
             group=group,
             ids=b"".join(accounts),
             from_epoch=from_epoch,
-            whole=whole,
+            whole=waiter is not None,
+            asking=waiter,
         )
         response = ReadBucketsResponse.FromString(
             await client.call(READ_BUCKETS, request.SerializeToString(), deadline_s, caller)

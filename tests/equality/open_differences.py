@@ -40,6 +40,5 @@ OPEN = (
         is_astray=True,
     ),
     Open("a-refusal-is-listed-where-it-follows"),
-    Open("a-chain-needs-what-it-frees-in-two-buckets", (r"post: .* \| no answer: FUNDS_IN_ANOTHER_BUCKET",)),
     Open("each-bucket-overflows-by-itself", (r"post: (CREDIT|DEBIT)_ACCOUNT_OVERFLOW \| POSTED",), is_split=True),
 )

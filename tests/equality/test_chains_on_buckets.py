@@ -1,53 +1,105 @@
-"""Tests that a chain that frees money in one bucket and needs it in another is not refused for insufficient funds."""
+"""Tests chains that free money in one bucket of a split account and spend it in another."""
+
+import asyncio
+import random
+import re
 
 import pytest
 
-from engine.rpc.faults import Reason
-from router.cross_group import bucket_chains
-from tests.equality.acts import read_lines
-from tests.equality.cluster import Layout
-from tests.equality.play import play
+from engine.core.cross_group.move_legs import Effect, plan_moves
+from engine.core.cross_group.states import Step
+from tests.equality.cluster import OTHER_ROUTER
+from tests.support.split_cluster import NO_ANSWER, SplitCluster, run_scenario
 
-HELD_TWICE = """
+HOMES = {"a": 0, "c": 1, "z": 2}
+HISTORY = """
 account a
 account z
 account c limit=debits
 post a c 20 id=t1
 reserve c a 9 id=h1
-split c
+{split}
 reserve c a 9 id=h2
 """
-"""One hold lies at home, one on the bucket beside a."""
-APART = Layout(3, (("a", 0), ("c", 1), ("z", 2)))
-AT_HOME, BESIDE_A = "release c a id=r1 of=h1", "release c a id=r2 of=h2"
-FAULT = f"no answer: {Reason.FUNDS_IN_ANOTHER_BUCKET}"
+"""After the split, h1 is in the home group of c, and h2 is in the bucket of group 0."""
+RELEASES = ("release c a id=r1 of=h1", "release c a id=r2 of=h2")
 
 
-def last_answers(*lines: str) -> list[str]:
-    return play(read_lines(HELD_TWICE + "\n".join(lines)), APART)[-len(lines) :]
+def respond(lines: list[str], split: str = "split c", *, is_mirrored: bool = False) -> list[str]:
+    """Send each line, and return the responses. A mirrored history swaps all sides, and limits the credits of c."""
+
+    def mirror(text: str) -> str:
+        words = text.replace("limit=debits", "limit=credits").replace("\n", " \n ").split(" ")
+        for index in (index for index, word in enumerate(words) if word in ("post", "reserve", "release", "commit")):
+            words[index + 1], words[index + 2] = words[index + 2], words[index + 1]
+        return " ".join(words)
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        responses = [await cluster.send(mirror(line) if is_mirrored else line) for line in lines]
+        return [re.sub(r"leg \d+", "leg", response) for response in responses]  # Move legs leave gaps in the numbers.
+
+    history = HISTORY.format(split=split)
+    return run_scenario(HOMES, mirror(history) if is_mirrored else history, scenario)
 
 
-@pytest.mark.parametrize("frees", [(AT_HOME, BESIDE_A), (BESIDE_A, AT_HOME)])
-def test_it_is_a_fault_that_leaves_every_id_free(frees: tuple[str, str]) -> None:
-    freeing, spending = " + ".join(frees), "reserve c z 20 id=both"
-    told = last_answers(f"{freeing} + {spending}", freeing, spending)
-    assert told == [FAULT, "POSTED, POSTED", "POSTED"]
-
-
-def test_what_was_posted_is_told_again_though_it_would_be_a_fault_now() -> None:
-    keeps = [f"commit c a 1 id=c{hold} of=h{hold} flags=KEEP_REST" for hold in (1, 2)]
-    chain = f"{keeps[0]} + post a c 1 id=t2 + {keeps[1]} + post c a 2 id=t3"
-    assert last_answers(chain, chain) == [", ".join([told] * 4) for told in ("POSTED", "POSTED replayed")]
-
-
+@pytest.mark.parametrize("is_mirrored", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize(
-    ("frees", "told"),
-    [((AT_HOME, BESIDE_A), "CHAIN_ABORTED, CHAIN_FAILED, CHAIN_FAILED"), ((BESIDE_A, AT_HOME), FAULT)],
+    "chain",
+    [
+        f"{RELEASES[0]} + {RELEASES[1]} + reserve c z 20 id=last",
+        f"{RELEASES[1]} + {RELEASES[0]} + reserve c z 21 id=last",
+        f"post c z 2 id=t2 + {RELEASES[0]} + post c a 4 id=t3 + {RELEASES[1]} + post c z 14 id=last",
+        f"{RELEASES[0]} + post c z 15 id=t2 flags=FORCE + {RELEASES[1]} + post c a 6 id=last",
+    ],
 )
-def test_nor_where_the_money_was_still_there_when_it_began(frees: tuple[str, str], told: str, monkeypatch) -> None:
-    async def was_there(*_: object) -> None:
-        """Find nothing wrong with the account's balance."""
+def test_a_chain_gets_the_responses_of_an_account_that_is_not_split(chain: str, is_mirrored: bool) -> None:
+    reads = ["read c", "statement c", "chain last", "open 10"]
+    reads += ["close 1", "sums c", "day 1"] if is_mirrored and "reserve" in chain else []
+    lines = [chain, chain, chain.replace("id=last", "id=other"), *reads]
+    assert respond(lines, is_mirrored=is_mirrored) == respond(lines, "", is_mirrored=is_mirrored)
 
-    monkeypatch.setattr(bucket_chains, "_check_balances", was_there)
-    chain = " + ".join((*frees, "reserve c a 20 id=both"))
-    assert last_answers(chain, "read c") == [told, "posted 0/20, reserved 18/0, available 2"]
+
+@pytest.mark.parametrize(("rival_amount", "outcome"), [(1, "POSTED"), (2, "INSUFFICIENT_FUNDS")])
+def test_a_payment_during_a_chain_refuses_it_only_if_too_little_is_left(rival_amount: int, outcome: str) -> None:
+    async def scenario(cluster: SplitCluster) -> str:
+        async def pay() -> None:
+            assert await cluster.send(f"post c z {rival_amount} id=rival", OTHER_ROUTER) == "POSTED"
+
+        cluster.before(lambda call: call.has_step(Step.DECIDE, "r1") or call.has_step(Step.RESERVE, "r1"), pay)
+        return await cluster.send(f"{RELEASES[0]} + {RELEASES[1]} + reserve c z 19 id=last")
+
+    assert run_scenario(HOMES, HISTORY.format(split="split c"), scenario).endswith(outcome)
+
+
+def test_a_chain_that_is_posted_in_only_some_buckets_does_not_hide_money_from_a_recall() -> None:
+    async def scenario(cluster: SplitCluster) -> str:
+        cluster.crash_router_before(lambda call: call.has_step(Step.COMMIT, "r1") or call.has_step(Step.HOLD, "r1"))
+        chain = asyncio.create_task(cluster.send(f"{RELEASES[0]} + {RELEASES[1]} + reserve c a 18 id=last"))
+        await asyncio.sleep(0.5)
+        assert await cluster.send("post c z 99 id=sweep flags=BALANCING_DEBIT", OTHER_ROUTER) == "POSTED"
+        assert NO_ANSWER in await chain
+        return await cluster.send("read c", OTHER_ROUTER)
+
+    history = HISTORY.format(split="split c") + "wait 11"
+    assert run_scenario(HOMES, history, scenario) == "posted 2/20, reserved 18/0, available 0"
+
+
+def test_only_one_bucket_needs_money_and_exactly_as_much_as_the_whole_account() -> None:
+    rng = random.Random(1)
+    for _ in range(2000):
+        amounts = [rng.choice((-1, 1)) * rng.randint(1, 9) for _ in range(rng.randint(2, 6))]
+        effects = [
+            Effect(leg, rng.randrange(3), amount, amount < 0 and rng.random() < 0.8)
+            for leg, amount in enumerate(amounts)
+        ]
+        moves, balances, needs = list(plan_moves(effects)), [0, 0, 0], [0, 0, 0]
+        for effect in effects:
+            for move in (move for move in moves if move.leg == effect.leg):
+                balances[move.source] -= move.amount
+                balances[move.destination] += move.amount
+                needs[move.source] = max(needs[move.source], -balances[move.source] * move.is_checked)
+            balances[effect.group] += effect.amount
+            needs[effect.group] = max(needs[effect.group], -balances[effect.group] * effect.is_checked)
+        whole_need = max(0, *(-sum(amounts[: effect.leg + 1]) * effect.is_checked for effect in effects))
+        assert sorted(needs) == [0, 0, whole_need], effects
+        assert all(move.leg > 0 and move.amount > 0 for move in moves)

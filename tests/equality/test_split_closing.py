@@ -1,11 +1,15 @@
 """Tests that a split account closes if and only if it is empty, even while money moves between its buckets."""
 
 import asyncio
+import math
 
 import pytest
 
+from engine.core.split.buckets import PAUSED_FLAG
 from engine.core.split.pools import AccountSide, bucket_balance, reserved_in_bucket
+from engine.service.recall.pauses import read_local_buckets
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
+from tests.equality.play import id_of
 from tests.support.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
 
 HOMES = {"bank": 1, "shop": 1, "near": 0, "far": 2}
@@ -125,3 +129,58 @@ def test_an_empty_account_is_closed_although_its_overdraft_has_moved_to_another_
         return await cluster.send(f"{CLOSE} overdraft={overdraft}")
 
     assert run_scenario(HOMES, history, scenario) == "ACCOUNT_UPDATED"
+
+
+CLOSE_AT_ONCE = "update shop id=close version=1 closed"
+EMPTY = f"{ACCOUNTS}account shop limit=debits\nsplit shop\nwait 11"
+
+
+@pytest.mark.parametrize(
+    ("update", "refusal"), [(CLOSE_AT_ONCE, "CREDIT_ACCOUNT_CLOSED"), (FREEZE, "CREDIT_ACCOUNT_FROZEN")]
+)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_no_bucket_is_paid_after_the_home_has_an_update_that_its_router_did_not_copy(
+    update: str, refusal: str, restarts: bool
+) -> None:
+    async def scenario(cluster: SplitCluster) -> str:
+        cluster.crash_router_before(lambda call: call.is_method("MakeBuckets"))
+        sending = asyncio.create_task(cluster.send(update))
+        while cluster.unfired_hooks:
+            await asyncio.sleep(0.001)
+        if restarts:
+            cluster.simulated.nodes[2].crash()
+            await cluster.simulated.nodes[2].start()
+        outcome = await cluster.send_with_retries("post far shop 5 id=late", OTHER_ROUTER)
+        assert NO_ANSWER in await sending
+        return outcome
+
+    assert run_scenario(HOMES, EMPTY, scenario) == refusal
+
+
+def test_paused_buckets_resume_after_the_home_has_lost_a_closing() -> None:
+    async def scenario(cluster: SplitCluster) -> str:
+        cluster.crash_router_before(lambda call: call.is_method("UpdateAccounts") and has_crashed.is_set())
+        has_crashed, home = asyncio.Event(), cluster.simulated.nodes[HOMES["shop"]]
+        sending = asyncio.create_task(cluster.send(CLOSE_AT_ONCE))
+        replica = cluster.simulated.nodes[2].replica
+        assert replica is not None
+        while not read_local_buckets(replica, [id_of("shop")])[id_of("shop")].bucket.flags & PAUSED_FLAG:
+            await asyncio.sleep(0.0001)
+        home.crash()
+        has_crashed.set()
+        await home.start()
+        assert NO_ANSWER in await sending
+        return await cluster.send("post far shop 5 id=late", OTHER_ROUTER)
+
+    assert run_scenario(HOMES, EMPTY, scenario) == "POSTED"
+
+
+def test_a_freeze_stops_the_other_buckets_while_a_group_is_unavailable() -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        cluster.simulated.be_late(2, math.inf)
+        assert NO_ANSWER in await cluster.send(FREEZE)
+        outcomes = [await cluster.send(f"post {payer} shop 5 id={payer}") for payer in ("bank", "near")]
+        cluster.simulated.be_late(2, 0)
+        return outcomes
+
+    assert run_scenario(HOMES, EMPTY, scenario) == ["CREDIT_ACCOUNT_FROZEN"] * 2

@@ -85,6 +85,22 @@ def test_no_bucket_spends_money_that_a_forced_payment_has_taken(restarted_group:
     ]
 
 
+@pytest.mark.parametrize("stopped_group", [1, 2], ids=["the debtor is down", "the payer has a new leader"])
+def test_a_debt_is_not_forgotten_if_a_leader_is_lost(stopped_group: int) -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        assert await cluster.send("post pool b 130 id=forced flags=FORCE") == "POSTED"
+        node, batch = cluster.simulated.nodes[stopped_group], "post c pool 40 id=in ; post pool c 11 id=more"
+        cluster.simulated.be_late(1, 0.3)  # The debtor's next notice cannot overtake the batch.
+        node.crash()
+        if stopped_group == 1:
+            await asyncio.sleep(10)
+            await cluster.send(batch)
+        await node.start()
+        return (await cluster.send_with_retries(batch)).split(", ")
+
+    assert run_scenario(HOMES, FUNDED, scenario) == ["POSTED", "INSUFFICIENT_FUNDS"]
+
+
 def test_during_an_upgrade_buckets_are_funded_and_nothing_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SplitCluster) -> None:
         with monkeypatch.context() as patch:

@@ -28,7 +28,6 @@ FINAL_FAULTS: Final = frozenset(
         "ACCOUNT_NOT_FOUND",
         "ACCOUNT_SPLIT_ALREADY",
         "BALANCING_OUT_OF_REACH",
-        "FUNDS_IN_ANOTHER_BUCKET",
         "TRANSFER_NOT_FOUND",
     }
 )

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from engine.core.records import AMOUNT_ALL, Flag, Kind
 from tests.equality.acts import Batch, Leg
-from tests.interleavings.history import FAULT, History, Request, Step
+from tests.interleavings.history import History, Request, Step
 from tests.interleavings.scenario import legs_of
 
 ABORTED: Final = "CHAIN_ABORTED"
@@ -37,24 +37,9 @@ def _accounts(legs: list[Leg]) -> set[str]:
     return {name for leg in legs for name in (leg.debit, leg.credit)}
 
 
-def _split_accounts(history: History, request: Request) -> set[str]:
-    """Return the split accounts that a request's transfers use."""
-    return _accounts(legs_of(request.operation.command)) & history.split_accounts(request)
-
-
 def _has_chain(request: Request) -> bool:
     command = request.operation.command
     return isinstance(command, Batch) and any(len(chain) > 1 for chain in command.chains)
-
-
-# ---- Requests that several groups reject ----
-
-
-def _chain_needs_another_bucket(mismatch: Mismatch) -> bool:
-    history, step, _ = mismatch
-    follows = len(step.chain) > 1 and any(leg.of for leg in step.chain)
-    is_split = bool(_split_accounts(history, step.request))
-    return step.response == f"{FAULT}FUNDS_IN_ANOTHER_BUCKET" and follows and is_split
 
 
 # ---- Aborted transactions ----
@@ -79,7 +64,6 @@ def _changed_remainder_aborts_chain(mismatch: Mismatch) -> bool:
 
 
 KNOWN_DIFFERENCES: Final = (
-    KnownDifference("chain-needs-another-bucket", response=_chain_needs_another_bucket),
     KnownDifference("deadlock-aborts-chain", response=_deadlock_aborts_chain),
     KnownDifference("changed-remainder-aborts-chain", response=_changed_remainder_aborts_chain),
 )

@@ -142,7 +142,7 @@ class SplitCluster:
 
     async def read_buckets(self, account: str) -> dict[int, BucketReport]:
         """Read every bucket of a split account."""
-        return await self.buckets().read_all_buckets(id_of(account), self.deadline_s(), whole=True)
+        return await self.buckets().read_all_buckets(id_of(account), self.deadline_s(), b"")
 
 
 def run_scenario(

@@ -51,10 +51,12 @@ for two different transfers.
     same refusal.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from engine.core.cross_group.bounded_legs import choose_bound_reason, list_variable_legs
+from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
 from engine.core.cross_group.plan import PlannedTransaction, conflict_outcomes
 from engine.core.cross_group.prepare_order import select_next_groups
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState, took_effect
@@ -120,7 +122,7 @@ def _plans_to_drive(own: PlannedTransaction, states: Mapping[int, TransactionSta
     on_record = [
         transaction for transaction in transactions.values() if transaction.transaction_id == own.transaction_id
     ]
-    return on_record if any(transaction.rows == own.rows for transaction in on_record) else [*on_record, own]
+    return on_record if any(has_same_transfers(transaction, own) for transaction in on_record) else [*on_record, own]
 
 
 def _next_steps_for_plan(
@@ -187,7 +189,12 @@ def _before_decision(
     ]
     prepared_states = [logged_state for logged_state in same_plan if logged_state.state is State.RESERVED]
     conflicting_state = next(
-        (logged_state for logged_state in participant_states if logged_state.transaction.rows != transaction.rows), None
+        (
+            logged_state
+            for logged_state in participant_states
+            if not has_same_transfers(logged_state.transaction, transaction)
+        ),
+        None,
     )
     if conflicting_state is not None:
         return (
@@ -287,6 +294,7 @@ def _decide_command(transaction: PlannedTransaction, prepared_states: list[Trans
 
 
 def _abort_command(transaction: PlannedTransaction, reason: int, leg: int) -> StepCommand:
+    leg = min(leg, transaction.leg_count - 1)  # The refusal may come from a plan with more move legs.
     return StepCommand(Step.ABORT, transaction.coordinator, transaction, reason=reason, leg=leg)
 
 
@@ -323,11 +331,13 @@ def reportable_decision(own: PlannedTransaction, states: Mapping[int, Transactio
     """
     transactions = _plans_to_drive(own, states)
     posted_transactions = [
-        transaction for transaction in transactions if transaction.rows == own.rows and _is_posted(transaction, states)
+        transaction
+        for transaction in transactions
+        if has_same_transfers(transaction, own) and _is_posted(transaction, states)
     ]
     for transaction in posted_transactions or transactions:
         coordinator_state = states.get(transaction.coordinator)
-        if coordinator_state is not None and transaction.rows == own.rows:
+        if coordinator_state is not None and has_same_transfers(transaction, own):
             result = _reportable_decision_for_plan(transaction, coordinator_state, states)
             if result is not None:
                 return result
@@ -352,9 +362,14 @@ def _refusal_for_plan_cycle(own: PlannedTransaction, states: Mapping[int, Transa
     CHAIN_ABORTED.
     """
     cycle: list[TransactionState] = []
-    transaction = next((candidate for candidate in _plans_to_drive(own, states) if candidate.rows == own.rows), own)
+    transaction = next(
+        (candidate for candidate in _plans_to_drive(own, states) if has_same_transfers(candidate, own)), own
+    )
     while (logged_state := states.get(transaction.coordinator)) is not None and logged_state not in cycle:
-        if logged_state.transaction.rows != own.rows or logged_state.transaction.coordinator == transaction.coordinator:
+        if (
+            not has_same_transfers(logged_state.transaction, own)
+            or logged_state.transaction.coordinator == transaction.coordinator
+        ):
             return None  # The state is another transfer's, or this coordinator can decide its own plan.
         cycle.append(logged_state)
         transaction = logged_state.transaction
@@ -370,7 +385,11 @@ def _reportable_decision_for_plan(
     transaction: PlannedTransaction, decided: TransactionState, states: Mapping[int, TransactionState]
 ) -> TransactionState | None:
     if decided.transaction.digest != transaction.digest:
-        return _find_id_owner(transaction, decided, states) if decided.transaction.rows != transaction.rows else None
+        return (
+            _find_id_owner(transaction, decided, states)
+            if not has_same_transfers(decided.transaction, transaction)
+            else None
+        )
     if decided.state in REFUSED_STATES:
         participant_states = [states.get(group) for group in transaction.participants]
         if None in participant_states:
@@ -378,7 +397,7 @@ def _reportable_decision_for_plan(
         conflicting_states = (
             logged_state
             for logged_state in participant_states
-            if logged_state and logged_state.transaction.rows != transaction.rows
+            if logged_state and not has_same_transfers(logged_state.transaction, transaction)
         )
         return next(conflicting_states, decided)
     applied_groups = {
@@ -404,7 +423,7 @@ def _find_id_owner(
     participant's refusal of `transaction` for any other reason is preferred. The fallback is `decided`.
     """
     conflicting_states = [
-        states[group] for group in sorted(states) if states[group].transaction.rows != transaction.rows
+        states[group] for group in sorted(states) if not has_same_transfers(states[group].transaction, transaction)
     ]
     decided_states = [
         logged_state
@@ -418,7 +437,7 @@ def _find_id_owner(
     refused_states = (
         logged_state
         for logged_state in participant_states
-        if logged_state.transaction.rows == transaction.rows and logged_state.state is State.REFUSED
+        if has_same_transfers(logged_state.transaction, transaction) and logged_state.state is State.REFUSED
     )
     return next((logged_state for logged_state in refused_states if not is_conflict(logged_state.reason)), decided)
 
@@ -437,10 +456,12 @@ def _has_applied_decision(logged: TransactionState | None, transaction: PlannedT
 
 def leg_outcomes(own: PlannedTransaction, logged: TransactionState) -> tuple[Outcome, ...]:
     """Convert the coordinator's decision into one outcome for each leg of the caller's transaction."""
-    if logged.transaction.rows != own.rows:
-        return conflict_outcomes(own, logged.transaction)
+    if not has_same_transfers(logged.transaction, own):
+        conflicts = conflict_outcomes(own, logged.transaction)
+        return tuple(conflicts[leg] for leg in list_caller_legs(own))
+    legs = list_caller_legs(logged.transaction)
     if took_effect(logged):
-        return (Outcome.POSTED,) * own.leg_count
-    reasons = [Outcome.CHAIN_FAILED] * own.leg_count
-    reasons[logged.leg] = Outcome(logged.reason)
+        return (Outcome.POSTED,) * len(legs)
+    reasons = [Outcome.CHAIN_FAILED] * len(legs)
+    reasons[bisect_left(legs, logged.leg)] = Outcome(logged.reason)
     return tuple(reasons)

@@ -8,6 +8,7 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from engine.core.cross_group.bounded_legs import find_bounded_legs
+from engine.core.cross_group.move_legs import is_move_leg
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction
 from engine.core.record_objects import Event, unpack
 from engine.core.records import AMOUNT_ALL, Kind, to_signed
@@ -105,15 +106,18 @@ def legs_in_group(
 ) -> Iterator[GroupLeg]:
     """Yield the legs of a transaction that run in `group`, as that group books them.
 
-    `given_back` holds the amount that each leg returns from a reservation, and is empty if nothing is returned.
+    `given_back` holds the amount that each leg returns from a reservation, and is empty if nothing is returned. A move
+    leg is yielded with its split account, because the bucket's head reserves for it.
     """
     returned_amounts = given_back or (0,) * transaction.leg_count
     events, sides = list(unpack(transaction.rows)), transaction.plan.sides
     bounded_legs = find_bounded_legs(events, sides, group)
     for leg, (event, side, amount) in enumerate(zip(events, sides, amounts, strict=True)):
         if group in side:
-            debited_account = event.debit if side.debit == group else side.debit
-            credited_account = event.credit if side.credit == group else side.credit
+            is_move = bool(transaction.plan.resolved) and is_move_leg(event.debit, event.credit)
+            debit, credit = (event.reference,) * 2 if is_move else (event.debit, event.credit)
+            debited_account = debit if side.debit == group else side.debit
+            credited_account = credit if side.credit == group else side.credit
             if event.kind == Kind.REVERSE:
                 debited_account, credited_account = credited_account, debited_account
             is_bounded = leg in bounded_legs
@@ -123,12 +127,8 @@ def legs_in_group(
             )
 
 
-def prepared_by_ledger(legs: Iterable[GroupLeg], *, each: bool) -> dict[int, int]:
-    """Return, per ledger, the amount that a group reserves when it prepares these legs. Debits and credits are equal.
-
-    If the accounts need unequal debit and credit totals, a transit account reserves the difference. See
-    `required_reservations` for `each`.
-    """
+def prepared_by_account(legs: Iterable[GroupLeg], *, each: bool) -> dict[tuple[int, bytes | int], tuple[int, int]]:
+    """Return the debits and credits that a group reserves when it prepares these legs, by ledger and account."""
     leg_effects = (
         (
             LegAmounts(Kind.RESERVE if leg.is_bounded else leg.kind, leg.amount, leg.given_back),
@@ -137,8 +137,17 @@ def prepared_by_ledger(legs: Iterable[GroupLeg], *, each: bool) -> dict[int, int
         )
         for leg in legs
     )
+    return required_reservations(leg_effects, each=each)
+
+
+def prepared_by_ledger(legs: Iterable[GroupLeg], *, each: bool) -> dict[int, int]:
+    """Return, per ledger, the amount that a group reserves when it prepares these legs. Debits and credits are equal.
+
+    If the accounts need unequal debit and credit totals, a transit account reserves the difference. See
+    `required_reservations` for `each`.
+    """
     debits, credits = defaultdict[int, int](int), defaultdict[int, int](int)
-    for (ledger, _), (required_debits, required_credits) in required_reservations(leg_effects, each=each).items():
+    for (ledger, _), (required_debits, required_credits) in prepared_by_account(legs, each=each).items():
         debits[ledger] += required_debits
         credits[ledger] += required_credits
     return {ledger: debits[ledger] + max(to_signed(credits[ledger] - debits[ledger]), 0) for ledger in debits}

@@ -16,6 +16,8 @@ SURPLUS_DIVISOR: Final = 2
 
 The extra amount is the source bucket's surplus divided by this number. It makes further moves rare.
 """
+UNDECIDED_UNKNOWN: Final = (1 << 128) - 1
+"""The value of `BucketBalances.undecided` if the amount has no known bound. The account then gets no mark."""
 
 
 class AccountCounters(NamedTuple):

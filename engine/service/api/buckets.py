@@ -10,13 +10,14 @@ import numpy.typing as npt
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step
+from engine.core.kernel.accounts import BUCKET, FLAGS_WORD, MASK_16
 from engine.core.kernel.reservations import REMAINING
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import RECORD_BYTES, RECORD_DTYPE, AccountFlag, Words, extract_kinds
 from engine.core.records import Kind as RecordKind
 from engine.core.split.buckets import BUCKET_COPIED_FLAGS, BUCKET_STATE, PAUSE_COMMAND, AccountPresence, read_states_at
-from engine.core.split.pools import AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
+from engine.core.split.pools import UNDECIDED_UNKNOWN, AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.core.validation import faults_of
 from engine.peer.v1.peer_service_pb2 import MergeBucketsResponse, ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.batch import require_count
@@ -40,11 +41,12 @@ BUCKETS_PAGE_MAX: Final = 4096
 ACCOUNTS_PER_SCAN: Final = 1 << 18
 """Number of accounts scanned per apply-thread job, which takes a few milliseconds."""
 _STATE_WORDS: Final = BUCKET_STATE.itemsize // 8
+_PLAN_WORD: Final = 7
+"""The word of an open transaction whose low 16 bits count its legs."""
 _PARTNER_SHIFT: Final = np.uint64(32)
 _GROUP_SHIFT: Final = np.uint64(48)
 _SHARE: Final = np.uint64(AccountFlag.SHARE << 16)
 _ALL_64_BITS: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
-_UINT128_MAX: Final = (1 << 128) - 1
 _BALANCE_LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 _UNUSED_FIELDS: Final = ("amount_low", "amount_high", "effective_at", "timestamp", "outcome", "leg")
 _BUCKET_MISSING_FAULT: Final = Fault(
@@ -175,7 +177,11 @@ async def read_buckets(
     else:
         requester_ids = set(_split_ids(request.asking))
         response = await read_after_transactions(
-            replica, Consistency(), deadline_s, lambda: _find_unsettled(replica, ids, requester_ids), job
+            replica,
+            Consistency(),
+            deadline_s,
+            lambda: _find_unsettled(replica, ids, requester_ids, waits_for_moves=True),
+            job,
         )
     response.allows_marks, response.is_busy = replica.recalls.rules.allow_marks(), is_busy
     return response
@@ -198,14 +204,14 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
         is_busy = await turns.admit((recall.ticket, recall.group), accounts, is_judging=recall.is_judging)
     if recall.seals:
         turns.seals.renew(accounts, recall.group)
-        unsettled = await replica.read(CURRENT_STATE, deadline_s, lambda: _find_unsettled(replica, ids, ()))
+        unsettled = await replica.read(CURRENT_STATE, deadline_s, lambda: _find_unsettled(replica, ids))
         await replica.transaction_waiter.wait_until_finished(unsettled, asyncio.get_running_loop().time() + TURN_S_MAX)
 
     def read() -> ReadBucketsResponse:
         response = _build_response(replica, BucketPage(read_bucket_states(replica.machine.book, ids), 0))
         response.supports_recall, response.is_busy = True, is_busy
         response.undecided = b"".join(
-            min(_sum_undecided(replica, row), _UINT128_MAX).to_bytes(ID_BYTES, "little")
+            min(_sum_undecided(replica, row), UNDECIDED_UNKNOWN).to_bytes(ID_BYTES, "little")
             for row in replica.machine.book.locate_accounts(ids).tolist()
         )
         return response
@@ -218,11 +224,26 @@ def _sum_undecided(replica: Replica, account_row: int) -> int:
     if account_row < 0:
         return 0
     book = replica.machine.book
+    if len(_find_chains_with_moves(replica, np.array([account_row]))):
+        return UNDECIDED_UNKNOWN
     now_ns = max(replica.now_ns(), book.last_timestamp_ns)
     reservation_rows = -1 - replica.machine.find_overdue_on(np.array([account_row]), now_ns)[:, 0]
     overdue_amounts = book.tables.reservations[reservation_rows, REMAINING : REMAINING + 2]
     amounts = np.concatenate((book.tables.in_doubt[account_row].reshape(2, 2), overdue_amounts))
     return sum(low | high << 64 for low, high in amounts.tolist())
+
+
+def _find_chains_with_moves(replica: Replica, account_rows: npt.NDArray[np.int64]) -> OpenReferences:
+    """Return the open chains that have a move leg on one of these buckets (`engine.core.cross_group.move_legs`).
+
+    Such a chain may already have spent, in another group, money that it has yet to free here.
+    """
+    tables = replica.machine.book.tables
+    flags = tables.accounts[account_rows, FLAGS_WORD]
+    share_rows = (flags[flags & BUCKET != 0] >> _PARTNER_SHIFT).astype(np.int64) - 1
+    transactions = replica.machine.find_transactions_on(share_rows)
+    chains: OpenReferences = transactions[tables.transactions[transactions[:, 0], _PLAN_WORD] & MASK_16 > 1]
+    return chains
 
 
 def _split_ids(ids: bytes) -> list[bytes]:
@@ -263,16 +284,23 @@ async def merge_buckets(replica: Replica, account: bytes, deadline_s: float) -> 
     )
 
 
-def _find_unsettled(replica: Replica, ids: Words, requester_ids: Container[bytes]) -> OpenReferences:
+def _find_unsettled(
+    replica: Replica, ids: Words, requester_ids: Container[bytes] = (), *, waits_for_moves: bool = False
+) -> OpenReferences:
     """Return the undecided transactions and overdue reservations that could still change these accounts' balances.
 
     `requester_ids` names the transactions that are requesting this read. They are excluded, because one that has
-    already reserved money in this group would wait for itself.
+    already reserved money in this group would wait for itself. Chains with move legs count only with `waits_for_moves`,
+    because such a chain may be waiting for the recall that is reading.
     """
     book = replica.machine.book
     account_indexes = book.locate_accounts(ids)
     local_indexes = account_indexes[account_indexes >= 0]
     transactions = replica.machine.find_transactions_on(local_indexes[book.tables.in_doubt[local_indexes].any(axis=1)])
+    chains_with_moves = _find_chains_with_moves(replica, local_indexes)
+    transactions = transactions[~np.isin(transactions[:, 0], chains_with_moves[:, 0])]
+    if waits_for_moves:
+        transactions = np.concatenate((transactions, chains_with_moves))
     is_other_transaction = [
         book.tables.transactions[row, 0:2].tobytes() not in requester_ids for row in transactions[:, 0].tolist()
     ]

@@ -26,6 +26,7 @@ from engine.core.cross_group.step_responses import (
     join_step_responses,
     split_step_responses,
 )
+from engine.core.split.buckets import is_share_id
 from engine.rpc.faults import CallFailed
 from engine.service.recall.needs import BucketUse
 from engine.service.recall.recalls import EXTENSION_S
@@ -185,7 +186,8 @@ class _RecalledSteps:
 
     def _is_short_of_spread_account(self, answers: StepResponses) -> Mask:
         accounts = accounts_in_doubt(self._record, answers.entries, np.arange(len(answers.entries)))
-        return np.array([account[:2].tobytes() in self._spread_accounts for account in accounts])
+        ids = (account[:2].tobytes() for account in accounts)
+        return np.array([account in self._spread_accounts or is_share_id(account) for account in ids])
 
     def _respond(self, outcomes: StepBatchResult, is_open: Mask) -> None:
         responses = split_step_responses(outcomes.answers, [1] * len(is_open))

@@ -161,7 +161,9 @@ class BucketUse:
 
     def list_needs(self, accounts_max: int) -> Needs:
         """Return the needs of the rows, for the first `accounts_max` accounts that they draw on."""
-        is_drawn = self.is_spending | self.needs_mark_rules | self._is_paused
+        # Move legs change what a chain needs here, even if the bucket's own legs are all forced.
+        pays_moves = (self.is_spending | self.is_forced) & (self._rows[:, DEBIT] == _ALL_64_BITS).any()
+        is_drawn = self.is_spending | pays_moves | self.needs_mark_rules | self._is_paused
         ids, first_indexes = np.unique(self._ids[is_drawn], axis=0, return_index=True)
         low, high = self._rows[:, AMOUNT], self._rows[:, AMOUNT + 1]
         amounts, is_all = low + high * 2.0**64, (low & high == _ALL_64_BITS)[:, None] & ~self.is_balancing
@@ -174,7 +176,7 @@ class BucketUse:
             needs[account] = Need(
                 amounts[(is_spending & ~self.is_balancing & ~is_all).any(axis=1)],
                 float(amounts[(is_spending & self.is_balancing).any(axis=1)].sum()),
-                bool((is_spending & is_all | is_own & self._changes_overdraft).any()),
+                bool((is_spending & is_all | is_own & (self._changes_overdraft | pays_moves)).any()),
                 bool((is_own & (self._closes | self.is_balancing & ~self.is_spending)).any()),
                 int(closed_versions[0]) if len(closed_versions) else 0,
                 bool((is_own & self._is_paused).any()),

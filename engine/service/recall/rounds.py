@@ -11,6 +11,7 @@ from engine.core.records import AccountFlag
 from engine.core.split.buckets import PAUSED_FLAG
 from engine.core.split.marks import AccountMark, build_mark
 from engine.core.split.pools import (
+    UNDECIDED_UNKNOWN,
     BucketMove,
     is_in_debt,
     limited_side,
@@ -276,6 +277,7 @@ class Rounds:
             )
             for account in sorted(turn.accounts)
             if self._group in first.reports.get(account, ())
+            and all(bucket.undecided < UNDECIDED_UNKNOWN for bucket in second.list_buckets(account))
         )
 
     async def _let_calls_retry(self, seats: list[Seat], reading: Reading, marks: tuple[AccountMark, ...] = ()) -> None:

@@ -32,6 +32,8 @@ class RecallWait:
         self._stall_s = STALL_S_MIN
         self._join_at_s = self._stalled_at_s = 0.0
         self._slow_funding_at_s = math.inf
+        self._lacks_marks = False
+        """Whether marks cannot decide the requests, so that a judging round helps only by gathering all money."""
         self.has_gathered_all = False
         """Whether the last retry followed a round that tried to move all of the money to this group."""
 
@@ -55,6 +57,7 @@ class RecallWait:
         Returns None at `deadline_s` (event loop time). The call then keeps its seats, so that it can go on waiting.
         The marks of `unmarked_accounts` are left out.
         """
+        self._lacks_marks = bool(unmarked_accounts)
         # A request has no needs if its bucket was resumed after the kernel had found it paused.
         if (paused_accounts := [account for account, need in needs.items() if need.is_paused]) or not needs:
             self.close()
@@ -101,7 +104,7 @@ class RecallWait:
             self._join_judging(needs, now_s)
 
     def _join_judging(self, needs: Needs, now_s: float) -> None:
-        self._judging_seat = self._rounds.judging.join(needs, is_urgent=self._judged_count > 0)
+        self._judging_seat = self._rounds.judging.join(needs, is_urgent=self._judged_count > 0 or self._lacks_marks)
         self._stalled_at_s = now_s + self._stall_s
 
     def _finish_round(self, seat: Seat, result: RoundResult, needs: Needs) -> bool:
@@ -113,7 +116,8 @@ class RecallWait:
             self._judging_seat, self._judged_count = None, self._judged_count + 1
             if (doublings := self._judged_count - (PROMPT_ROUNDS_MAX if result.marks else 1)) >= 0:
                 self._join_at_s = self._loop.time() + min(PAUSE_S_MIN * 2.0 ** min(doublings, 16), PAUSE_S_MAX)
-        return bool(result.marks) or (result.has_money and not all(need.needs_all_groups for need in needs.values()))
+        may_be_funded = result.has_money or result.has_gathered_all
+        return bool(result.marks) or (may_be_funded and not all(need.needs_all_groups for need in needs.values()))
 
 
 def _needs_all_groups(needs: Needs) -> bool:
