@@ -48,8 +48,13 @@ def _has_chain(request: Request) -> bool:
 def _deadlock_aborts_chain(mismatch: Mismatch) -> bool:
     history, step, _ = mismatch
     rivals = [other for other in history.concurrent_with(step.request) if _has_chain(other)]
-    shares_account = any(step.accounts & _accounts(legs_of(other.operation.command)) for other in rivals)
-    return step.response == ABORTED and len(step.chain) > 1 and shares_account
+    legs = [*step.chain, *(leg for other in rivals for leg in legs_of(other.operation.command))]
+    shares_account = bool(step.accounts & _accounts(legs[len(step.chain) :]))
+    # Chains that only compete for the money of debited accounts prepare their groups in one order.
+    shares_credit = any(leg.credit in step.accounts for leg in legs[len(step.chain) :])
+    shares_credit |= any(leg.credit in _accounts(legs[len(step.chain) :]) for leg in step.chain)
+    is_unordered = shares_credit or any(leg.of for leg in legs)
+    return step.response == ABORTED and len(step.chain) > 1 and shares_account and is_unordered
 
 
 def _changed_remainder_aborts_chain(mismatch: Mismatch) -> bool:
@@ -58,8 +63,7 @@ def _changed_remainder_aborts_chain(mismatch: Mismatch) -> bool:
     rival_legs = (leg for other in history.concurrent_with(step.request) for leg in legs_of(other.operation.command))
     partial_legs = (leg for leg in rival_legs if leg.kind is Kind.REVERSE or leg.flags & Flag.KEEP_REST)
     has_rival = any(leg.of in originals and leg.amount != AMOUNT_ALL for leg in partial_legs)
-    is_planned_again = len(originals) == 1 and any(leg.amount == AMOUNT_ALL for leg in step.chain)
-    is_planned_again &= originals.isdisjoint(leg.id for leg in step.chain)
+    is_planned_again = len(originals) == 1 and originals.isdisjoint(leg.id for leg in step.chain)
     return step.response == ABORTED and len(step.chain) > 1 and has_rival and not is_planned_again
 
 
