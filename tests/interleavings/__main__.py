@@ -15,6 +15,7 @@ from tests.interleavings.checker import sweep
 from tests.interleavings.generator import generate_scenario
 from tests.interleavings.known_differences import KNOWN_DIFFERENCES
 from tests.interleavings.minimize import minimize
+from tests.interleavings.planted_faults import PLANTED_FAULTS, plant
 from tests.interleavings.scenario import parse_script
 
 COMMAND = "python -m tests.interleavings"
@@ -77,6 +78,7 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
         metavar="NAME",
         help="treat this known difference as a failure; may be repeated",
     )
+    parser.add_argument("--plant", choices=PLANTED_FAULTS, metavar="NAME", help="revert the fix of this past fault")
     parser.add_argument("--brief", action="store_true", help="print one line per failure instead of minimizing it")
     parser.add_argument("--verbose", action="store_true", help="print the history of every run")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="the number of processes")
@@ -91,6 +93,11 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
 
 
 def _check_seed(options: argparse.Namespace, seed: int) -> SeedResult:
+    with plant(options.plant):
+        return _sweep_seed(options, seed)
+
+
+def _sweep_seed(options: argparse.Namespace, seed: int) -> SeedResult:
     allowed = [known for known in KNOWN_DIFFERENCES if known.name not in options.forbid]
     runs, known_names = 0, set[str]()
     for verdict in sweep(options.scenario or generate_scenario(seed), seed, allowed):
@@ -105,6 +112,7 @@ def _check_seed(options: argparse.Namespace, seed: int) -> SeedResult:
             smallest = minimize(verdict, seed, allowed)
             assert smallest.violation is not None
             words = [COMMAND, f"--script {options.script}" if options.script else "--seeds 1", f"--seed {seed}"]
+            words += [f"--plant {options.plant}"] if options.plant else []
             command = " ".join(words + [f"--forbid {name}" for name in options.forbid])
             report = f"# seed {seed}: {smallest.violation.description}\n{smallest.history.format()}\n# {command}\n"
         return SeedResult(seed, runs, known_names, verdict.violation.kind, report)

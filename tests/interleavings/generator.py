@@ -25,6 +25,9 @@ FEATURES: Final = {
     "batches": 3,
     "updates": 3,
     "balancing": 1,
+    "adjustments": 3,
+    "several sources": 2,
+    "several buckets": 2,
     "force": 1,
     "reused ids": 1,
     "merges": 1,
@@ -61,6 +64,7 @@ class _Generator:
         self._random = rng = random.Random(seed)
         (self._focus,) = rng.choices(list(FEATURES), list(FEATURES.values()))
         self._features = {self._focus} | {name for name in FEATURES if rng.random() < EXTRA_FEATURE_CHANCE}
+        self._features |= {"reservations"} if "adjustments" in self._features else set()
         self._has_rounds = rng.random() < (0.6 if self._focus == "updates" else 0.15)
         self._unique_ids = random.Random(-seed).random() < (0.85 if "reused ids" in self._features else 0.1)
         self._groups = rng.choice((2, 2, 3))
@@ -93,9 +97,16 @@ class _Generator:
             self._add(self._deposit(rng.choice(self._hot)), early_router)
         if self._has_rounds:
             self._wait_for_round(is_just_before=False)
-        for _ in range(rng.choice((0, 1, 1, 2)) or self._focus in ("reservations", "updates")):
+        for _ in range(rng.choice((0, 1, 1, 2)) or self._focus in ("reservations", "adjustments", "updates")):
             self._add(self._preparation(), early_router, 0.0 if keeps_old_map else 0.2)
-        if self._uses("updates", 0.5):
+        self._add_last_operations(late_router)
+        return Scenario(self._groups, tuple(map(self._vary_interruption, self._operations)), self._unique_ids)
+
+    def _add_last_operations(self, late_router: str) -> None:
+        rng = self._random
+        if self._uses("several buckets", 0.5):
+            self._add(self._chain_over_buckets(rng.choice(self._hot)), late_router, 1.0)
+        elif self._uses("updates", 0.5):
             if rng.random() < 0.4:
                 self._add(self._command(), late_router, 1.0)
             self._close_account(rng.choice(self._hot))
@@ -104,7 +115,6 @@ class _Generator:
                 if self._has_rounds and rng.random() < 0.5:
                     self._wait_for_round(is_just_before=rng.random() < 0.5)
                 self._add(self._command(), late_router, 1.0)
-        return Scenario(self._groups, tuple(map(self._vary_interruption, self._operations)), self._unique_ids)
 
     def _vary_interruption(self, operation: Operation) -> Operation:
         """Sometimes replace an interruption by a crash that the caller follows with an immediate retry."""
@@ -196,7 +206,8 @@ class _Generator:
         if self._random.random() < 0.25:
             return self._command()
         leg = self._payment(self._random.choice(self._hot), is_spending=self._random.random() < 0.8, spared=1)
-        return Batch(((replace(leg, kind=Kind.RESERVE) if self._uses("reservations", 0.5) else leg,),))
+        is_reserved = self._uses("reservations", 0.5) or self._uses("adjustments", 0.5)
+        return Batch(((replace(leg, kind=Kind.RESERVE) if is_reserved else leg,),))
 
     def _command(self) -> Command:
         rng = self._random
@@ -224,8 +235,7 @@ class _Generator:
         if legs and rng.random() < 0.15:  # An impatient caller retries or looks before the first attempt has ended.
             return Operation(rng.choice((target, Transfer(rng.choice(legs).id))), router)
         if isinstance(target, Batch) and len(target.chains[0]) > 1 and rng.random() < 0.65:
-            mirrored = tuple(replace(leg, id=self._new_id()) for leg in reversed(target.chains[0]))
-            return Operation(Batch((tuple(map(self._vary, mirrored)),)), router)
+            return Operation(Batch((self._mirror(target.chains[0]),)), router)
         contested = [(name, leg) for leg in legs for name in (leg.debit, leg.credit) if name in self._hot]
         if contested and rng.random() < 0.6:
             name, leg = rng.choice(contested)
@@ -233,6 +243,13 @@ class _Generator:
             payment = self._payment(name, is_spending=True, spared=needed if rng.random() < 0.6 else 0)
             return Operation(Batch(((payment,),)), router)
         return Operation(self._command(), router)
+
+    def _mirror(self, chain: Chain) -> Chain:
+        """Return a chain that uses the same hot accounts in the opposite order."""
+        legs = [replace(leg, id=self._new_id()) for leg in reversed(chain)]
+        if chain[-1].flags & Flag.REMAINDER:
+            return tuple(replace(leg, flags=original.flags) for leg, original in zip(legs, chain, strict=True))
+        return tuple(map(self._vary, legs))
 
     def _vary(self, leg: Leg) -> Leg:
         """Return a transfer with the same hot account, and possibly another counterparty."""
@@ -276,6 +293,8 @@ class _Generator:
 
     def _chain(self) -> Chain:
         rng = self._random
+        if self._uses("several sources", 0.4):
+            return self._pay_from_sources()
         if not self._uses("chains", 0.4):
             return (self._leg(),)
         if len(self._hot) > 1 and rng.random() < 0.6:
@@ -286,6 +305,31 @@ class _Generator:
             legs.append(self._forward(legs[-1]) if is_dependent else self._leg(is_linked=True))
         return tuple(legs)
 
+    def _pay_from_sources(self) -> Chain:
+        """Return a payment that takes what one account has, and the rest from another. One of them is hot."""
+        rng, name = self._random, self._random.choice(self._hot)
+        payee, other = rng.sample(self._plain[:2], 2)
+        sources = rng.sample([name, rng.choice([other, "cy", *(hot for hot in self._hot if hot != name)])], 2)
+        kind = Kind.RESERVE if self._uses("reservations", 0.5) else Kind.POST
+        amount = max(1, self._available(name) + rng.randint(-2, 3))
+        return tuple(
+            Leg(kind, source, payee, amount, self._new_id(), flags=flag)
+            for source, flag in zip(sources, (Flag.BALANCING_DEBIT, Flag.REMAINDER), strict=True)
+        )
+
+    def _chain_over_buckets(self, name: str) -> Batch:
+        """Reserve in two buckets, and return a chain that ends both reservations and spends about what they free."""
+        rng, legs, freed = self._random, list[Leg](), 0
+        for other in rng.sample(self._plain[:2], 2):
+            pair = (other, name) if self._limit(name) == "credits" else (name, other)
+            amount = rng.randint(1, max(1, self._available(name) - 1))
+            self._add(Batch(((reservation := Leg(Kind.RESERVE, *pair, amount, self._new_id()),),)))
+            legs.append(self._follow(reservation, is_linked=True))
+            freed += 0 if legs[-1].flags else max(0, amount - legs[-1].amount)
+        amount = max(1, self._available(name) + freed + rng.choice((-2, 0, 0, 1)))
+        legs.append(replace(self._payment(name, is_spending=True), amount=amount))
+        return Batch((tuple(legs),))
+
     # ---- Transfers ----
 
     def _leg(self, *, is_linked: bool = False) -> Leg:
@@ -294,6 +338,8 @@ class _Generator:
         postings = [
             leg for leg in self._followable if leg.kind is not Kind.RESERVE and {leg.debit, leg.credit} & {*self._hot}
         ]
+        if reservations and not is_linked and self._uses("adjustments", 0.4) and rng.random() < 0.75:
+            return self._adjust(reservations[-1])
         if reservations and self._uses("reservations", 0.5):
             return self._follow(
                 reservations[-1] if rng.random() < 0.7 else rng.choice(reservations), is_linked=is_linked
@@ -342,6 +388,13 @@ class _Generator:
         amount = 0 if kind is Kind.RELEASE else amount
         flags = Flag.KEEP_REST if kind is Kind.COMMIT and amount < whole and rng.random() < 0.5 else Flag.NONE
         return Leg(kind, original.debit, original.credit, amount, self._new_id(), original.id, flags)
+
+    def _adjust(self, reservation: Leg) -> Leg:
+        """Return an adjustment that lowers a reservation, or raises it by about the available amount."""
+        name = next((name for name in (reservation.debit, reservation.credit) if name in self._hot), reservation.debit)
+        highest = reservation.amount + max(0, self._available(name))
+        total = self._random.choice((highest, highest + 1, self._random.randint(1, highest)))
+        return Leg(Kind.ADJUST, reservation.debit, reservation.credit, total, self._new_id(), reservation.id)
 
     def _dependent_leg(self, earlier: Leg) -> Leg:
         """Return a transfer that needs an earlier transfer of its batch, as its original or for its money."""

@@ -61,7 +61,7 @@ def _changed_remainder_aborts_chain(mismatch: Mismatch) -> bool:
     history, step, _ = mismatch
     originals = {leg.of for leg in step.chain if leg.of}
     rival_legs = (leg for other in history.concurrent_with(step.request) for leg in legs_of(other.operation.command))
-    partial_legs = (leg for leg in rival_legs if leg.kind is Kind.REVERSE or leg.flags & Flag.KEEP_REST)
+    partial_legs = (leg for leg in rival_legs if leg.kind in (Kind.REVERSE, Kind.ADJUST) or leg.flags & Flag.KEEP_REST)
     has_rival = any(leg.of in originals and leg.amount != AMOUNT_ALL for leg in partial_legs)
     is_planned_again = len(originals) == 1 and originals.isdisjoint(leg.id for leg in step.chain)
     return step.response == ABORTED and len(step.chain) > 1 and has_rival and not is_planned_again

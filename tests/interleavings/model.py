@@ -117,7 +117,7 @@ class OneGroup:
         if stored is None:
             return NOT_FOUND
         if stored.outcome == Outcome.POSTED:
-            return f"{POSTED} {stored.moved}"
+            return f"{POSTED} {stored.event.amount if stored.event.kind == Kind.ADJUST else stored.moved}"
         return REFUSED if name in self._linked_ids else Outcome(stored.outcome).name
 
     def _read_statement(self, account: bytes) -> str:

@@ -4,11 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from engine.core.split.pools import BucketBalances
-from engine.service.recall.peers import Reading
 from tests.interleavings.__main__ import main
-from tests.interleavings.checker import check
+from tests.interleavings.checker import check, sweep
 from tests.interleavings.generator import generate_scenario
+from tests.interleavings.planted_faults import PLANTED_FAULTS, plant
 from tests.interleavings.scenario import parse_script
 
 QUICK_SEEDS = range(1, 4)
@@ -30,15 +29,19 @@ def test_the_printed_history_of_a_run_reproduces_that_run() -> None:
 
 
 @pytest.mark.long
-def test_a_planted_fault_is_reported_with_a_minimal_history(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
-) -> None:
-    list_buckets = Reading.list_buckets
+@pytest.mark.parametrize("name", PLANTED_FAULTS)
+def test_a_past_fault_is_found_only_if_its_fix_is_reverted(name: str) -> None:
+    scenario = parse_script((Path(__file__).parent / "planted" / f"{name}.txt").read_text())
+    with plant(name):
+        failure = next((verdict for verdict in sweep(scenario, 1) if verdict.violation), None)
+    assert failure is not None and failure.violation is not None
+    print(failure.violation.description)
+    assert failure.violation.kind != "uncaught exception"
+    assert check(failure.history.scenario, 1).violation is None
 
-    def list_only_the_home(reading: Reading, account: bytes) -> list[BucketBalances]:
-        """Let the home decide a closing by its own bucket alone."""
-        return list_buckets(reading, account)[:1]
 
+@pytest.mark.long
+def test_a_planted_fault_is_reported_with_a_minimal_history(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     script = tmp_path / "closing.txt"
     script.write_text("""
         account pool home=0 limit=debits
@@ -52,8 +55,7 @@ def test_a_planted_fault_is_reported_with_a_minimal_history(
     """)
     arguments = ["--script", str(script), "--jobs", "1"]
     assert main(arguments) == 0
-    monkeypatch.setattr(Reading, "list_buckets", list_only_the_home)
-    assert main(arguments) == 1
+    assert main([*arguments, "--plant", "closing-sees-one-bucket"]) == 1
     report = capsys.readouterr().out
     assert "update gets ACCOUNT_UPDATED instead of ACCOUNT_NOT_EMPTY" in report
     assert "id=in" in report

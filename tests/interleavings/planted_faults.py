@@ -1,0 +1,76 @@
+"""Past faults of split accounts, each of which can be planted again to show that the checker would find it.
+
+Each entry reverts one fix, and has a script of the same name in `planted/` that then fails. To search for the fault
+with random scenarios, run `python -m tests.interleavings --plant NAME --brief`.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final
+from unittest import mock
+
+import numpy as np
+
+from engine.core.log_record import FORMAT_VERSION, RULES_6, RULES_9, RecordKind, encode_log_record
+from engine.core.records import LAST_WORD, Kind, Words, as_words, extract_kinds
+from engine.core.split.marks import AccountMark, build_mark
+from engine.service.recall.needs import Need
+from engine.service.recall.peers import Reading
+from engine.service.recall.rounds import Rounds
+from router.cross_group.batch_results import BatchResults
+
+
+def _encode_without_bucket_rules(older_version: int, *, for_reversals: bool | None = None) -> Callable[..., bytes]:
+    """Return an encoder that avoids format version 9, for records with reversals, without reversals, or for all."""
+
+    def encode(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
+        if version == RULES_9 and (for_reversals is None or for_reversals == _has_reversal(as_words(rows))):
+            version = older_version
+        return encode_log_record(kind, rows, version=version, **fields)
+
+    return encode
+
+
+def _has_reversal(rows: Words) -> bool:
+    return bool((extract_kinds(rows[:, LAST_WORD]) == Kind.REVERSE).any())
+
+
+def _hide_other_buckets(rounds: Rounds, mark: AccountMark, need: Need, reading: Reading, _: object) -> AccountMark:
+    """Return a mark that lets the home close an account by its own bucket alone."""
+    if not need.closed_version:
+        return mark
+    home = reading.reports[mark.account][rounds._group].bucket
+    return build_mark(mark.account, home.group, [home], [home], is_exclusive=True)
+
+
+async def _claim_nothing(_: object, transfers: Words, *__: object, **___: object) -> tuple[object, BatchResults]:
+    return np.arange(len(transfers)), BatchResults(len(transfers))
+
+
+_STEP_ENCODER: Final = "engine.service.writing.step_queue.encode_log_record"
+
+PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
+    "full-reversal-sees-one-bucket": {_STEP_ENCODER: _encode_without_bucket_rules(FORMAT_VERSION, for_reversals=True)},
+    "outdated-route-is-refused": {_STEP_ENCODER: _encode_without_bucket_rules(FORMAT_VERSION, for_reversals=False)},
+    "batch-overtakes-underfunded-transfer": {
+        "engine.service.writing.transfer_queue.encode_log_record": _encode_without_bucket_rules(RULES_6)
+    },
+    "chains-wait-for-each-other": {
+        "engine.service.recovery.outbox.DeadlockDetector.is_deadlock_victim": lambda *_: False,
+        "engine.core.cross_group.prepare_order.is_ordered": lambda _: False,
+        "router.cross_group.coordinator_choice._rank_coordinators": lambda chain: [chain.coordinator],
+    },
+    "retry-ignores-recorded-plan": {"engine.core.cross_group.driver._plans_to_drive": lambda own, _: [own]},
+    "closing-sees-one-bucket": {"engine.service.recall.rounds.Rounds._guard_closing": _hide_other_buckets},
+    "ids-are-not-claimed": {"router.id_claims.IdClaimer.claim": _claim_nothing},
+}
+"""The replacements that revert each fix, by the dotted name of their target."""
+
+
+@contextmanager
+def plant(name: str | None) -> Iterator[None]:
+    """Revert the fix of a fault inside the block. `None` plants nothing."""
+    with ExitStack() as patches:
+        for target, replacement in PLANTED_FAULTS[name].items() if name else ():
+            patches.enter_context(mock.patch(target, replacement))
+        yield
