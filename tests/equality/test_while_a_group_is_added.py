@@ -280,7 +280,7 @@ def test_money_is_still_brought_for_a_chain_whose_end_the_new_group_waits_for(mo
             return await call(caller, address, method, *more)
 
         one.wire.call = once_paused
-        paying = asyncio.create_task(Player(one).play_on(read_lines("post c d 1 id=t1 + post hot b 30 id=t2")))
+        paying = asyncio.create_task(Player(one).play_on(read_lines("post hot c 1 id=t1 + post hot b 29 id=t2")))
         await is_short.wait()
         await one.grow()
         return await paying
