@@ -76,7 +76,7 @@ FORMAT_LEVEL: Final = VARIABLE_LEGS_FORMAT_LEVEL
 Raise it when a release logs records that would stop earlier releases. Level 1 added LIMIT_EXEMPT transfers and the time
 zones of velocity limits. Level 2 added runs and settlements (`engine.core.runs`). Level 3 added resolved plans
 (`engine.core.cross_group.resolved_plan`). Level 4 added id claims (`engine.core.id_claims`) and account marks
-(`engine.core.split.marks`). Level 5 added balancing legs in chains (`engine.core.variable_legs`) and
+(`engine.core.split.marks`). Level 5 added balancing legs in chains (`engine.core.variable_legs`), adjustments and
 metadata (`engine.core.texts`).
 """
 

@@ -52,14 +52,14 @@ from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
 from engine.core.outcomes import ResultFlag
 from engine.core.placement import hash_id
 from engine.core.records import DEBIT, LAST_WORD, LEDGER, TIMESTAMP, Words
-from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSE_COMMAND, RESUME_COMMAND
+from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSING_FLAG, RESUMING_FLAG
 
 _SHIFT_16: Final = np.uint64(16)
 _SHARE_KIND: Final = np.uint64(2)
 _LIMITS: Final = DEBIT_LIMITED | CREDIT_LIMITED
 _COPIED_FLAGS: Final = np.uint64(BUCKET_COPIED_FLAGS)
-_PAUSE: Final = np.uint64(PAUSE_COMMAND)
-_RESUME: Final = np.uint64(RESUME_COMMAND)
+_PAUSE: Final = np.uint64(PAUSING_FLAG)
+_RESUME: Final = np.uint64(RESUMING_FLAG)
 _REPLAYED: Final = np.uint64(ResultFlag.REPLAYED << 16)
 
 

@@ -23,7 +23,7 @@ from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import DEPENDENT_KINDS, AccountFlag, Flag, Kind
 from engine.core.settings import Settings, SlotCutover, check_change, list_slot_owners
 from engine.core.settings_change import MoveSlots, SettingsChange, apply_settings_change, record_change_position
-from engine.core.split.buckets import PAUSE_COMMAND, PAUSED_FLAG, RESUME_COMMAND
+from engine.core.split.buckets import PAUSED_FLAG, PAUSING_FLAG, RESUMING_FLAG
 from engine.core.velocity_limits import SETS_LIMITS_FLAG, VELOCITY_FLAGS
 
 CONFLICT_FIELDS: Final = (
@@ -460,7 +460,7 @@ class Model(LedgerRules):
             return False
         if head.version != event.timeout_or_version:
             return head.version < event.timeout_or_version
-        return bool(event.flags & (RESUME_COMMAND if head.flags & PAUSED_FLAG else PAUSE_COMMAND))
+        return bool(event.flags & (RESUMING_FLAG if head.flags & PAUSED_FLAG else PAUSING_FLAG))
 
     def _apply_create_account(self, event: Event) -> ModelResult:
         """Apply a CREATE_ACCOUNT command. The account's id is the idempotency key, and a refusal stores nothing."""

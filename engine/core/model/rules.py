@@ -26,7 +26,7 @@ from engine.core.records import (
     to_signed,
 )
 from engine.core.settings import Settings
-from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSE_COMMAND, PAUSED_FLAG
+from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSED_FLAG, PAUSING_FLAG
 from engine.core.split.marks import AccountMark, ResolvedMark, resolve_mark
 from engine.core.split.pools import AccountCounters, BucketBalances
 from engine.core.velocity_limits import (
@@ -896,7 +896,7 @@ class LedgerRules:
         """
         event = record.event
         account = self.accounts.get(event.debit)
-        head_flags = event.flags & int(BUCKET_COPIED_FLAGS) | (PAUSED_FLAG if event.flags & PAUSE_COMMAND else 0)
+        head_flags = event.flags & int(BUCKET_COPIED_FLAGS) | (PAUSED_FLAG if event.flags & PAUSING_FLAG else 0)
         if account is not None and account.is_head:
             account.flags, account.version = head_flags | AccountFlag.BUCKET, event.timeout_or_version
             return

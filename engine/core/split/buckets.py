@@ -38,8 +38,8 @@ PAUSED_FLAG: Final = 128
 
 `engine.service.recall.pauses` explains it. The bucket in the home group never has this flag.
 """
-PAUSE_COMMAND: Final = 16
-RESUME_COMMAND: Final = 32
+PAUSING_FLAG: Final = 16
+RESUMING_FLAG: Final = 32
 """The flags of the BUCKET records that pause and resume a bucket. These also apply to a bucket of the same version."""
 _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 _LOW_HALF: Final = np.uint64(0xFFFFFFFF)

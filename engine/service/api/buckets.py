@@ -16,7 +16,7 @@ from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import RECORD_BYTES, RECORD_DTYPE, AccountFlag, Words, extract_kinds
 from engine.core.records import Kind as RecordKind
-from engine.core.split.buckets import BUCKET_COPIED_FLAGS, BUCKET_STATE, PAUSE_COMMAND, AccountPresence, read_states_at
+from engine.core.split.buckets import BUCKET_COPIED_FLAGS, BUCKET_STATE, PAUSING_FLAG, AccountPresence, read_states_at
 from engine.core.split.pools import UNDECIDED_UNKNOWN, AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.core.validation import faults_of
 from engine.peer.v1.peer_service_pb2 import MergeBucketsResponse, ReadBucketsRequest, ReadBucketsResponse
@@ -121,7 +121,7 @@ async def make_buckets(
     if replica.settings().cuts:
         words = np.repeat(words, 2, axis=0)
     flags = words.view(RECORD_DTYPE).reshape(-1)["flags"]
-    is_pause = flags & PAUSE_COMMAND != 0
+    is_pause = flags & PAUSING_FLAG != 0
     submission = await (_pause if is_pause.any() else Replica.post)(replica, words, caller, deadline_s)
     if submission.missing:
         raise CallFailed(submission.missing[0].fault)
@@ -381,7 +381,7 @@ def _parse_bucket_rows(packed: bytes) -> Words:
         raise CallFailed(invalid(Reason.BATCH_UNREADABLE, message, field="rows"))
     rows = np.frombuffer(packed, RECORD_DTYPE)
     is_valid = (rows["kind"] == RecordKind.BUCKET) & (rows["timeout_s"] > 0)
-    is_valid &= (rows["flags"] & ~np.uint8(int(BUCKET_COPIED_FLAGS) | PAUSE_COMMAND)) == 0
+    is_valid &= (rows["flags"] & ~np.uint8(int(BUCKET_COPIED_FLAGS) | PAUSING_FLAG)) == 0
     is_valid &= (rows["flags"] & np.uint8(_BALANCE_LIMIT_FLAGS)) != np.uint8(_BALANCE_LIMIT_FLAGS)
     for name in _UNUSED_FIELDS:
         is_valid &= rows[name] == 0

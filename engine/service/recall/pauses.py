@@ -33,9 +33,9 @@ import numpy as np
 
 from engine.core.records import DEBIT, Words, as_words
 from engine.core.split.buckets import (
-    PAUSE_COMMAND,
     PAUSED_FLAG,
-    RESUME_COMMAND,
+    PAUSING_FLAG,
+    RESUMING_FLAG,
     BucketReport,
     parse_bucket_report,
     read_states_at,
@@ -88,7 +88,7 @@ class Pauses:
         self._updating_counts.update(accounts)
         try:
             reports = read_local_buckets(self._replica, accounts)
-            if rows := [report.build_row(account, PAUSE_COMMAND) for account, report in reports.items()]:
+            if rows := [report.build_row(account, PAUSING_FLAG) for account, report in reports.items()]:
                 await self._peers.send_to_other_buckets(rows, timeout_s)
             yield
         finally:
@@ -147,7 +147,7 @@ class Pauses:
         # acknowledged before the record below ends that pause.
         may_resume = not response.is_busy and counts_before == (self._pause_counts[account], replica.leader_changes)
         if may_resume or home_report.version > read_local_buckets(replica, [account])[account].version:
-            row = as_words(home_report.build_row(account, RESUME_COMMAND if may_resume else 0))
+            row = as_words(home_report.build_row(account, RESUMING_FLAG if may_resume else 0))
             await self._log(row, Caller(self._peers.identity, 1), asyncio.get_running_loop().time() + RESUME_S_MAX)
 
     async def _log(self, rows: Words, caller: Caller, deadline_s: float) -> Submission:

@@ -260,9 +260,7 @@ async def test_no_group_has_a_bucket_earlier_than_the_home_whatever_the_clocks_s
         (held,) = await cluster.buckets.read_group(1, [account], time.monotonic() + CALL_S)
         made_at = []
         for group in (1, 0):
-            request = MakeBucketsRequest(
-                cluster_id=config.cluster_id, group=group, rows=held.build_row(account)
-            )
+            request = MakeBucketsRequest(cluster_id=config.cluster_id, group=group, rows=held.build_row(account))
             client, until_s = cluster.router._directory.client(group), time.monotonic() + CALL_S
             answer = MakeBucketsResponse.FromString(
                 await client.call(MAKE_BUCKETS, request.SerializeToString(), until_s)

@@ -12,9 +12,9 @@ from engine.storage.views.small_blocks import join_small_blocks
 from engine.storage.views.tail import ViewsTail
 from tests.support.core_step_histories import OURS
 from tests.support.seeds import seeds
+from tests.support.single_step_histories import record_general_path
 from tests.support.step_histories import opened_group
 from tests.support.storage_histories import TINY
-from tests.unit.engine.storage.test_single_step import record_general_path
 
 
 def index(blocks: Iterable[Block], book: LedgerState) -> list[bytes]:

@@ -35,7 +35,7 @@ def lived(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReque
 
 
 def a_world(folder: Path, splits: bool) -> AbstractContextManager[World]:
-    return world(folder, seed=9, records=170, splits=splits)
+    return world(folder, seed=9, records=230, splits=splits)
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
