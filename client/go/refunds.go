@@ -4,11 +4,17 @@ import "math/big"
 
 // RefundInProportion returns the reversals that refund an amount of a posted chain, for PostChain. It posts nothing.
 //
-// legs are the chain's posts and commits, as GetChain returns them. amount is part of the money that entered the chain,
-// and every leg is reversed in that proportion. The ids of the reversals derive from id, so a retry with the same
-// arguments refunds once. refundedBefore is the sum of the chain's earlier refunds, or nil for the first refund. It
-// keeps rounding differences from adding up.
-func RefundInProportion(id ID, legs []*StoredTransfer, amount, refundedBefore Amount) (reversals []Transfer, err error) {
+// chain has the posts and commits, as GetChain returns them. Releases are skipped. amount is part of the money that
+// entered the chain, and every leg is reversed in that proportion. The first reversal has id, and the other ids derive
+// from it, so a retry refunds once. refundedBefore is the sum of the chain's earlier refunds, or nil for the first
+// refund. It keeps rounding differences from adding up.
+func RefundInProportion(id ID, chain []*StoredTransfer, amount, refundedBefore Amount) (reversals []Transfer, err error) {
+	var legs []*StoredTransfer
+	for _, leg := range chain {
+		if leg == nil || leg.Kind != KindRelease {
+			legs = append(legs, leg)
+		}
+	}
 	isRefundable := len(legs) > 0
 	for _, leg := range legs {
 		isRefundable = isRefundable && leg != nil && leg.Ledger == legs[0].Ledger && (leg.Kind == KindPost || leg.Kind == KindCommit)
@@ -46,6 +52,8 @@ func RefundInProportion(id ID, legs []*StoredTransfer, amount, refundedBefore Am
 			reversals = append(reversals, reversal)
 		}
 	}
+	// Two small refunds may reverse different legs. Without a common id, both would post under one refund id.
+	reversals[0].ID = id
 	return reversals, nil
 }
 

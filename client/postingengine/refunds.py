@@ -35,16 +35,19 @@ def refund_in_proportion(
 ) -> list[Transfer]:
     """Return the reversals that refund `amount` of a posted chain, for `post_chain`. Nothing is posted yet.
 
-    `legs` are the chain's posts and commits in their original order, as you sent them or as `transfers` returns them.
-    `amount` is part of the money that entered the chain, and every leg is reversed in that proportion. The ids of the
-    reversals derive from `id`, so a retry with the same arguments refunds once.
+    `legs` are the chain's posts and commits in their original order, as you sent them or as `chain` returns them.
+    Releases are skipped. `amount` is part of the money that entered the chain, and every leg is reversed in that
+    proportion.
+
+    The first reversal has `id`, and the other ids derive from it. A retry with the same arguments therefore refunds
+    once, another refund under this id is a conflict, and `chain(id)` finds the refund.
 
     Pass the sum of the chain's earlier refunds as `refunded_before`, so that rounding differences do not add up.
     `Decimal` amounts need the ledger's number of decimal places as `scale`. Raises `InvalidItem`.
     """
-    originals = [_read_original(leg, scale) for leg in legs]
+    originals = [original for leg in legs if (original := _read_original(leg, scale))]
     if len({original.ledger for original, _ in originals}) != 1:
-        raise invalid("legs must be one or more transfers of a single ledger; refund each ledger separately", "legs")
+        raise invalid("legs must be one or more posts and commits of a single ledger", "legs")
     before, refund = to_minor_units(refunded_before, scale), to_minor_units(amount, scale)
     from_outside = _list_amounts_from_outside(originals)
     if not 0 < refund <= sum(from_outside) - before:
@@ -59,14 +62,21 @@ def refund_in_proportion(
         for (original, _), earlier_total, new_total in zip(originals, earlier_totals, new_totals, strict=True)
         if new_total > earlier_total
     ]
-    return reversals[::-1]  # An account gets its fee back before it returns the sale.
+    reversals.reverse()  # An account gets its fee back before it returns the sale.
+    # Two small refunds may reverse different legs. Without a common id, both would post under one refund id.
+    return [replace(reversals[0], id=id), *reversals[1:]]
 
 
-def _read_original(leg: Transfer | StoredTransfer, scale: int | None) -> tuple[Transfer, int]:
-    """Return a leg's transfer, and the minor units that it moved."""
+def _read_original(leg: Transfer | StoredTransfer, scale: int | None) -> tuple[Transfer, int] | None:
+    """Return a leg's transfer and the minor units that it moved, or None for a release, which paid nothing."""
     transfer = leg.transfer if isinstance(leg, StoredTransfer) else leg
-    if not isinstance(transfer, Transfer) or transfer.kind not in (Kind.POST, Kind.COMMIT):
-        raise invalid(f"only posts and commits can be refunded; got {transfer!r}", "legs")
+    if not isinstance(transfer, Transfer):
+        raise invalid(f"legs must be transfers or stored transfers; got a {type(leg).__name__}", "legs")
+    if transfer.kind == Kind.RELEASE:
+        return None
+    if transfer.kind not in (Kind.POST, Kind.COMMIT):
+        leg_text = f"the leg {uuid.UUID(bytes=as_id(transfer.id))} has the kind {Kind(transfer.kind).name}"
+        raise invalid(f"only posts and commits can be refunded, but {leg_text}", "legs")
     if isinstance(leg, StoredTransfer):
         return transfer, leg.moved
     if transfer.amount == AMOUNT_ALL or transfer.flags & (

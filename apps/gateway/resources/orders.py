@@ -48,8 +48,8 @@ async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainRecei
     """Refund part of a chain in proportion.
 
     The id in the path can be that of any leg. Every leg is reversed in the same proportion, atomically and in reverse
-    order. The ids of the reversals derive from the request's id and the ids of the legs. The request also needs the
-    `read` role.
+    order. Releases are skipped. The first reversal gets the request's id, from which the other ids derive. The request
+    also needs the `read` role.
     """
     id, legs = call.choose_id(body.id), await read_decided_chain(call)
     _require_refundable(legs)
@@ -83,7 +83,7 @@ def _divide(body: inputs.NewSplit, debit: bytes, amount: int) -> dict[bytes, int
 def _require_refundable(legs: list[StoredTransfer]) -> None:
     for leg in legs:
         transfer = leg.transfer
-        is_payment = leg.outcome is Outcome.POSTED and transfer.kind in (Kind.POST, Kind.COMMIT)
+        is_payment = leg.outcome is Outcome.POSTED and transfer.kind in (Kind.POST, Kind.COMMIT, Kind.RELEASE)
         if not is_payment or transfer.ledger != legs[0].transfer.ledger:
             message = (
                 "must belong to a chain of successful payments and commits in one ledger, but the leg "

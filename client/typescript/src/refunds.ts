@@ -9,7 +9,7 @@ import { following, type Transfer } from "./transfers.js";
 
 /** The options of `refundInProportion`. */
 export interface Refund {
-  /** The id of this refund, from which the ids of its reversals derive. Reuse it for every retry. */
+  /** The id of this refund, which its first reversal gets. The other ids derive from it. Reuse it for every retry. */
   id: string;
   /** The sum of the chain's earlier refunds. Pass it so that rounding differences do not add up. */
   refundedBefore?: bigint;
@@ -24,14 +24,15 @@ interface Pool {
 /**
  * Returns the reversals that refund `amount` of a posted chain, for `postChain`. Nothing is posted yet.
  *
- * `legs` are the chain's posts and commits, as `client.chain` returns them. `amount` is part of the money that entered
- * the chain, and every leg is reversed in that proportion. Throws a TypeError or RangeError.
+ * `chain` has the posts and commits, as `client.chain` returns them. Releases are skipped. `amount` is part of the money
+ * that entered the chain, and every leg is reversed in that proportion. Throws a TypeError or RangeError.
  */
-export function refundInProportion(legs: readonly Found[], amount: bigint, options: Refund): Transfer[] {
+export function refundInProportion(chain: readonly Found[], amount: bigint, options: Refund): Transfer[] {
   const { id, refundedBefore = 0n, ...unknown } = options;
   refuse(unknown, "a refund");
   halvesOf(amount, "amount");
   halvesOf(refundedBefore, "refundedBefore");
+  const legs = chain.filter(({ kind }) => kind !== "RELEASE");
   if (new Set(legs.map(({ ledger }) => ledger)).size !== 1 || legs.some(({ kind }) => kind !== "POST" && kind !== "COMMIT")) {
     throw new TypeError("legs must be one or more stored posts and commits of a single ledger");
   }
@@ -47,7 +48,9 @@ export function refundInProportion(legs: readonly Found[], amount: bigint, optio
     const reference = leg.referenceText ? { referenceText: leg.referenceText } : leg.reference ? { reference: leg.reference } : {};
     return following("REVERSE", leg, { id: legId(id, leg.id), ...reference }, newTotals[index]! - earlierTotals[index]!);
   });
-  return reversals.filter((reversal) => reversal.amount > 0n).reverse(); // An account gets its fee back before it returns the sale.
+  const [first, ...others] = reversals.filter((reversal) => reversal.amount > 0n).reverse(); // An account gets its fee back before it returns the sale.
+  // Two small refunds may reverse different legs. Without a common id, both would post under one refund id.
+  return [{ ...first!, id }, ...others];
 }
 
 /** Returns the part of each leg that its debit account had not received from earlier legs. */

@@ -30,6 +30,18 @@ def test_a_retry_repeats_the_ids_and_another_refund_has_new_ids() -> None:
     assert len({leg.id for leg in first + other}) == 8
 
 
+def test_refunds_under_one_id_share_that_id_even_if_they_reverse_different_legs() -> None:
+    thirds = [Transfer(BUYER, seller, 100, 1) for seller in (ANN, BEN, FEES)]
+    refunds = [refund_in_proportion(thirds, 1, id=99, refunded_before=before) for before in range(3)]
+    assert len({reversal.followed for (reversal,) in refunds}) == 3
+    assert {reversal.id for (reversal,) in refunds} == {99}
+
+
+def test_releases_are_skipped() -> None:
+    release = Transfer(BEN, ESCROW, 5, 1, Kind.RESERVE).release()
+    assert refund_in_proportion([release, *ORDER], 50, id=99) == refund_in_proportion(ORDER, 50, id=99)
+
+
 def test_a_leg_whose_share_is_zero_is_omitted() -> None:
     assert [leg.followed for leg in refund_in_proportion(ORDER, Decimal("0.01"), id=99, scale=2)] == [12, 11]
 

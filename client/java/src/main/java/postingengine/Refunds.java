@@ -2,6 +2,7 @@ package postingengine;
 
 import static postingengine.v1.TransferKind.TRANSFER_KIND_COMMIT;
 import static postingengine.v1.TransferKind.TRANSFER_KIND_POST;
+import static postingengine.v1.TransferKind.TRANSFER_KIND_RELEASE;
 
 import java.math.BigDecimal;
 import java.math.BigInteger;
@@ -18,14 +19,15 @@ public final class Refunds {
   /**
    * Returns the reversals that refund an amount of a posted chain, for {@link PostingClient#postChain}.
    *
-   * @param id the refund's id, from which the ids of the reversals derive, so that a retry refunds once
-   * @param legs the chain's posts and commits, as {@link PostingClient#getChain} returns them
+   * @param id the id of the first reversal, from which the other ids derive, so that a retry refunds once
+   * @param chain the posts and commits, as {@link PostingClient#getChain} returns them. Releases are skipped.
    * @param amount a part of the money that entered the chain. Every leg is reversed in that proportion.
    * @param refundedBefore the sum of the chain's earlier refunds, which keeps rounding differences from adding up
    * @throws InvalidRequestException if the legs cannot be refunded, or the amount does not fit
    */
   public static List<Transfer> inProportion(
-      UUID id, List<StoredTransfer> legs, BigDecimal amount, BigDecimal refundedBefore) {
+      UUID id, List<StoredTransfer> chain, BigDecimal amount, BigDecimal refundedBefore) {
+    List<StoredTransfer> legs = chain.stream().filter(leg -> leg.transfer().kind() != TRANSFER_KIND_RELEASE).toList();
     List<Transfer> originals = legs.stream().map(StoredTransfer::transfer).toList();
     if (originals.stream().map(Transfer::ledger).distinct().count() != 1
         || originals.stream().anyMatch(leg -> leg.kind() != TRANSFER_KIND_POST && leg.kind() != TRANSFER_KIND_COMMIT)) {
@@ -46,7 +48,9 @@ public final class Refunds {
       Transfer original = originals.get(index);
       BigDecimal part = new BigDecimal(newTotals.get(index).subtract(earlierTotals.get(index)), scale);
       if (part.signum() > 0) {
-        Transfer reversal = original.newReversal(Ids.ofLeg(id, original.id().toString()), part);
+        // Two small refunds may reverse different legs. Without a common id, both would post under one refund id.
+        UUID reversalId = reversals.isEmpty() ? id : Ids.ofLeg(id, original.id().toString());
+        Transfer reversal = original.newReversal(reversalId, part);
         reversals.add(original.referenceId().map(reversal::withReference)
             .orElseGet(() -> reversal.withReference(original.reference())));
       }
