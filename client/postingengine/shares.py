@@ -26,6 +26,9 @@ def leg_id(order: Id, label: str) -> uuid.UUID:
 
     It is the id of the name ORDER/LABEL, where ORDER is the order's id as a lowercase UUID. Every client can therefore
     derive the same id. Raises `InvalidItem` if the label is empty or has surrounding whitespace.
+
+    If a chain's legs depend on its amount, as after a split, give the first leg a fixed id such as `order`. Otherwise a
+    retry with another amount may share no id with the first attempt, and both would post.
     """
     if not label or label != label.strip():
         raise invalid(f"a leg's label must not be empty or have surrounding whitespace; got {label!r}", "label")
@@ -40,7 +43,7 @@ def split_by_shares(amount: Amount, shares: Mapping[Key, Share], *, scale: int |
     invalid. For a `Decimal` amount, pass the ledger's number of decimal places as `scale`. Raises `InvalidItem`.
     """
     total = to_minor_units(amount, scale)
-    weights = {key: _to_fraction(share, "shares") for key, share in shares.items()}
+    weights = _to_fractions(shares, "shares")
     if not (total_weight := sum(weights.values())):
         raise invalid("shares must have at least one value above zero", "shares")
     exact_parts = {key: total * weight / total_weight for key, weight in weights.items()}
@@ -59,7 +62,7 @@ def split_by_percentages(
     The percentages must add up to 100, unless `remainder_to` names the key that receives the rest. Raises
     `InvalidItem`.
     """
-    shares = {key: _to_fraction(percentage, "percentages") for key, percentage in percentages.items()}
+    shares = _to_fractions(percentages, "percentages")
     remainder = _HUNDRED_PERCENT - sum(shares.values())
     if remainder < 0 or (remainder and remainder_to is None):
         message = f"percentages must add up to 100, or to less if remainder_to is given; got {100 - float(remainder)}"
@@ -76,6 +79,13 @@ def to_minor_units(amount: Amount, scale: int | None) -> int:
             f"the amount {amount} is a Decimal, so pass the ledger's decimal places, such as scale=2", "scale"
         )
     return minor_units(amount, scale or 0)
+
+
+def _to_fractions(shares: Mapping[Key, Share], field: str) -> dict[Key, Fraction]:
+    if not isinstance(shares, Mapping):
+        message = f'{field} must be a mapping, such as {{"ann": 60, "ben": 40}}; got a {type(shares).__name__}'
+        raise wrong_type(message, field)
+    return {key: _to_fraction(share, field) for key, share in shares.items()}
 
 
 def _to_fraction(share: Share, field: str) -> Fraction:

@@ -204,6 +204,13 @@ class TotalsReader:
             raise invalid("the period starts after it ends: choose an earlier start or a later end", "from_time")
         read_period = self._read_by_value_date if basis is Basis.VALUE else self._read_by_booking_time
         period = await read_period(from_ns, until_ns)
+        pattern = self._search.name
+        # The check comes last, because an account's name may really start with an asterisk.
+        if not period.accounts and pattern.startswith(WILDCARD) and pattern != WILDCARD:
+            message = (
+                f"totals cannot search for a word, as in {pattern!r}: give an exact name, or a prefix and a final *"
+            )
+            raise invalid(message, "name")
         ledgers = await self._reads.ledgers(self._next_deadline_s())
         if len(period.accounts) <= INLINE_ACCOUNTS_MAX:
             return _add_up(period, ledgers)

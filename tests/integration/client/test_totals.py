@@ -78,7 +78,8 @@ async def test_names_match_exactly_and_debit_balances_are_not_netted(books: Book
     sums = [(total.accounts, total.debit_balance, total.credit_balance) for total in totals.ledgers.values()]
     assert sums == [(3, 20, 140), (1, 0, 7)]
     assert [account.id for account in (await books.client.totals(name="Café:Ann", ledger=1)).accounts] == [ann]
-    assert (await books.client.totals(name="*Ann")).ledgers == {}
+    with pytest.raises(InvalidRequest, match="cannot search for a word"):
+        await books.client.totals(name="*Ann")
 
 
 async def test_a_period_includes_both_ends_by_booking_time_and_by_value_date(books: Books) -> None:

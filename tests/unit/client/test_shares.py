@@ -4,6 +4,7 @@ import random
 import uuid
 from decimal import Decimal
 from fractions import Fraction
+from typing import Any
 
 import pytest
 
@@ -61,3 +62,9 @@ def test_a_leg_id_is_the_id_of_the_order_and_label_as_a_name() -> None:
     assert len({expected, leg_id(17, "sale"), leg_id(18, "fee")}) == 3
     with pytest.raises(InvalidItem, match="label"):
         leg_id(17, "")
+
+
+@pytest.mark.parametrize("split", [split_by_shares, split_by_percentages])
+def test_a_list_of_shares_is_rejected_with_an_example(split: Any) -> None:
+    with pytest.raises(InvalidItem, match="must be a mapping, such as"):
+        split(5, [40, 60])
