@@ -84,6 +84,7 @@ def transfer_to_json(stored: StoredTransfer) -> dict[str, object]:
         "ledger": request.ledger,
         "amount": unsigned(request.amount),
         "moved": unsigned(stored.moved) if stored.outcome or is_refused_for_unknown_reason(stored) else None,
+        "adjusted_amount": unsigned(stored.adjusted_amount) if stored.HasField("adjusted_amount") else None,
         "reversed": unsigned(stored.reversed) if stored.HasField("reversed") else None,
         "reservation": reservation_state_name(stored) or None,
         "committed": unsigned(stored.committed) if stored.HasField("committed") else None,
@@ -101,6 +102,11 @@ def transfer_to_json(stored: StoredTransfer) -> dict[str, object]:
         "group": stored.group,
         "position": stored.position,
     }
+
+
+def get_current_amount(stored: StoredTransfer) -> int:
+    """Return the minor units that a table shows for a transfer. For a reservation, that is its current total."""
+    return unsigned(stored.adjusted_amount) if stored.HasField("adjusted_amount") else display_amount(stored)
 
 
 def get_flag_names(stored: StoredTransfer) -> list[str]:
@@ -318,8 +324,8 @@ def transfers(
     """Find transfers by reference, metadata, account or time.
 
     Transfers are listed oldest first. A reversal shows the accounts of the original transfer, but --side matches the
-    direction in which its money moved. --reference also finds the commits, releases and reversals that have no
-    reference of their own.
+    direction in which its money moved. --reference also finds the commits, releases, adjustments and reversals that
+    have no reference of their own.
 
     Example: `posting-engine transfers --account name:alice --newest`
     """
@@ -395,7 +401,7 @@ def _parse_amount_bound(server: Server, ledger: int, text: str | None, option: s
 
 
 def _format_transfer_row(server: Server, stored: StoredTransfer) -> list[str]:
-    request, units = stored.transfer, display_amount(stored)
+    request, units = stored.transfer, get_current_amount(stored)
     return [
         format_timestamp(stored.timestamp),
         kind_name(stored),
