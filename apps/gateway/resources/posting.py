@@ -318,12 +318,28 @@ async def _find_parties(call: Call, body: inputs.DependentTransfer, noun: str) -
             "to skip the lookup"
         )
         raise ProblemError(call.session.describe_fault(fault, advice)) from None
+    if debit is None and noun == "hold":
+        await _require_single_source(call, stored)
     original = original_of(stored, debit, credit, None if ledger is None else ledger.ledger)
     return Parties(
         debit or as_id(original.debit),
         credit or as_id(original.credit),
         ledger or await call.session.ledger_by_number(int(original.ledger)),
     )
+
+
+async def _require_single_source(call: Call, hold: StoredTransfer) -> None:
+    """Reject the id of a hold from several sources, because the request would reach only its first source."""
+    flags = hold.transfer.flags
+    if Flag.REMAINDER in flags or not flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT):
+        return
+    legs = await call.session.client.chain(call.path_id)
+    if any(leg.leg == hold.leg + 1 and Flag.REMAINDER in leg.transfer.flags for leg in legs):
+        message = (
+            f"has several sources: commit or release them all under /v1/payments/{format_id(call.path_id)}, or send"
+            " `debit` to change only the first source"
+        )
+        raise invalid_field("hold", message)
 
 
 async def _prepare_legs(call: Call, legs: list[inputs.Leg]) -> list[Posting]:

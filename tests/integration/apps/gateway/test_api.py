@@ -308,6 +308,22 @@ def test_a_changed_split_or_refund_conflicts_and_errors_name_the_field(books: Bo
     assert books.balances() == ("95.00", "95.00")
 
 
+def test_a_hold_from_several_sources_is_not_mistaken_for_its_first_source(books: Books) -> None:
+    sources, hold = [books.id("customer"), books.id("bank")], books.id("hold")
+    payment = {"id": hold, "kind": "reserve", "sources": sources, "credit": books.id("shop"), "ledger": "EUR"}
+    _, last = books.post("/v1/payments", payment | {"amount": "130"})["transfers"]
+    for action, fields in (("commit", {}), ("release", {}), ("adjust", {"amount": "90"})):
+        problem = books.post(f"/v1/holds/{hold}/{action}", {"id": books.id("end"), **fields}, 400)
+        assert (problem["field"], "/v1/payments/" in problem["detail"]) == ("hold", True)
+    books.post(f"/v1/holds/{hold}/adjust", {"id": books.id("lower"), "amount": "90", "debit": sources[0]})
+    books.post(f"/v1/holds/{last['id']}/adjust", {"id": books.id("raise"), "amount": "35"})
+    receipt = books.post(f"/v1/payments/{hold}/commit", {"id": books.id("end")})
+    assert [leg["amount"] for leg in receipt["transfers"]] == ["90.00", "35.00"]
+
+    books.post("/v1/holds", books.payment("single", "50", flags=["balancing_debit"]))
+    assert books.post(f"/v1/holds/{books.id('single')}/commit", {"id": books.id("capture")})["amount"] == "10.00"
+
+
 def test_concurrent_requests_get_their_own_outcomes(books: Books) -> None:
     variants: list[tuple[dict[str, object], int]] = [
         ({}, 201),
