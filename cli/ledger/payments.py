@@ -7,8 +7,9 @@ from functools import wraps
 from typing import Any, Final, NamedTuple
 
 import click
+import grpc
 
-from apps.common.connection import Server
+from apps.common.connection import Server, status_code
 from apps.common.output import json_option
 from apps.common.references import Reference
 from apps.common.values import id_text
@@ -46,6 +47,7 @@ from postingengine import (
 )
 from postingengine.ids import new_id_bytes
 from postingengine.messages import stored_transfer, transfer_message
+from postingengine.sources import has_changed
 from postingengine.v1.posting_service_pb2 import GetChainRequest
 from postingengine.v1.transfer_pb2 import TransferFlag
 
@@ -225,7 +227,8 @@ def commit(submission: _Submission, hold: bytes, amount: str | None) -> None:
     """
     legs = _read_hold(submission.server, hold)
     units = AMOUNT_ALL if amount is None else parse_amount_argument(amount, _read_scale(submission.server, legs))
-    submission.post(commit_legs(legs, units, id=submission.id))
+    earlier_attempt = _read_earlier_attempt(submission, legs)
+    submission.post(commit_legs(legs, units, id=submission.id, earlier_attempt=earlier_attempt))
 
 
 @click.command()
@@ -236,7 +239,8 @@ def release(submission: _Submission, hold: bytes) -> None:
 
     HOLD is the id of a reservation, or of a `pay --reserve` from several accounts.
     """
-    submission.post(release_legs(_read_hold(submission.server, hold), id=submission.id))
+    legs = _read_hold(submission.server, hold)
+    submission.post(release_legs(legs, id=submission.id, earlier_attempt=_read_earlier_attempt(submission, legs)))
 
 
 @click.command()
@@ -257,22 +261,29 @@ def refund(submission: _Submission, amount: str, originals: tuple[bytes, ...], r
     Example: `posting-engine refund 20.00 name:order-17 --id name:refund-77`
     """
     legs_by_id = {leg.transfer.id: leg for id in originals for leg in _read_chain(submission.server, id)}
-    legs = [leg for leg in legs_by_id.values() if leg.transfer.kind is not Kind.RELEASE]
-    legs.sort(key=lambda leg: leg.timestamp)
-    scale = _read_scale(submission.server, [*legs_by_id.values()])
+    legs = sorted(legs_by_id.values(), key=lambda leg: leg.timestamp)
+    scale = _read_scale(submission.server, legs)
     is_first = refunded_before is None or refunded_before.strip("0.") == ""
     before = 0 if is_first else parse_amount_argument(refunded_before or "", scale, "--refunded-before")
     units = parse_amount_argument(amount, scale)
     submission.post(refund_in_proportion(legs, units, id=submission.id, refunded_before=before))
 
 
-def _read_chain(server: Server, transfer_id: bytes) -> list[StoredTransfer]:
-    """Return the legs of a transfer's chain. Raises `EngineStopped` unless they took effect."""
+def _fetch_chain(server: Server, transfer_id: bytes, *, is_required: bool = True) -> list[StoredTransfer]:
+    """Return the legs of a transfer's chain, or none for an unused id that is not required. Raises `EngineStopped`."""
     try:
         response = server.call(server.posting.GetChain, GetChainRequest(id=transfer_id))
     except EngineStopped as error:
+        cause = error.__cause__
+        if not is_required and isinstance(cause, grpc.RpcError) and status_code(cause) is grpc.StatusCode.NOT_FOUND:
+            return []
         raise EngineStopped(error.code, f"nothing was sent: {error}") from error
-    legs = [stored_transfer(leg) for leg in response.legs]
+    return [stored_transfer(leg) for leg in response.legs]
+
+
+def _read_chain(server: Server, transfer_id: bytes) -> list[StoredTransfer]:
+    """Return the legs of a transfer's chain. Raises `EngineStopped` unless they took effect."""
+    legs = _fetch_chain(server, transfer_id)
     if not all(leg.outcome is Outcome.POSTED for leg in legs):
         message = f"{format_typed_id(transfer_id)} has not taken effect; `posting-engine chain ID` shows its outcome"
         raise EngineStopped(ExitCode.REFUSED, f"nothing was sent: {message}")
@@ -280,11 +291,20 @@ def _read_chain(server: Server, transfer_id: bytes) -> list[StoredTransfer]:
 
 
 def _read_hold(server: Server, hold: bytes) -> list[StoredTransfer]:
-    """Return the legs of a payment from several sources, or else only the transfer `hold`, even if it is in a chain."""
-    legs = _read_chain(server, hold)
-    if all(Flag.REMAINDER in leg.transfer.flags for leg in legs[1:]):
-        return legs
-    return [leg for leg in legs if leg.transfer.id == hold]
+    """Return the transfer `hold` with the other sources of its payment, but without unrelated legs of its chain."""
+    payments: list[list[StoredTransfer]] = []
+    for leg in _read_chain(server, hold):
+        if Flag.REMAINDER not in leg.transfer.flags:
+            payments.append([])
+        payments[-1].append(leg)
+    return next(legs for legs in payments if any(leg.transfer.id == hold for leg in legs))
+
+
+def _read_earlier_attempt(submission: _Submission, hold: Sequence[StoredTransfer]) -> list[StoredTransfer]:
+    """Return the stored legs of this commit or release, if it may be a retry that needs them."""
+    if submission.is_new_id or not has_changed(hold):
+        return []
+    return _fetch_chain(submission.server, submission.id, is_required=False)
 
 
 def _read_scale(server: Server, legs: Sequence[StoredTransfer]) -> int:

@@ -2,6 +2,7 @@ package postingengine
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/big"
 )
@@ -37,6 +38,9 @@ func (c *Client) ReserveFrom(ctx context.Context, sources []ID, reservation Tran
 
 // CommitFrom posts All or a part of a hold from ReserveFrom, in the order of its sources, and releases the rest. id is
 // the commit's own id. It looks up the hold, and returns ErrNotFound if the hold does not exist.
+//
+// A source whose reservation has ended is skipped, but the commit is refused if it needs money that expired or was
+// released. For a source that pays nothing, Moved is the amount released, so do not add up Moved for a receipt.
 func (c *Client) CommitFrom(ctx context.Context, id, hold ID, amount Amount) ([]Result, error) {
 	if amount == nil {
 		return nil, invalid("amount", "amount is required; to commit the entire hold, pass All")
@@ -44,13 +48,21 @@ func (c *Client) CommitFrom(ctx context.Context, id, hold ID, amount Amount) ([]
 	return c.endHold(ctx, id, hold, amount)
 }
 
-// ReleaseFrom releases all reservations of a hold from ReserveFrom. id is the release's own id.
+// ReleaseFrom releases the open reservations of a hold from ReserveFrom. id is the release's own id.
 func (c *Client) ReleaseFrom(ctx context.Context, id, hold ID) ([]Result, error) {
 	return c.endHold(ctx, id, hold, nil)
 }
 
-// endHold commits an amount, or nothing if amount is nil. The legs depend only on the amounts that were first reserved,
-// so a retry has the same legs.
+// holdPart is a reservation and the minor units to commit. Zero releases the reservation.
+type holdPart struct {
+	reservation *StoredTransfer
+	units       *big.Int
+}
+
+// allUnits stands for All in a holdPart. It must never be modified.
+var allUnits = new(big.Int).Sub(new(big.Int).Lsh(big.NewInt(1), 128), big.NewInt(1))
+
+// endHold commits an amount, or nothing if amount is nil. The Python client's sources.py explains the method.
 func (c *Client) endHold(ctx context.Context, id, hold ID, amount Amount) ([]Result, error) {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
@@ -58,39 +70,165 @@ func (c *Client) endHold(ctx context.Context, id, hold ID, amount Amount) ([]Res
 	if err != nil {
 		return nil, err
 	}
-	unpaid := new(big.Int)
-	if amount != nil && amount != All && len(reservations) > 0 {
-		if unpaid, err = exactUnits("amount", amount, reservations[0].Moved.Scale); err != nil {
+	if err := checkHold(reservations); err != nil {
+		return nil, err
+	}
+	scale := reservations[0].Moved.Scale
+	units, err := toPartUnits(amount, scale)
+	if err != nil {
+		return nil, err
+	}
+	if amount != nil && units.Sign() == 0 {
+		return nil, invalid("amount", "amount must be above zero; to commit nothing, release the hold")
+	}
+	var earlierAttempt []*StoredTransfer
+	if hasChanged(reservations) {
+		if earlierAttempt, err = c.GetChain(ctx, id); err != nil && !errors.Is(err, ErrNotFound) {
 			return nil, err
-		}
-		if unpaid.Sign() == 0 {
-			return nil, invalid("amount", "amount must be above zero; to commit nothing, release the hold")
 		}
 	}
-	legs := make([]Transfer, len(reservations))
-	for index, reservation := range reservations {
-		if reservation.Kind != KindReserve {
-			return nil, invalid("hold", "the leg %v of the hold is not a reservation: check the hold's id", reservation.ID)
-		}
+	parts := repeatParts(reservations, units, earlierAttempt)
+	if len(parts) == 0 {
+		parts = divideHold(reservations, units)
+	}
+	legs := make([]Transfer, len(parts))
+	for index, part := range parts {
 		legID, err := sourceLegID(id, index)
-		if err != nil {
-			return nil, err
-		}
-		part, reserved := unpaid, reservation.Moved.units()
-		if index < len(legs)-1 && reserved.Cmp(part) < 0 {
-			part = reserved
-		}
-		unpaid = new(big.Int).Sub(unpaid, part)
 		switch {
-		case amount == All && reserved.Sign() > 0:
-			legs[index] = reservation.NewCommit(legID, All)
-		case part.Sign() > 0:
-			legs[index] = reservation.NewCommit(legID, Money{part, reservation.Moved.Scale})
+		case err != nil:
+			return nil, err
+		case part.units.Sign() == 0:
+			legs[index] = part.reservation.NewRelease(legID)
+		case part.units.Cmp(allUnits) == 0:
+			legs[index] = part.reservation.NewCommit(legID, All)
 		default:
-			legs[index] = reservation.NewRelease(legID)
+			legs[index] = part.reservation.NewCommit(legID, Money{part.units, scale})
 		}
 	}
 	return c.PostChain(ctx, legs...)
+}
+
+func checkHold(hold []*StoredTransfer) error {
+	if len(hold) == 0 {
+		return invalid("hold", "the hold has no legs: check its id")
+	}
+	for index, leg := range hold {
+		if leg.Kind != KindReserve {
+			return invalid("hold", "the leg %v of the hold is not a reservation: check the hold's id", leg.ID)
+		}
+		if index > 0 && leg.Flags&Remainder == 0 {
+			return invalid("hold", "the chain has unrelated reservations: commit or release each one by its own id")
+		}
+	}
+	return nil
+}
+
+func toPartUnits(amount Amount, scale int) (*big.Int, error) {
+	switch {
+	case amount == nil:
+		return new(big.Int), nil
+	case amount == All:
+		return allUnits, nil
+	}
+	return exactUnits("amount", amount, scale)
+}
+
+// hasChanged reports whether a hold differs from its first state, so that an earlier attempt may have other legs.
+func hasChanged(hold []*StoredTransfer) bool {
+	for _, leg := range hold {
+		if leg.State != Open || leg.AdjustedAmount != nil || leg.Remaining.units().Cmp(leg.Moved.units()) != 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// repeatParts returns the parts of an earlier attempt, or none if it was another request, with which this one must
+// conflict.
+func repeatParts(hold []*StoredTransfer, units *big.Int, earlierAttempt []*StoredTransfer) (parts []holdPart) {
+	amounts, total := map[ID]Amount{}, new(big.Int)
+	for _, leg := range earlierAttempt {
+		amounts[leg.Original] = leg.Amount
+	}
+	for _, leg := range hold {
+		amount, hasLeg := amounts[leg.ID]
+		part, err := toPartUnits(amount, leg.Moved.Scale)
+		if err != nil || !hasLeg && !hasEnded(leg) {
+			return nil
+		}
+		if hasLeg {
+			parts, total = append(parts, holdPart{leg, part}), total.Add(total, part)
+		}
+	}
+	if smaller(total, allUnits).Cmp(units) != 0 {
+		return nil
+	}
+	return parts
+}
+
+// divideHold divides an amount among the sources, and omits those that have ended and need not pay. A source whose
+// money has expired or was released keeps its part, so that the engine refuses the commit instead of capturing less.
+func divideHold(hold []*StoredTransfer, units *big.Int) (needed []holdPart) {
+	last := 0
+	for index, leg := range hold {
+		if reservedTotal(leg).Sign() > 0 {
+			last = index
+		}
+	}
+	parts, unpaid := make([]*big.Int, len(hold)), units
+	for index, leg := range hold {
+		switch uncommitted := uncommittedUnits(leg); {
+		case units.Cmp(allUnits) == 0:
+			// A reservation without a state has no outcome yet, or was refused. It must not be taken for an empty one.
+			if parts[index] = new(big.Int); uncommitted.Sign() > 0 || leg.State == "" {
+				parts[index] = allUnits
+			}
+		case index == last:
+			parts[index], unpaid = unpaid, new(big.Int)
+		default:
+			parts[index] = smaller(unpaid, uncommitted)
+			unpaid = new(big.Int).Sub(unpaid, parts[index])
+		}
+	}
+	if sum(parts).Sign() == 0 {
+		parts[last] = units
+	}
+	for index, leg := range hold {
+		if parts[index].Sign() > 0 || !hasEnded(leg) {
+			needed = append(needed, holdPart{leg, parts[index]})
+		}
+	}
+	if len(needed) == 0 {
+		return []holdPart{{hold[last], units}} // The engine reports how the hold has ended.
+	}
+	return needed
+}
+
+func hasEnded(leg *StoredTransfer) bool { return leg.State != "" && leg.State != Open }
+
+func reservedTotal(leg *StoredTransfer) *big.Int {
+	if leg.AdjustedAmount != nil {
+		return leg.AdjustedAmount.units()
+	}
+	return leg.Moved.units()
+}
+
+// uncommittedUnits returns what a reservation still holds, or what it gave back if it has ended.
+func uncommittedUnits(leg *StoredTransfer) *big.Int {
+	switch {
+	case !hasEnded(leg):
+		return leg.Remaining.units()
+	case leg.Committed == nil:
+		return reservedTotal(leg)
+	}
+	return new(big.Int).Sub(reservedTotal(leg), leg.Committed.units())
+}
+
+func smaller(a, b *big.Int) *big.Int {
+	if a.Cmp(b) < 0 {
+		return a
+	}
+	return b
 }
 
 // sourceLegID gives the first leg the request's own id, so that GetChain finds all legs by that id.

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final, Unpack
 
@@ -49,7 +49,7 @@ from postingengine.sending.endpoints import parse_addresses
 from postingengine.sending.items import CREATE_ACCOUNTS_RPC, UPDATE_ACCOUNTS_RPC, AccountItems, PackedTransfers
 from postingengine.sending.routes import RecentPosts
 from postingengine.shared import flatten_pages
-from postingengine.sources import commit_legs, release_legs
+from postingengine.sources import commit_legs, has_changed, release_legs
 from postingengine.statements import Basis, Entry, Listed, Page, PostedBalance, StoredTransfer
 from postingengine.texts import Reference, texts_of
 from postingengine.totals import ACCOUNTS_MAX, Totals, TotalsReader
@@ -243,26 +243,47 @@ class AsyncClient(Posting):
         balances: bool = False,
         timeout_s: float | None = None,
     ) -> list[Result]:
-        """Commit `amount` of a hold that `reserve_from` made, release the rest, and return one `Result` per source.
+        """Commit `amount` of a hold that `reserve_from` made, release the rest, and return one `Result` per leg.
 
-        The sources pay in their original order, and the default is everything that is reserved. A source that pays
-        nothing is released, and its `Result.moved` is the amount released. The method first looks the hold up, which
-        needs the role `read`. Raises `NotFound` if it is unknown. A retry is safe only with the same `id`.
+        The sources pay in their original order, and the default is everything that is still reserved. A source whose
+        reservation has ended gets no leg, but the commit is refused if it needs money that expired or was released.
+
+        A source that pays nothing is released, and its `Result.moved` is the amount released. Do not add up `moved`
+        for a receipt: the captured amount is `amount`, or the sum over the COMMIT legs of `chain(results[0].id)`.
+
+        The method first looks the hold up, which needs the role `read`. Raises `NotFound` if it is unknown. A retry is
+        safe only with the same `id`.
         """
         deadline_s = self._deadline_s(timeout_s)
-        legs = await self.chain(hold, timeout_s=timeout_s)
-        minor, _ = await self._resolve_amount(amount, legs[0].transfer.ledger, deadline_s)
-        left_s = deadline_s - self._get_loop_state().loop.time()
-        return await self.post_chain(commit_legs(legs, minor, id=id), balances=balances, timeout_s=left_s)
+        reservations, earlier_attempt = await self._read_hold(hold, id, deadline_s)
+        minor, _ = await self._resolve_amount(amount, reservations[0].transfer.ledger, deadline_s)
+        legs = commit_legs(reservations, minor, id=id, earlier_attempt=earlier_attempt)
+        return await self.post_chain(legs, balances=balances, timeout_s=self._time_left_s(deadline_s))
 
     async def release_from(
         self, hold: Id, *, id: Id | None = None, balances: bool = False, timeout_s: float | None = None
     ) -> list[Result]:
-        """Release a hold that `reserve_from` made, and return one `Result` per source. Raises as `commit_from`."""
+        """Release a hold that `reserve_from` made, and return one `Result` per source that was still open.
+
+        The release is refused if no source is open. Raises as `commit_from`.
+        """
         deadline_s = self._deadline_s(timeout_s)
-        legs = await self.chain(hold, timeout_s=timeout_s)
-        left_s = deadline_s - self._get_loop_state().loop.time()
-        return await self.post_chain(release_legs(legs, id=id), balances=balances, timeout_s=left_s)
+        reservations, earlier_attempt = await self._read_hold(hold, id, deadline_s)
+        legs = release_legs(reservations, id=id, earlier_attempt=earlier_attempt)
+        return await self.post_chain(legs, balances=balances, timeout_s=self._time_left_s(deadline_s))
+
+    async def _read_hold(
+        self, hold: Id, ending_id: Id | None, deadline_s: float
+    ) -> tuple[Sequence[StoredTransfer], Sequence[StoredTransfer]]:
+        """Return the legs of a hold, and those of an earlier attempt to end it if they are needed and exist."""
+        reservations = await self.chain(hold, timeout_s=self._time_left_s(deadline_s))
+        if ending_id is not None and has_changed(reservations):
+            with suppress(NotFound):
+                return reservations, await self.chain(ending_id, timeout_s=self._time_left_s(deadline_s))
+        return reservations, ()
+
+    def _time_left_s(self, deadline_s: float) -> float:
+        return deadline_s - self._get_loop_state().loop.time()
 
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
         loop_state = self._get_loop_state()
@@ -447,7 +468,8 @@ class AsyncClient(Posting):
 
         Each transfer counts on both sides or on neither, even while payments run.
 
-        - `name`: an exact name, or a prefix that ends in an asterisk. Case and accents matter.
+        - `name`: an exact name, or a prefix that ends in an asterisk. Case and accents matter. A search for a word,
+          such as `*lee`, raises `InvalidItem`.
         - `codes`, `ledger`: only accounts with these values.
         - `at`: the time of the totals, inclusive. None or a future time means now.
         - `from_time`: the start of a period, inclusive. Earlier entries form the opening balance.

@@ -4,17 +4,33 @@ A payment has one leg per source, and each leg states the whole amount. Every so
 available, and the last one pays the rest or refuses the chain. The engine determines these parts in one atomic step.
 
 The first leg has the payment's own id, so `chain` finds all legs by that id.
+
+A commit or release of a hold has one leg per source that is still open, and its first leg has the request's id too. Its
+legs depend on the hold's current state, which the request itself changes. A retry must therefore take them from the
+stored chain of its earlier attempt:
+
+1. Read the hold.
+2. If `has_changed` is true for the hold, read the chain of the request's id, if there is one.
+3. Repeat that chain if it is the same request. Otherwise build the legs from the hold.
+
+If step 2 misses an attempt that is still in flight, both attempts have the same first id, so at most one takes effect.
 """
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Final
 
 from postingengine.amounts import AMOUNT_ALL
 from postingengine.faults import invalid
 from postingengine.ids import Id, as_id, new_returned_id
 from postingengine.shares import leg_id
-from postingengine.statements import StoredTransfer
+from postingengine.statements import ReservationState, StoredTransfer
 from postingengine.transfers import Flag, Kind, Transfer
+
+_ENDED_STATES: Final = frozenset({ReservationState.COMMITTED, ReservationState.RELEASED, ReservationState.EXPIRED})
+
+_Parts = list[tuple[Transfer, int]]
+"""Reservations, each with the amount to commit. An amount of 0 releases the reservation."""
 
 
 def legs_from_sources(sources: Sequence[Id], payment: Transfer) -> list[Transfer]:
@@ -34,48 +50,95 @@ def legs_from_sources(sources: Sequence[Id], payment: Transfer) -> list[Transfer
     return legs
 
 
-def commit_legs(hold: Sequence[StoredTransfer], amount: int = AMOUNT_ALL, *, id: Id | None = None) -> list[Transfer]:
+def commit_legs(
+    hold: Sequence[StoredTransfer],
+    amount: int = AMOUNT_ALL,
+    *,
+    id: Id | None = None,
+    earlier_attempt: Sequence[StoredTransfer] = (),
+) -> list[Transfer]:
     """Return the legs that commit `amount` minor units of a hold from several sources, and release the rest.
 
-    `hold` is the result of `chain`. The sources pay in their original order. The legs depend only on the
-    reservations' totals, which a commit does not change, so a retry with the same `id` commits once. Raises
+    `hold` is the result of `chain`. The sources pay in their original order. For a retry, pass the result of
+    `chain(id)` as `earlier_attempt` if it exists, because the legs depend on the hold's current state. Raises
     `InvalidItem`.
     """
     if amount <= 0:
         raise invalid(f"amount must be above zero; got {amount}. To commit nothing, release the hold", "amount")
-    reservations, chain_id = _read_reservations(hold), new_returned_id() if id is None else id
-    legs, unpaid = [], amount
-    for index, (reservation, stored) in enumerate(zip(reservations, hold, strict=True)):
-        total = stored.moved if stored.adjusted_amount is None else stored.adjusted_amount
-        if amount == AMOUNT_ALL:
-            part = AMOUNT_ALL if total else 0
-        else:
-            part = unpaid if index == len(hold) - 1 else min(unpaid, total)
-            unpaid -= part
+    return _build_ending(hold, amount, id, earlier_attempt)
+
+
+def release_legs(
+    hold: Sequence[StoredTransfer], *, id: Id | None = None, earlier_attempt: Sequence[StoredTransfer] = ()
+) -> list[Transfer]:
+    """Return the legs that release the open reservations of a hold from several sources.
+
+    The arguments are those of `commit_legs`. Raises `InvalidItem`.
+    """
+    return _build_ending(hold, 0, id, earlier_attempt)
+
+
+def has_changed(hold: Sequence[StoredTransfer]) -> bool:
+    """Return whether a hold differs from its first state, so that an earlier attempt to end it may have other legs."""
+    return any(
+        leg.reservation_state is not ReservationState.OPEN
+        or leg.adjusted_amount is not None
+        or leg.remaining != leg.moved
+        for leg in hold
+    )
+
+
+def _build_ending(
+    hold: Sequence[StoredTransfer], amount: int, id: Id | None, earlier_attempt: Sequence[StoredTransfer]
+) -> list[Transfer]:
+    """Return the legs that commit `amount`, which is 0 for a release."""
+    if not hold or any(not isinstance(leg.transfer, Transfer) or leg.transfer.kind != Kind.RESERVE for leg in hold):
+        raise invalid("the hold is unknown, or has a leg that is not a reservation; check its id", "hold")
+    if not all(leg.transfer.flags & Flag.REMAINDER for leg in hold[1:]):
+        raise invalid("the chain has unrelated reservations; commit or release each one by its own id", "hold")
+    chain_id, legs = new_returned_id() if id is None else id, []
+    for index, (reservation, part) in enumerate(_repeat_parts(hold, amount, earlier_attempt) or _divide(hold, amount)):
         own_id = _derive_id(chain_id, index)
         legs.append(reservation.commit(part, id=own_id) if part else reservation.release(id=own_id))
     return legs
 
 
-def release_legs(hold: Sequence[StoredTransfer], *, id: Id | None = None) -> list[Transfer]:
-    """Return the legs that release a hold from several sources. `hold` is the result of `chain`.
+def _repeat_parts(hold: Sequence[StoredTransfer], amount: int, earlier_attempt: Sequence[StoredTransfer]) -> _Parts:
+    """Return the parts of an earlier attempt, or none if it was another request, with which this one must conflict."""
+    amounts = {as_id(leg.transfer.followed): int(leg.transfer.amount) for leg in earlier_attempt}
+    parts = [(leg.transfer, amounts[id]) for leg in hold if (id := as_id(leg.transfer.id)) in amounts]
+    covers_hold = all(_has_ended(leg) or as_id(leg.transfer.id) in amounts for leg in hold)
+    return parts if covers_hold and min(sum(part for _, part in parts), AMOUNT_ALL) == amount else []
 
-    Raises `InvalidItem`.
+
+def _divide(hold: Sequence[StoredTransfer], amount: int) -> _Parts:
+    """Divide an amount among the sources, and omit those that have ended and need not pay.
+
+    A source whose money has expired or was released keeps its part, so that the engine refuses the commit instead of
+    capturing less or charging another source. The last source with money gets any excess, for the same reason.
     """
-    chain_id = new_returned_id() if id is None else id
-    return [
-        reservation.release(id=_derive_id(chain_id, index))
-        for index, reservation in enumerate(_read_reservations(hold))
-    ]
+    last = max((index for index, leg in enumerate(hold) if _get_total(leg)), default=0)
+    parts, unpaid = [], amount
+    for index, leg in enumerate(hold):
+        uncommitted = _get_total(leg) - (leg.committed or 0) if _has_ended(leg) else leg.remaining
+        if amount == AMOUNT_ALL:
+            # A reservation without a state has no outcome yet, or was refused. It must not be taken for an empty one.
+            parts.append(AMOUNT_ALL if uncommitted or leg.reservation_state is ReservationState.NONE else 0)
+        else:
+            parts.append(unpaid if index == last else min(unpaid, uncommitted))
+            unpaid -= parts[-1]
+    if not any(parts):
+        parts[last] = amount
+    needed = [(leg.transfer, part) for leg, part in zip(hold, parts, strict=True) if part or not _has_ended(leg)]
+    return needed or [(hold[last].transfer, 0)]  # The engine reports how the hold has ended.
 
 
-def _read_reservations(hold: Sequence[StoredTransfer]) -> list[Transfer]:
-    reservations = [stored.transfer for stored in hold if isinstance(stored.transfer, Transfer)]
-    if not hold or len(reservations) < len(hold) or any(leg.kind != Kind.RESERVE for leg in reservations):
-        raise invalid("the hold is unknown, or has a leg that is not a reservation; check its id", "hold")
-    if not all(leg.flags & Flag.REMAINDER for leg in reservations[1:]):
-        raise invalid("the chain has unrelated reservations; commit or release each one by its own id", "hold")
-    return reservations
+def _has_ended(leg: StoredTransfer) -> bool:
+    return leg.reservation_state in _ENDED_STATES
+
+
+def _get_total(leg: StoredTransfer) -> int:
+    return leg.moved if leg.adjusted_amount is None else leg.adjusted_amount
 
 
 def _derive_id(chain_id: Id, index: int) -> Id:

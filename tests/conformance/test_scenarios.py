@@ -3,6 +3,7 @@
 import itertools
 import math
 import uuid
+from collections.abc import Callable
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any, Final
@@ -13,6 +14,7 @@ from postingengine import (
     Account,
     AccountFlag,
     Client,
+    Kind,
     Transfer,
     id_of_name,
     leg_id,
@@ -446,7 +448,10 @@ def sources(driver: Driver, accounts: Accounts, observer: Client) -> list[str]:
 
 def source_results(request: Json, *amounts: str, replayed: bool = False) -> Json:
     """Return the expected response to a command on several sources."""
-    ids = [request["id"], *(str(leg_id(uuid.UUID(request["id"]), f"source:{index}")) for index in (1, 2))]
+    ids = [
+        request["id"],
+        *(str(leg_id(uuid.UUID(request["id"]), f"source:{index}")) for index in range(1, len(amounts))),
+    ]
     results = [result({"id": id}, replayed=replayed) | {"moved": moved} for id, moved in zip(ids, amounts, strict=True)]
     return {"results": results}
 
@@ -497,6 +502,93 @@ def test_a_hold_from_several_sources_ends_in_one_step(
     check_balance(driver, accounts.shop, paid)
     check_balance(driver, accounts.alice, left, available=left)
     check(driver.call("lookup_chain", id=hold["id"]), {"transfers": [{"remaining": "0.00"}] * 3})
+
+
+def list_outcomes(response: Json) -> set[str]:
+    """Return the outcomes of a chain, without those that another leg caused."""
+    return {leg["outcome"] for leg in response.get("results", [response])} - {"CHAIN_FAILED"}
+
+
+def reserve_in_python(observer: Client, sources: list[str], shop: str) -> list[Transfer]:
+    """Reserve 3.00, nothing and 5.00, and return the reservations."""
+    first, *_ = observer.reserve_from([*map(uuid.UUID, sources)], uuid.UUID(shop), 800, ledger="EUR")
+    return [leg.transfer for leg in observer.chain(first.id)]
+
+
+@pytest.mark.parametrize(
+    ("change", "op", "fields", "amounts", "paid"),
+    [
+        (lambda legs: legs[1].release(), "commit_from", {}, ["3.00", "5.00"], "8.00"),
+        (lambda legs: legs[0].release(), "release_from", {}, ["0.00", "5.00"], "0.00"),
+        (lambda legs: legs[0].commit(), "commit_from", {"amount": "4.00"}, ["0.00", "4.00"], "7.00"),
+        (
+            lambda legs: legs[0].commit(100, keep_rest=True),
+            "commit_from",
+            {"amount": "4.00"},
+            ["2.00", "0.00", "2.00"],
+            "5.00",
+        ),
+        (lambda legs: legs[0].adjust(100), "commit_from", {"amount": "4.00"}, ["1.00", "0.00", "3.00"], "4.00"),
+    ],
+    ids=["empty-source-ended", "first-released", "first-committed", "first-partly-committed", "first-lowered"],
+)
+def test_a_hold_ends_after_one_of_its_sources_has_changed(
+    driver: Driver,
+    accounts: Accounts,
+    sources: list[str],
+    observer: Client,
+    change: Callable[[list[Transfer]], Transfer],
+    op: str,
+    fields: Json,
+    amounts: list[str],
+    paid: str,
+) -> None:
+    legs = reserve_in_python(observer, sources, accounts.shop)
+    assert observer.post_transfer(change(legs)).posted
+    ending = {"id": str(new_id()), "hold": str(legs[0].id), **fields}
+    for replayed in (False, True):
+        check(driver.call(op, **ending), source_results(ending, *amounts, replayed=replayed))
+    other_request = driver.call("commit_from", **ending | {"amount": "0.50"})
+    assert any(outcome.startswith("ID_REUSED") for outcome in list_outcomes(other_request))
+    assert list_outcomes(driver.call(op, **ending | {"id": str(new_id())})) == {
+        "RESERVATION_ALREADY_COMMITTED" if op == "commit_from" else "RESERVATION_ALREADY_RELEASED"
+    }
+    check_balance(driver, accounts.shop, paid)
+    assert [leg.remaining for leg in observer.chain(legs[0].id)] == [0, 0, 0]
+
+
+def test_a_commit_that_a_hold_cannot_cover_is_refused_and_stays_refused(
+    driver: Driver, accounts: Accounts, sources: list[str], observer: Client
+) -> None:
+    first, *_ = reserve_in_python(observer, sources, accounts.shop)
+    too_large = {"id": str(new_id()), "hold": str(first.id), "amount": "8.01"}
+    assert list_outcomes(driver.call("commit_from", **too_large)) == {"AMOUNT_EXCEEDS_RESERVATION"}
+    assert observer.post_transfer(first.adjust(100)).posted
+    assert list_outcomes(driver.call("commit_from", **too_large)) == {"AMOUNT_EXCEEDS_RESERVATION"}
+    assert observer.post_transfer(first.release()).posted
+    everything = driver.call("commit_from", id=str(new_id()), hold=str(first.id))
+    assert list_outcomes(everything) == {"RESERVATION_ALREADY_RELEASED"}
+    check_balance(driver, accounts.shop, "0.00")
+
+
+def test_a_chain_of_unrelated_reservations_is_not_a_hold(driver: Driver, accounts: Accounts, observer: Client) -> None:
+    bank, shop = uuid.UUID(accounts.bank), uuid.UUID(accounts.shop)
+    first, _ = observer.post_chain([Transfer(bank, shop, amount, "EUR", Kind.RESERVE) for amount in (100, 200)])
+    for op in ("commit_from", "release_from"):
+        check(driver.call(op, id=str(new_id()), hold=str(first.id)), {"error": "invalid"})
+
+
+def test_a_capture_is_refunded_once_per_id_although_it_has_a_release(
+    driver: Driver, accounts: Accounts, sources: list[str], observer: Client
+) -> None:
+    first, *_ = reserve_in_python(observer, sources, accounts.shop)
+    capture, *_ = observer.commit_from(first.id, 600)
+    refund = {"id": str(new_id()), "leg": str(capture.id), "amount": "0.01"}
+    check(driver.call("refund", **refund, refunded_before="0"), {"results": [result(refund)]})
+    # The second cent belongs to the other source.
+    (outcome,) = list_outcomes(driver.call("refund", **refund, refunded_before="0.01"))
+    assert outcome.startswith("ID_REUSED")
+    check_balance(driver, accounts.shop, "5.99")
 
 
 def test_searches_and_statements_continue_on_the_next_page(driver: Driver, accounts: Accounts) -> None:

@@ -1,5 +1,6 @@
 """Operations that pay or reserve an amount from several accounts in order, and that end such a hold."""
 
+from contextlib import suppress
 from typing import Final
 
 from apps.gateway import inputs, outputs
@@ -11,12 +12,14 @@ from postingengine import (
     AMOUNT_ALL,
     Kind,
     Ledger,
+    NotFound,
     StoredTransfer,
     Transfer,
     commit_legs,
     legs_from_sources,
     release_legs,
 )
+from postingengine.sources import has_changed
 
 
 async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainReceipt:
@@ -38,20 +41,24 @@ async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainRe
 async def commit_payment(call: Call, body: inputs.NewPaymentCommit) -> outputs.ChainReceipt:
     """Commit a hold from several accounts.
 
-    The sources pay in their original order, and the rest is released. The request also needs the `read` role.
+    The sources pay in their original order, and the rest is released. A source whose hold has ended is skipped, but the
+    commit is refused if it needs money that expired or was released. The captured amount is the sum of the transfers
+    of the kind `commit`. The request also needs the `read` role.
     """
     id, (hold, ledger) = call.choose_id(body.id), await _read_hold(call)
     amount = AMOUNT_ALL if body.amount is None else parse_amount(body.amount, ledger, "amount")
-    return await _post_legs(call, commit_legs(hold, amount, id=id), ledger, wants_balances=body.balances)
+    legs = commit_legs(hold, amount, id=id, earlier_attempt=await _read_earlier_attempt(call, id, hold))
+    return await _post_legs(call, legs, ledger, wants_balances=body.balances)
 
 
 async def release_payment(call: Call, body: inputs.NewPaymentRelease) -> outputs.ChainReceipt:
     """Release a hold from several accounts.
 
-    The request also needs the `read` role.
+    A source whose hold has ended is skipped. The request also needs the `read` role.
     """
     id, (hold, ledger) = call.choose_id(body.id), await _read_hold(call)
-    return await _post_legs(call, release_legs(hold, id=id), ledger, wants_balances=body.balances)
+    legs = release_legs(hold, id=id, earlier_attempt=await _read_earlier_attempt(call, id, hold))
+    return await _post_legs(call, legs, ledger, wants_balances=body.balances)
 
 
 async def _read_hold(call: Call) -> tuple[list[StoredTransfer], Ledger]:
@@ -60,6 +67,14 @@ async def _read_hold(call: Call) -> tuple[list[StoredTransfer], Ledger]:
     if any(leg.transfer.kind is not Kind.RESERVE or leg.transfer.ledger != first.ledger for leg in hold):
         raise invalid_field("payment", 'must have been created with "kind": "reserve"')
     return hold, await call.session.ledger_by_number(int(first.ledger))
+
+
+async def _read_earlier_attempt(call: Call, id: bytes, hold: list[StoredTransfer]) -> list[StoredTransfer]:
+    """Return the stored legs of this commit or release, if it may be a retry that needs them."""
+    if has_changed(hold):
+        with suppress(NotFound):
+            return await call.session.client.chain(id)
+    return []
 
 
 async def _post_legs(call: Call, legs: list[Transfer], ledger: Ledger, *, wants_balances: bool) -> outputs.ChainReceipt:

@@ -40,7 +40,7 @@ import { follow } from "./following.js";
 import { type History, type HistoryMessage, historyMessage, historyOf } from "./history.js";
 import { bytesOf, idOf, newId } from "./ids.js";
 import { Routers } from "./routers.js";
-import { endingLegs, legsFromSources, type Payment } from "./sources.js";
+import { endingLegs, hasChanged, legsFromSources, type Payment } from "./sources.js";
 import { type EntriesPage, type Entry, entryOf, type Period, statementMessage } from "./statements.js";
 import { buildCredentials, type TlsOptions } from "./tls.js";
 import { type Totals, type TotalsMessage, totalsMessage, totalsOf, type TotalsSearch } from "./totals.js";
@@ -231,18 +231,34 @@ export class PostingClient {
   /**
    * Posts an `amount` of a hold from `reserveFrom` in the order of its sources, by default all, and releases the rest.
    *
+   * A source whose reservation has ended is skipped, but the commit is refused if it needs money that expired or was
+   * released. For a source that pays nothing, `moved` is the amount released, so do not add up `moved` for a receipt.
+   *
    * It looks up the hold by its id. A retry is safe only with the same `id`, which is the commit's own idempotency key.
    */
   async commitFrom(hold: string, { amount = AMOUNT_ALL, ...options }: Follower = {}): Promise<Result[]> {
     if (amount === 0n) {
       throw new RangeError("amount must be above zero; to commit nothing, release the hold");
     }
-    return this.postChain(endingLegs(await this.chain(hold), amount, options));
+    return this.#endHold(hold, amount, options);
   }
 
-  /** Releases all reservations of a hold from `reserveFrom`. It looks up the hold by its id. */
+  /** Releases the open reservations of a hold from `reserveFrom`. It looks up the hold by its id. */
   async releaseFrom(hold: string, options: Omit<Follower, "amount"> = {}): Promise<Result[]> {
-    return this.postChain(endingLegs(await this.chain(hold), 0n, options));
+    return this.#endHold(hold, 0n, options);
+  }
+
+  async #endHold(hold: string, amount: bigint, options: Omit<Follower, "amount">): Promise<Result[]> {
+    const reservations = await this.chain(hold);
+    let earlierAttempt: Found[] = [];
+    try {
+      earlierAttempt = options.id !== undefined && hasChanged(reservations) ? await this.chain(options.id) : [];
+    } catch (error) {
+      if (!(error instanceof Fault && error.code === status.NOT_FOUND)) {
+        throw error;
+      }
+    }
+    return this.postChain(endingLegs(reservations, amount, options, earlierAttempt));
   }
 
   /** Creates one account and returns its result. Throws a `Fault` if there is no outcome. A retry is safe. */

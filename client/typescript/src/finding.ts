@@ -5,6 +5,7 @@ import { type Kind, KINDS, line, type Metadata, metadataMessage, oneOf, refuse, 
 import { memberOf, tookEffect } from "./contract.js";
 import { bytesOf, idOf, referenceBytes } from "./ids.js";
 import { dateOf, nanoseconds } from "./times.js";
+import type { TransferFlag } from "./transfers.js";
 
 /** The criteria of `findTransfers`, which all apply. An account, a reference, metadata, codes or a time is required. */
 export interface Search {
@@ -66,6 +67,10 @@ export interface Found extends Texts {
   credit: string;
   /** Minor units that moved; 0 if refused. For a reservation, the amount originally reserved, however it ended. */
   moved: bigint;
+  /** The amount as it was sent, which may be AMOUNT_ALL. Every lookup sets it. */
+  requestedAmount?: bigint;
+  /** The flags as they were sent. Every lookup sets them. */
+  flags?: TransferFlag[];
   ledger: number;
   code: number;
   reference?: string;
@@ -99,6 +104,8 @@ export interface FoundMessage {
     kind: string;
     debitAccount: Uint8Array;
     creditAccount: Uint8Array;
+    amount: Halves | null;
+    flags: (string | number)[];
     ledger: number;
     code: number;
     reference: Uint8Array;
@@ -175,6 +182,8 @@ export function foundOf(message: FoundMessage): Found {
     debit: idOf(transfer.debitAccount),
     credit: idOf(transfer.creditAccount),
     moved: unsigned(moved),
+    requestedAmount: unsigned(transfer.amount),
+    flags: transfer.flags.map((flag) => memberOf(flag, "TRANSFER_FLAG_") as TransferFlag),
     ledger: transfer.ledger,
     code: transfer.code,
     ...(transfer.reference.length > 0 && { reference: idOf(transfer.reference) }),

@@ -1,8 +1,10 @@
 // Builds the chains that pay or reserve an amount from several accounts in order, and that end such a hold.
+// client/postingengine/sources.py explains the method.
 
 import { AMOUNT_ALL, halvesOf } from "./amounts.js";
 import type { Found } from "./finding.js";
 import { bytesOf, legId, newId } from "./ids.js";
+import { sum } from "./shares.js";
 import { type Follower, following, type Transfer, withFlag } from "./transfers.js";
 
 /** A transfer without its debit account, which is replaced by a list of sources. */
@@ -25,24 +27,72 @@ export function legsFromSources(sources: readonly string[], payment: Omit<Transf
   });
 }
 
+/** A reservation and the amount to commit. An amount of zero releases the reservation. */
+type Part = [reservation: Found, amount: bigint];
+
+/** Returns whether a hold differs from its first state, so that an earlier attempt to end it may have other legs. */
+export function hasChanged(hold: readonly Found[]): boolean {
+  return hold.some((leg) => leg.reservationState !== "OPEN" || leg.adjustedAmount !== undefined || leg.remaining !== leg.moved);
+}
+
 /**
- * Returns the legs that commit `amount` of a hold in the order of its sources, and release the rest. They depend only
- * on the amounts that were first reserved, so a retry has the same legs.
+ * Returns the legs that commit `amount` of a hold in the order of its sources, and release the rest. `earlierAttempt`
+ * is the stored chain of the request's id, or empty. A retry repeats it, because the hold may have changed since.
  */
-export function endingLegs(hold: readonly Found[], amount: bigint, { id = newId(), ...fields }: Omit<Follower, "amount">): Transfer[] {
+export function endingLegs(
+  hold: readonly Found[],
+  amount: bigint,
+  { id = newId(), ...fields }: Omit<Follower, "amount">,
+  earlierAttempt: readonly Found[],
+): Transfer[] {
   halvesOf(amount, "amount");
   if (hold.some(({ kind }) => kind !== "RESERVE")) {
     throw new TypeError("the hold has a leg that is not a reservation: check its id");
   }
+  if (hold.slice(1).some(({ flags }) => !flags?.includes("REMAINDER"))) {
+    throw new TypeError("the chain has unrelated reservations: commit or release each one by its own id");
+  }
+  return (repeatParts(hold, amount, earlierAttempt) ?? divide(hold, amount)).map(([reservation, part], index) =>
+    following(part > 0n ? "COMMIT" : "RELEASE", reservation, { ...fields, id: deriveId(id, index) }, part),
+  );
+}
+
+/** Returns the parts of an earlier attempt, unless it was another request, with which this one must conflict. */
+function repeatParts(hold: readonly Found[], amount: bigint, earlierAttempt: readonly Found[]): Part[] | undefined {
+  const amounts = new Map(earlierAttempt.map((leg) => [leg.followed, leg.requestedAmount]));
+  const parts = hold.filter(({ id }) => amounts.has(id)).map((leg): Part => [leg, amounts.get(leg.id)!]);
+  const total = sum(parts.map(([, part]) => part));
+  const coversHold = parts.length > 0 && hold.every((leg) => hasEnded(leg) || amounts.has(leg.id));
+  return coversHold && (total < AMOUNT_ALL ? total : AMOUNT_ALL) === amount ? parts : undefined;
+}
+
+/**
+ * Divides an amount among the sources, and omits those that have ended and need not pay. A source whose money has
+ * expired or was released keeps its part, so that the engine refuses the commit instead of capturing less.
+ */
+function divide(hold: readonly Found[], amount: bigint): Part[] {
+  const totals = hold.map((leg) => leg.adjustedAmount ?? leg.moved);
+  const last = totals.reduce((found, total, index) => (total > 0n ? index : found), 0);
   let unpaid = amount;
-  return hold.map((reservation, index) => {
-    let part = index === hold.length - 1 || unpaid < reservation.moved ? unpaid : reservation.moved;
-    unpaid -= part;
+  const parts = hold.map((leg, index): Part => {
+    const uncommitted = hasEnded(leg) ? totals[index]! - (leg.committed ?? 0n) : leg.remaining;
     if (amount === AMOUNT_ALL) {
-      part = reservation.moved > 0n ? AMOUNT_ALL : 0n;
+      // A reservation without a state has no outcome yet, or was refused. It must not be taken for an empty one.
+      return [leg, uncommitted > 0n || leg.reservationState === undefined ? AMOUNT_ALL : 0n];
     }
-    return following(part > 0n ? "COMMIT" : "RELEASE", reservation, { ...fields, id: deriveId(id, index) }, part);
+    const part = index === last || unpaid < uncommitted ? unpaid : uncommitted;
+    unpaid -= part;
+    return [leg, part];
   });
+  if (parts.every(([, part]) => part === 0n)) {
+    parts[last]![1] = amount;
+  }
+  const needed = parts.filter(([leg, part]) => part > 0n || !hasEnded(leg));
+  return needed.length > 0 ? needed : [parts[last]!]; // The engine reports how the hold has ended.
+}
+
+function hasEnded({ reservationState }: Found): boolean {
+  return reservationState !== undefined && reservationState !== "OPEN";
 }
 
 /** The first leg has the request's own id, so that `chain` finds all legs by that id. */

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import pytest
 import pytest_asyncio
 
-from postingengine import AsyncClient, Outcome
+from postingengine import AsyncClient, Outcome, refund_in_proportion
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
 from tests.support.running_cluster import CALL_S, Running, running, two_groups
 from tests.support.running_node import identity
@@ -79,3 +79,30 @@ async def test_a_hold_is_committed_in_the_order_of_its_sources_or_released(check
         assert [leg.moved for leg in await client.commit_from(first, 30, id=capture)] == [25, 5]
     assert [leg.outcome for leg in await client.release_from(second)] == [Outcome.POSTED] * 2
     assert await checkout.available() == [0, 90, 30]
+
+
+async def test_a_refused_commit_is_replayed_after_its_hold_has_changed(checkout: Checkout) -> None:
+    client, sources, shop = checkout
+    hold, refused, capture = (identity(next(NUMBERS)) for _ in range(3))
+    await client.reserve_from(sources, shop, 40, ledger=1, id=hold)
+    outcomes = [Outcome.CHAIN_FAILED, Outcome.AMOUNT_EXCEEDS_RESERVATION]
+    assert [leg.outcome for leg in await client.commit_from(hold, 41, id=refused)] == outcomes
+    assert (await client.adjust(hold, sources[0], shop, 20, ledger=1)).posted
+    assert [leg.outcome for leg in await client.commit_from(hold, 41, id=refused)] == outcomes
+    assert (await client.commit(hold, sources[0], shop, 10, ledger=1, keep_rest=True)).posted
+    for _ in range(2):
+        assert [leg.moved for leg in await client.commit_from(hold, 22, id=capture)] == [10, 12]
+    assert (await client.commit_from(hold, 21, id=capture))[0].conflict
+    assert await checkout.available() == [5, 83, 32]
+
+
+async def test_a_refund_that_is_resent_with_other_amounts_is_a_conflict(checkout: Checkout) -> None:
+    client, sources, shop = checkout
+    payment, refund = (identity(next(NUMBERS)) for _ in range(2))
+    await client.post_from(sources, shop, 50, ledger=1, id=payment)
+    legs = await client.chain(payment)
+    first, second = (refund_in_proportion(legs, 1, id=refund, refunded_before=before) for before in (0, 1))
+    assert first[0].followed != second[0].followed
+    assert (await client.post_chain(first))[0].posted
+    assert (await client.post_chain(second))[0].conflict
+    assert await checkout.available() == [1, 70, 49]

@@ -5,16 +5,28 @@ from typing import Any
 
 import pytest
 
-from postingengine import AMOUNT_ALL, Flag, InvalidItem, Kind, Transfer, id_of_name, leg_id
-from postingengine.sources import commit_legs, legs_from_sources, release_legs
+from postingengine import AMOUNT_ALL, Flag, InvalidItem, Kind, ReservationState, Transfer, id_of_name, leg_id
+from postingengine.sources import commit_legs, has_changed, legs_from_sources, release_legs
 
 PROMO, GIFT, CASH, SHOP, ORDER, CAPTURE = map(id_of_name, ("promo", "gift", "cash", "shop", "order", "capture"))
 PAYMENT = Transfer(PROMO, SHOP, 100, 1, Kind.RESERVE, ORDER, Flag.LATE, code=7)
 LEGS = legs_from_sources([PROMO, GIFT, CASH], PAYMENT)
-HOLD: list[Any] = [
-    SimpleNamespace(transfer=leg, moved=moved, adjusted_amount=None)
-    for leg, moved in zip(LEGS, (30, 0, 70), strict=True)
-]
+OPEN, EXPIRED, COMMITTED = ReservationState.OPEN, ReservationState.EXPIRED, ReservationState.COMMITTED
+
+
+def stored(index: int, moved: int, state: ReservationState = OPEN, committed: int = 0, total: int | None = None) -> Any:
+    """Return a leg of the hold as a lookup reports it."""
+    remaining = (total or moved) - committed if state is OPEN else 0
+    amounts = {"moved": moved, "adjusted_amount": total, "committed": committed, "remaining": remaining}
+    return SimpleNamespace(transfer=LEGS[index], reservation_state=state, **amounts)
+
+
+def as_attempt(legs: list[Transfer]) -> list[Any]:
+    return [SimpleNamespace(transfer=leg) for leg in legs]
+
+
+HOLD = [stored(0, 30), stored(1, 0), stored(2, 70)]
+ENDED_HOLD = [stored(0, 30, COMMITTED, 30), stored(1, 0, EXPIRED), stored(2, 70, COMMITTED, 70)]
 
 
 def test_every_source_but_the_last_is_balancing_and_every_one_but_the_first_pays_the_remainder() -> None:
@@ -45,8 +57,53 @@ def test_a_commit_takes_from_the_sources_in_order_and_releases_the_others(amount
 
 
 def test_a_commit_counts_what_an_adjustment_has_added() -> None:
-    raised_hold = [HOLD[0], SimpleNamespace(transfer=LEGS[1], moved=0, adjusted_amount=5), HOLD[2]]
+    raised_hold = [HOLD[0], stored(1, 0, total=5), HOLD[2]]
     assert [leg.amount for leg in commit_legs(raised_hold, 45)] == [30, 5, 10]
+
+
+@pytest.mark.parametrize(
+    ("hold", "amount", "parts"),
+    [
+        ([HOLD[0], stored(1, 0, EXPIRED), HOLD[2]], AMOUNT_ALL, {PROMO: AMOUNT_ALL, CASH: AMOUNT_ALL}),
+        ([stored(0, 0, EXPIRED), HOLD[1], HOLD[2]], 50, {GIFT: 0, CASH: 50}),
+        ([stored(0, 30, committed=10), *HOLD[1:]], 50, {PROMO: 20, GIFT: 0, CASH: 30}),
+        ([stored(0, 30, COMMITTED, 30), *HOLD[1:]], 50, {GIFT: 0, CASH: 50}),
+        ([*HOLD[:2], stored(2, 70, EXPIRED)], 20, {PROMO: 20, GIFT: 0}),
+        ([stored(0, 30, EXPIRED), *HOLD[1:]], 0, {GIFT: 0, CASH: 0}),
+        # The engine must refuse the following requests.
+        ([stored(0, 30, EXPIRED), *HOLD[1:]], 50, {PROMO: 30, GIFT: 0, CASH: 20}),
+        ([*HOLD[:2], stored(2, 70, EXPIRED)], AMOUNT_ALL, {PROMO: AMOUNT_ALL, GIFT: 0, CASH: AMOUNT_ALL}),
+        ([*HOLD[:2], stored(2, 0, EXPIRED)], 31, {PROMO: 31, GIFT: 0}),
+        (ENDED_HOLD, AMOUNT_ALL, {CASH: AMOUNT_ALL}),
+        (ENDED_HOLD, 5, {CASH: 5}),
+        (ENDED_HOLD, 0, {CASH: 0}),
+    ],
+)
+def test_an_ended_source_gets_a_leg_only_if_it_must_pay(hold: list[Any], amount: int, parts: dict[Any, int]) -> None:
+    legs = commit_legs(hold, amount, id=CAPTURE) if amount else release_legs(hold, id=CAPTURE)
+    assert {leg.debit: leg.amount for leg in legs} == parts
+    assert legs[0].id == CAPTURE
+    assert has_changed(hold)
+
+
+def test_a_commit_of_everything_releases_no_source_of_an_undecided_hold() -> None:
+    hold = [stored(index, 0, ReservationState.NONE) for index in range(3)]
+    assert {leg.kind for leg in commit_legs(hold)} == {Kind.COMMIT}
+
+
+@pytest.mark.parametrize("amount", [AMOUNT_ALL, 20, 45, 101])
+def test_only_the_same_request_repeats_the_legs_of_an_earlier_attempt(amount: int) -> None:
+    first = commit_legs(HOLD, amount, id=CAPTURE)
+    assert not has_changed(HOLD)
+    for hold in (ENDED_HOLD, [stored(0, 30, total=10), *HOLD[1:]]):
+        assert commit_legs(hold, amount, id=CAPTURE, earlier_attempt=as_attempt(first)) == first
+        assert commit_legs(hold, 44, id=CAPTURE, earlier_attempt=as_attempt(first)) != first
+        assert release_legs(hold, id=CAPTURE, earlier_attempt=as_attempt(first)) != first
+
+
+def test_a_commit_of_one_source_is_not_an_earlier_attempt_to_commit_the_hold() -> None:
+    hold, single = [ENDED_HOLD[0], *HOLD[1:]], as_attempt([LEGS[0].commit(id=CAPTURE)])
+    assert [leg.debit for leg in commit_legs(hold, id=CAPTURE, earlier_attempt=single)] == [GIFT, CASH]
 
 
 @pytest.mark.parametrize(("hold", "amount"), [(HOLD, 0), ([], 1)])

@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 
 from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import Account, AccountFlag, Client, Kind, Transfer, id_of_name, new_id
+from postingengine import Account, AccountFlag, Client, Kind, Transfer, id_of_name, legs_from_sources, new_id
 from postingengine.testing import Engine
 
 LIMITED = ("promo", "cash", "escrow", "ann", "ben", "fees")
@@ -86,6 +86,33 @@ def test_a_hold_from_several_sources_is_committed_in_part_or_released(shell: She
     assert [(leg["kind"], leg["moved"]) for leg in legs] == [("COMMIT", 400), ("RELEASE", 1500)]
     assert shell.moved("refund 1 @capture") == [100]
     assert shell.balances() == {"promo": 700, "cash": 5000, "ann": 300}
+
+
+def test_the_rest_of_a_hold_ends_after_one_source_has_ended_and_a_retry_replays(shell: Shell) -> None:
+    for name, ending, parts in (("first", "release @first", [1500]), ("second", "commit @second 7", [700])):
+        shell.json(f"pay 25 --from @promo --from @cash --to @ann --reserve --id @{name}")
+        shell.json(f"post @promo @ann all --commit @{name}")
+        for replayed in (False, True):
+            legs = shell.json(f"{ending} --id @{name}-end")
+            assert [(leg["moved"], leg["replayed"]) for leg in legs] == [(part, replayed) for part in parts]
+        shell.json("post @ann @promo 10")
+    assert shell.balances() == {"promo": 1000, "cash": 4300, "ann": 700}
+
+
+def test_a_commit_takes_all_sources_of_a_hold_whose_chain_has_other_legs(shell: Shell) -> None:
+    payment = Transfer(shell.id("promo"), shell.id("ann"), 2500, 1, Kind.RESERVE, shell.id("hold"))
+    fee = Transfer(shell.id("cash"), shell.id("fees"), 100, 1)
+    shell.client.post_chain([*legs_from_sources([shell.id("promo"), shell.id("cash")], payment), fee])
+    assert shell.moved("commit @hold") == [1000, 1500]
+
+
+def test_lists_show_the_current_total_of_an_adjusted_reservation(shell: Shell) -> None:
+    shell.json("pay 17 --from @cash --to @ann --reserve --id @hold")
+    shell.json("post @cash @ann 18 --adjust @hold")
+    for line in ("holds @cash", "transfers --account @cash --kind reserve"):
+        words = shell.run(line).stdout.split()
+        assert ("18.00" in words, "17.00" in words) == (True, False), words
+        assert [(hold["moved"], hold["adjusted_amount"]) for hold in shell.json(line)] == [(1700, 1800)]
 
 
 def test_releasing_a_reservation_leaves_the_other_reservations_of_its_chain(shell: Shell) -> None:

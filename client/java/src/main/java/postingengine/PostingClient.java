@@ -150,7 +150,12 @@ public final class PostingClient implements AutoCloseable {
     return endHold(id, hold, null);
   }
 
-  /** Posts a part of a hold from {@link #reserveFrom}, in the order of its sources, and releases the rest. */
+  /**
+   * Posts a part of a hold from {@link #reserveFrom}, in the order of its sources, and releases the rest.
+   *
+   * <p>A source whose reservation has ended is skipped, but the commit is refused if it needs money that expired or was
+   * released. A source that pays nothing reports the amount released as moved, so do not add up the results.
+   */
   public List<Result> commitFrom(UUID id, UUID hold, BigDecimal part) {
     if (Fields.required("amount", part).signum() <= 0) {
       throw Fields.invalid("amount", "must be above zero", part);
@@ -158,7 +163,7 @@ public final class PostingClient implements AutoCloseable {
     return endHold(id, hold, part);
   }
 
-  /** Looks up a hold from {@link #reserveFrom}, and releases all its reservations. The id is the release's own id. */
+  /** Looks up a hold from {@link #reserveFrom}, and releases its open reservations. The id is the release's own id. */
   public List<Result> releaseFrom(UUID id, UUID hold) {
     return endHold(id, hold, BigDecimal.ZERO);
   }
@@ -238,7 +243,18 @@ public final class PostingClient implements AutoCloseable {
 
   private List<Result> endHold(UUID id, UUID hold, BigDecimal amount) {
     Deadline deadline = routers.newDeadline();
-    return writes.postChain(Sources.buildEnding(id, reads.getChain(hold, deadline), amount), deadline);
+    List<StoredTransfer> reservations = reads.getChain(hold, deadline);
+    List<StoredTransfer> earlierAttempt = Sources.hasChanged(reservations) ? findChain(id, deadline) : List.of();
+    return writes.postChain(Sources.buildEnding(id, reservations, amount, earlierAttempt), deadline);
+  }
+
+  /** Returns the legs of a chain, or none for an unused id. */
+  private List<StoredTransfer> findChain(UUID id, Deadline deadline) {
+    try {
+      return reads.getChain(id, deadline);
+    } catch (NotFoundException unused) {
+      return List.of();
+    }
   }
 
   private Result lookUpAndReverse(UUID original, UnaryOperator<Transfer> toReversal) {
