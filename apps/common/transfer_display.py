@@ -46,8 +46,11 @@ def requests_remaining_amount(transfer: Transfer) -> bool:
 def display_amount(stored: StoredTransfer) -> int:
     """Return the amount that a transfer moved, reserved or released, in minor units.
 
-    If the transfer did not take effect, return the requested amount.
+    For an adjusted reservation, that is its current total. If the transfer did not take effect, return the requested
+    amount.
     """
+    if stored.HasField("adjusted_amount"):
+        return unsigned(stored.adjusted_amount)
     if outcome_name(stored) == "POSTED":
         return unsigned(stored.moved)
     return AMOUNT_ALL if requests_remaining_amount(stored.transfer) else unsigned(stored.transfer.amount)

@@ -28,9 +28,9 @@ from apps.common.connection import (
 from apps.common.output import json_option, print_json, print_line, print_table
 from apps.common.reconciliation import is_bucket_move as is_move
 from apps.common.references import format_reference
-from apps.common.transfer_display import expiry_time_ns
+from apps.common.transfer_display import display_amount, expiry_time_ns
 from apps.common.values import NS_PER_S, format_amount, format_timestamp, id_text
-from cli.ledger.transfers import fetch_transfers, get_current_amount, transfer_to_json
+from cli.ledger.transfers import fetch_transfers, transfer_to_json
 from cli.options import ID, stale_option, with_cluster, with_server_to_read
 from cli.texts import add_description_column, text_fields_to_json
 from engine.core.records import AMOUNT_ALL
@@ -302,7 +302,7 @@ def _format_account_reservation_row(server: Server, stored: StoredTransfer) -> l
         id_text(transfer.id),
         id_text(transfer.debit_account),
         id_text(transfer.credit_account),
-        format_amount(get_current_amount(stored), scale),
+        format_amount(display_amount(stored), scale),
         format_amount(unsigned(stored.remaining), scale),
         server.code(transfer.ledger),
         format_timestamp(stored.timestamp),

@@ -104,11 +104,6 @@ def transfer_to_json(stored: StoredTransfer) -> dict[str, object]:
     }
 
 
-def get_current_amount(stored: StoredTransfer) -> int:
-    """Return the minor units that a table shows for a transfer. For a reservation, that is its current total."""
-    return unsigned(stored.adjusted_amount) if stored.HasField("adjusted_amount") else display_amount(stored)
-
-
 def get_flag_names(stored: StoredTransfer) -> list[str]:
     """Return the names of a transfer's flags."""
     return [enum_value_name(TransferFlag, flag) for flag in stored.transfer.flags]
@@ -401,7 +396,7 @@ def _parse_amount_bound(server: Server, ledger: int, text: str | None, option: s
 
 
 def _format_transfer_row(server: Server, stored: StoredTransfer) -> list[str]:
-    request, units = stored.transfer, get_current_amount(stored)
+    request, units = stored.transfer, display_amount(stored)
     return [
         format_timestamp(stored.timestamp),
         kind_name(stored),
