@@ -27,7 +27,7 @@ PROCESS_S_MAX = 300
 
 @pytest.fixture(scope="module")
 def log(tmp_path_factory: pytest.TempPathFactory) -> list[Logged]:
-    with world(tmp_path_factory.mktemp("world"), seed=3, records=0, splits=True) as lived:
+    with world(tmp_path_factory.mktemp("world"), seed=9, records=0, splits=True) as lived:
         lived.limit()
         for _ in range(DAYS):
             lived.run(RECORDS // DAYS)

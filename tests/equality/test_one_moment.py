@@ -147,7 +147,7 @@ def test_a_busy_split_account_tells_a_balance_that_it_had(skew_s: float) -> None
             told = await ask(player, "GetAccounts", GetAccountsRequest(ids=[id_of("hot")]), GetAccountsResponse)
             assert player._fault(told.accounts[0]) == ""
             sums = sums_of(balances := told.accounts[0].state.balances)
-            assert sums == await had(player, "hot", told.accounts[0].read_at.as_of)
+            assert sums == await expected_snapshot(player, "hot", told.accounts[0].read_at.as_of)
             assert sums[0] >= before[0] and sums[1] >= before[1]
             assert signed(balances.available) == signed(balances.balance) - sums[2] == sums[1] - sums[0] - sums[2]
 

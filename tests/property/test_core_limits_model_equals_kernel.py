@@ -23,15 +23,16 @@ from tests.support.model_and_kernel import Twins
 from tests.support.seeds import play, require_all, seeds
 from tests.support.velocity_limit_histories import Limited
 
-SEEDS = (191, 479, 536, 577, 607, 684)
-"""Few whose histories together come upon `CLUSTER_SCOPE`; in 536 a hold of yesterday ends in the record that begins
-the new day."""
+SEEDS = (3, 5, 16, 19, 30, 191, 684)
+"""These seeds together reach `EVERYTHING`."""
+ENDS_AS_DAY_BEGINS = "an earlier day's reservation ends in the record that begins a new day"
 RECORDS = 24
 EVERYTHING = (
     *(outcome.name for outcome in OF_LIMITS),
     *(f"{step} said {side}_DAY_MAX_EXCEEDED" for step in ("RESERVE", "DECIDE") for side in ("DEBIT", "CREDIT")),
     *("REVERSE by COMMIT", "REVERSE by DECIDE", "EXPIRE by EXPIRE", "RESERVE in doubt"),
     *("in doubt of DEBIT_DAY_MAX_EXCEEDED", "in doubt of CREDIT_MONTH_MAX_EXCEEDED", "held since the day before"),
+    ENDS_AS_DAY_BEGINS,
 )
 
 
@@ -58,18 +59,28 @@ def check_counted(model: StepModel) -> None:
                 )
 
 
+def starts_new_day(model: StepModel, accounts: tuple[bytes, bytes] | None) -> bool:
+    """Return whether the last record began a new day for the limits of this debit account or credit account."""
+    limits = (model.accounts[account].velocity_limits[side] for side, account in enumerate(accounts or ()))
+    return any(limit is not None and limit.day.since_ns == model.time for limit in limits)
+
+
 def history(random: Random) -> set[str]:
     """Play one on both sides, and tell what it came upon."""
     twins, steps_in = Twins(), random.choice((0, 1.4, 1.4))
     drawn = random.choice((Limited, Limited, LimitedLives))(random, twins.model)
     twins.settings(settings(), drawn.next_time())
     twins.apply(drawn.opening(), drawn.next_time())
+    situations = set[str]()
     for number in range(RECORDS):
+        open_before = [record for record in twins.model.history.values() if record.is_open]
         if steps_in and drawn.chance(steps_in):
             twins.apply_steps(drawn.steps(), drawn.next_time())
         else:
             twins.apply(drawn.batch(), drawn.next_time())
         (check_balanced if steps_in else check_counted)(twins.model)
+        if any(not record.is_open and starts_new_day(twins.model, record.accounts) for record in open_before):
+            situations.add(ENDS_AS_DAY_BEGINS)
         if drawn.chance(20):
             twins.settings(drawn.settings(number + 1), drawn.next_time())
         if drawn.chance(30):
@@ -82,7 +93,7 @@ def history(random: Random) -> set[str]:
         if one.reservation_start and one.reservation_start.position != one.position
     ]
     late = ["held since the day before" for one in far if one.reservation_start.timestamp == one.timestamp]
-    return {*twins.events, *(Outcome(one).name for one in twins.outcomes), *late}
+    return {*twins.events, *(Outcome(one).name for one in twins.outcomes), *late, *situations}
 
 
 def test_every_refusal_is_reached_and_the_same_in_both() -> None:

@@ -12,7 +12,7 @@ from engine.core.records import CALLER_TRANSFER_KINDS, Kind
 from tests.support.core_step_histories import HistoryOfLives, run_step_history
 from tests.support.seeds import at_length, play, require_all
 
-SEEDS = (33, 49, 68, 123, 130, 287, 294, 376, 404, 421, 449, 499, 537)
+SEEDS = (33, 58, 68, 114, 123, 127, 385, 469, 499, 647, 651, 919)
 """Few whose histories together come upon all `HAPPENINGS`."""
 RECORDS = 24
 SEEDS_OF_LIVES = (0, 72, 170)

@@ -152,7 +152,7 @@ async def test_what_groups_post_together_is_no_reused_id(tmp_path: Path, monkeyp
             cluster.pay(d, b),
             cluster.pay(a, identity(1 << 90)),
         )
-        linked = [cluster.pay(a, b, flags=[TransferFlag.TRANSFER_FLAG_LINKED]), cluster.pay(c, a)]
+        linked = [cluster.pay(d, b, flags=[TransferFlag.TRANSFER_FLAG_LINKED]), cluster.pay(c, a)]
         held = cluster.pay(a, b, kind=TransferKind.TRANSFER_KIND_RESERVE, timeout_s=1000)
         outcomes = [(await cluster.post(one))[0] for one in (alone, to_1, to_0, refused, held)]
         assert [outcome == POSTED for outcome in outcomes] == [True, True, True, False, True]
