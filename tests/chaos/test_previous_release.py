@@ -30,7 +30,7 @@ from tests.support.processes.cluster import HASH_SEED, STOP_S_MAX, VERIFY_S_MAX,
 CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
 OLD_COMMAND: Final = (str(Path(CHECKOUT, ".venv/bin/posting-engine").absolute()),)
 GROUPS: Final = 2
-UNKNOWN_FORMAT: Final = re.compile(r"log record format (8|9|1[0-3]) is unknown")
+UNKNOWN_FORMAT: Final = re.compile(r"log record format (8|9|1[0-9]) is unknown")
 STAGE_TRANSFERS: Final = 20 * BATCH_TRANSFERS
 """The number of transfers that are answered in each stage of an upgrade."""
 
