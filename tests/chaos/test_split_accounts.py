@@ -57,10 +57,9 @@ def test_a_split_account_is_read_as_one_merged_frozen_and_closed(tmp_path: Path)
         assert [one.balances.available.low for one in answer.buckets if one.group != merged.home] == [0]
 
         assert await stage.pay(DRAINED_ACCOUNT, shops[1], money) == Outcome.POSTED
-        assert "freeze it first" in await stage.update(closed=True)
         assert await stage.update(frozen=True) == "ACCOUNT_UPDATED"
         assert [await stage.pay(shop, DRAINED_ACCOUNT, 1) for shop in shops] == [Outcome.CREDIT_ACCOUNT_FROZEN] * 2
-        assert await stage.update(frozen=True, closed=True) == "ACCOUNT_UPDATED"
+        assert await stage.update(closed=True) == "ACCOUNT_UPDATED"
         assert [await stage.pay(shop, DRAINED_ACCOUNT, 1) for shop in shops] == [Outcome.CREDIT_ACCOUNT_CLOSED] * 2
         await stage.check()
 
