@@ -9,11 +9,14 @@ import numpy.typing as npt
 
 from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import State, Step
+from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import took_effect
 from engine.core.record_objects import unpack
 from engine.core.records import (
     CALLER_TRANSFER_KINDS,
+    CREDIT,
+    DEBIT,
     FOLLOWED,
     ID,
     LAST_WORD,
@@ -326,6 +329,7 @@ def _copy_transfers(replica: Replica, ids: Words, preloaded_transfers: Preloaded
     if steps.step.any() or machine.book.reshard_view is not None:
         states = loader.transaction_states.read_states(rows, steps)
         rows = with_decisions_applied(loader, rows, steps, states, replica.identity.group)
+        rows = _with_caller_leg_numbers(loader, rows, positions, steps)
     row_indexes = np.full(len(ids), -1, np.int64)
     row_indexes[id_positions >= 0] = index
     reservations = read_reservation_amounts(
@@ -382,6 +386,25 @@ def with_decisions_applied(
     is_single_leg = steps.leg_count[applied_rows] == 1
     decided_rows[applied_rows[is_single_leg], 6:8] = decision_rows[is_single_leg, 6:8]
     return decided_rows
+
+
+def _with_caller_leg_numbers(
+    loader: BatchLoader, rows: Words, positions: npt.NDArray[np.uint64], steps: StepRows
+) -> Words:
+    """Return journal rows whose leg numbers do not count the moves between buckets that a router added to a chain."""
+    later_legs = np.flatnonzero((_leg_indexes(rows) > 0) & (steps.step != Step.NONE))
+    if not len(later_legs):
+        return rows
+    ends = positions[later_legs]
+    starts = ends - _leg_indexes(rows[later_legs])
+    end_by_start = dict(zip(starts.tolist(), ends.tolist(), strict=True))  # The positions are ascending.
+    earlier = np.concatenate([np.arange(start, end, dtype=np.uint64) for start, end in end_by_start.items()])
+    earlier_rows = loader.stored_rows_at(earlier).rows
+    moves = earlier[(earlier_rows[:, DEBIT] & earlier_rows[:, CREDIT]) == ALL_ONES]
+    move_counts = np.searchsorted(moves, ends) - np.searchsorted(moves, starts)
+    renumbered = rows.copy()
+    renumbered[later_legs, LAST_WORD] -= move_counts.astype(np.uint64) << LEG_SHIFT
+    return renumbered
 
 
 def _leg_indexes(rows: Words) -> npt.NDArray[np.uint64]:
