@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from engine.core.cross_group.resolve_outcome import GroupRecord, OutcomeCertainty, resolve_outcome
 from engine.core.cross_group.states import State
+from engine.core.outcomes import Outcome
 from engine.core.records import COUNTER_MODULUS
 from engine.core.roles import Roles
 from engine.rpc import faults
@@ -446,7 +447,8 @@ def merge_transfer_records(
     for index, record in enumerate(records):
         # Use `expired_everywhere` if it is set, because a reservation on a bucket does not run in its accounts' home
         # groups.
-        if record.reservation_state is State.EXPIRED and not stored[index].expired_everywhere:
+        has_expired = record.reservation_state is State.EXPIRED and not stored[index].expired_everywhere
+        if has_expired or (record.outcome == Outcome.CHAIN_FAILED and stored[index].leg):
             accounts = stored[index].transfer.debit_account, stored[index].transfer.credit_account
             records[index] = record._replace(homes=tuple(placement.groups_of_ids(accounts).tolist()))
     resolution = resolve_outcome(records, unresponsive)

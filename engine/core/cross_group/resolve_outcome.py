@@ -31,7 +31,7 @@ class GroupRecord(NamedTuple):
     transfer_fields: bytes = b""
     """The transfer's fields as requested, which distinguish two different transfers that used the same id."""
     homes: tuple[int, ...] = ()
-    """The home groups of the transfer's accounts. They are needed only for an expired reservation."""
+    """The home groups of the transfer's accounts. They are needed for an expired reservation and a failed later leg."""
 
     @property
     def is_posted(self) -> bool:
@@ -90,6 +90,8 @@ def resolve_outcome(records: Sequence[GroupRecord], unresponsive: Collection[int
         certainty = OutcomeCertainty.OPEN if record.outcome in UNDECIDED_OUTCOMES else OutcomeCertainty.REFUSED
     # An unresponsive group may have posted the first transfer.
     may_be_duplicate = is_conflict(record.outcome) and bool(unresponsive)
+    # A coordinator stores every leg of a refused chain, even if a group that it did not hear from has posted that id.
+    may_be_duplicate |= record.outcome == Outcome.CHAIN_FAILED and not set(record.homes).isdisjoint(unresponsive)
     if may_be_duplicate:
         certainty = OutcomeCertainty.OPEN
     still_reserved_index = None
