@@ -158,7 +158,7 @@ def test_errors_use_the_names_of_the_http_api(books: Books) -> None:
     refusal = books.post(f"/v1/transfers/{books.id('hold')}/reversals", {"id": books.id("refund")}, 422)
     assert "use the capture's id" in refusal["detail"]
     chain = {"transfers": [books.payment("leg", "1", expires_after_s=5)]}
-    assert "Only a `reserve`" in books.post("/v1/chains", chain, 400)["detail"]
+    assert "Only `reserve` and `adjust`" in books.post("/v1/chains", chain, 400)["detail"]
     unknown_ledger = books.post("/v1/transfers", books.payment("order", "1", ledger="XXX"), 400)
     assert "one of 'EUR', 'JPY'; got 'XXX'" in unknown_ledger["detail"]
 
