@@ -110,7 +110,7 @@ SET_LOOKED_UP_SQL: Final = sql.SQL(
     "UPDATE accounts SET ({0}) = ({1}) FROM unnest(%b::uuid[], {2}) AS new(id, {0}) WHERE accounts.id = new.id"
 ).format(
     sql.SQL(", ").join(map(sql.Identifier, LOOKED_UP_COLUMNS)),
-    sql.SQL(", ").join(sql.Identifier("new", one) for one in LOOKED_UP_COLUMNS),
+    sql.SQL(", ").join(sql.Identifier("new", column) for column in LOOKED_UP_COLUMNS),
     sql.SQL(", ").join(sql.SQL(f"%b::{kind}[]") for kind in LOOKED_UP_COLUMNS.values()),
 )
 CLEAR_NAMES_SQL: Final = "UPDATE accounts SET name = NULL WHERE id = ANY(%b::uuid[])"

@@ -35,7 +35,7 @@ Steps = dict[str, list[Result]]
 
 
 class Order(NamedTuple):
-    """What one buyer has and orders, in cents."""
+    """One buyer's funds and order amounts, in cents."""
 
     buyer: str
     promo: int

@@ -37,7 +37,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from engine.core.records import AMOUNT_ALL, CALLER_TRANSFER_KINDS, AccountFlag, Flag, Kind
 
-KINDS = {one.name.lower(): one for one in sorted(CALLER_TRANSFER_KINDS)}
+KINDS = {kind.name.lower(): kind for kind in sorted(CALLER_TRANSFER_KINDS)}
 LIMITS = {
     "": AccountFlag.NONE,
     "debits": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,

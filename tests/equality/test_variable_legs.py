@@ -45,7 +45,7 @@ def draw_history(random: Random) -> tuple[str, Layout]:
         onward = f" + post escrow bank {amount} id={name}x" if (payee, kind) == ("escrow", "post") else ""
         lines += [pay(sources, payee, amount, name, kind) + onward, f"chain {name}1"]
         if kind == "reserve":
-            ends = [random.choice(("commit {} all", "release {} 0")).format(f"{one} {payee}") for one in sources]
+            ends = [random.choice(("commit {} all", "release {} 0")).format(f"{source} {payee}") for source in sources]
             lines.append(" + ".join(f"{end} id=e{name}{leg} of={name}{leg}" for leg, end in enumerate(ends)))
         else:
             flag, (debit, credit) = random.choice(("DEBIT", "CREDIT")), random.sample([*wallets, *payees], 2)

@@ -36,20 +36,20 @@ def test_a_step_by_itself_is_logged_as_one_among_thousands(
     for at, by in altered:
         sent[at] ^= by
     rows, payload = bytes(sent[:128]), bytes(sent[128:])
-    lone = parse_single_step(rows, payload, GROUP, SingleTransferValidator())
+    single_step = parse_single_step(rows, payload, GROUP, SingleTransferValidator())
     try:
         found = decode_steps(rows, payload)
         is_batched = validate_steps(found, GROUP)
     except (StepsDecodeError, CallFailed):
-        assert lone is None
+        assert single_step is None
         return
-    if lone is None:
+    if single_step is None:
         assert altered or step not in (Step.RESERVE, Step.DECIDE)
         return
-    assert is_batched and (lone.row, lone.step) == (rows, found.steps["step"][0])
-    assert lone.payload == encode_steps(found._replace(compact=True))
-    assert lone.remote_time_ns == read_remote_times(found).max(initial=0)
-    again = lone.record()
+    assert is_batched and (single_step.row, single_step.step) == (rows, found.steps["step"][0])
+    assert single_step.payload == encode_steps(found._replace(compact=True))
+    assert single_step.remote_time_ns == read_remote_times(found).max(initial=0)
+    again = single_step.record()
     assert [field.tobytes() for field in again[:4]] == [field.tobytes() for field in found[:4]] and again.compact
 
 
