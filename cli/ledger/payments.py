@@ -38,6 +38,7 @@ from postingengine import (
     StoredTransfer,
     Transfer,
     commit_legs,
+    has_hold_changed,
     leg_id,
     legs_from_sources,
     refund_in_proportion,
@@ -47,7 +48,6 @@ from postingengine import (
 )
 from postingengine.ids import new_id_bytes
 from postingengine.messages import stored_transfer, transfer_message
-from postingengine.sources import has_changed
 from postingengine.v1.posting_service_pb2 import GetChainRequest
 from postingengine.v1.transfer_pb2 import TransferFlag
 
@@ -302,7 +302,7 @@ def _read_hold(server: Server, hold: bytes) -> list[StoredTransfer]:
 
 def _read_earlier_attempt(submission: _Submission, hold: Sequence[StoredTransfer]) -> list[StoredTransfer]:
     """Return the stored legs of this commit or release, if it may be a retry that needs them."""
-    if submission.is_new_id or not has_changed(hold):
+    if submission.is_new_id or not has_hold_changed(hold):
         return []
     return _fetch_chain(submission.server, submission.id, is_required=False)
 

@@ -47,7 +47,7 @@ from postingengine.reading import Consistency
 from postingengine.refunds import refund_in_proportion
 from postingengine.results import BatchResults, Result
 from postingengine.shares import Share, leg_id, split_by_percentages, split_by_shares
-from postingengine.sources import commit_legs, legs_from_sources, release_legs
+from postingengine.sources import commit_legs, has_hold_changed, legs_from_sources, release_legs
 from postingengine.statements import (
     Basis,
     ChainState,
@@ -122,6 +122,7 @@ __all__ = [
     "Unavailable",
     "as_id",
     "commit_legs",
+    "has_hold_changed",
     "id_of_name",
     "leg_id",
     "legs_from_sources",

@@ -49,7 +49,7 @@ from postingengine.sending.endpoints import parse_addresses
 from postingengine.sending.items import CREATE_ACCOUNTS_RPC, UPDATE_ACCOUNTS_RPC, AccountItems, PackedTransfers
 from postingengine.sending.routes import RecentPosts
 from postingengine.shared import flatten_pages
-from postingengine.sources import commit_legs, has_changed, release_legs
+from postingengine.sources import commit_legs, has_hold_changed, release_legs
 from postingengine.statements import Basis, Entry, Listed, Page, PostedBalance, StoredTransfer
 from postingengine.texts import Reference, texts_of
 from postingengine.totals import ACCOUNTS_MAX, Totals, TotalsReader
@@ -277,7 +277,7 @@ class AsyncClient(Posting):
     ) -> tuple[Sequence[StoredTransfer], Sequence[StoredTransfer]]:
         """Return the legs of a hold, and those of an earlier attempt to end it if they are needed and exist."""
         reservations = await self.chain(hold, timeout_s=self._time_left_s(deadline_s))
-        if ending_id is not None and has_changed(reservations):
+        if ending_id is not None and has_hold_changed(reservations):
             with suppress(NotFound):
                 return reservations, await self.chain(ending_id, timeout_s=self._time_left_s(deadline_s))
         return reservations, ()

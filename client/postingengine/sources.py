@@ -10,7 +10,7 @@ legs depend on the hold's current state, which the request itself changes. A ret
 stored chain of its earlier attempt:
 
 1. Read the hold.
-2. If `has_changed` is true for the hold, read the chain of the request's id, if there is one.
+2. If `has_hold_changed` is true for the hold, read the chain of the request's id, if there is one.
 3. Repeat that chain if it is the same request. Otherwise build the legs from the hold.
 
 If step 2 misses an attempt that is still in flight, both attempts have the same first id, so at most one takes effect.
@@ -78,7 +78,7 @@ def release_legs(
     return _build_ending(hold, 0, id, earlier_attempt)
 
 
-def has_changed(hold: Sequence[StoredTransfer]) -> bool:
+def has_hold_changed(hold: Sequence[StoredTransfer]) -> bool:
     """Return whether a hold differs from its first state, so that an earlier attempt to end it may have other legs."""
     return any(
         leg.reservation_state is not ReservationState.OPEN

@@ -16,10 +16,10 @@ from postingengine import (
     StoredTransfer,
     Transfer,
     commit_legs,
+    has_hold_changed,
     legs_from_sources,
     release_legs,
 )
-from postingengine.sources import has_changed
 
 
 async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainReceipt:
@@ -71,7 +71,7 @@ async def _read_hold(call: Call) -> tuple[list[StoredTransfer], Ledger]:
 
 async def _read_earlier_attempt(call: Call, id: bytes, hold: list[StoredTransfer]) -> list[StoredTransfer]:
     """Return the stored legs of this commit or release, if it may be a retry that needs them."""
-    if has_changed(hold):
+    if has_hold_changed(hold):
         with suppress(NotFound):
             return await call.session.client.chain(id)
     return []

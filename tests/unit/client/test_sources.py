@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from postingengine import AMOUNT_ALL, Flag, InvalidItem, Kind, ReservationState, Transfer, id_of_name, leg_id
-from postingengine.sources import commit_legs, has_changed, legs_from_sources, release_legs
+from postingengine.sources import commit_legs, has_hold_changed, legs_from_sources, release_legs
 
 PROMO, GIFT, CASH, SHOP, ORDER, CAPTURE = map(id_of_name, ("promo", "gift", "cash", "shop", "order", "capture"))
 PAYMENT = Transfer(PROMO, SHOP, 100, 1, Kind.RESERVE, ORDER, Flag.LATE, code=7)
@@ -83,7 +83,7 @@ def test_an_ended_source_gets_a_leg_only_if_it_must_pay(hold: list[Any], amount:
     legs = commit_legs(hold, amount, id=CAPTURE) if amount else release_legs(hold, id=CAPTURE)
     assert {leg.debit: leg.amount for leg in legs} == parts
     assert legs[0].id == CAPTURE
-    assert has_changed(hold)
+    assert has_hold_changed(hold)
 
 
 def test_a_commit_of_everything_releases_no_source_of_an_undecided_hold() -> None:
@@ -94,7 +94,7 @@ def test_a_commit_of_everything_releases_no_source_of_an_undecided_hold() -> Non
 @pytest.mark.parametrize("amount", [AMOUNT_ALL, 20, 45, 101])
 def test_only_the_same_request_repeats_the_legs_of_an_earlier_attempt(amount: int) -> None:
     first = commit_legs(HOLD, amount, id=CAPTURE)
-    assert not has_changed(HOLD)
+    assert not has_hold_changed(HOLD)
     for hold in (ENDED_HOLD, [stored(0, 30, total=10), *HOLD[1:]]):
         assert commit_legs(hold, amount, id=CAPTURE, earlier_attempt=as_attempt(first)) == first
         assert commit_legs(hold, 44, id=CAPTURE, earlier_attempt=as_attempt(first)) != first
