@@ -224,8 +224,15 @@ class BatchDependencies:
         )
 
     def set_limits(self, keys: Integers, has_limit: Mask) -> None:
-        """State whether the `FUNDS` and the `ROOM` of some accounts are limited. `has_limit` has shape (k, 2)."""
-        self._is_limited.reshape(-1, 2)[keys] = has_limit
+        """State whether the `FUNDS` and the `ROOM` of some accounts are limited. `has_limit` has shape (k, 2).
+
+        An account that a transfer balances stays limited, because every earlier transfer changes the balanced amount.
+        """
+        is_limited = self._is_limited.reshape(-1, 2)
+        is_limited[keys] = has_limit
+        for resource, flag in ((FUNDS, Flag.BALANCING_DEBIT), (ROOM, Flag.BALANCING_CREDIT)):
+            is_balanced = self._transfers[:, LAST_WORD] & np.uint64(flag << 24) != 0
+            is_limited[self._keys[is_balanced, resource], resource] = True
         self._needs, self._supplies = _list_resources(self._transfers, self._keys, self._is_limited)
 
     def assume_headroom(self, keys: Integers, headroom: Amounts) -> None:

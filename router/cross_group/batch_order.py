@@ -38,6 +38,7 @@ group. Her group reports that it would refuse the payment. The router waits for 
 import asyncio
 from collections.abc import Callable, Coroutine, Set
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Final
 
 import numpy as np
@@ -46,6 +47,7 @@ from engine.core.batch_dependencies import BLOCKED, BatchDependencies, Integers,
 from engine.core.cross_group.plan import chain_starts
 from engine.core.records import CREDIT, DEBIT, LAST_WORD, LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.runs.routing import Phase, assign_first_phases
+from engine.core.split.pools import AccountSide
 from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Reason
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.claims import find_known_rows
@@ -85,6 +87,8 @@ _NO_ROWS: Final = np.empty(0, np.int64)
 _UNORDERED_SIDES: Final = np.array([0, 1], np.uint16)
 """The groups of a transfer whose order no single group keeps."""
 
+AccountLimits = dict[bytes, tuple[bool, bool]]
+"""For each account id, whether the account's funds and its room for credits are limited."""
 PostRows = Callable[[RowIndexes, bool], Coroutine[Any, Any, None]]
 """A function that posts the transfers at some batch indexes, tentatively if so requested, and stores their results."""
 
@@ -100,14 +104,13 @@ def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes 
     if is_plain and context.routed_by_map is None and sides[:, 0].tobytes() == sides[:, 1].tobytes():
         return None  # Each account is used in one group only, and that group keeps the order.
     if _is_small(transfers):
-        unsent_rows = np.flatnonzero(
-            BatchDependencies(transfers, _list_ordering_sides(context)).assign_stages(is_strict=True)
-        )
+        dependencies = _analyze(transfers, _list_ordering_sides(context), _list_known_limits(context))
+        unsent_rows = np.flatnonzero(dependencies.assign_stages(is_strict=True))
         return unsent_rows if len(unsent_rows) else None
     is_retry = context.sent_as.attempt > 1
     if is_plain and not is_retry:
         return _NO_ROWS
-    dependencies = BatchDependencies(transfers, sides)
+    dependencies = BatchDependencies(transfers, _list_ordering_sides(context))
     stages = dependencies.assign_stages()
     if not stages.any():
         return None
@@ -125,14 +128,39 @@ def _is_small(transfers: Words) -> bool:
 
 
 def _list_ordering_sides(context: BatchContext) -> Sides:
-    """Return the groups that can keep the order of a small batch's transfers.
+    """Return the groups that can keep the order of a batch's transfers.
 
-    In a retry, a bucket's group cannot. A router with an older map may have prepared a transfer on its route from
-    before the split, and the group would go on with the later transfers while that one is undecided.
+    A bucket's group cannot do so for a transfer that another group coordinated before the split. A router with an older
+    map may have prepared the transfer on that route, and the group would then redirect it and go on with the later
+    transfers. The attempt number does not rule this out, because a restarted caller counts from 1 again. The scripts
+    `tests/interleavings/regressions/*-old-route.txt` cover this race.
     """
-    if context.routed_by_map is None or context.sent_as.attempt <= 1 or not _is_small(context.transfers):
+    if context.routed_by_map is None:
         return context.sides
-    return np.where(context.routed_by_map[:, None], _UNORDERED_SIDES, context.sides)
+    has_other_coordinator = context.network.home_groups(context.transfers)[:, 1] != context.sides[:, 1]
+    is_dependent = extract_kinds(context.transfers[:, LAST_WORD]) > Kind.RESERVE
+    may_be_redirected = context.routed_by_map & (has_other_coordinator | is_dependent)
+    return np.where(may_be_redirected[:, None], _UNORDERED_SIDES, context.sides)
+
+
+def _list_known_limits(context: BatchContext) -> AccountLimits:
+    """Return the limits of a small batch's split accounts, so that credits to a hot account need not take turns."""
+    if context.routed_by_map is None or not _is_small(context.transfers):
+        return {}
+    splits = context.network.splits.map
+    accounts = _list_accounts(context.transfers[context.routed_by_map])
+    sides = {account: splits.limited_side(account) for account in accounts if account in splits}
+    return {account: (side is AccountSide.DEBIT, side is AccountSide.CREDIT) for account, side in sides.items()}
+
+
+def _analyze(transfers: Words, sides: Sides, limits: AccountLimits) -> BatchDependencies:
+    """Return the dependencies of transfers. An account that is missing from `limits` counts as having both limits."""
+    dependencies = BatchDependencies(transfers, sides)
+    if limits:
+        accounts = dependencies.find_repeated_accounts(LIMIT_READS_MAX)
+        has_limits = [limits.get(account.tobytes(), (True, True)) for account in accounts.ids]
+        dependencies.set_limits(accounts.keys, np.array(has_limits, np.bool_).reshape(-1, 2))
+    return dependencies
 
 
 def _find_first_dependent(context: BatchContext) -> int:
@@ -167,9 +195,7 @@ class DeferredPoster:
         """How many stages of a long sequence are sent before the remaining transfers are planned again."""
         self._is_looked_up = np.zeros(len(context.transfers), np.bool_)
         """For each transfer, whether its groups were queried for its id."""
-        self._is_small, self._sides = _is_small(context.transfers), _list_ordering_sides(context)
-        self._has_limits: dict[bytes, Mask] = {}
-        """For the accounts that were read while a transfer was slow, whether their funds and room are limited."""
+        self._is_small, self._has_limits = _is_small(context.transfers), _list_known_limits(context)
         self._has_funds = np.zeros(len(context.transfers), np.bool_)
         """For each transfer, whether its payer's group is known to have reserved or refused the amount."""
         self._was_tried = np.zeros(len(context.transfers), np.bool_)
@@ -196,13 +222,13 @@ class DeferredPoster:
         if self._results.stale or self._results.is_deferred.any():
             self._end_blocked()
 
+    @cached_property
+    def _sides(self) -> Sides:
+        return _list_ordering_sides(self._context)
+
     def _analyze(self, rows: RowIndexes) -> BatchDependencies:
-        context = self._context
-        dependencies = BatchDependencies(context.transfers.take(rows, axis=0), self._sides.take(rows, axis=0))
-        if self._has_limits:
-            accounts = dependencies.find_repeated_accounts(LIMIT_READS_MAX)
-            has_limits = [self._has_limits.get(account.tobytes(), (True, True)) for account in accounts.ids]
-            dependencies.set_limits(accounts.keys, np.array(has_limits, np.bool_).reshape(-1, 2))
+        transfers = self._context.transfers.take(rows, axis=0)
+        dependencies = _analyze(transfers, self._sides.take(rows, axis=0), self._has_limits)
         dependencies.ignore_funds(self._has_funds[rows])
         return dependencies
 
@@ -291,8 +317,8 @@ class DeferredPoster:
 
         async def read_limits(account: bytes) -> None:
             with suppress(CallFailed):
-                (headroom,) = await context.network.splits.read_headroom([account], context.deadline_s)
-                self._has_limits[account] = np.isfinite(headroom)
+                ((funds, room),) = await context.network.splits.read_headroom([account], b"", context.deadline_s)
+                self._has_limits[account] = funds < np.inf, room < np.inf
 
         async def look_up(pair_rows: RowIndexes) -> None:
             with suppress(CallFailed):
@@ -346,10 +372,10 @@ class DeferredPoster:
         accounts = dependencies.find_repeated_accounts(LIMIT_READS_MAX)
         ids = [account.tobytes() for account in accounts.ids]
         try:
-            amounts = await self._context.network.splits.read_headroom(ids, self._read_deadline_s())
+            amounts = await self._context.network.splits.read_headroom(ids, b"", self._read_deadline_s())
         except CallFailed:
             return stages
-        headroom = np.array(amounts).reshape(-1, 2)
+        headroom = np.array(amounts, np.float64).reshape(-1, 2)
         dependencies.set_limits(accounts.keys, np.isfinite(headroom))
         stages = _choose_stages(dependencies, is_prepared)
         if stages.max() < STRICT_STAGES_MAX:

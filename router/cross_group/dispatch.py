@@ -584,7 +584,7 @@ class BatchDispatcher:
             try:
                 if planner.original_ids and driver.own.is_cross_group:
                     await self._ensure_participant_buckets(rows, driver.own)
-                driver.read_remaining, driver.read_flags = splits.read_remaining, splits.read_flags
+                driver.read_remaining, driver.read_headroom = splits.read_remaining, splits.read_headroom
                 decision = await drive_on_buckets(driver, planner, splits, self._deadline_s)
             except OriginalElsewhere as elsewhere:
                 planner.record_originals(elsewhere.transaction)

@@ -38,7 +38,7 @@ from engine.core.cross_group.step_record import build_steps, step_time_ns
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, OTHER_TRANSACTION, SHORT, read_state
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import unpack
-from engine.core.records import AMOUNT_ALL, RECORD_BYTES, AccountFlag, Kind
+from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Kind
 from engine.core.request_faults import Fault as RequestFault
 from engine.core.split.buckets import choose_anchor_account
 from engine.rpc.faults import (
@@ -53,7 +53,6 @@ from engine.rpc.faults import (
     unavailable,
 )
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
-from router.cross_group.coordinator_choice import ReadFlags
 from router.cross_group.step_sender import Sender, wait_before_retry
 from router.split_map import SplitMap
 
@@ -66,6 +65,11 @@ ReadRemainingAmounts = Callable[[int, Sequence[bytes], float], Awaitable[Mapping
 """A function that reads from a group how much is left of some reservations or reversible transfers, by id.
 
 The read is linearizable, and unknown ids are omitted. It raises `CallFailed`.
+"""
+ReadHeadroom = Callable[[Sequence[bytes], bytes, float], Awaitable[list[tuple[float, float]]]]
+"""A function that reads how much some accounts can be debited and credited, which is infinite without a limit.
+
+It takes the accounts, the id of an open transaction not to wait for, and a deadline. It raises `CallFailed`.
 """
 RECALL_UNAVAILABLE: Final = unavailable(
     Reason.BUCKETS_CONTENDED,
@@ -136,8 +140,7 @@ class GeneralDriver:
         self.log_indexes: dict[int, int] = {}
         self.read_remaining: ReadRemainingAmounts | None = None
         """Reads how much of an original transfer can still be reversed. See `_refuse_for_credit_limit`."""
-        self.read_flags: ReadFlags | None = None
-        """Reads the flags of accounts, for the same purpose."""
+        self.read_headroom: ReadHeadroom | None = None
         self._asked_groups = set[int]()
         """The groups to which this driver has sent a RESERVE step."""
         self._transactions_by_digest = {own.digest: own}
@@ -357,30 +360,29 @@ class GeneralDriver:
         """Return an ABORT to replace `decide` if a full reversal exceeds only the credited account's limit.
 
         DECIDE carries the smaller of the prepared amounts. A coordinator that has neither account cannot tell which
-        account had too little, and would report INSUFFICIENT_FUNDS. If one participant has both accounts and both are
-        limited, the router cannot tell either. Raises `CallFailed`.
+        account had too little, and would report INSUFFICIENT_FUNDS. A participant with both accounts reports only the
+        smaller amount too, so the router reads those accounts. That read chooses the reason of a refusal, but never
+        causes one. Raises `CallFailed`.
         """
         transaction = decide.transaction
-        if (
-            self.read_remaining is None
-            or transaction.leg_count > 1
-            or transaction.coordinator in transaction.plan.sides[0]
-        ):
+        has_remote_accounts = transaction.leg_count == 1 and transaction.coordinator not in transaction.plan.sides[0]
+        if self.read_remaining is None or self.read_headroom is None or not has_remote_accounts:
             return None
         (event,), (groups,) = unpack(transaction.rows), transaction.plan.sides
         # A reversal credits its debit account, and debits its credit account.
         credited_amount, debited_amount = (self.states[group].amounts[0] for group in groups)
-        if event.kind != Kind.REVERSE or event.amount != AMOUNT_ALL:
-            return None
-        if groups.debit == groups.credit and self.read_flags is not None:
-            credited_flags, debited_flags = await self.read_flags([event.debit, event.credit], deadline_s)
-            is_credit_limited = credited_flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
-            if is_credit_limited and not debited_flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
-                debited_amount = AMOUNT_ALL
-        if credited_amount >= debited_amount:
+        may_be_credit_limit = credited_amount < debited_amount or groups.debit == groups.credit
+        if event.kind != Kind.REVERSE or event.amount != AMOUNT_ALL or not may_be_credit_limit:
             return None
         remaining_amounts = await self.read_remaining(transaction.coordinator, [event.followed], deadline_s)
-        if not credited_amount < remaining_amounts.get(event.followed, 0) <= debited_amount:
+        remaining = remaining_amounts.get(event.followed, 0)
+        if remaining <= credited_amount:
+            return None
+        if groups.debit == groups.credit:
+            (_, room), (funds, _) = await self.read_headroom([event.debit, event.credit], event.id, deadline_s)
+            if room >= AMOUNT_ALL or (funds < AMOUNT_ALL and not room < remaining - credited_amount <= funds):
+                return None
+        elif debited_amount < remaining:
             return None
         return StepCommand(Step.ABORT, transaction.coordinator, transaction, reason=Outcome.CREDIT_LIMIT_EXCEEDED)
 

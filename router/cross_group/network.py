@@ -17,7 +17,7 @@ from engine.core.split.pools import AccountSide
 from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.steps import StepRequestOptions
 from router.cross_group.classify import confine_internal_accounts
-from router.cross_group.general_driver import ReadRemainingAmounts, SenderLookup
+from router.cross_group.general_driver import ReadHeadroom, ReadRemainingAmounts, SenderLookup
 from router.split_map import SplitMap
 
 # COMMIT, HOLD and RELEASE steps that are sent after the caller's response. The queue is bounded, and recovery workers
@@ -142,11 +142,7 @@ class SplitAccountServices(NamedTuple):
     Its arguments are the accounts and the deadline. It raises `CallFailed`.
     """
     read_remaining: ReadRemainingAmounts
-    read_headroom: Callable[[Sequence[bytes], float], Awaitable[list[tuple[float, float]]]]
-    """Returns how much each of any accounts can be debited and credited, which is infinite if there is no limit.
-
-    Its arguments are the accounts and the deadline. It raises `CallFailed`.
-    """
+    read_headroom: ReadHeadroom
     read_available: Callable[[bytes, AccountSide, bytes, float], Awaitable[int]]
     """Returns an upper bound on what a split account could spend at some moment during the call.
 

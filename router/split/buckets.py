@@ -12,6 +12,7 @@ import numpy as np
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.cross_group.move_legs import LimitedAccount
 from engine.core.outcomes import Outcome
+from engine.core.records import AMOUNT_ALL
 from engine.core.split.buckets import (
     AccountPresence,
     BucketReport,
@@ -19,6 +20,7 @@ from engine.core.split.buckets import (
     view_bucket_states,
 )
 from engine.core.split.pools import AccountSide, BucketBalances, limited_side, spendable_upper_bound, total_spendable
+from engine.core.velocity_limits import VELOCITY_FLAGS
 from engine.peer.v1.peer_service_pb2 import (
     MakeBucketsRequest,
     MakeBucketsResponse,
@@ -209,19 +211,24 @@ class BucketManager:
         reports = await self.read_at_home(accounts, deadline_s)
         return [reports[account].bucket.flags for account in accounts]
 
-    async def read_headroom(self, accounts: Sequence[bytes], deadline_s: float) -> list[tuple[float, float]]:
+    async def read_headroom(
+        self, accounts: Sequence[bytes], waiter: bytes, deadline_s: float
+    ) -> list[tuple[float, float]]:
         """Read roughly how much each account can be debited and credited. Raises `CallFailed`.
 
-        The amount is infinite on a side without a balance limit, and for a missing account.
+        The amount is infinite on a side without a limit, and for a missing account. It is `AMOUNT_ALL` on a side with
+        only a velocity limit, because transfers still compete for that side. The read of a split account waits for its
+        open transactions, except the one with the id `waiter`.
         """
         reports, headroom = await self.read_at_home(accounts, deadline_s), list[tuple[float, float]]()
         for account in accounts:
             buckets: Sequence[BucketBalances] = [reports[account].bucket]
             side = limited_side(buckets[0].flags)
             if side is not None and reports[account].presence is AccountPresence.BUCKET:
-                buckets = await self._read_balances(account, deadline_s)
-            amount = math.inf if side is None else float(total_spendable(buckets, side))
-            headroom.append((amount, math.inf) if side is AccountSide.DEBIT else (math.inf, amount))
+                buckets = await self._read_balances(account, deadline_s, waiter)
+            funds, room = (AMOUNT_ALL if buckets[0].flags & flag else math.inf for flag in VELOCITY_FLAGS)
+            amount = room if side is None else total_spendable(buckets, side)
+            headroom.append((amount, room) if side is AccountSide.DEBIT else (funds, amount))
         return headroom
 
     async def read_all_buckets(
@@ -238,7 +245,7 @@ class BucketManager:
             raise CallFailed(unavailable(Reason.BUCKET_MISSING, "no group has a bucket of that account; try again"))
         return reports
 
-    async def _read_balances(self, account: bytes, deadline_s: float, waiter: bytes = b"") -> list[BucketBalances]:
+    async def _read_balances(self, account: bytes, deadline_s: float, waiter: bytes) -> list[BucketBalances]:
         return [report.bucket for report in (await self.read_all_buckets(account, deadline_s, waiter)).values()]
 
     async def read_available(self, account: bytes, side: AccountSide, waiter: bytes, deadline_s: float) -> int:

@@ -251,3 +251,31 @@ def test_a_payment_to_an_unavailable_group_does_not_hold_up_the_payers_next_paym
     first, second = run_scenario(HOMES, build_history(TOP_UP), scenario)
     assert NO_ANSWER in first
     assert second == "POSTED"
+
+
+@pytest.mark.parametrize(
+    ("setup", "last_transfer"),
+    [
+        ("account card most_in=-/30/-", "post mint card 10 id=d"),
+        ("account card\npost card mint 35 id=lent", "post mint card 99 id=d flags=BALANCING_CREDIT"),
+    ],
+    ids=["velocity limit", "balancing"],
+)
+def test_transfers_compete_in_order_for_an_account_without_a_balance_limit(setup: str, last_transfer: str) -> None:
+    credits = [f"post {payer} card 7 id=c{number}" for number, payer in enumerate(("bank", "fees") * 2)]
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        return [await cluster.send(" ; ".join([*credits, last_transfer])), await cluster.send("read card")]
+
+    homes = HOMES | {"card": 1}
+    expected = run_scenario(dict.fromkeys(homes, 0), build_history(setup), scenario)
+    assert run_scenario(homes, build_history(setup), scenario) == expected
+
+
+def test_a_small_batch_of_credits_to_a_split_account_takes_one_request() -> None:
+    async def scenario(cluster: SplitCluster) -> int:
+        calls = count_calls(cluster)
+        assert await cluster.send("post mint pool 1 id=a ; post shop pool 1 id=b") == "POSTED, POSTED"
+        return calls["PostTransfers"]
+
+    assert run_scenario(HOMES, build_history(is_split=True), scenario) == 1

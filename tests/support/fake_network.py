@@ -115,7 +115,7 @@ class FakeNetwork:
             amounts = {source: self.groups.remaining(group, name_of(source)) for source in sources}
             return {source: amount for source, amount in amounts.items() if amount is not None}
 
-        async def read_headroom(accounts: Sequence[bytes], _: float) -> list[tuple[float, float]]:
+        async def read_headroom(accounts: Sequence[bytes], *_: object) -> list[tuple[float, float]]:
             return [(0.0, math.inf)] * len(accounts)
 
         known = _map(split)
