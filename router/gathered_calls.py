@@ -39,7 +39,7 @@ from engine.core.validation import faults_of
 from engine.rpc.batch import batch_from_request
 from engine.rpc.checks import refuse_commands
 from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Logged, after_unknown, fault_from_status
-from engine.rpc.group_client import ROW_CALLERS_MAX
+from engine.rpc.group_client import ROW_CALLERS_KEY, ROW_CALLERS_MAX
 from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.message_parts import encode_varint
 from engine.rpc.moved_amounts import has_open_amount
@@ -50,7 +50,7 @@ from engine.rpc.texts import Texts, packed_texts, select_referenced_texts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.types_pb2 import Uint128
 from router.local_posts import mark_faults_in_doubt, next_attempt
-from router.request_context import GatheredCallers, ServerContext, caller_metadata
+from router.request_context import CALLER_KEY, GatheredCallers, ServerContext, caller_metadata
 
 SEPARATE_CALLS_MAX: Final = 3
 """A caller's calls are posted separately while it has at most this many in progress."""
@@ -224,10 +224,18 @@ def _parse_single_transfer(request: bytes) -> PostTransfersRequest | None:
 
 
 def _batch_context(identity: str | bytes, calls: list[_Call]) -> ServerContext:
+    """Return a context that stays valid after any of the calls has ended.
+
+    A call can be answered or cancelled before its batch ends. gRPC then frees the call, and `peer()` on its context
+    crashes the process. An authenticated context is safe, because it holds a copy of the caller's name.
+    """
+    if get_caller_identity(calls[0].context) is not None:
+        return calls[0].context
     callers = [call.caller for call in calls]
     if len(set(callers)) == 1:
-        return calls[0].context
-    return cast(ServerContext, GatheredCallers(str(identity), list(map(str, callers))))
+        return cast(ServerContext, GatheredCallers(((CALLER_KEY, callers[0]),)))
+    row_callers = ROW_CALLERS_KEY, " ".join(map(str, callers))
+    return cast(ServerContext, GatheredCallers(((CALLER_KEY, identity), row_callers)))
 
 
 def _build_batch(calls: list[_Call]) -> tuple[list[_Call], Words, bytes]:

@@ -26,7 +26,6 @@ from engine.rpc.faults import (
     time_to_answer_s,
     unreadable,
 )
-from engine.rpc.group_client import ROW_CALLERS_KEY
 from engine.rpc.process.logs import LogRateLimiter
 from engine.rpc.process.metrics import PREFIX, Histogram, histogram_metric
 from engine.rpc.process.tracing import CURRENT_SPAN, TRACEPARENT
@@ -51,11 +50,9 @@ def request_deadline_s(context: ServerContext, default_ms: int) -> float:
 
 
 class GatheredCallers(NamedTuple):
-    """Takes the place of a call's context for a batch whose transfers come from several unauthenticated connections."""
+    """Takes the place of a call's context for a batch whose transfers come from several unauthenticated calls."""
 
-    host: str
-    addresses: Sequence[str]
-    """The peer address of each transfer's call."""
+    metadata: Metadata
 
 
 def caller_metadata(context: ServerContext) -> Metadata:
@@ -64,7 +61,7 @@ def caller_metadata(context: ServerContext) -> Metadata:
     The identity is the one that an upstream router sent, or else the peer's address.
     """
     if isinstance(context, GatheredCallers):
-        return (CALLER_KEY, context.host), (ROW_CALLERS_KEY, " ".join(context.addresses))
+        return context.metadata
     caller: str | bytes = ""
     for key, value in context.invocation_metadata() or ():
         if key == CALLER_KEY:

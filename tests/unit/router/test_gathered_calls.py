@@ -3,6 +3,7 @@
 import asyncio
 import time
 from typing import Any, NamedTuple, cast
+from unittest import mock
 
 import pytest
 
@@ -158,3 +159,20 @@ async def test_an_error_says_whether_the_batch_may_have_logged_the_transfer(firs
     posted, failed = await asyncio.gather(harness.start(1), harness.start(2), return_exceptions=True)
     assert isinstance(posted, bytes) and isinstance(failed, CallFailed)
     assert failed.fault.logged is first_fault.logged
+
+
+async def test_a_batch_knows_its_caller_without_the_context_of_a_call_that_has_ended() -> None:
+    harness, batch_contexts = Harness(), list[Any]()
+    context = mock.Mock(invocation_metadata=tuple, peer=lambda: "shop")
+
+    async def post(request: bytes, deadline_s: float, batch_context: Any, send_partial: Any) -> bytes:
+        batch_contexts.append(batch_context)
+        return await harness._post(request, deadline_s, batch_context, send_partial)
+
+    harness.gatherer = CallGatherer(post)
+    harness.make_busy()
+    request = PostTransfersRequest(transfers=[transfer(9, identity(1), identity(2), 1)]).SerializeToString()
+    await asyncio.create_task(harness.gatherer.post(request, time.monotonic() + 100, context))
+    context.peer = lambda: pytest.fail("gRPC has freed the call, so the process would crash")
+    assert harness.posted[-1].batch.is_shared
+    assert caller_metadata(batch_contexts[-1]) == ((CALLER_KEY, "shop"),)
