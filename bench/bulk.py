@@ -113,13 +113,14 @@ class BulkLoad:
         self.ids, self._seed = account_ids(accounts, seed), seed
         self.batches, self.expected = 0, np.zeros(accounts, np.int64)
 
+    def build_batch(self, batch_index: int, rng: np.random.Generator) -> npt.NDArray[np.uint64]:
+        """Build the rows of one batch of the stream, shape (n, 16)."""
+        return uniform_batch(self.ids, BATCH_TRANSFERS, 1 + batch_index * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
+
     def take(self, count: int) -> list[bytes]:
         """Return the next `count` packed batches, and add them to the expected balances."""
         rng = np.random.default_rng([self._seed, self.batches])
-        batches = [
-            uniform_batch(self.ids, BATCH_TRANSFERS, 1 + batch_index * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
-            for batch_index in range(self.batches, self.batches + count)
-        ]
+        batches = [self.build_batch(batch_index, rng) for batch_index in range(self.batches, self.batches + count)]
         self.batches += count
         self.expected += expected_balances(batches, self.ids)
         return [batch.tobytes() for batch in batches]

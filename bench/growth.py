@@ -1,8 +1,8 @@
 """`python -m bench.growth`: measures rate, memory, disk and startup time as a ledger grows by millions.
 
-Bulk batches go to one group of three replicas, as in `bench.smoke`. With `--folder` the data is kept, and the next run
-continues where this one stopped. At the end, every balance is compared with the sum of all batches, including those of
-earlier runs.
+Bulk batches go to one group, as in `bench.smoke`. With `--folder` the data is kept, and the next run continues where
+this one stopped, so its start time is that of the grown ledger. At the end, the very first transfer is retried, and
+every balance is compared with the sum of all batches, including those of earlier runs.
 """
 
 import argparse
@@ -20,16 +20,51 @@ import numpy as np
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
 from apps.bench.usage import resident_mb
-from bench.bulk import ACCOUNTS, BATCHES_PER_MILLION, LEDGER, BulkLoad, create_accounts, open_stub
+from bench.bulk import (
+    ACCOUNTS,
+    BATCH_TRANSFERS,
+    BATCHES_PER_MILLION,
+    CALL_S_MAX,
+    LEDGER,
+    BulkLoad,
+    Stub,
+    create_accounts,
+    open_stub,
+)
 from bench.cluster import run_benchmark, running_cluster
-from bench.options import at_least, create_parser, parse_seconds
+from bench.options import at_least, create_parser, parse_fraction, parse_seconds
+from cli.cluster.kernels import compile_with_progress
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.records import RECORD_BYTES, Words
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
 SEED: Final = 1
+FIRST_ID_TIME_MS: Final = 1_800_000_000_000
+IDS_PER_MS: Final = 2
 EXPECTED_BALANCES_FILE: Final = "expected.npy"
 """Name of the file in which a run saves its progress next to the cluster.
 
 It holds the expected balances, followed by the number of batches posted.
 """
+
+
+class GrowthLoad(BulkLoad):
+    """Batches whose ids have the timestamps that `new_id()` would give them at 2,000 transfers per second."""
+
+    def __init__(self, random_share: float) -> None:
+        """Make the fraction `random_share` of the ids 16 random bytes instead. The very first id is never random."""
+        super().__init__(SEED, ACCOUNTS)
+        self._random_share = random_share
+
+    def build_batch(self, batch_index: int, rng: np.random.Generator) -> Words:
+        """Build the rows of one batch of the stream, shape (n, 16)."""
+        rows = super().build_batch(batch_index, rng)
+        numbers = np.arange(len(rows), dtype=np.uint64) + batch_index * len(rows)
+        rows[:, 0] = ((FIRST_ID_TIME_MS + numbers // IDS_PER_MS) << 16 | 7 << 12 | numbers % IDS_PER_MS).byteswap()
+        is_random = (rng.random(len(rows)) < self._random_share) & (numbers > 0)
+        rows[is_random, 0] = rng.integers(0, 1 << 64, len(rows), np.uint64)[is_random]
+        return rows
 
 
 class GrowthSample(NamedTuple):
@@ -38,6 +73,8 @@ class GrowthSample(NamedTuple):
     million: int
     """Millions of transfers posted so far."""
     per_s: int
+    cpu_ns: int
+    """CPU time of one replica per transfer."""
     own_mb: int
     """Anonymous resident memory of the replica that uses the most, in MB."""
     mapped_mb: int
@@ -59,18 +96,19 @@ def main() -> None:
             folder = options.folder
             folder.mkdir(parents=True, exist_ok=True)
         (folder / "ready.json").unlink(missing_ok=True)
+        compile_with_progress()  # Compiling must not count as start time.
         began_s = time.monotonic()
-        cluster = stack.enter_context(running_cluster(folder, replicas=3))
+        cluster = stack.enter_context(running_cluster(folder, replicas=options.replicas))
         started_s = time.monotonic() - began_s
         report = asyncio.run(grow(cluster, folder / EXPECTED_BALANCES_FILE, options))
-    print(json.dumps({**machine.figures(), "start_s": round(started_s, 1), **report}))
+    print(json.dumps({**machine.figures(), "start_s": round(started_s, 2), **report}))
     if report["differences"]:
         sys.exit("the balances do not match the posted batches, so the results above are invalid")
 
 
 async def grow(cluster: BenchCluster, expected_file: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Post a million transfers at a time, saving the expected balances so that a later run can continue."""
-    load, until_s = BulkLoad(SEED, ACCOUNTS), time.monotonic() + options.seconds
+    load, until_s = GrowthLoad(options.random_share), time.monotonic() + options.seconds
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
         if expected_file.exists():
@@ -82,19 +120,43 @@ async def grow(cluster: BenchCluster, expected_file: Path, options: argparse.Nam
             np.save(expected_file, np.append(load.expected, load.batches))
         samples: list[GrowthSample] = []
         while len(samples) < options.millions and time.monotonic() < until_s:
+            cpu_before_s = cluster.node_cpu_s()
             per_s = await load.post(stub, BATCHES_PER_MILLION)
             np.save(expected_file, np.append(load.expected, load.batches))
-            samples.append(_take_sample(cluster, round(per_s), load.batches))
-            template = "million {}: {:,} transfers a second; a replica has {} MB, and {} of files; {} MB on all disks"
+            samples.append(_take_sample(cluster, round(per_s), cluster.node_cpu_s() - cpu_before_s, load.batches))
+            template = "million {}: {:,} per second; a replica uses {} ns each, {} MB and {} MB of files; disks {} MB"
             print(template.format(*samples[-1]), file=sys.stderr)
+        retry_ms = await retry_first_transfer(stub)
         differences = await load.count_wrong_balances(stub)
-    return {"millions": [million._asdict() for million in samples], "differences": differences}
+    return {
+        "millions": [million._asdict() for million in samples],
+        "first_retry_ms": retry_ms,
+        "differences": differences,
+    }
 
 
-def _take_sample(cluster: BenchCluster, per_s: int, batches: int) -> GrowthSample:
+async def retry_first_transfer(stub: Stub) -> float:
+    """Retry the ledger's first transfer and return the latency in ms. Raise RuntimeError unless it is replayed."""
+    request = PostTransfersRequest(packed=GrowthLoad(0).take(1)[0][:RECORD_BYTES])
+    sent_s = time.perf_counter()
+    response = await stub.PostTransfers(request, timeout=CALL_S_MAX)
+    latency_ms = (time.perf_counter() - sent_s) * 1e3
+    (result,) = np.frombuffer(response.packed_results, RESULT_DTYPE)
+    if result["outcome"] != Outcome.POSTED or not int(result["flags"]) & ResultFlag.REPLAYED:
+        raise RuntimeError(f"a retry of the first transfer did not return its stored outcome, but {result}")
+    return round(latency_ms, 1)
+
+
+def _take_sample(cluster: BenchCluster, per_s: int, cpu_s: float, batches: int) -> GrowthSample:
     own_mb, mapped_mb = max(map(resident_mb, cluster.node_pids))
+    cpu_ns = round(cpu_s * 1e9 / (len(cluster.node_pids) * BATCHES_PER_MILLION * BATCH_TRANSFERS))
     return GrowthSample(
-        round(batches / BATCHES_PER_MILLION), per_s, round(own_mb), round(mapped_mb), round(cluster.data_bytes() / 1e6)
+        round(batches / BATCHES_PER_MILLION),
+        per_s,
+        cpu_ns,
+        round(own_mb),
+        round(mapped_mb),
+        round(cluster.data_bytes() / 1e6),
     )
 
 
@@ -108,6 +170,10 @@ def _parse_options() -> argparse.Namespace:
     )
     parser.add_argument(
         "--seconds", type=parse_seconds, default=200.0, help="start no further million after this many seconds"
+    )
+    parser.add_argument("--replicas", type=int, choices=(1, 3), default=3, help="replicas of the group")
+    parser.add_argument(
+        "--random-share", type=parse_fraction, default=0.001, help="share of the ids that are random, not time-ordered"
     )
     return parser.parse_args()
 

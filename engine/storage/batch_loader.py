@@ -134,7 +134,7 @@ class BatchLoader:
         )
         own_matches, original_matches = (
             lookup.own_matches,
-            self._find_originals(lookup, reservations) if lookup.dependent_count else NO_MATCHES,
+            self._find_originals(batch, lookup, reservations) if lookup.dependent_count else NO_MATCHES,
         )
         if not len(own_matches.key_indexes) and not len(original_matches.key_indexes) and not len(creates):
             return build_empty_preload(len(batch))
@@ -155,11 +155,6 @@ class BatchLoader:
         if own_unmatched.any() or original_unmatched.any():
             # Either two ids share a fingerprint, or the disk damaged an id. Rule out damage, because it would let a
             # transfer be posted twice.
-            keys = (
-                lookup.keys[own_matches.key_indexes[own_unmatched]],
-                lookup.original_keys[original_matches.key_indexes[original_unmatched]],
-            )
-            self.ids.require_undamaged(np.concatenate(keys))
             self._journal.verify_blocks_at(
                 positions[np.concatenate((own_index[own_unmatched], original_index[original_unmatched]))]
             )
@@ -209,17 +204,17 @@ class BatchLoader:
             times[commits[reservation_positions >= 0]] = self.stored_rows_at(positions).rows[index, TIMESTAMP]
         return times
 
-    def _find_originals(self, lookup: BatchLookup, reservations: npt.NDArray[np.int64]) -> IndexMatches:
+    def _find_originals(self, batch: Words, lookup: BatchLookup, reservations: npt.NDArray[np.int64]) -> IndexMatches:
         """Find the earlier transfers that a batch's commits, releases and reversals refer to.
 
         Open reservations come from the ledger state, and all others from the id index.
         """
         open_rows = np.flatnonzero(reservations >= 0)
         if not len(open_rows):
-            return self.ids.find_keys(lookup.original_keys)
+            return self.ids.find_originals(batch, lookup.original_keys)
         remaining_keys = lookup.original_keys.copy()
         remaining_keys[open_rows] = 0
-        matches = self.ids.find_keys(remaining_keys)
+        matches = self.ids.find_originals(batch, remaining_keys)
         positions = self._book.tables.reservations[reservations[open_rows], POSITION]
         entries = np.stack((lookup.original_keys[open_rows], positions), axis=1)
         return IndexMatches(

@@ -6,12 +6,12 @@ The loops are compiled in the same way as the kernel's (`engine.core.jit`), but 
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
 import numpy as np
-import numpy.typing as npt
 from llvmlite import ir  # type: ignore[import-untyped]
 from numba import types
+from numba.core import cgutils
 from numba.extending import intrinsic
 
 from engine.core.jit import KERNEL_SOURCES, cache_folder, helper, make_entry_decorator, outlined
@@ -51,43 +51,13 @@ def copy_row(target: Words, target_row: int, source: Words, source_row: int) -> 
 # A large LMDB value has its own overflow pages. LMDB writes only to fresh pages and never moves such a value, so its
 # address stays valid until the transaction after the one that deletes or overwrites its key. Only the apply thread
 # requests deletions, and it drops the addresses before it lets another transaction begin. Small values share pages and
-# can move, so they are copied.
+# can move, so they are copied or padded.
 
 COPIED_BYTES_MAX: Final = 64 << 10
 """LMDB values up to this size are copied before their address is used, because LMDB may move them.
 
 LMDB gives every value larger than half a page its own pages, and a page has at most 64 KiB.
 """
-
-
-class MappedWords(NamedTuple):
-    """An array of fixed-size index entries at a stable address, either in LMDB's memory map or in a private copy."""
-
-    address: int
-    entries: int
-    first_key: int
-    """The sort key of the array's first entry, which is that entry's first 64-bit word."""
-    owner: object
-    """The object that keeps a private copy of the array alive, or None if the array is in LMDB's memory map."""
-    sparse_index: Words | None = None
-    """The first key and checksum of every 4 KiB block of an array in LMDB's memory map.
-
-    See `engine.storage.ids.runs`.
-    """
-
-
-def pin_words(value: "memoryview | bytes | Words", width: int) -> MappedWords:
-    """Return a stable memory address for an array whose entries are each `width` 64-bit words long.
-
-    A small value, which LMDB may move, is copied first.
-    """
-    words: npt.NDArray[np.uint64] = np.frombuffer(value, np.uint64).reshape(-1, width)
-    owner = None
-    if isinstance(value, np.ndarray):
-        owner = value
-    elif words.nbytes <= COPIED_BYTES_MAX:
-        owner = words = words.copy()
-    return MappedWords(words.__array_interface__["data"][0], len(words), int(words[0, 0]), owner)
 
 
 @intrinsic
@@ -101,3 +71,32 @@ def _load(typing_context: Any, address: Any, index: Any) -> Any:
 
 load_word: Final[Callable[[np.uint64, int], np.uint64]] = cast(Any, _load)
 """Load the u64 word at an index from a raw address. Only compiled code may call this."""
+
+
+@intrinsic
+def _prefetch(typing_context: Any, address: Any) -> Any:
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        byte_pointer, int32 = ir.IntType(8).as_pointer(), ir.IntType(32)
+        function_type = ir.FunctionType(ir.VoidType(), [byte_pointer, int32, int32, int32])
+        function = cgutils.get_or_insert_function(builder.module, function_type, "llvm.prefetch.p0")  # type: ignore[no-untyped-call]
+        for_reading, high_locality, data_cache = int32(0), int32(3), int32(1)
+        builder.call(function, [builder.inttoptr(arguments[0], byte_pointer), for_reading, high_locality, data_cache])
+        return context.get_dummy_value()
+
+    return types.void(types.uint64), generate
+
+
+prefetch_address: Final[Callable[[np.uint64], None]] = cast(Any, _prefetch)
+"""Prefetch the cache line at a raw address, which need not be valid. Only compiled code may call this."""
+
+
+@intrinsic
+def _swap(typing_context: Any, word: Any) -> Any:
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        return builder.bswap(arguments[0])
+
+    return types.uint64(types.uint64), generate
+
+
+swap_bytes: Final[Callable[[np.uint64], np.uint64]] = cast(Any, _swap)
+"""Reverse the bytes of a u64 word. Only compiled code may call this."""

@@ -25,6 +25,9 @@ from engine.storage.store import MAP_BYTES_MAX, RESIDENT_BYTES_MAX, Store
 T = TypeVar("T")
 LOG: Final = logging.getLogger(__name__)
 
+STARTUP_CHECK_BYTES: Final = 16 << 20
+"""Startup verifies this much of the newest id runs. Lookups and merges verify whatever they read."""
+
 
 class StoreLimits(NamedTuple):
     """Size limits of a store. Tests make them tiny to force checkpoints and evictions."""
@@ -117,6 +120,11 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
         return loaded_checkpoints, loaded_checkpoints.load(group)
 
     def list_ids() -> IdempotencyIndex:
+        if store.runs.has_former_format():
+            LOG.warning("the id index in %s has an earlier format, and is rebuilt from the whole journal", store.folder)
+            store.runs.delete_all()
+        store.runs.require_no_reported_damage()
+        store.runs.check_parts(STARTUP_CHECK_BYTES)
         store.delete_unlisted_runs()
         return IdempotencyIndex(store.runs, limits.ids, store.journal.rows_at)
 
@@ -128,7 +136,7 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
     ids.add_blocks(
         store.journal.verified_blocks_from(ids.covered_position)
     )  # Verify the blocks, because a damaged id would let its transfer be posted twice.
-    store.resident.release_pages()  # Startup has read every id run, so release those pages.
+    store.resident.release_pages()
     store.journal.recent = RecentBlocks(head.next_position, head.log_index, limits.recent_rows)
     return StoredState(store, book, ids, checkpoints, head), RecoverySummary(
         log_index=head.log_index,

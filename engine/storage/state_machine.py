@@ -121,7 +121,6 @@ class SaveBatch(NamedTuple):
             write_head(transaction, store.state, self.head)
             self.runs.write(transaction)
             self.checkpoints.write(transaction)
-        store.runs.map_written()
         store.resident.enforce_limit()  # Merges read all their input through the memory map.
 
 

@@ -53,17 +53,14 @@ def test_a_record_that_was_loaded_ahead_is_answered_and_stored_as_any(seed: int)
 def test_loading_ahead_leaves_the_filter_of_ids_as_it_is_and_applying_brings_it_up() -> None:
     records = make_records(7, 20)
     with scratch_folder() as scratch, opened(scratch / "a", ROOMY) as machine:
-        (segment,) = machine._ids._filter._segments
+        segment = machine._ids._filter._current
         for log_index, record in enumerate(records, start=1):
             before = segment.copy()
             machine.prepare(record)
             assert np.array_equal(segment, before)
             ids = decode_log_record(record).rows[:, :2]
             machine.apply(log_index, 1, record)
-            assert (
-                len(machine._ids._filter.find_candidates(machine._ids._fingerprint_ids(np.array(ids)))) == len(ids)
-                or log_index < 3
-            )
+            assert machine._ids._filter.probe(machine._ids._fingerprint_ids(np.array(ids))).all() or log_index < 3
 
 
 def test_what_was_loaded_ahead_is_used_for_the_very_next_record_alone() -> None:

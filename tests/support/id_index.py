@@ -8,12 +8,14 @@ import numpy.typing as npt
 
 from engine.core.records import Kind, Words
 from engine.storage.environment import DATA_FILE, open_environment, write_transaction
-from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits
+from engine.storage.ids.index import BatchLookup, IdempotencyIndex, IdIndexLimits
+from engine.storage.ids.parts import BUCKET_WORDS, HEADER_WORDS
 from engine.storage.ids.run_store import IdRunStore
+from engine.storage.ids.runs import IdRun
 from engine.storage.read_ahead import find_mapped_range
 
 TINY = IdIndexLimits(newest_entries=64, part_bytes=256, filter_keys=128)
-"""Limits so small that a few hundred rows produce runs, repeated merges and filter segments.
+"""Limits so small that a few hundred rows produce runs, repeated merges and rotations of the filter.
 
 Runs have 64 entries, in parts of 16.
 """
@@ -46,8 +48,8 @@ class Ids:
         self.known.close()
         self.environment.close()
 
-    def add(self, rows: Words) -> None:
-        self.known.add(rows, self.end)
+    def add(self, rows: Words, lookup: BatchLookup | None = None) -> None:
+        self.known.add(rows, self.end, lookup=lookup)
         self.blocks.append((self.end, rows))
         self.end += len(rows)
 
@@ -55,7 +57,6 @@ class Ids:
         due = self.known.stored_runs.take_pending_writes()
         with write_transaction(self.environment, self.folder) as transaction:
             due.write(transaction)
-        self.store.map_written()
         if due.changes_manifest:
             self.known.stored_runs.load_live_runs()
 
@@ -86,6 +87,19 @@ def rows_of(
     rows[:, 6] = names
     rows[:, 15] = np.uint64(kind << 16 | outcome << 32)
     return rows
+
+
+def ordered_rows(first: int, count: int, step_ms: int = 500) -> Words:
+    """Return POST rows whose ids start with a timestamp, as version 7 UUIDs do, and are `step_ms` apart."""
+    numbers = np.arange(first, first + count, dtype=np.uint64)
+    rows = rows_of(numbers)
+    rows[:, 0] = ((1_800_000_000_000 + numbers * step_ms) << 16).byteswap()
+    return rows
+
+
+def entries_address(store: IdRunStore, run: IdRun, part: int = 0) -> int:
+    """Return the mapped address of the first entry of a saved part."""
+    return store.locate_part(run, part) + 8 * (HEADER_WORDS + BUCKET_WORDS * run.buckets)
 
 
 def flip_bit(folder: Path, address: int) -> None:

@@ -2,7 +2,7 @@
 
 The fingerprints are appended to one file, as little-endian 64-bit words in the order of their arrival. A second file
 holds the `FingerprintManifest`, which says how many of them are valid and which journal ranges they cover. Only the
-leader keeps a Bloom filter of them in memory. A match is never searched for in the file, because the announcing group
+leader keeps a Bloom filter of them. A match is never searched for in the file, because the announcing group
 has to verify it against the stored transfers anyway.
 
 A replica starts a new generation whenever it begins to add fingerprints. Within one generation the file only grows, so
@@ -33,8 +33,8 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadFingerprintsRequest,
     ReadFingerprintsResponse,
 )
+from engine.service.reused_ids.fingerprint_filter import FingerprintFilter
 from engine.storage.files import sync_descriptor, write_durably
-from engine.storage.ids.filter import IdFilter
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class FingerprintStore:
         self._path, self._manifest_path, self._clock_s = folder / FINGERPRINTS_FILE, folder / MANIFEST_FILE, clock_s
         self._manifest = self._load_manifest()
         self._is_saved = True
-        self._filter: IdFilter | None = None
+        self._filter: FingerprintFilter | None = None
         """The Bloom filter of all fingerprints, or None unless this replica started the last generation."""
         self._last_announcement_s: dict[int, float] = {}
         """When each group last announced ids, for the groups whose whole journal this generation has received."""
@@ -79,6 +79,8 @@ class FingerprintStore:
                 ]
             )
         fingerprints = request.fingerprints
+        # The filter comes first, because the request must not count as received if the filter cannot grow.
+        repeated_indexes = id_filter.find_and_insert(_to_filter_keys(fingerprints))
         if fingerprints:
             self._write(generation.count, fingerprints)
             generation.count += len(fingerprints) // FINGERPRINT_BYTES
@@ -86,7 +88,6 @@ class FingerprintStore:
         if received is None or received.position != request.end.position or fingerprints:
             generation.received[request.sender].CopyFrom(request.end)
             self._is_saved = False
-        repeated_indexes = id_filter.find_and_insert(_to_filter_keys(fingerprints))
         now_s = self._clock_s()
         if request.is_last or request.sender in self._last_announcement_s:
             self._last_announcement_s[request.sender] = now_s
@@ -154,11 +155,11 @@ class FingerprintStore:
                 return manifest
         return FingerprintManifest()
 
-    def _start_generation(self) -> IdFilter:
+    def _start_generation(self) -> FingerprintFilter:
         """Fill the Bloom filter from the file, and continue the manifest with a new generation."""
         if (id_filter := self._load_filter()) is None:
             LOG.warning("%s fails its checksum, so the groups will announce their ids again", self._path)
-            self._manifest, id_filter = FingerprintManifest(), IdFilter()
+            self._manifest, id_filter = FingerprintManifest(), FingerprintFilter(self._path.parent)
         generation = FingerprintGeneration()
         if self._manifest.generations:
             generation.CopyFrom(self._manifest.generations[-1])
@@ -168,15 +169,15 @@ class FingerprintStore:
         self._filter, self._last_announcement_s, self._copied_counts, self._is_saved = id_filter, {}, None, False
         return id_filter
 
-    def _load_filter(self) -> IdFilter | None:
+    def _load_filter(self) -> FingerprintFilter | None:
         """Return a Bloom filter of the fingerprints in the file, or None if they fail the checksum."""
         count, checksum = _count_fingerprints(self._manifest), 0
-        id_filter = IdFilter(count)
+        id_filter = FingerprintFilter(self._path.parent, count)
         with self._open() as file:
             for offset in range(0, count, FINGERPRINTS_PER_READ_MAX):
                 fingerprints = file.read(min(count - offset, FINGERPRINTS_PER_READ_MAX) * FINGERPRINT_BYTES)
                 checksum = zlib.crc32(fingerprints, checksum)
-                id_filter.insert(_to_filter_keys(fingerprints))
+                id_filter.find_and_insert(_to_filter_keys(fingerprints))
         return id_filter if checksum == self._manifest.checksum else None
 
     def _write(self, offset: int, fingerprints: bytes) -> None:

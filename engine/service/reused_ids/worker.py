@@ -47,7 +47,6 @@ from engine.service.reused_ids.posted_ids import (
     read_fingerprints,
 )
 from engine.storage.files import write_durably
-from engine.storage.ids.index import find_possibly_stored
 from postingengine.v1.admin_service_pb2 import ReusedId
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer
@@ -442,5 +441,6 @@ async def find_ids(replica: Replica, ids: bytes, deadline_s: float) -> npt.NDArr
     if len(ids) % ID_BYTES or not 1 <= len(ids) // ID_BYTES <= LOOKUP_IDS_MAX:
         message = f"{len(ids)} bytes are not 1 to {LOOKUP_IDS_MAX} ids of {ID_BYTES} bytes"
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="ids"))
-    id_index = await replica.read(LINEARIZABLE, deadline_s, lambda: replica.machine.loader.ids)
-    return find_possibly_stored(id_index, np.frombuffer(ids, np.uint64).reshape(-1, 2).copy())
+    id_words = np.frombuffer(ids, np.uint64).reshape(-1, 2).copy()
+    matches = await replica.read(LINEARIZABLE, deadline_s, lambda: replica.machine.loader.ids.find_ids(id_words))
+    return np.unique(matches.key_indexes)

@@ -4,18 +4,21 @@ Problem
 -------
 Each id has one permanent outcome, so every incoming id must be checked against all ids that the group ever stored.
 Almost all incoming ids are new, and the history does not fit in memory. A B-tree keyed by id would cost a random read
-and a random write per transfer. The index is therefore a small log-structured merge tree behind a Bloom filter.
+and a random write per transfer. The index is therefore a log-structured merge tree that stays on disk.
 
 Steps
 -----
 1. The id is hashed to a 64-bit fingerprint with a random seed that callers cannot know (`entries`).
-2. A Bloom filter in memory (`filter`) rules out almost every new id, and the lookup ends there.
-3. Any other fingerprint is searched in the memtable (`memtable`) and in the sorted runs (`runs`). A match gives a
-   journal position. The batch loader reads that row and compares the full id, because two ids can share a fingerprint.
-4. After the batch is applied, its new entries go into the memtable. A full memtable becomes a sorted run.
-5. Each save of the store writes a bounded share of the new runs (`stored_runs`). A run becomes live in the transaction
+2. A Bloom filter of fixed size (`filter`) shows whether the id may be among the recent ids.
+3. The ceiling of the id's range (`ranges`) shows whether the id may be among the old ids. For a new time-ordered id,
+   both checks are negative and the lookup ends here.
+4. Otherwise the fingerprint is searched in the memtable (`memtable`) and in the recent or old runs (`runs`), which have
+   their own filters (`parts`). A match gives a journal position. The batch loader reads that row and compares the full
+   id, because two ids can share a fingerprint.
+5. After the batch is applied, its new entries go into the memtable. A full memtable becomes a sorted run.
+6. Each save of the store writes a bounded share of the new runs (`stored_runs`). A run becomes live in the transaction
    that lists it in the manifest (`run_store`).
-6. A background thread merges eight runs of one level into one run of the next level (`run_merger`).
+7. A background thread merges eight runs of one level into one run of the next level (`run_merger`).
 
 The index also keeps totals for each original transfer, meaning a transfer that a COMMIT, RELEASE or REVERSE refers to:
 the amount committed, the amount reversed, and how a reservation ended. With `unique_ids`, it also keeps the first claim
@@ -24,15 +27,15 @@ of each id in the group's slots (`claims`).
 Invariant
 ---------
 The index may report a false candidate, but it never misses an id that is in the journal. Rows below the manifest's
-`covered_position` have their entries in saved runs, and later rows have theirs in memory. If the filter passes an id
-and the search finds nothing, the pages that were searched are checked against their checksums. A mismatch stops the
-replica, because a lost entry would let the transfer be posted twice.
+`covered_position` have their entries in saved runs, and later rows have theirs in memory. Every id is in the Bloom
+filter, has no range, or does not exceed its range's ceiling. A search verifies the checksum of everything that it reads
+from a run. A mismatch stops the replica, because a lost entry would let the transfer be posted twice.
 
 After a crash
 -------------
 The index is derived from the journal, so a crash loses nothing. Startup deletes the parts that the manifest does not
-list, checks the saved runs, refills the filter from them, and indexes the journal again from `covered_position`. If a
-saved run is damaged, startup rebuilds the index from the whole journal.
+list, checks the newest runs, and indexes the journal again from `covered_position`. All saved runs then count as old.
+If startup or the previous process found damage, startup rebuilds the index from the whole journal.
 
 Example
 -------

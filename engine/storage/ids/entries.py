@@ -1,4 +1,4 @@
-"""Defines the three families of id index entries. An entry is a sequence of u64 words, sorted by its first word.
+"""Defines the four families of id index entries. An entry is a sequence of u64 words, sorted by its first word.
 
 An original transfer is a transfer that a dependent transfer (COMMIT, RELEASE, REVERSE or ADJUST) refers to.
 
@@ -22,6 +22,9 @@ family      words    meaning
             5        position of the latest ADJUST with a timeout << 8, or 0; plus 1, which marks the entry as present
 `CLAIMS`    0        fingerprint of the claimed id, computed with another seed
             1-7      the claim (`engine.core.id_claims`), which starts with the id
+`RANGES`    0        fingerprint of the first four bytes of some ids (`engine.storage.ids.ranges`)
+            1,2      the greatest of those ids, as the high and low word of a big-endian number
+            3        the first generation that has an entry for one of those ids
 ==========  =======  ==============================================================================================
 
 Each transfer has one permanent `IDS` entry. A cross-group transaction that was prepared in this group has a second
@@ -53,13 +56,16 @@ from engine.core.kernel.constants import (
     KIND_REVERSE,
     KIND_UPDATE_ACCOUNT,
     STEP_ABORT,
+    STEP_COMMIT,
     STEP_DECIDE,
+    STEP_HOLD,
+    STEP_RELEASE,
     STEP_RESERVE,
 )
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.placement import hash_id
 from engine.core.records import DEPENDENT_KINDS, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words
-from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, SHIFT_32, entry, helper
+from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, SHIFT_32, SHIFT_48, entry, helper
 
 
 class EntryFamily(IntEnum):
@@ -68,9 +74,16 @@ class EntryFamily(IntEnum):
     IDS = 1
     FOLLOWED = 2
     CLAIMS = 3
+    RANGES = 4
 
 
-ENTRY_WORDS: Final = {EntryFamily.IDS: 2, EntryFamily.FOLLOWED: 6, EntryFamily.CLAIMS: 8}
+RANGE_WORDS: Final = 4
+ENTRY_WORDS: Final = {
+    EntryFamily.IDS: 2,
+    EntryFamily.FOLLOWED: 6,
+    EntryFamily.CLAIMS: 8,
+    EntryFamily.RANGES: RANGE_WORDS,
+}
 """Number of 64-bit words in each kind of id index entry."""
 
 COMMITTED_KEY_OFFSET: Final = np.uint64(0x9E3779B97F4A7C15)
@@ -108,7 +121,8 @@ def committed_key(key: np.uint64) -> np.uint64:
 
 
 @helper
-def _has_own_id(kind: np.uint64) -> bool:
+def has_own_id(kind: np.uint64) -> bool:
+    """Return whether the id of a row of this kind belongs in the id index."""
     return bool((kind >= _FIRST_TRANSFER_KIND and kind <= _LAST_DEPENDENT_KIND) or kind == KIND_UPDATE_ACCOUNT)
 
 
@@ -134,7 +148,7 @@ def fingerprint_batch(
     dependent_count, create_count = 0, 0
     for row in range(len(batch)):
         kind = (batch[row, 15] >> KIND_SHIFT) & BYTE_MASK
-        own_keys[row] = fingerprint(batch[row, 0], batch[row, 1], seed) if _has_own_id(kind) else ZERO
+        own_keys[row] = fingerprint(batch[row, 0], batch[row, 1], seed) if has_own_id(kind) else ZERO
         original_keys[row] = ZERO
         if kind >= _FIRST_DEPENDENT_KIND and kind <= _LAST_DEPENDENT_KIND:
             original_keys[row] = fingerprint(batch[row, 8], batch[row, 9], seed)
@@ -158,7 +172,7 @@ def build_id_entries(rows: Words, first_position: np.uint64, seed: np.uint64, en
     """
     count = 0
     for row in range(len(rows)):
-        if _has_own_id((rows[row, 15] >> KIND_SHIFT) & BYTE_MASK) and _is_local_or_first_step(rows[row, 15]):
+        if has_own_id((rows[row, 15] >> KIND_SHIFT) & BYTE_MASK) and _is_local_or_first_step(rows[row, 15]):
             entries[count, 0] = fingerprint(rows[row, 0], rows[row, 1], seed)
             entries[count, 1] = first_position + np.uint64(row)
             count += 1
@@ -214,4 +228,33 @@ def build_dependent_entries(rows: Words, first_position: np.uint64, seed: np.uin
             committed_entry[3], committed_entry[4] = rows[row, 6], rows[row, 7]
             committed_entry[5] = (first_position + np.uint64(row)) << POSITION_SHIFT
             count += 1
+    return count
+
+
+@entry("void(u8[::1])")
+def convert_to_committed_keys(keys: npt.NDArray[np.uint64]) -> None:
+    """Replace the hash of each reservation's id with the index key under which its committed amount is stored."""
+    for index in range(len(keys)):
+        keys[index] = committed_key(keys[index])
+
+
+@entry("i8(u8[:, ::1], u8, u8[:, ::1], u8[::1])")
+def list_later_steps(
+    steps: Words, end_position: np.uint64, transaction_ids: Words, positions: npt.NDArray[np.uint64]
+) -> int:
+    """List the transaction id and journal position of each two-phase commit step that commits or aborts a transaction.
+
+    These are COMMIT, HOLD and RELEASE, and their count is returned. `steps` has shape (s, 8), and the journal rows of
+    those steps end at `end_position`.
+    """
+    count, position = 0, end_position
+    for index in range(len(steps)):
+        position -= (steps[index, 5] >> SHIFT_32) & LOW_16_MASK
+    for index in range(len(steps)):
+        step = (steps[index, 6] >> SHIFT_48) & BYTE_MASK
+        if step in (STEP_COMMIT, STEP_RELEASE, STEP_HOLD):
+            transaction_ids[count, 0], transaction_ids[count, 1] = steps[index, 0], steps[index, 1]
+            positions[count] = position
+            count += 1
+        position += (steps[index, 5] >> SHIFT_32) & LOW_16_MASK
     return count

@@ -1,9 +1,10 @@
 """Looks up and adds ids in the id index, across the Bloom filter, the memtables and the sorted runs.
 
-The package docstring explains the design. Use this module only on the apply thread, except for `find_possibly_stored`.
+The package docstring explains the design. Use this module only on the apply thread. Every lookup raises
+`EngineStopped(INDEX_DAMAGED)` if it reads damaged data.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
@@ -15,9 +16,8 @@ from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import step_words
 from engine.core.direct_calls import skip_type_checks
 from engine.core.id_claims import decode_claims
-from engine.core.kernel.constants import STEP_COMMIT, STEP_HOLD, STEP_RELEASE
 from engine.core.log_record import RecordKind, read_record_kind
-from engine.core.records import LAST_WORD, LEG_SHIFT, STEP_SHIFT, Kind, Words, copy_word_pairs
+from engine.core.records import FOLLOWED, LAST_WORD, LEG_SHIFT, STEP_SHIFT, Kind, Words, copy_word_pairs
 from engine.storage.ids.claims import ClaimDecision, decide_claims
 from engine.storage.ids.entries import (
     ENDED_MASK,
@@ -26,16 +26,18 @@ from engine.storage.ids.entries import (
     EntryFamily,
     build_dependent_entries,
     build_id_entries,
-    committed_key,
+    convert_to_committed_keys,
     fingerprint_batch,
     fingerprint_ids,
+    list_later_steps,
 )
-from engine.storage.ids.filter import FIRST_SEGMENT_KEYS, IdFilter
-from engine.storage.ids.memtable import MEMTABLE_ENTRIES, Memtable, combine_entries
+from engine.storage.ids.filter import SEGMENT_KEYS, RecentIdFilter
+from engine.storage.ids.memtable import MEMTABLE_ENTRIES, Memtable, sum_dependent_entries
+from engine.storage.ids.parts import OLD, RECENT
+from engine.storage.ids.ranges import IdRanges
 from engine.storage.ids.run_store import IdRunStore
-from engine.storage.ids.runs import PART_BYTES, entries_per_part, find_entries, is_search_path_damaged, read_part_keys
-from engine.storage.ids.stored_runs import UNMERGED_RUNS_MAX, StoredRuns, build_index_damaged_error
-from engine.storage.jit import BYTE_MASK, LOW_16_MASK, SHIFT_32, SHIFT_48, MappedWords, entry
+from engine.storage.ids.runs import PART_BYTES
+from engine.storage.ids.stored_runs import UNMERGED_RUNS_MAX, StoredRuns
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import decode_block_steps
 
@@ -48,6 +50,8 @@ Larger runs mean that fewer runs need searching and merging.
 """
 _FILTERED: Final = (EntryFamily.IDS, EntryFamily.CLAIMS)
 """The kinds of entry whose keys are in the Bloom filter."""
+_ENTRY_ID_WORD: Final = 1
+"""Offset of the id in a `FOLLOWED` or `CLAIMS` entry."""
 _NO_KEY: Final = np.uint64(0)
 _NO_KEYS: Final = np.empty(0, np.uint64)
 _LEG_MASK: Final = np.uint64((1 << int(STEP_SHIFT - LEG_SHIFT)) - 1)
@@ -61,7 +65,7 @@ class IdIndexLimits(NamedTuple):
 
     newest_entries: int = MEMTABLE_ENTRIES
     part_bytes: int = PART_BYTES
-    filter_keys: int = FIRST_SEGMENT_KEYS
+    filter_keys: int = SEGMENT_KEYS
     unmerged_runs_max: int = UNMERGED_RUNS_MAX
 
 
@@ -130,7 +134,11 @@ class DependentTotals(NamedTuple):
 
 RowReader: TypeAlias = Callable[[npt.NDArray[np.uint64]], Words]
 """A function that returns the journal rows at the given ascending positions."""
-NO_MATCHES: Final = IndexMatches(np.empty(0, np.int64), np.empty((0, ENTRY_WORDS[EntryFamily.IDS]), np.uint64))
+_NO_FAMILY_MATCHES: Final = {
+    family: IndexMatches(np.empty(0, np.int64), np.empty((0, width), np.uint64))
+    for family, width in ENTRY_WORDS.items()
+}
+NO_MATCHES: Final = _NO_FAMILY_MATCHES[EntryFamily.IDS]
 
 
 _fingerprint_single: Final = skip_type_checks(fingerprint_batch)
@@ -148,16 +156,22 @@ class IdempotencyIndex:
         gets a second entry.
         """
         limits, self._rows_at = limits or IdIndexLimits(), rows_at
-        ids_max = sum(store.count_parts(family) * entries_per_part(family, limits.part_bytes) for family in _FILTERED)
-        self._filter = IdFilter(ids_max, limits.filter_keys)
-        self.stored_runs = StoredRuns(store, limits.part_bytes, limits.unmerged_runs_max, self._add_part_to_filter)
+        self.stored_runs = StoredRuns(store, limits.part_bytes, limits.unmerged_runs_max)
         self._seed = np.uint64(self.stored_runs.seed)
-        self._memtables = {family: Memtable(family, limits.newest_entries) for family in EntryFamily}
+        self._filter, self._ranges = RecentIdFilter(limits.filter_keys), IdRanges(self._seed, self._find_old_ranges)
+        self._segment_keys, self._segment_keys_max = 0, limits.filter_keys
+        self._first_segment_generation = self.stored_runs.generation
+        """The first generation that has all its keys in the Bloom filter's current segment."""
+        self._memtables: dict[EntryFamily, Memtable] = {
+            family: Memtable(family, limits.newest_entries) for family in EntryFamily if family != EntryFamily.RANGES
+        }
         self._id_memtable, self._dependent_memtable = (
             self._memtables[EntryFamily.IDS],
             self._memtables[EntryFamily.FOLLOWED],
         )
         self._unused_keys = np.empty(1, np.uint64)
+        self._single_scope = np.zeros(1, np.uint8)
+        self._single_scope_view = self._single_scope.data
         self._entries_max = limits.newest_entries
         self._end_position = self.stored_runs.covered_position
         self._scratch = {family: np.empty((0, width), np.uint64) for family, width in ENTRY_WORDS.items()}
@@ -184,6 +198,7 @@ class IdempotencyIndex:
         if largest_count and largest_count + len(rows) > self._entries_max:
             self._flush_memtables(first_position)
         self._end_position = first_position + len(rows)
+        self._ranges.record(rows)
         if lookup is not None and is_entire_batch(rows, lookup):
             self._memtables[EntryFamily.IDS].insert_ids(lookup.keys, first_position)
             if not lookup.dependent_count:
@@ -194,12 +209,17 @@ class IdempotencyIndex:
         self._add_dependent_entries(rows, first_position)
 
     def is_certainly_new(self, batch: Words, keys: npt.NDArray[np.uint64]) -> bool:
-        """Hash the id of a single transfer into `keys`, and return whether the Bloom filter rules that id out.
+        """Hash the id of a single transfer into `keys`, and return true only if the index does not have that id.
 
         The arguments must be C-contiguous uint64 arrays of the shapes (1, 16) and (1,).
         """
         _fingerprint_single(batch, self._seed, keys, self._unused_keys)
-        return not self._filter.may_contain_single(keys)
+        self._filter.probe_single(keys, self._single_scope)
+        if self.stored_runs.first_recent_generation:
+            self._ranges.mark_old_single(batch, keys, self._single_scope)
+        if (scope := self._single_scope_view[0]) == OLD:
+            return not self.stored_runs.find(EntryFamily.IDS, keys, self._single_scope, *NO_MATCHES)
+        return not scope
 
     def add_single(self, rows: Words, position: int, keys: npt.NDArray[np.uint64], *, is_dependent: bool) -> None:
         """Do the work of `register` and `add` for the journal row of a transfer that `is_certainly_new` has checked."""
@@ -208,6 +228,7 @@ class IdempotencyIndex:
             self._flush_memtables(position)
         self._end_position = position + 1
         self._filter.insert_single(keys)
+        self._ranges.record_single(rows)
         id_memtable.insert_single_id(keys, position)
         if is_dependent:
             self._add_dependent_entries(rows, position)
@@ -217,6 +238,7 @@ class IdempotencyIndex:
         count = build_dependent_entries(rows, np.uint64(first_position), self._seed, dependent_entries)
         if count:
             self._memtables[EntryFamily.FOLLOWED].insert(dependent_entries, count)
+            self._ranges.record(dependent_entries[:count], _ENTRY_ID_WORD)
 
     def add_claims(self, claims: Words) -> ClaimDecision:
         """Decide the id claims of one log record, shape (n, 7), and store each claim that is the first of its id.
@@ -228,19 +250,36 @@ class IdempotencyIndex:
             self._flush_memtables(self._end_position)
         keys = np.empty(len(claims), np.uint64)
         fingerprint_ids(copy_word_pairs(claims, 0), self._seed ^ np.uint64(1), keys)
-        entries, candidates = np.column_stack((keys, claims)), self._filter.find_and_insert(keys)
-        key_indexes, matches = candidates, entries[:0]
-        if len(candidates):
-            # A damaged entry would hide a claim or change its digest, and a second transfer could then take the id.
-            self.require_undamaged(keys[candidates], EntryFamily.CLAIMS)
-            key_indexes, matches = self._search_family(EntryFamily.CLAIMS, keys[candidates])
-        decision = decide_claims(entries, candidates[key_indexes], matches)
+        entries, hits = (
+            np.ascontiguousarray(np.column_stack((keys, claims))),
+            self._filter.probe(keys, should_insert=True),
+        )
+        decision = decide_claims(entries, *self._search(EntryFamily.CLAIMS, entries, keys, hits, _ENTRY_ID_WORD))
         new_entries = entries if decision.is_first.all() else entries[decision.is_first]
         memtable.insert(new_entries, len(new_entries))
+        self._ranges.record(new_entries, _ENTRY_ID_WORD)
         return decision
 
+    def flush(self) -> None:
+        """Queue the memtables as runs, so that `covered_position` reaches the journal's end after the next saves."""
+        self._flush_memtables(self._end_position)
+
     def _flush_memtables(self, end_position: int) -> None:
-        self.stored_runs.queue({family: memtable.drain() for family, memtable in self._memtables.items()}, end_position)
+        entries = {family: memtable.drain() for family, memtable in self._memtables.items()}
+        entries[EntryFamily.RANGES] = self._ranges.drain(self.stored_runs.generation)
+        self.stored_runs.queue(entries, end_position)
+        self._segment_keys += sum(len(entries[family]) for family in _FILTERED)
+        if self._segment_keys >= self._segment_keys_max:
+            self._rotate_filter()
+
+    def _rotate_filter(self) -> None:
+        """Drop the older segment of the Bloom filter, and mark the generations that depend on it as old."""
+        self._filter.rotate()
+        self.stored_runs.mark_old_before(self._first_segment_generation)
+        self._ranges.forget_ceilings()
+        # The generation that starts now does not count, because its first batch was registered before this rotation.
+        # See `test_every_id_is_found_while_it_leaves_the_filter`.
+        self._segment_keys, self._first_segment_generation = 0, self.stored_runs.generation + 1
 
     def _add_block_claims(self, block: Block) -> None:
         if not len(block.rows) and read_record_kind(block.preamble) == RecordKind.CLAIMS:
@@ -252,31 +291,39 @@ class IdempotencyIndex:
         Those start at `covered_position`. If nothing is saved, they are the whole journal.
         """
         entries_max, self._entries_max = self._entries_max, _STARTUP_RUN_SIZE_FACTOR * self._entries_max
-        for block in blocks:
-            if block.header.end_position > self._end_position:
-                self.add(np.array(block.rows), block.header.first_position, read_later_steps(block))
-            self._add_block_claims(block)
+        start = self._end_position
+        new_blocks = (block for block in blocks if block.header.end_position > start or not len(block.rows))
+        for rows, first_position, later_steps in self._join_blocks(new_blocks):
+            self.add(rows, first_position, later_steps)
             self.stored_runs.spill()
         self._entries_max = entries_max
 
     def add_replayed(self, blocks: Iterable[Block]) -> None:
-        """Add the ids in consecutive journal blocks that were copied from another replica to the index.
+        """Add the ids in consecutive journal blocks that were copied from another replica to the index."""
+        for rows, first_position, later_steps in self._join_blocks(blocks):
+            self.add(rows, first_position, later_steps)
 
-        Small blocks are combined, because the overhead of one call exceeds the cost of a hundred rows.
+    def _join_blocks(self, blocks: Iterable[Block]) -> Iterator[tuple[Words, int, LaterSteps | None]]:
+        """Add the claims of consecutive journal blocks, and yield the arguments of `add` for their rows.
+
+        Small blocks are joined, because the overhead of one call exceeds the cost of a hundred rows. A block that may
+        repeat an id is not joined to earlier blocks, because `add` must find that id in the index.
         """
         rows, later_steps, first_position = list[Words](), list[LaterSteps](), 0
         for block in blocks:
+            block_steps = read_later_steps(block)
+            is_full = max(len(rows), block.header.first_position - first_position) >= _REPLAY_BATCH_ROWS
+            if rows and (is_full or (block_steps is not None and len(find_non_first_legs(block.rows)))):
+                yield _concatenate_rows(rows), first_position, _concatenate_later_steps(later_steps)
+                rows, later_steps = [], []
             if not rows:
                 first_position = block.header.first_position
-            rows.append(block.rows)
+            rows.append(np.array(block.rows))  # A saved block is valid only until the next block is read.
             self._add_block_claims(block)
-            if (block_steps := read_later_steps(block)) is not None:
+            if block_steps is not None:
                 later_steps.append(block_steps)
-            if block.header.end_position - first_position >= _REPLAY_BATCH_ROWS:
-                self.add(np.concatenate(rows), first_position, _concatenate_later_steps(later_steps))
-                rows, later_steps = [], []
         if rows:
-            self.add(np.concatenate(rows), first_position, _concatenate_later_steps(later_steps))
+            yield _concatenate_rows(rows), first_position, _concatenate_later_steps(later_steps)
 
     def find(self, batch: Words, skipped_rows: npt.NDArray[np.bool_] | None = None) -> BatchLookup:
         """Look up the ids of a batch of transfers, shape (n, 16), without changing the index.
@@ -289,14 +336,15 @@ class IdempotencyIndex:
         dependent_count, create_count = fingerprint_batch(batch, self._seed, own_keys, original_keys)
         if skipped_rows is not None and not dependent_count:
             own_keys[skipped_rows] = 0  # A key of 0 never matches.
-        return self._build_lookup(
-            own_keys, original_keys, self._filter.find_candidates(own_keys), create_count, dependent_count
+        matches = self._search(EntryFamily.IDS, batch, own_keys, self._filter.probe(own_keys))
+        return BatchLookup(
+            matches, original_keys if dependent_count else _NO_KEYS, create_count, own_keys, dependent_count
         )
 
     def find_and_register(self, batch: Words, skipped_rows: npt.NDArray[np.bool_] | None = None) -> BatchLookup:
         """Look up the ids of the batch that is applied next, and add them to the Bloom filter in the same pass.
 
-        The ids of `skipped_rows` must already be in the filter, and `BatchLookup.keys` still includes them.
+        The ids of `skipped_rows` must already be in the index, and `BatchLookup.keys` still includes them.
 
         If the batch comes from two-phase commit steps, each step must have exactly one row, which carries the
         transaction id. Only RESERVE, DECIDE, ABORT, COMMIT, HOLD and RELEASE steps are allowed.
@@ -304,8 +352,9 @@ class IdempotencyIndex:
         own_keys, original_keys = np.empty(len(batch), np.uint64), np.empty(len(batch), np.uint64)
         dependent_count, create_count = fingerprint_batch(batch, self._seed, own_keys, original_keys)
         lookup_keys = own_keys if skipped_rows is None or dependent_count else np.where(skipped_rows, _NO_KEY, own_keys)
-        return self._build_lookup(
-            own_keys, original_keys, self._filter.find_and_insert(lookup_keys), create_count, dependent_count
+        matches = self._search(EntryFamily.IDS, batch, lookup_keys, self._filter.probe(lookup_keys, should_insert=True))
+        return BatchLookup(
+            matches, original_keys if dependent_count else _NO_KEYS, create_count, own_keys, dependent_count
         )
 
     def register(self, lookup: BatchLookup) -> None:
@@ -313,21 +362,22 @@ class IdempotencyIndex:
 
         Call this before `add`, and only if `find` skipped no rows.
         """
-        self._filter.find_and_insert(lookup.keys)
+        self._filter.insert(lookup.keys)
 
-    def find_keys(self, keys: npt.NDArray[np.uint64]) -> IndexMatches:
-        """Return the (id hash, journal position) entries that match the id hashes in `keys`, shape (n,).
+    def find_originals(self, batch: Words, keys: npt.NDArray[np.uint64]) -> IndexMatches:
+        """Return the entries that match the original transfers to which a batch, shape (n, 16), refers.
 
-        A key of 0 matches nothing.
+        `keys` is `BatchLookup.original_keys`, with 0 for the rows that need no lookup.
         """
-        return self._search_candidates(keys, self._filter.find_candidates(keys))
+        return self._search(EntryFamily.IDS, batch, keys, self._filter.probe(keys), FOLLOWED)
 
     def find_ids(self, ids: Words) -> IndexMatches:
         """Return the (id hash, journal position) entries that match the hashes of `ids`, shape (n, 2).
 
         The caller must compare the full ids in the journal rows, because two ids can have the same hash.
         """
-        return self.find_keys(self._fingerprint_ids(ids))
+        keys = self._fingerprint_ids(ids)
+        return self._search(EntryFamily.IDS, ids, keys, self._filter.probe(keys))
 
     def read_dependent_totals(self, ids: Words) -> DependentTotals:
         """Return the reversed amount, expired amount and end state of the transfers with `ids`, shape (n, 2)."""
@@ -355,51 +405,16 @@ class IdempotencyIndex:
         """Add up each id's `FOLLOWED` entries under its fingerprint plus `key_shifts` times `COMMITTED_KEY_OFFSET`."""
         keys = self._fingerprint_ids(ids)
         for _ in range(key_shifts):
-            _convert_to_committed_keys(keys)
-        matches = self._search_family(EntryFamily.FOLLOWED, keys)
-        self.require_undamaged(keys, EntryFamily.FOLLOWED)
+            convert_to_committed_keys(keys)
+        matches = self._search(EntryFamily.FOLLOWED, ids, keys, np.full(len(ids), RECENT, np.uint8))
         totals = np.zeros((len(ids), ENTRY_WORDS[EntryFamily.FOLLOWED]), np.uint64)
-        _sum_dependent_entries(ids, matches.key_indexes, matches.entries, totals)
+        sum_dependent_entries(ids, matches.key_indexes, matches.entries, totals)
         return totals
-
-    def require_undamaged(self, keys: npt.NDArray[np.uint64], family: EntryFamily = EntryFamily.IDS) -> None:
-        """Verify the checksums of the id index pages on disk that a search for `keys`, shape (k,), reads.
-
-        Call this before trusting a miss, because a damaged entry would let a transfer be posted twice. Raises
-        `EngineStopped(INDEX_DAMAGED)` on a mismatch.
-        """
-        if is_search_path_damaged(self.stored_runs.directory(family), keys, family):
-            raise build_index_damaged_error()
-
-    def _add_part_to_filter(self, family: int, part: MappedWords) -> None:
-        """Add the id hashes in one stored part of a sorted run to the Bloom filter, while the part is in the page
-        cache.
-
-        Reading the part later could fetch it from the disk page by page.
-        """
-        if family in _FILTERED:
-            self._filter.insert(read_part_keys(part, EntryFamily(family)))
 
     def _fingerprint_ids(self, ids: Words) -> npt.NDArray[np.uint64]:
         keys = np.empty(len(ids), np.uint64)
         fingerprint_ids(ids, self._seed, keys)
         return keys
-
-    def _build_lookup(
-        self,
-        own_keys: npt.NDArray[np.uint64],
-        original_keys: npt.NDArray[np.uint64],
-        candidates: npt.NDArray[np.int64],
-        create_count: int,
-        dependent_count: int,
-    ) -> BatchLookup:
-        return BatchLookup(
-            self._search_candidates(own_keys, candidates),
-            original_keys if dependent_count else _NO_KEYS,
-            create_count,
-            own_keys,
-            dependent_count,
-        )
 
     def _add_ids(self, rows: Words, first_position: int, lookup: BatchLookup | None) -> None:
         entries = self._get_scratch_array(EntryFamily.IDS, len(rows))
@@ -426,10 +441,7 @@ class IdempotencyIndex:
         is_duplicate = first_occurrence[id_index.reshape(-1)] != np.arange(
             len(leg_rows)
         )  # Duplicates within these rows.
-        keys = self._fingerprint_ids(np.ascontiguousarray(ids))
-        candidates = self._filter.find_candidates(keys)
-        key_indexes, entries = self._search_family(EntryFamily.IDS, keys[candidates])
-        key_indexes = candidates[key_indexes]
+        key_indexes, entries = self.find_ids(np.ascontiguousarray(ids))
         order = np.lexsort((entries[:, 1], key_indexes))
         matched_ids, oldest_indexes = np.unique(key_indexes[order], return_index=True)
         positions, position_index = np.unique(entries[order[oldest_indexes], 1], return_inverse=True)
@@ -442,31 +454,47 @@ class IdempotencyIndex:
     def _add_later_steps(self, later_steps: LaterSteps | None) -> None:
         """Index the two-phase commit steps that commit or abort a transaction under that transaction's id.
 
-        The Bloom filter has held those ids since the prepare step.
+        Those ids need no place in the Bloom filter, because a search first finds the entry of the prepare step.
         """
         if later_steps is not None and len(later_steps.positions):
             entries = np.stack((self._fingerprint_ids(later_steps.transaction_ids), later_steps.positions), axis=1)
             self._memtables[EntryFamily.IDS].insert(entries, len(entries))
+            self._ranges.record(later_steps.transaction_ids)
 
-    def _search_candidates(self, keys: npt.NDArray[np.uint64], candidates: npt.NDArray[np.int64]) -> IndexMatches:
-        """Search the memtable and the sorted runs for the `candidates`, which are the keys that passed the Bloom
-        filter.
+    def _search(
+        self,
+        family: EntryFamily,
+        rows: Words,
+        keys: npt.NDArray[np.uint64],
+        scopes: npt.NDArray[np.uint8],
+        word: int = 0,
+    ) -> IndexMatches:
+        """Return the entries with `keys`, which belong to the ids at offset `word` of `rows`.
+
+        `scopes` is `RECENT` for the keys that the Bloom filter has not ruled out, and otherwise 0. It is modified.
         """
+        if self.stored_runs.first_recent_generation:
+            self._ranges.mark_old(rows, word, keys, scopes)
+        candidates = scopes.astype(np.bool_).nonzero()[0]
         if not len(candidates):
-            return NO_MATCHES
-        key_indexes, entries = self._search_family(EntryFamily.IDS, keys[candidates])
-        is_missed = np.ones(len(candidates), np.bool_)
-        if _clear_found_keys(key_indexes, entries, np.uint64(self._end_position), is_missed):
-            # Misses are rare: a false positive of the filter, or an id that occurs twice in one batch.
-            self.require_undamaged(np.unique(keys[candidates[is_missed]]))
+            return _NO_FAMILY_MATCHES[family]
+        key_indexes, entries = self._collect_matches(family, keys[candidates], scopes[candidates])
         return IndexMatches(candidates[key_indexes], entries)
 
-    def _search_family(self, family: EntryFamily, keys: npt.NDArray[np.uint64]) -> IndexMatches:
+    def _find_old_ranges(self, keys: npt.NDArray[np.uint64]) -> IndexMatches:
+        key_indexes, entries = self._collect_matches(EntryFamily.RANGES, keys, np.full(len(keys), OLD, np.uint8))
+        is_old = entries[:, 3] < self.stored_runs.first_recent_generation
+        return IndexMatches(key_indexes[is_old], entries[is_old])
+
+    def _collect_matches(
+        self, family: EntryFamily, keys: npt.NDArray[np.uint64], scopes: npt.NDArray[np.uint8]
+    ) -> IndexMatches:
         capacity = len(keys) + _SPARE_MATCH_SLOTS
         while True:
             key_indexes, entries = np.empty(capacity, np.int64), np.empty((capacity, ENTRY_WORDS[family]), np.uint64)
-            end = self._memtables[family].find(keys, key_indexes, entries, 0)
-            end = find_entries(self.stored_runs.directory(family), keys, key_indexes, entries, end)
+            end = self.stored_runs.find(family, keys, scopes, key_indexes, entries)
+            if family in self._memtables:
+                end = self._memtables[family].find(keys, key_indexes, entries, end)
             if end <= capacity:
                 return IndexMatches(key_indexes[:end], entries[:end])
             capacity = end
@@ -475,6 +503,10 @@ class IdempotencyIndex:
         if len(self._scratch[family]) < row_count:
             self._scratch[family] = np.empty((2 * row_count, ENTRY_WORDS[family]), np.uint64)
         return self._scratch[family]
+
+
+def _concatenate_rows(rows: Sequence[Words]) -> Words:
+    return rows[0] if len(rows) == 1 else np.concatenate(rows)
 
 
 def _concatenate_later_steps(later_steps: Sequence[LaterSteps]) -> LaterSteps | None:
@@ -520,74 +552,5 @@ def select_later_steps(changed_steps: npt.NDArray[np.void], end_position: int) -
     """
     steps = as_kernel_array(step_words(changed_steps), np.uint64)
     transaction_ids, positions = np.empty((len(steps), 2), np.uint64), np.empty(len(steps), np.uint64)
-    count = _list_later_steps(steps, np.uint64(end_position), transaction_ids, positions)
+    count = list_later_steps(steps, np.uint64(end_position), transaction_ids, positions)
     return LaterSteps(transaction_ids[:count], positions[:count])
-
-
-@entry("i8(u8[:, ::1], u8, u8[:, ::1], u8[::1])")
-def _list_later_steps(
-    steps: Words, end_position: np.uint64, transaction_ids: Words, positions: npt.NDArray[np.uint64]
-) -> int:
-    """List the transaction id and journal position of each two-phase commit step that commits or aborts a transaction.
-
-    These are COMMIT, HOLD and RELEASE, and their count is returned. `steps` has shape (s, 8), and the journal rows of
-    those steps end at `end_position`.
-    """
-    count, position = 0, end_position
-    for index in range(len(steps)):
-        position -= (steps[index, 5] >> SHIFT_32) & LOW_16_MASK
-    for index in range(len(steps)):
-        step = (steps[index, 6] >> SHIFT_48) & BYTE_MASK
-        if step in (STEP_COMMIT, STEP_RELEASE, STEP_HOLD):
-            transaction_ids[count, 0], transaction_ids[count, 1] = steps[index, 0], steps[index, 1]
-            positions[count] = position
-            count += 1
-        position += (steps[index, 5] >> SHIFT_32) & LOW_16_MASK
-    return count
-
-
-@entry("i8(i8[::1], u8[:, ::1], u8, b1[::1])")
-def _clear_found_keys(
-    key_indexes: npt.NDArray[np.int64], entries: Words, end_position: np.uint64, is_missed: npt.NDArray[np.bool_]
-) -> int:
-    """Clear `is_missed` for each search key that matched an id index entry, and return the number still missed.
-
-    A match counts only if its journal position is before `end_position`, the end of the journal.
-    """
-    missed_count = len(is_missed)
-    for match in range(len(key_indexes)):
-        if is_missed[key_indexes[match]] and entries[match, 1] < end_position:
-            is_missed[key_indexes[match]] = False
-            missed_count -= 1
-    return missed_count
-
-
-@entry("void(u8[::1])")
-def _convert_to_committed_keys(keys: npt.NDArray[np.uint64]) -> None:
-    """Replace the hash of each reservation's id with the index key under which its committed amount is stored."""
-    for index in range(len(keys)):
-        keys[index] = committed_key(keys[index])
-
-
-@entry("void(u8[:, ::1], i8[::1], u8[:, ::1], u8[:, ::1])")
-def _sum_dependent_entries(ids: Words, key_indexes: npt.NDArray[np.int64], entries: Words, totals: Words) -> None:
-    """Add up the index entries for commits, releases, reversals and expiries into one total per original transfer.
-
-    Entries of other ids that have the same hash are skipped.
-    """
-    for match in range(len(key_indexes)):
-        id_index = key_indexes[match]
-        if entries[match, 1] == ids[id_index, 0] and entries[match, 2] == ids[id_index, 1]:
-            combine_entries(totals[id_index], entries[match])
-
-
-# Lookups that do not need the apply thread.
-
-
-def find_possibly_stored(id_index: IdempotencyIndex, ids: Words) -> npt.NDArray[np.int64]:
-    """Return the indexes of the `ids`, shape (n, 2), that may be stored, using only the Bloom filter.
-
-    The result includes every id added earlier, and fewer than one in a thousand of the others. Any thread may call
-    this, because the filter only gains bits and never drops a segment.
-    """
-    return id_index._filter.find_candidates(id_index._fingerprint_ids(ids))

@@ -13,8 +13,8 @@ from engine.core.direct_calls import skip_type_checks
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.prefetch import prefetch
 from engine.core.records import Words
-from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
-from engine.storage.jit import copy_row, entry, outlined
+from engine.storage.ids.entries import ENTRY_WORDS, RANGE_WORDS, EntryFamily
+from engine.storage.jit import copy_row, entry, helper, outlined
 
 MEMTABLE_ENTRIES: Final = 1 << 17
 """Number of id index entries that a memtable holds before it is flushed as a sorted run (2 MiB of id entries)."""
@@ -27,13 +27,24 @@ _WORDS_TYPE: Final = "u8[:, ::1]"
 _ENDED_MASK: Final = np.uint64(0xFF)
 
 
+@helper
+def raise_greatest_id(entry: npt.NDArray[np.uint64], high: np.uint64, low: np.uint64) -> None:
+    """Replace the id in words 1 and 2 of a `RANGES` entry if the given id is greater."""
+    if high > entry[1] or (high == entry[1] and low > entry[2]):
+        entry[1], entry[2] = high, low
+
+
 @outlined
 def combine_entries(target_entry: npt.NDArray[np.uint64], entry: npt.NDArray[np.uint64]) -> None:
-    """Merge two index entries that record commits, releases or reversals of the same original transfer.
+    """Merge `entry` into `target_entry`, which describes the same range of ids or the same original transfer.
 
-    `target_entry` receives the sum of the amounts and the greater `ReservationEnd` value. The two amounts always
+    An original transfer receives the sum of the amounts and the greater `ReservationEnd` value. The two amounts always
     mean the same thing, because a reservation is never reversed and a POST can only be reversed.
     """
+    if len(entry) == RANGE_WORDS:
+        raise_greatest_id(target_entry, entry[1], entry[2])
+        target_entry[3] = min(target_entry[3], entry[3])
+        return
     low = target_entry[3] + entry[3]
     carry = ONE if low < entry[3] else ZERO
     target_entry[3], target_entry[4] = low, target_entry[4] + entry[4] + carry
@@ -42,9 +53,24 @@ def combine_entries(target_entry: npt.NDArray[np.uint64], entry: npt.NDArray[np.
 
 
 @outlined
-def is_same_original(a: npt.NDArray[np.uint64], b: npt.NDArray[np.uint64]) -> bool:
-    """Return whether two index entries for commits, releases or reversals refer to the same original transfer."""
-    return bool(a[0] == b[0] and a[1] == b[1] and a[2] == b[2])
+def can_combine(a: npt.NDArray[np.uint64], b: npt.NDArray[np.uint64]) -> bool:
+    """Return whether two entries describe the same range of ids or the same original transfer.
+
+    Two ranges with the same key count as the same, because a ceiling that is too high only costs a search.
+    """
+    return bool(a[0] == b[0] and (len(a) == RANGE_WORDS or (a[1] == b[1] and a[2] == b[2])))
+
+
+@entry("void(u8[:, ::1], i8[::1], u8[:, ::1], u8[:, ::1])")
+def sum_dependent_entries(ids: Words, key_indexes: npt.NDArray[np.int64], entries: Words, totals: Words) -> None:
+    """Add up the index entries for commits, releases, reversals and expiries into one total per original transfer.
+
+    Entries of other ids that have the same hash are skipped.
+    """
+    for match in range(len(key_indexes)):
+        id_index = key_indexes[match]
+        if entries[match, 1] == ids[id_index, 0] and entries[match, 2] == ids[id_index, 1]:
+            combine_entries(totals[id_index], entries[match])
 
 
 @entry(f"i8({_WORDS_TYPE}, u8, {_WORDS_TYPE}, i8)")
@@ -57,7 +83,7 @@ def _insert(slots: Words, shift: np.uint64, entries: Words, count: int) -> int:
             prefetch(slots, prefetch_slot, 0)
             prefetch(slots, prefetch_slot, width - 1)
         slot = entries[index, 0] >> shift
-        while slots[slot, 0] != ZERO and not (width > 2 and is_same_original(slots[slot], entries[index])):
+        while slots[slot, 0] != ZERO and not (width > 2 and can_combine(slots[slot], entries[index])):
             slot += ONE
         if slots[slot, 0] != ZERO:
             combine_entries(slots[slot], entries[index])

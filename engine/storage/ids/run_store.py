@@ -1,194 +1,177 @@
-"""Stores the id index's sorted runs in LMDB, together with the manifest that lists the live runs.
+"""Stores the id index's runs in LMDB, together with the manifest that lists the live runs.
 
-A run becomes live in the transaction that adds it to the manifest. Parts that the manifest does not list were left by a
-crash, and the next startup deletes them.
+A part becomes live in the transaction whose manifest lists it. Startup deletes all other parts.
 
-The first release computed fingerprints with another hash (`engine.core.placement.legacy_hash`) and used another
-manifest key. Each side therefore sees no runs in a store that the other side wrote, and rebuilds them from the journal.
+Each format of the runs has its own manifest key. A release therefore sees no runs in a store that a release with
+another format wrote, deletes their parts as unlisted, and rebuilds the index from the journal.
 """
 
-import os
+import logging
+import secrets
 import struct
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import lmdb
 import msgspec
+import numpy as np
 
 from engine.core.records import Words
-from engine.exit_codes import DerivedDataDamaged
-from engine.storage.environment import (
-    CHECKSUM_BYTES,
-    has_valid_checksum,
-    seal,
-    unseal,
-    with_checksum,
-    write_transaction,
-)
-from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
-from engine.storage.ids.runs import IdRun, add_sparse_index
-from engine.storage.jit import MappedWords, pin_words
+from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
+from engine.storage.environment import seal, translate_storage_errors, unseal, write_transaction
+from engine.storage.ids.entries import ENTRY_WORDS
+from engine.storage.ids.parts import BUCKET_WORDS, HEADER_WORDS, EncodedPart, decode_part
+from engine.storage.ids.runs import IdRun, PartDamagedError, count_keys_below
 from engine.storage.read_ahead import ValuePrefetcher
 
 if TYPE_CHECKING:
     from lmdb import _Database
 
+LOG: Final = logging.getLogger(__name__)
+
 DATABASE: Final = b"runs"
 KEY: Final = struct.Struct(">BQI")
-MANIFEST_KEY: Final = b"runs of ids"
-FORMER_MANIFEST_KEY: Final = b"id runs"
-MANIFEST_VERSION: Final = 1
-
-
-READ_AHEAD_PARTS: Final = 16
-"""Number of stored parts of an id index run that the operating system reads ahead during startup (8 MiB)."""
-
-RunKey = tuple[int, int]
-"""Identifies a sorted run of the id index by the kind of its entries (`EntryFamily`) and its sequence number."""
-PartCallback = Callable[[int, MappedWords], None]
-"""A callback that receives one stored part of an id index run: the kind of its entries, and the entries."""
-
-
-class RunEntry(msgspec.Struct, frozen=True):
-    """Describes one sorted run of the id index in the stored list of live runs."""
-
-    family: int
-    number: int
-    level: int
-    parts: int
+"""The key of a part: its family, run number and index. Earlier releases parse it to delete the part."""
+MANIFEST_KEY: Final = b"id index"
+FORMER_MANIFEST_KEYS: Final = (b"id runs", b"runs of ids")
+MANIFEST_VERSION: Final = 2
+REBUILD_FILE: Final = "rebuild-id-index"
+"""If a file of this name is in the store's folder, the next startup rebuilds the id index."""
 
 
 class IdRunManifest(msgspec.Struct, frozen=True):
-    """The stored list of the id index's live sorted runs, and the journal position up to which they index the ids."""
+    """The stored list of the id index's live runs, and the journal position up to which they index the ids."""
 
     seed: int
     """Seed for hashing transfer ids. It is drawn at random for each store, so that callers cannot craft collisions."""
     covered_position: int = 0
-    """The journal position below which every row's id is indexed in the sorted runs that this manifest lists."""
-    runs: tuple[RunEntry, ...] = ()
+    """The journal position below which every row's id is indexed in the runs that this manifest lists."""
+    runs: tuple[IdRun, ...] = ()
     version: int = MANIFEST_VERSION
 
 
 class IdRunStore:
-    """Reads and writes the id index's sorted runs, and the manifest that lists them, in LMDB."""
+    """Reads and writes the id index's runs and their manifest in LMDB. Any thread may read."""
 
     def __init__(self, environment: lmdb.Environment, state: "_Database", folder: Path) -> None:
-        """Open the LMDB database of the id index's sorted runs. `state` is the database that holds their manifest."""
-        self._environment, self._folder = environment, folder
-        self._state = state
-        self._database = environment.open_db(DATABASE, create=not environment.flags()["readonly"])
+        """Open the LMDB database of the runs. `state` is the database that holds their manifest."""
+        self._environment, self._state, self._folder = environment, state, folder
+        self._database = environment.open_db(DATABASE, create=not self.is_readonly)
         self._prefetcher = ValuePrefetcher(environment)
-        self._unmapped_parts: list[tuple[RunKey, int]] = []
-        """The parts of sorted runs that the latest LMDB transaction wrote and whose memory addresses are not recorded
-        yet.
-        """
-        self._pending_run_parts: dict[RunKey, list[MappedWords]] = {}
-        """The memory-mapped parts of sorted runs that are written but not yet listed in the manifest, by run."""
-
-    def read_manifest(self) -> IdRunManifest:
-        """Return the stored list of the id index's sorted runs, or an empty one with a new hash seed for a new
-        store.
-        """
-        with self._environment.begin() as transaction:
-            sealed_manifest = transaction.get(MANIFEST_KEY, db=self._state)
-        return _new_manifest() if sealed_manifest is None else unseal(sealed_manifest, IdRunManifest, self._folder)
-
-    def count_parts(self, family: EntryFamily) -> int:
-        """Return the total number of LMDB values that make up the saved sorted runs for one kind of id index entry."""
-        return sum(entry.parts for entry in self.read_manifest().runs if entry.family == family)
-
-    def put_manifest(self, transaction: lmdb.Transaction, manifest: IdRunManifest) -> None:
-        """Write the list of the id index's sorted runs. After the commit, the index uses exactly the listed runs."""
-        transaction.put(MANIFEST_KEY, seal(manifest), db=self._state)
 
     @property
     def is_readonly(self) -> bool:
         """Whether the store was opened read-only, as offline tools do."""
         return bool(self._environment.flags()["readonly"])
 
+    def has_former_format(self) -> bool:
+        """Return whether an earlier release wrote the runs. It may have left this release's manifest behind."""
+        with self._environment.begin(db=self._state) as transaction:
+            return any(transaction.get(key) is not None for key in FORMER_MANIFEST_KEYS)
+
+    def read_manifest(self) -> IdRunManifest:
+        """Return the stored manifest, or an empty manifest with a new seed. Raises `DerivedDataDamaged`."""
+        with self._environment.begin(db=self._state) as transaction:
+            sealed_manifest = transaction.get(MANIFEST_KEY)
+        if sealed_manifest is None or self.has_former_format():
+            return IdRunManifest(secrets.randbits(64))
+        return unseal(sealed_manifest, IdRunManifest, self._folder)
+
+    def locate_part(self, run: IdRun, part: int) -> int:
+        """Return the address of a part in LMDB's memory map, reading only its first page. Raises `PartDamagedError`."""
+        with self._seek(run, part) as cursor:
+            value = self._prefetcher.lazy_value(cursor)
+            if len(value) <= 8 * (HEADER_WORDS + BUCKET_WORDS * run.buckets):
+                raise PartDamagedError(run, part)
+            return np.frombuffer(value, np.uint8).ctypes.data
+
+    def read_entries(self, run: IdRun, part: int) -> Words:
+        """Verify a whole part and return a copy of its live entries, shape (n, width). Raises `PartDamagedError`."""
+        with self._seek(run, part) as cursor:
+            self._prefetcher.prefetch(cursor)
+            entries = decode_part(cursor.value(), run.salt + part, run.buckets, ENTRY_WORDS[run.family])
+        if entries is None:
+            raise PartDamagedError(run, part)
+        return entries[count_keys_below(entries, run.first_key) :]
+
+    def check_parts(self, bytes_max: int | None = None) -> None:
+        """Verify all parts, or the newest parts up to about `bytes_max`. Raises `DerivedDataDamaged`."""
+        checked_bytes = 0
+        try:
+            for run in sorted(self.read_manifest().runs, key=lambda run: -run.last_generation):
+                for part in run.live_parts:
+                    if bytes_max is not None and checked_bytes >= bytes_max:
+                        return
+                    checked_bytes += self.read_entries(run, part).nbytes
+        except PartDamagedError as error:
+            raise DerivedDataDamaged(f"{error} in {self._folder}") from error
+
+    def report_damage(self, damage: PartDamagedError) -> EngineStopped:
+        """Request a rebuild at the next startup, and return the error that must stop the replica.
+
+        The request is not synced. If it is lost, the next read of the damaged data stops the replica again.
+        """
+        if not self.is_readonly:
+            try:
+                (self._folder / REBUILD_FILE).touch()
+            except OSError as error:
+                LOG.warning("could not request a rebuild of the id index: %s", error)
+        message = f"{damage} in {self._folder}: restart this replica, which rebuilds the id index from the journal"
+        return EngineStopped(ExitCode.INDEX_DAMAGED, message)
+
+    def require_no_reported_damage(self) -> None:
+        """Raise `DerivedDataDamaged` if an earlier process or an operator requested a rebuild."""
+        if (self._folder / REBUILD_FILE).exists():
+            raise DerivedDataDamaged(f"the id index in {self._folder} was reported as damaged")
+
     def write_transaction(self) -> AbstractContextManager[lmdb.Transaction]:
-        """Open an LMDB write transaction for saving the id index's sorted runs separately from journal blocks."""
+        """Open an LMDB write transaction for saving runs separately from journal blocks."""
         return write_transaction(self._environment, self._folder)
 
-    def put_part(
-        self, transaction: lmdb.Transaction, family: EntryFamily, number: int, part: int, entries: Words
-    ) -> None:
-        """Write one part of a sorted id index run as an LMDB value. The run is not used until the manifest lists it."""
-        transaction.put(KEY.pack(family, number, part), with_checksum(entries.tobytes()), db=self._database)
-        self._unmapped_parts.append(((family, number), part))
+    def put_manifest(self, transaction: lmdb.Transaction, manifest: IdRunManifest) -> None:
+        """Write the manifest. After the commit, the index consists of exactly the listed runs."""
+        transaction.put(MANIFEST_KEY, seal(manifest), db=self._state)
 
-    def map_written(self) -> None:
-        """Record the memory addresses of the sorted run parts that the last LMDB transaction wrote, after its commit.
+    def put_part(self, transaction: lmdb.Transaction, run: IdRun, part: int, value: EncodedPart) -> None:
+        """Write one part of a run."""
+        transaction.put(KEY.pack(run.family, run.number, part), value.data.cast("B"), db=self._database)
 
-        Getting a value from LMDB touches all its pages. The pages are cached now, but they may have been evicted by the
-        end of a merge of several gigabytes, and payments would then wait for the disk.
-        """
-        written_parts, self._unmapped_parts = self._unmapped_parts, []
-        with self._environment.begin(db=self._database, buffers=True) as transaction:
-            for (family, run_number), part_index in written_parts:
-                value = transaction.get(KEY.pack(family, run_number, part_index))
-                self._pending_run_parts.setdefault((family, run_number), []).append(_map_part(value or b"", family))
-
-    def delete(self, transaction: lmdb.Transaction, entry: RunEntry) -> None:
-        """Delete a sorted run of the id index from LMDB. Its memory-mapped parts must not be used after the commit."""
-        for part_index in range(entry.parts):
-            transaction.delete(KEY.pack(entry.family, entry.number, part_index), db=self._database)
-
-    def load(self, entry: RunEntry, on_part: PartCallback) -> IdRun:
-        """Return a saved sorted run of the id index, with its parts memory-mapped. Raises `DerivedDataDamaged`.
-
-        If an earlier process wrote the run, each part's checksum is verified and the part is passed to `on_part` at
-        once, because later parts may evict it from the page cache.
-        """
-        run_parts = self._pending_run_parts.pop((entry.family, entry.number), None)
-        if run_parts is None:
-            with self._environment.begin(db=self._database, buffers=True) as transaction:
-                run_parts = list(self._read_verified_parts(transaction, entry, on_part))
-        return IdRun(entry.number, entry.level, tuple(run_parts))
-
-    def _read_verified_parts(
-        self, transaction: lmdb.Transaction, entry: RunEntry, on_part: PartCallback
-    ) -> Iterator[MappedWords]:
-        keys = [KEY.pack(entry.family, entry.number, part_index) for part_index in range(entry.parts)]
-        cursor, prefetched_count = transaction.cursor(), 0
-        for part_index, key in enumerate(keys):
-            for upcoming_key in keys[prefetched_count : part_index + READ_AHEAD_PARTS]:
-                if cursor.set_key(upcoming_key):
-                    self._prefetcher.prefetch(cursor)
-                prefetched_count += 1
-            value = transaction.get(key)
-            if value is None or not has_valid_checksum(value):
-                raise DerivedDataDamaged(f"part {part_index} of id run {entry.number} in {self._folder} is damaged")
-            mapped_part = _map_part(value, entry.family)
-            on_part(entry.family, mapped_part)
-            yield mapped_part
+    def delete_part(self, transaction: lmdb.Transaction, run: IdRun, part: int) -> None:
+        """Delete one part of a run. No search may use the part's address any more."""
+        transaction.delete(KEY.pack(run.family, run.number, part), db=self._database)
 
     def delete_all(self) -> None:
-        """Delete all sorted runs of the id index, so that it is rebuilt from the journal when it is next opened."""
-        manifest = _new_manifest()
+        """Delete all runs, so that the index is rebuilt from the journal when it is next opened."""
+        manifest = IdRunManifest(secrets.randbits(64))
         with self.write_transaction() as transaction:
+            for key in (MANIFEST_KEY, *FORMER_MANIFEST_KEYS):
+                transaction.delete(key, db=self._state)
             self.delete_unlisted(transaction, manifest)
         # A second transaction lets LMDB reuse the freed pages while the rebuild holds a read transaction on the
         # journal.
         with self.write_transaction() as transaction:
             self.put_manifest(transaction, manifest)
+        (self._folder / REBUILD_FILE).unlink(missing_ok=True)
 
     def delete_unlisted(self, transaction: lmdb.Transaction, manifest: IdRunManifest) -> None:
-        """Delete the id index's sorted runs that the manifest does not list, and any manifest in the former format."""
-        transaction.delete(FORMER_MANIFEST_KEY, db=self._state)
-        live_runs = {(entry.family, entry.number) for entry in manifest.runs}
-        cursor = transaction.cursor(db=self._database)
-        stale_keys = [key for key in cursor.iternext(values=False) if KEY.unpack(key)[:2] not in live_runs]
-        for key in stale_keys:
-            transaction.delete(key, db=self._database)
+        """Delete the parts that the manifest does not list. The live parts of each run are skipped in one step."""
+        live_parts = {(run.family, run.number): run.live_parts for run in manifest.runs}
+        cursor, next_key = transaction.cursor(db=self._database), KEY.pack(0, 0, 0)
+        while cursor.set_range(next_key):
+            if bytes(cursor.key()) < next_key:  # Without this check, a damaged key could make the loop endless.
+                raise DerivedDataDamaged(f"the id runs in {self._folder} are out of order")
+            family, number, part = KEY.unpack(cursor.key())
+            if part in (parts := live_parts.get((family, number), range(0))):
+                next_key = KEY.pack(family, number, parts.stop)
+            else:
+                cursor.delete()
 
-
-def _new_manifest() -> IdRunManifest:
-    return IdRunManifest(int.from_bytes(os.urandom(8), "little"))
-
-
-def _map_part(value: "memoryview | bytes", family: int) -> MappedWords:
-    width = ENTRY_WORDS[EntryFamily(family)]
-    return add_sparse_index(pin_words(memoryview(value)[:-CHECKSUM_BYTES], width), width)
+    @contextmanager
+    def _seek(self, run: IdRun, part: int) -> Iterator[lmdb.Cursor]:
+        with translate_storage_errors(self._folder), self._environment.begin(buffers=True) as transaction:
+            cursor = transaction.cursor(db=self._database)
+            if not cursor.set_key(KEY.pack(run.family, run.number, part)):
+                raise PartDamagedError(run, part)
+            yield cursor

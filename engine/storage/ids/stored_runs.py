@@ -1,54 +1,45 @@
 """Manages the id index's runs after they leave the memtables: queues them, saves them and schedules their merges.
 
-Use this module only on the apply thread. The merge thread and the save thread see only immutable runs.
+Use this module only on the apply thread. The merge thread and the save thread see only immutable data.
 """
 
-from collections.abc import Callable
+import itertools
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
 import lmdb
+import numpy as np
+import numpy.typing as npt
+from msgspec.structs import replace
 
 from engine import threads
 from engine.core.records import Words
-from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
-from engine.storage.ids.run_merger import RunMerge, choose_runs_to_merge
-from engine.storage.ids.run_store import IdRunManifest, IdRunStore, PartCallback, RunEntry
-from engine.storage.ids.runs import PART_BYTES, IdRun, RunDirectory, build_directory, entries_per_part
-from engine.storage.jit import pin_words
+from engine.storage.ids.entries import EntryFamily
+from engine.storage.ids.parts import EncodedPart, first_key_of_part
+from engine.storage.ids.run_merger import RUNS_PER_MERGE, MergedPart, RunMerge, plan_merged_run
+from engine.storage.ids.run_store import IdRunManifest, IdRunStore
+from engine.storage.ids.runs import IdRun, PartDamagedError, RunDirectory, allocate_address_cache, plan_run
 
 PARTS_PER_SAVE: Final = 2
-"""Number of parts of sorted id index runs (1 MiB in total) written to disk with each batch of journal blocks.
-
-The limit applies separately to new runs and to the output of merges.
-"""
+"""Number of parts written with each batch of journal blocks. New runs and merged runs each have this limit."""
 PARTS_PER_SAVE_MAX: Final = 8
-"""Number of parts of merged id index runs written with each batch of journal blocks while merging lags."""
-MERGE_LAG_RUNS: Final = 24
-"""Merging counts as lagging if the id index has more sorted runs than this for one kind of entry.
-
-A lookup of a stored id searches every run.
-"""
-WAITING_RUNS_MAX: Final = 4
-"""If more new sorted runs of the id index than this wait in memory, the next write to disk stores all of them."""
-UNMERGED_RUNS_MAX: Final = 32
-"""If the id index has more sorted runs than this for one kind of entry, writes to disk wait for the merge thread."""
-_UNLIMITED: Final = 1 << 30
+"""Number of parts of merged runs written with each batch of journal blocks while merging lags."""
+MERGE_LAG_RUNS: Final = 16
+"""Merging counts as lagging if one level of a family has more runs than this."""
+UNMERGED_RUNS_MAX: Final = 24
+"""If one level of a family has more runs than this, saves wait for its merge, because each run slows lookups."""
+WAITING_GENERATIONS_MAX: Final = 4
+"""If more flushed generations than this wait in memory, the next save writes all of them."""
 
 
-def build_index_damaged_error() -> EngineStopped:
-    """Build the error for a sorted run of the id index that was damaged on disk after startup had verified it."""
-    message = "the id index is damaged on disk: restart this replica, which rebuilds the index from the journal"
-    return EngineStopped(ExitCode.INDEX_DAMAGED, message)
-
-
-class UnsavedRun(NamedTuple):
-    """The id index entries flushed from the memtables up to a journal position, sorted and waiting to be saved."""
+class UnsavedGeneration(NamedTuple):
+    """The runs from one flush of the memtables, which enter the manifest together."""
 
     end_position: int
-    entries: dict[EntryFamily, Words]
-    run_numbers: dict[EntryFamily, int]
+    runs: list[IdRun]
+    unwritten_parts: deque[tuple[IdRun, int]]
 
 
 class PendingRunWrites(NamedTuple):
@@ -57,10 +48,7 @@ class PendingRunWrites(NamedTuple):
     writes: tuple[Callable[[lmdb.Transaction], None], ...]
     """The functions that write id index data in an LMDB transaction. They must run in order, on any thread."""
     changes_manifest: bool
-    """Whether these writes change which sorted runs make up the id index.
-
-    If so, call `StoredRuns.load_live_runs` after the commit.
-    """
+    """Whether these writes change the live runs. If so, call `StoredRuns.load_live_runs` after the commit."""
 
     def write(self, transaction: lmdb.Transaction) -> None:
         """Perform all pending id index writes in the LMDB `transaction`."""
@@ -69,225 +57,227 @@ class PendingRunWrites(NamedTuple):
 
 
 class StoredRuns:
-    """Tracks the id index's sorted runs, saved or not, and the merges in progress. Use it only on the apply thread."""
+    """Tracks and searches the id index's runs, saved or not. Use it only on the apply thread."""
 
-    def __init__(
-        self,
-        store: IdRunStore,
-        part_bytes: int = PART_BYTES,
-        unmerged_runs_max: int = UNMERGED_RUNS_MAX,
-        on_part: PartCallback = lambda _, __: None,
-    ) -> None:
-        """Memory-map the id index's saved sorted runs, and pass each stored part of them to the callback `on_part`."""
+    def __init__(self, store: IdRunStore, part_bytes: int, unmerged_runs_max: int) -> None:
+        """Read the manifest, but none of the runs. Raises `DerivedDataDamaged`."""
         self._store, self._part_bytes, self._unmerged_runs_max = store, part_bytes, unmerged_runs_max
         self._manifest = store.read_manifest()
-        self._next_number = 1 + max((entry.number for entry in self._manifest.runs), default=0)
-        self._runs: dict[EntryFamily, list[IdRun]] = {family: [] for family in EntryFamily}
-        self._unsaved_runs: list[UnsavedRun] = []
-        self._committing_runs: list[UnsavedRun] = []
-        """Sorted runs of the id index whose LMDB transaction has not committed yet. Lookups search them in memory."""
+        """The last manifest that is known to be committed. Searches use its runs."""
+        self.seed = self._manifest.seed
+        self._planned_runs = {run.number: run for run in self._manifest.runs}
+        """The runs that are live after the save in progress, by number."""
+        self._planned_position = self._manifest.covered_position
+        self._run_numbers = itertools.count(1 + max(self._planned_runs, default=0))
+        self.generation = 1 + max((run.last_generation for run in self._manifest.runs), default=-1)
+        """The number of the generation that is in the memtables."""
+        self.first_recent_generation = self.generation
+        """The entries of this and later generations have the scope `RECENT`, and the others have the scope `OLD`."""
+        self._unsaved_generations = deque[UnsavedGeneration]()
+        self._runs_in_memory: dict[IdRun, list[EncodedPart]] = {}
+        self._merges: dict[int, RunMerge] = {}
+        """The merges in progress, by the number of the run that they write."""
         self._writes: list[Callable[[lmdb.Transaction], None]] = []
-        self._written_parts = 0
-        self._merges: list[RunMerge] = []
-        """The merges of sorted runs that are in progress, lowest LSM level first.
-
-        That order keeps short merges from waiting for merges of millions of entries.
-        """
+        self._merged_parts: list[tuple[IdRun, int]] = []
+        """The parts that the latest save replaces. The next save deletes them, because searches use them until then."""
+        self._address_caches: dict[int, Words] = {}
+        self._directories: dict[EntryFamily, RunDirectory] = {}
         self._executor = threads.create_thread_pool("merge-ids", gives_way=True)
-        self.load_live_runs(on_part)
-
-    @property
-    def seed(self) -> int:
-        """The seed with which transfer ids are hashed to index keys."""
-        return self._manifest.seed
+        self._has_full_level = bool(self._list_full_levels())
 
     @property
     def covered_position(self) -> int:
-        """The journal position below which the ids of all rows are in sorted runs that are saved on disk."""
+        """The journal position below which the ids of all rows are in runs that are saved on disk."""
         return self._manifest.covered_position
 
     @property
     def runs(self) -> dict[EntryFamily, list[IdRun]]:
-        """The id index's saved sorted runs for each kind of entry, oldest first."""
-        return self._runs
+        """The saved runs of each family."""
+        return {family: [run for run in self._manifest.runs if run.family == family] for family in EntryFamily}
 
     @property
     def is_idle(self) -> bool:
-        """Whether no sorted run of the id index is waiting to be saved or merged."""
-        return (
-            not self._unsaved_runs
-            and not self._merges
-            and not any(choose_runs_to_merge(runs) for runs in self._runs.values())
-        )
-
-    def directory(self, family: EntryFamily) -> RunDirectory:
-        """Return the memory addresses and first keys needed to search all sorted runs for one kind of id index entry.
-
-        Runs that are not saved yet are included.
-        """
-        return self._directories[family]
+        """Whether nothing is waiting to be saved, merged or deleted."""
+        return not (self._unsaved_generations or self._has_full_level or self._merged_parts)
 
     def close(self) -> None:
-        """Stop the thread that merges the id index's sorted runs, and discard any output that was not written."""
+        """Stop the merge thread, and discard any output that was not written."""
         self._executor.shutdown(wait=True, cancel_futures=True)
         self._merges.clear()
 
+    def find(
+        self,
+        family: EntryFamily,
+        keys: npt.NDArray[np.uint64],
+        scopes: npt.NDArray[np.uint8],
+        key_indexes: npt.NDArray[np.int64],
+        matches: Words,
+    ) -> int:
+        """Search one family's runs as `RunDirectory.find` does. Raises `EngineStopped(INDEX_DAMAGED)`."""
+        if family not in self._directories:
+            self._directories[family] = self._build_directory(family)
+        try:
+            return self._directories[family].find(keys, scopes, key_indexes, matches)
+        except PartDamagedError as error:
+            raise self._store.report_damage(error) from error
+
+    def read_saved_entries(self, family: EntryFamily) -> Iterator[Words]:
+        """Yield all saved entries of a family, one part at a time. Raises `PartDamagedError`."""
+        return (self._store.read_entries(run, part) for run in self.runs[family] for part in run.live_parts)
+
     def queue(self, entries: dict[EntryFamily, Words], end_position: int) -> None:
-        """Queue sorted id index entries to be written to disk as new sorted runs.
+        """End the current generation, and queue its sorted entries to be saved as new runs.
 
         They must cover all journal rows between the previous call's `end_position` and this one's.
         """
-        entries = {family: family_entries for family, family_entries in entries.items() if len(family_entries)}
-        self._unsaved_runs.append(
-            UnsavedRun(end_position, entries, {family: self._allocate_run_number() for family in entries})
-        )
-        self._rebuild_directories()
+        runs = [
+            plan_run(family, next(self._run_numbers), len(family_entries), self.generation, self._part_bytes)
+            for family, family_entries in entries.items()
+            if len(family_entries)
+        ]
+        for run in runs:
+            self._runs_in_memory[run] = [
+                run.encode(run.select_entries(entries[run.family], part), part) for part in run.live_parts
+            ]
+        parts = deque((run, part) for run in runs for part in run.live_parts)
+        self._unsaved_generations.append(UnsavedGeneration(end_position, runs, parts))
+        self.generation += 1
+        self._directories.clear()
+
+    def mark_old_before(self, generation: int) -> None:
+        """Give the scope `OLD` to the entries of all generations before `generation`."""
+        self.first_recent_generation = generation
+        self._directories.clear()
 
     def take_pending_writes(self, *, merge: bool = True) -> PendingRunWrites:
-        """Return a bounded set of id index writes to perform along with the next journal blocks that are saved.
+        """Return a bounded set of writes to perform along with the next journal blocks that are saved.
 
-        If `merge` is false, merges of sorted runs make no progress.
+        The previous writes must be committed. If `merge` is false, merges make no progress. Raises
+        `EngineStopped(INDEX_DAMAGED)`.
         """
-        previous_manifest = self._manifest
-        for _ in range(PARTS_PER_SAVE if len(self._unsaved_runs) <= WAITING_RUNS_MAX else _UNLIMITED):
-            if not self._unsaved_runs:
-                break
-            self._write_new_part()
-        if merge:
-            self._begin_merges()
-            is_lagging = any(len(runs) > MERGE_LAG_RUNS for runs in self._runs.values())
-            for _ in range(PARTS_PER_SAVE_MAX if is_lagging else PARTS_PER_SAVE):
-                if not any(self._write_merged_part(merge) for merge in tuple(self._merges)):
-                    break
-        # The seed must be saved no later than any data that was computed with it.
-        if self._manifest is not previous_manifest or not previous_manifest.runs:
-            self._writes.append(partial(self._store.put_manifest, manifest=self._manifest))
+        self._writes = [partial(self._store.delete_part, run=run, part=part) for run, part in self._merged_parts]
+        self._merged_parts.clear()
+        if merge and self._has_full_level:  # This comes first, because a merge can read only committed runs.
+            try:
+                self._advance_merges()
+            except PartDamagedError as error:
+                raise self._store.report_damage(error) from error
+        self._write_new_parts()
+        manifest = self._build_planned_manifest()
+        is_changed = manifest != self._manifest
+        if is_changed or not manifest.runs:  # The seed is saved no later than any data that was computed with it.
+            self._writes.append(partial(self._store.put_manifest, manifest=manifest))
         writes, self._writes = tuple(self._writes), []
-        return PendingRunWrites(writes, self._manifest is not previous_manifest)
+        return PendingRunWrites(writes, is_changed)
 
-    def load_live_runs(self, on_part: PartCallback = lambda _, __: None) -> None:
-        """Memory-map the sorted runs that the id index's manifest now lists.
-
-        Call this after committing `PendingRunWrites` that changed the manifest.
-        """
-        self._committing_runs.clear()
-        for family in EntryFamily:
-            mapped_already = {run.number: run for run in self._runs[family]}
-            entries = [entry for entry in self._manifest.runs if entry.family == family]
-            self._runs[family] = [
-                mapped_already.get(entry.number) or self._store.load(entry, on_part) for entry in entries
-            ]
-        self._rebuild_directories()
+    def load_live_runs(self) -> None:
+        """Switch searches to the new manifest. Call this after committing `PendingRunWrites` that changed it."""
+        # The cached addresses of a newly saved run point to its copy in memory, so they must be dropped with it.
+        still_saved = {run.number for run in self._manifest.runs} & self._planned_runs.keys()
+        self._address_caches = {
+            number: cache for number, cache in self._address_caches.items() if number in still_saved
+        }
+        self._runs_in_memory = {
+            run: parts for run, parts in self._runs_in_memory.items() if run.number not in self._planned_runs
+        }
+        self._manifest, self._has_full_level = self._build_planned_manifest(), bool(self._list_full_levels())
+        self._directories.clear()
 
     def spill(self) -> None:
-        """During startup, write the id index's unsaved sorted runs to disk if there are many.
-
-        A full rebuild of the index could otherwise exhaust memory.
-        """
-        if len(self._unsaved_runs) <= WAITING_RUNS_MAX or self._store.is_readonly:
+        """During startup, save the unsaved runs if there are many, because a rebuild could otherwise exhaust memory."""
+        if len(self._unsaved_generations) <= WAITING_GENERATIONS_MAX or self._store.is_readonly:
             return
         # Do not merge, because the open read transaction on the journal keeps LMDB from reusing the pages that merges
         # free.
         pending_writes = self.take_pending_writes(merge=False)
         with self._store.write_transaction() as transaction:
             pending_writes.write(transaction)
-        self._store.map_written()
-        if pending_writes.changes_manifest:
-            self.load_live_runs()
+        self.load_live_runs()
 
-    def _allocate_run_number(self) -> int:
-        self._next_number += 1
-        return self._next_number - 1
+    def _build_planned_manifest(self) -> IdRunManifest:
+        return IdRunManifest(self.seed, self._planned_position, tuple(self._planned_runs.values()))
 
-    def _rebuild_directories(self) -> None:
-        self._directories: dict[EntryFamily, RunDirectory] = {
-            family: build_directory([*self._list_unsaved_runs(family), *runs]) for family, runs in self._runs.items()
-        }
+    def _build_directory(self, family: EntryFamily) -> RunDirectory:
+        runs = [run for run in (*self._manifest.runs, *self._runs_in_memory) if run.family == family]
+        for run in runs:
+            if run.number not in self._address_caches:
+                self._address_caches[run.number] = allocate_address_cache(run)
+        return RunDirectory(runs, self._address_caches, self.first_recent_generation, self._locate_part)
 
-    def _list_unsaved_runs(self, family: EntryFamily) -> list[IdRun]:
-        return [
-            IdRun(new_run.run_numbers[family], 0, (pin_words(new_run.entries[family], ENTRY_WORDS[family]),))
-            for new_run in (*self._committing_runs, *self._unsaved_runs)
-            if family in new_run.entries
-        ]
+    def _locate_part(self, run: IdRun, part: int) -> int:
+        parts = self._runs_in_memory.get(run)
+        return self._store.locate_part(run, part) if parts is None else parts[part].ctypes.data
 
-    def _write_new_part(self) -> None:
-        """Queue the next part of the oldest unsaved sorted run for writing.
+    def _write_new_parts(self) -> None:
+        """Write the next parts of the unsaved generations, and list each completed generation in the manifest."""
+        is_limited, part_count = len(self._unsaved_generations) <= WAITING_GENERATIONS_MAX, 0
+        while self._unsaved_generations:
+            end_position, runs, unwritten_parts = self._unsaved_generations[0]
+            while unwritten_parts:
+                run, part = unwritten_parts[0]
+                part_count += run.family != EntryFamily.RANGES  # A generation's ranges usually fit in one page.
+                if is_limited and part_count > PARTS_PER_SAVE:
+                    return
+                self._put_part(run, part, self._runs_in_memory[run][part])
+                unwritten_parts.popleft()
+            self._planned_runs.update((run.number, run) for run in runs)
+            self._planned_position = end_position
+            self._unsaved_generations.popleft()
 
-        After its last part, add the run to the id index's manifest.
+    def _put_part(self, run: IdRun, part: int, value: EncodedPart) -> None:
+        self._writes.append(partial(self._store.put_part, run=run, part=part, value=value))
+
+    def _list_full_levels(self) -> list[list[IdRun]]:
+        """Return the complete runs, oldest first, of each level of a family that has enough runs for a merge.
+
+        The lowest levels come first, so that short merges do not wait for merges of millions of entries.
         """
-        new_run = self._unsaved_runs[0]
-        part_keys = [
-            (family, part_index)
-            for family in new_run.entries
-            for part_index in range(self._count_parts(new_run, family))
-        ]
-        if self._written_parts < len(part_keys):
-            self._put_new_part(new_run, *part_keys[self._written_parts])
-            self._written_parts += 1
-        if self._written_parts >= len(part_keys):
-            self._committing_runs.append(self._unsaved_runs.pop(0))
-            self._written_parts = 0
-            added_runs = (
-                RunEntry(family, new_run.run_numbers[family], 0, self._count_parts(new_run, family))
-                for family in new_run.entries
+        levels = defaultdict[tuple[int, int], list[IdRun]](list)
+        for run in sorted(self._planned_runs.values(), key=lambda run: (run.level, run.first_generation)):
+            if not run.sources:
+                levels[run.level, run.family].append(run)
+        return [runs for runs in levels.values() if len(runs) >= RUNS_PER_MERGE]
+
+    def _advance_merges(self) -> None:
+        """Write the next parts of the merge of each full level."""
+        levels = self._list_full_levels()
+        parts_left = PARTS_PER_SAVE_MAX if any(len(runs) > MERGE_LAG_RUNS for runs in levels) else PARTS_PER_SAVE
+        for runs in levels:
+            number = self._ensure_merge(runs)
+            while parts_left and number in self._merges:
+                merged_part = self._merges[number].next_part(wait=len(runs) > self._unmerged_runs_max)
+                if merged_part is None:
+                    break
+                self._write_merged_part(self._planned_runs[number], merged_part)
+                parts_left -= 1
+
+    def _ensure_merge(self, runs: list[IdRun]) -> int:
+        """Start or resume the merge of a level's oldest runs, and return the number of the merged run."""
+        target = next((run for run in self._planned_runs.values() if runs[0].number in run.sources), None)
+        if target is None:
+            target = plan_merged_run(runs[:RUNS_PER_MERGE], next(self._run_numbers), self._part_bytes)
+            self._planned_runs[target.number] = target
+        if target.number not in self._merges:
+            sources = [self._planned_runs[number] for number in target.sources]
+            self._merges[target.number] = RunMerge(target, sources, self._store, self._executor)
+        return target.number
+
+    def _write_merged_part(self, target: IdRun, merged_part: MergedPart) -> None:
+        """Write the next part of a merged run, and take that part's keys away from the source runs."""
+        self._put_part(target, target.written_parts, merged_part.value)
+        target = replace(
+            target, written_parts=target.written_parts + 1, entry_count=target.entry_count + merged_part.entry_count
+        )
+        first_key = first_key_of_part(target.written_parts, target.parts)
+        for number in target.sources:
+            source = self._planned_runs[number]
+            remainder = self._planned_runs[number] = replace(source, first_key=first_key)
+            self._merged_parts += (
+                (source, part) for part in range(source.live_parts.start, remainder.live_parts.start)
             )
-            runs = (*self._manifest.runs, *added_runs)
-            self._manifest = IdRunManifest(self.seed, new_run.end_position, runs)
-
-    def _put_new_part(self, new_run: UnsavedRun, family: EntryFamily, part: int) -> None:
-        part_capacity = entries_per_part(family, self._part_bytes)
-        entries = new_run.entries[family][part * part_capacity : (part + 1) * part_capacity]
-        self._put_part(family, new_run.run_numbers[family], part, entries)
-
-    def _put_part(self, family: EntryFamily, number: int, part: int, entries: Words) -> None:
-        part_write = partial(self._store.put_part, family=family, number=number, part=part, entries=entries)
-        self._writes.append(part_write)
-
-    def _count_parts(self, new_run: UnsavedRun, family: EntryFamily) -> int:
-        return -(-len(new_run.entries[family]) // entries_per_part(family, self._part_bytes))
-
-    def _begin_merges(self) -> None:
-        """Start merging sorted runs for each kind of id index entry that has enough runs on one LSM level.
-
-        A merge starts only if its level is below that of all running merges for the same kind of entry.
-        """
-        for family, runs in self._runs.items():
-            running_merges = [merge for merge in self._merges if merge.family == family]
-            merging_runs = {run.number for merge in running_merges for run in merge.runs}
-            chosen_runs = choose_runs_to_merge([run for run in runs if run.number not in merging_runs])
-            if chosen_runs and all(merge.level > chosen_runs[0].level + 1 for merge in running_merges):
-                part_capacity = entries_per_part(family, self._part_bytes)
-                self._merges.append(
-                    RunMerge(family, self._allocate_run_number(), chosen_runs, part_capacity, self._executor)
-                )
-        self._merges.sort(key=lambda merge: merge.level)
-
-    def _write_merged_part(self, merge: RunMerge) -> bool:
-        """Queue the next part of a merged sorted run for writing.
-
-        Return False if no part is ready or the merge is done.
-        """
-        try:
-            part_entries = merge.next_part(wait=len(self._runs[merge.family]) > self._unmerged_runs_max)
-        except EngineStopped as error:
-            raise build_index_damaged_error() from error
-        if part_entries is None:
-            return False
-        if not len(part_entries):
-            self._end_merge(merge)
-            return False
-        self._put_part(merge.family, merge.number, merge.written_parts, part_entries)
-        merge.written_parts += 1
-        return True
-
-    def _end_merge(self, merge: RunMerge) -> None:
-        """Replace the sorted runs that a finished merge consumed with the merged run in the id index's manifest."""
-        sources = {(merge.family, run.number) for run in merge.runs}
-        remaining_runs = [entry for entry in self._manifest.runs if (entry.family, entry.number) not in sources]
-        for entry in self._manifest.runs:
-            if entry not in remaining_runs:
-                self._writes.append(partial(self._store.delete, entry=entry))
-        merged_run = RunEntry(merge.family, merge.number, merge.level, merge.written_parts)
-        self._manifest = IdRunManifest(self.seed, self.covered_position, (*remaining_runs, merged_run))
-        self._merges.remove(merge)
+        if target.written_parts == target.parts:
+            for number in target.sources:
+                del self._planned_runs[number]
+            del self._merges[target.number]
+            target = replace(target, sources=())
+        self._planned_runs[target.number] = target

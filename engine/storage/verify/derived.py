@@ -2,7 +2,6 @@
 journal.
 """
 
-import ctypes
 from typing import Final
 
 import numpy as np
@@ -18,9 +17,8 @@ from engine.core.log_record import RULES_10, RecordKind, read_format_version, re
 from engine.core.outcomes import took_effect
 from engine.core.records import COUNTER_MODULUS, DEPENDENT_KINDS, Kind, Words, as_records
 from engine.storage.checkpoint import Checkpoints
-from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
+from engine.storage.ids.entries import EntryFamily
 from engine.storage.ids.index import IdempotencyIndex, find_non_first_legs, read_later_steps
-from engine.storage.jit import MappedWords
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
@@ -110,18 +108,16 @@ class IdIndexChecker:
 
         Also check that the saved index has no entries beyond those that the journal explains.
         """
-        stored_count = sum(run.entry_count for run in self._ids.stored_runs.runs[EntryFamily.IDS])
+        stored_count = sum(map(len, self._ids.stored_runs.read_saved_entries(EntryFamily.IDS)))
         expect(
             stored_count == self._expected_run_entries,
             f"the id runs hold {stored_count} ids, the journal has {self._expected_run_entries} there",
         )
-        for run in self._ids.stored_runs.runs[EntryFamily.FOLLOWED]:
-            for run_part in run.parts:
-                is_known = all(transfer_id in self._dependent_totals for transfer_id in _read_original_ids(run_part))
-                expect(
-                    is_known,
-                    f"id run {run.number} has totals for transfers that have no dependent transfer in the journal",
-                )
+        for entries in self._ids.stored_runs.read_saved_entries(EntryFamily.FOLLOWED):
+            expect(
+                all(transfer_id.tobytes() in self._dependent_totals for transfer_id in entries[:, 1:3]),
+                "the id index has totals for transfers that have no dependent transfer in the journal",
+            )
         items = list(self._dependent_totals.items())
         for start_index in range(0, len(items), _IDS_PER_LOOKUP):
             batch = items[start_index : start_index + _IDS_PER_LOOKUP]
@@ -195,13 +191,6 @@ def _is_sum_of_latest(indexed_total: int, amounts: list[int]) -> bool:
     a participant applied.
     """
     return indexed_total in (sum(amounts[start_index:]) for start_index in range(len(amounts) + 1))
-
-
-def _read_original_ids(part: MappedWords) -> list[bytes]:
-    """Return the ids of the transfers that one stored part of the id index lists as committed, released or reversed."""
-    width = ENTRY_WORDS[EntryFamily.FOLLOWED]
-    words = np.ctypeslib.as_array((ctypes.c_uint64 * (part.entries * width)).from_address(part.address))
-    return [transfer_id.tobytes() for transfer_id in words.reshape(-1, width)[:, 1:3]]
 
 
 def check_checkpoint(checkpoints: Checkpoints, group: int, book: LedgerState) -> None:

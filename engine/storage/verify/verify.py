@@ -173,6 +173,7 @@ def _verify_store(
 
 @contextmanager
 def _open_id_index(store: Store) -> Iterator[IdempotencyIndex]:
+    store.runs.check_parts()
     ids = IdempotencyIndex(store.runs, rows_at=store.journal.rows_at)
     try:
         yield ids

@@ -23,7 +23,7 @@ async def test_a_ledger_grows_on_and_a_cent_lost_between_two_runs_is_seen(
         BenchCluster(tmp_path, posting_engine.address, (os.getpid(),), ()),
         tmp_path / growth.EXPECTED_BALANCES_FILE,
     )
-    options = argparse.Namespace(millions=2, seconds=60.0)
+    options = argparse.Namespace(millions=2, seconds=60.0, random_share=0.1)
     for run, ends_at in enumerate((2, 2, 4)):
         if run == 1:  # the one before was stopped, and had not noted what it posted
             np.save(books, np.zeros(growth.ACCOUNTS + 1, np.int64))
@@ -34,3 +34,6 @@ async def test_a_ledger_grows_on_and_a_cent_lost_between_two_runs_is_seen(
     kept[0] += 1
     np.save(books, kept)
     assert (await growth.grow(cluster, books, options))["differences"] == 1
+    monkeypatch.setattr(growth, "FIRST_ID_TIME_MS", growth.FIRST_ID_TIME_MS - 1)  # The retry now has an unknown id.
+    with pytest.raises(RuntimeError, match="did not return its stored outcome"):
+        await growth.grow(cluster, books, options)

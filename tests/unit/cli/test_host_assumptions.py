@@ -35,9 +35,9 @@ def test_the_id_filter_works_without_transparent_huge_pages(monkeypatch: pytest.
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
 
     monkeypatch.setattr(mmap, "mmap", MapWithoutHugePages)
-    segment = id_filter._new_segment(id_filter.FIRST_SEGMENT_KEYS)
+    segment = id_filter.allocate_segment(id_filter.SEGMENT_KEYS)
     assert rejected == [mmap.MADV_HUGEPAGE]
-    assert len(segment) * id_filter.KEYS_PER_BLOCK == id_filter.FIRST_SEGMENT_KEYS
+    assert len(segment) * id_filter.KEYS_PER_BLOCK == id_filter.SEGMENT_KEYS
 
 
 def test_the_kernel_keeps_autotuning_socket_buffers() -> None:

@@ -13,7 +13,7 @@ from engine.config import ClusterConfig, initial_settings
 from engine.core.placement import compute_account_slot
 from engine.core.settings import LEGACY_HASH_VERSION, Settings, list_slot_owners
 from engine.service import replica
-from engine.storage.ids.run_store import FORMER_MANIFEST_KEY, KEY, MANIFEST_KEY
+from engine.storage.ids.run_store import KEY, MANIFEST_KEY
 from engine.storage.verify.verify import verify
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,
@@ -36,7 +36,9 @@ def run_numbers(folder: Path) -> set[int]:
         return {KEY.unpack(key)[1] for key in cursor.iternext(values=False)}
 
 
-def test_ids_whose_runs_were_made_by_the_first_hash_are_listed_anew_from_the_journal(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("former_key", "has_stale_manifest"), [(b"id runs", False), (b"runs of ids", True)])
+def test_id_runs_of_an_earlier_format_are_rebuilt(tmp_path: Path, former_key: bytes, has_stale_manifest: bool) -> None:
+    """An earlier release that installs a snapshot from this release leaves this release's manifest in the store."""
     folder, history = tmp_path / "data", History(5)
     records = [*history.first_records(), *(history.record() for _ in range(400))]
     with opened(folder) as machine:
@@ -44,10 +46,10 @@ def test_ids_whose_runs_were_made_by_the_first_hash_are_listed_anew_from_the_jou
             apply_all(machine, [record])
             machine.save()
         head = machine.head
-    with database(folder, b"state") as cursor:  # the first engines' name for it; what fingerprints it names is not read
+    with database(folder, b"state") as cursor:
         assert cursor.set_key(MANIFEST_KEY)
-        former = cursor.pop(MANIFEST_KEY)
-        cursor.put(FORMER_MANIFEST_KEY, former)
+        former = cursor.value() if has_stale_manifest else cursor.pop(MANIFEST_KEY)
+        cursor.put(former_key, former)
     stale = run_numbers(folder)
     assert stale
     assert verify(folder).id_runs_position == 0
@@ -56,7 +58,7 @@ def test_ids_whose_runs_were_made_by_the_first_hash_are_listed_anew_from_the_jou
         assert machine._ids.covered_position > 0, "a long journal's runs are written on the way, not kept in memory"
         machine.close()
     with database(folder, b"state") as cursor:
-        assert not cursor.set_key(FORMER_MANIFEST_KEY)
+        assert not cursor.set_key(former_key)
     with opened(folder) as machine:
         for record in [history.record() for _ in range(20)]:
             apply_all(machine, [record])

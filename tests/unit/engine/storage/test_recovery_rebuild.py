@@ -11,9 +11,8 @@ from engine.core.records import Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.ids.index import IdIndexLimits
-from engine.storage.ids.runs import read_part_keys
 from engine.storage.verify.verify import verify
-from tests.support.id_index import Ids, flip_bit, rows_of
+from tests.support.id_index import Ids, entries_address, flip_bit, rows_of
 from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
 from tests.support.storage_tampering import database
 
@@ -53,8 +52,11 @@ def test_a_head_of_another_block_is_damage(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("byte", [0, 8, 14])
-def test_an_id_that_the_disk_alters_while_it_is_asked_for_is_not_posted_again(tmp_path: Path, byte: int) -> None:
+def test_an_id_that_the_disk_alters_while_it_is_asked_for_is_not_posted_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, byte: int
+) -> None:
     """The bytes are of its fingerprint, its position, and a position behind the end."""
+    monkeypatch.setattr("engine.storage.recovery.STARTUP_CHECK_BYTES", 0)  # As if the run were too old to be checked.
     limits = ROOMY._replace(recent_rows=8, ids=IdIndexLimits(newest_entries=8192, part_bytes=1 << 18))
     records = make_records(4, 20, rows_max=2000)
     with opened(tmp_path, limits) as machine:
@@ -62,18 +64,22 @@ def test_an_id_that_the_disk_alters_while_it_is_asked_for_is_not_posted_again(tm
             apply_all(machine, [record])
             machine.save()
         head = machine.head
-        part = machine._ids.stored_runs.runs[EntryFamily.IDS][0].parts[0]
+        run = machine._ids.stored_runs.runs[EntryFamily.IDS][0]
         keys, wanted = (
-            read_part_keys(part),
+            machine.store.runs.read_entries(run, 0)[:, 0],
             machine._ids._fingerprint_ids(decode_log_record(records[2]).rows[-1:, :2].copy()),
         )
-        flip_bit(tmp_path / "store", part.address + 16 * int(np.searchsorted(keys, wanted[0])) + byte)
+        flip_bit(
+            tmp_path / "store",
+            entries_address(machine.store.runs, run) + 16 * int(np.searchsorted(keys, wanted[0])) + byte,
+        )
         with pytest.raises(EngineStopped, match="restart this replica") as stopped:
             apply_all(machine, records[2:3])
         assert stopped.value.code == ExitCode.INDEX_DAMAGED
     with opened(tmp_path, limits) as machine:
         apply_all(machine, records[2:3])
         assert machine.head.next_position == head.next_position
+        machine.store.runs.require_no_reported_damage()
 
 
 def test_what_was_reversed_is_not_forgotten_as_the_disk_alters_it(tmp_path: Path) -> None:
@@ -81,12 +87,12 @@ def test_what_was_reversed_is_not_forgotten_as_the_disk_alters_it(tmp_path: Path
     for first in (1, 8001):
         names = np.arange(first, first + 8000, dtype=np.uint64)
         ids.add(rows_of(names + np.uint64(1 << 20), Kind.REVERSE, names))
-    while ids.known.stored_runs._unsaved_runs:
+    while ids.known.stored_runs._unsaved_generations:
         ids.save()
     reversed_ids = rows_of(np.arange(1, 8001, dtype=np.uint64))[:, :2].copy()
     assert ids.known.read_dependent_totals(reversed_ids).reversed[:, 0].all()
-    part = ids.known.stored_runs.runs[EntryFamily.FOLLOWED][0].parts[0]
-    flip_bit(tmp_path, part.address + 8 * (ENTRY_WORDS[EntryFamily.FOLLOWED] * 3000 + 3))
+    run = ids.known.stored_runs.runs[EntryFamily.FOLLOWED][0]
+    flip_bit(tmp_path, entries_address(ids.store, run) + 8 * (ENTRY_WORDS[EntryFamily.FOLLOWED] * 3000 + 3))
     with pytest.raises(EngineStopped, match="restart this replica"):
         ids.known.read_dependent_totals(reversed_ids)
     ids.close()

@@ -16,9 +16,8 @@ from engine.core.settings_change import MoveSlots
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import DATA_FILE, seal, write_transaction
 from engine.storage.folder import open_folder
-from engine.storage.ids import index, run_store
+from engine.storage.ids import run_store
 from engine.storage.ids.index import IdIndexLimits
-from engine.storage.jit import MappedWords
 from engine.storage.journal.block import decode_header
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
@@ -387,35 +386,32 @@ def test_transfers_are_found_by_id_and_strangers_are_not(tmp_path: Path) -> None
 def test_whoever_posts_never_waits_for_merged_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     threads = set[str]()
 
-    def map_it(*value: object) -> MappedWords:
+    def read_and_note_thread(*arguments: object) -> object:
         threads.add(threading.current_thread().name.split("_")[0])
-        return _without_checksum(*value)
+        return decode_part(*arguments)
 
-    _without_checksum = run_store._map_part
-    monkeypatch.setattr(run_store, "_map_part", map_it)
+    decode_part = run_store.decode_part
+    monkeypatch.setattr(run_store, "decode_part", read_and_note_thread)
     with opened(tmp_path) as machine:
         for record in make_records(4, 60):
             apply_all(machine, [record])
             machine.begin_save(nobody)
         machine.end_save(wait=True)
         assert any(run.level for runs in machine._ids.stored_runs.runs.values() for run in runs)
-        assert threads == {"save"}
+        assert threads == {"merge-ids"}
 
 
-def test_a_start_reads_each_part_of_the_ids_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where memory is short, it is gone by the time that the next one is read."""
+def test_a_start_reads_a_bounded_share_of_the_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as machine:
         for record in make_records(4, 60):
             apply_all(machine, [record])
             machine.save()
-    read: list[str] = []
-    has_checksum, keys_in = run_store.has_valid_checksum, index.read_part_keys
-    monkeypatch.setattr(run_store, "has_valid_checksum", lambda value: (read.append("checked"), has_checksum(value))[1])
-    monkeypatch.setattr(index, "read_part_keys", lambda *part: (read.append("known"), keys_in(*part))[1])
-    with opened(tmp_path):
-        known = read.count("known")
-    assert known > 5
-    assert read[: 2 * known] == ["checked", "known"] * known
+    read_parts, decode_part = list[object](), run_store.decode_part
+    monkeypatch.setattr(run_store, "decode_part", lambda *part: read_parts.append(part[1]) or decode_part(*part))
+    monkeypatch.setattr("engine.storage.recovery.STARTUP_CHECK_BYTES", 1)
+    with opened(tmp_path) as machine:
+        assert sum(run.parts for run in machine.store.runs.read_manifest().runs) > 5
+        assert len(read_parts) == 1
 
 
 @pytest.mark.parametrize("is_freed_wrongly", [False, True])
@@ -424,6 +420,8 @@ def test_ids_are_made_anew_unless_lmdb_would_free_the_pages_of_others(tmp_path: 
     with opened(tmp_path, limits) as machine:
         for record in make_records(4, 120):
             apply_all(machine, [record])
+            machine.save()
+        while not machine._ids.stored_runs.is_idle:
             machine.save()
         head = machine.head
         machine.close()

@@ -13,11 +13,12 @@ from engine.core.records import Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import open_environment
 from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
-from engine.storage.ids.filter import IdFilter
+from engine.storage.ids.filter import RecentIdFilter
+from engine.storage.ids.index import LaterSteps
 from engine.storage.ids.memtable import Memtable
-from engine.storage.ids.runs import IdRun, build_directory, find_entries
-from engine.storage.jit import COPIED_BYTES_MAX, pin_words
-from tests.support.id_index import TINY, Ids, flip_bit, rows_of
+from engine.storage.ids.parts import encode_part
+from engine.storage.ids.run_store import DATABASE, KEY, REBUILD_FILE
+from tests.support.id_index import TINY, Ids, entries_address, flip_bit, ordered_rows, rows_of
 
 OPENED = 3
 
@@ -52,7 +53,7 @@ def test_a_damaged_byte_is_not_merged(tmp_path: Path) -> None:
         ids.add(rows_of(names))
         if run == 3:
             ids.settle()
-            flip_bit(tmp_path, ids.known.stored_runs.runs[EntryFamily.IDS][0].parts[0].address + 1000)
+            flip_bit(tmp_path, entries_address(ids.store, ids.known.stored_runs.runs[EntryFamily.IDS][0]) + 1000)
     with pytest.raises(EngineStopped, match="restart this replica") as stopped:
         ids.settle()
     assert stopped.value.code == ExitCode.INDEX_DAMAGED
@@ -144,74 +145,31 @@ def test_the_last_follower_says_how_a_reservation_ended(ids: Ids) -> None:
     assert ids.known.read_dependent_totals(names).ended.tolist() == [*expected, ReservationEnd.OPEN]
 
 
-def test_a_run_is_searched_right_for_every_key_and_its_neighbours() -> None:
-    rng = np.random.default_rng(1)
-    for spread in (200, 1 << 20, 1 << 63):
-        for size in (1, 2, 9, 300, 5000):
-            keys = np.sort(rng.integers(1, spread, size, dtype=np.uint64))
-            entries = np.stack((keys, np.arange(size, dtype=np.uint64)), axis=1)
-            cuts = rng.integers(1, size, 3) if size > 9 else np.empty(0, np.int64)
-            parts = tuple(pin_words(part.copy(), 2) for part in np.split(entries, np.unique(cuts)))
-            asked = np.unique(np.concatenate((keys, keys + np.uint64(1), keys - np.uint64(1))))
-            numbers, found = np.empty(10 * size, np.int64), np.empty((10 * size, 2), np.uint64)
-            end = find_entries(build_directory([IdRun(1, 0, parts)]), asked, numbers, found, 0)
-            answers = sorted(zip(asked[numbers[:end]].tolist(), found[:end, 1].tolist(), strict=True))
-            assert answers == sorted(entries[np.isin(keys, asked)].tolist()) or answers == [
-                (int(key), int(at)) for key, at in entries
-            ]
-
-
-def test_a_search_without_room_says_how_much_it_needs() -> None:
-    entries = np.array([[5, at] for at in range(9)], np.uint64)
-    numbers, found = np.empty(2, np.int64), np.empty((2, 2), np.uint64)
-    directory = build_directory([IdRun(1, 0, (pin_words(entries, 2),))])
-    assert find_entries(directory, np.array([5], np.uint64), numbers, found, 0) == 9
-
-
 def test_large_values_stay_where_they_are_while_others_come_and_go(tmp_path: Path) -> None:
-    """What `mapped` relies on: LMDB never moves an overflow value."""
+    """Searches by address rely on this, even for the smallest part."""
     with open_environment(tmp_path, map_bytes_max=1 << 26) as environment:
-        value = np.random.default_rng(1).integers(0, 1 << 63, COPIED_BYTES_MAX // 8 + 2, dtype=np.uint64)
+        value = encode_part(np.empty((0, 2), np.uint64), salt=1, parts=1, buckets=1)
         with environment.begin(write=True) as transaction:
             transaction.put(b"m", value.tobytes())
         with environment.begin(buffers=True) as transaction:
-            address = pin_words(memoryview(transaction.get(b"m", b"")), 2).address
+            address = np.frombuffer(transaction.get(b"m", b""), np.uint8).ctypes.data
         for step in range(200):
             with environment.begin(write=True) as transaction:
                 transaction.put(b"%d" % (step * 7919 % 1000), bytes(step * 997 % 90_000))
                 transaction.delete(b"%d" % ((step - 9) * 7919 % 1000))
         with environment.begin(buffers=True) as transaction:
-            assert pin_words(memoryview(transaction.get(b"m", b"")), 2).address == address
+            assert np.frombuffer(transaction.get(b"m", b""), np.uint8).ctypes.data == address
 
 
-def test_the_filter_never_misses_and_seldom_errs() -> None:
-    rng = np.random.default_rng(4)
-    keys = rng.integers(1, 1 << 64, 60_000, dtype=np.uint64)
-    ids = IdFilter(0, 1 << 12)
-    for part in np.split(keys, 60):
-        ids.insert(part)
-    assert len(ids.find_candidates(keys)) == len(keys)
-    assert ids.segment_count == 4
-    strangers = rng.integers(1, 1 << 64, 200_000, dtype=np.uint64)
-    assert len(ids.find_candidates(strangers)) < 0.005 * len(strangers)
-
-
-def test_meeting_keys_in_the_filter_is_asking_and_inserting_and_what_is_there_takes_no_room() -> None:
-    rng = np.random.default_rng(6)
-    keys = rng.integers(1, 1 << 63, 3000, dtype=np.uint64)
-    met, asked = IdFilter(0, 1 << 10), IdFilter(0, 1 << 10)
-    for start in range(0, 3000, 300):
-        batch = np.concatenate((keys[start : start + 300], np.zeros(3, np.uint64)))
-        expected = asked.find_candidates(batch)
-        found = met.find_and_insert(batch)
-        assert set(expected) <= set(found)  # more: what looks like another one of the batch
-        assert len(found) < 20
-        assert (found < 300).all()
-        asked.insert(np.delete(batch[:300], expected[expected < 300]))
-    segments = met.segment_count
-    for _ in range(20):
-        assert len(met.find_and_insert(keys)) == len(keys)
-    assert (met.segment_count, len(met.find_candidates(keys))) == (segments, len(keys))
+def test_the_filter_keeps_the_keys_of_two_segments_and_has_few_false_positives() -> None:
+    batches = np.random.default_rng(4).integers(1, 1 << 64, (4, 4096), dtype=np.uint64)
+    recent_ids = RecentIdFilter(4096)
+    for index, keys in enumerate(batches):
+        assert recent_ids.probe(keys, should_insert=True).sum() < 5
+        for other_index, other_keys in enumerate(batches):
+            hits = recent_ids.probe(other_keys)
+            assert hits.all() if other_index in (index - 1, index) else hits.sum() < 5
+        recent_ids.rotate()
 
 
 @pytest.mark.parametrize("first_kind", [Kind.POST, Kind.EXPIRE])
@@ -240,7 +198,7 @@ def test_steps_met_are_found_at_both_their_rows_though_the_later_ones_were_spare
 
 
 def test_the_key_of_kinds_without_ids_is_never_in_the_filter() -> None:
-    assert not len(IdFilter(0, 64).find_candidates(np.zeros(5, np.uint64)))
+    assert not RecentIdFilter(64).probe(np.zeros(5, np.uint64), should_insert=True).any()
 
 
 def test_a_block_larger_than_the_table_makes_it_grow_and_the_next_run_shrinks_it() -> None:
@@ -254,12 +212,144 @@ def test_a_block_larger_than_the_table_makes_it_grow_and_the_next_run_shrinks_it
 
 def test_the_filters_next_segment_is_in_memory_before_it_is_needed() -> None:
     room = 1 << 16
-    ids, keys = IdFilter(0, room), np.random.default_rng(1).integers(1, 1 << 63, room + 512, np.uint64)
-    faults = []
-    for part in np.split(keys, len(keys) // 512):
-        before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
-        ids.find_and_insert(part)
-        faults.append(resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before)
-    pages = 2 * room * 4 // mmap.PAGESIZE
-    assert ids.segment_count == 2 and len(ids.find_candidates(keys)) == len(keys)
-    assert max(faults[len(faults) // 2 :]) < pages // 2
+    recent_ids, keys = RecentIdFilter(room), np.random.default_rng(1).integers(1, 1 << 63, 512, np.uint64)
+    recent_ids.insert(keys)
+    before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+    recent_ids.rotate()
+    recent_ids.insert(keys)
+    assert resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before < room * 4 // mmap.PAGESIZE // 2
+
+
+def is_certainly_new(ids: Ids, row: np.ndarray) -> bool:
+    return ids.known.is_certainly_new(row[None].copy(), np.zeros(1, np.uint64))
+
+
+@pytest.mark.parametrize("shape", ["timestamps", "integers", "random"])
+def test_every_id_is_found_while_it_leaves_the_filter(ids: Ids, shape: str) -> None:
+    rng, rows = np.random.default_rng(5), ordered_rows(1, 2500)
+    if shape == "integers":
+        rows[:, 0], rows[:, 1] = 0, rows[:, 6].byteswap()
+    is_random = rng.random(len(rows)) < (1 if shape == "random" else 0.02)
+    rows[is_random, :2] = rng.integers(0, 1 << 64, (is_random.sum(), 2), np.uint64)
+    rows = rows[np.argsort(np.arange(len(rows)) + rng.integers(0, 8, len(rows)))]  # Callers overtake each other.
+    while len(batch := rows[ids.end : ids.end + int(rng.integers(1, 40))]):
+        lookup = ids.known.find_and_register(batch)
+        assert not len(lookup.own_matches.key_indexes)
+        ids.add(batch, lookup)
+        if rng.random() < 0.8:
+            ids.save()
+        if rng.random() < 0.02:
+            ids.restart()
+        assert ids.positions(rows[: ids.end, :2].copy()) == [{position} for position in range(ids.end)]
+    assert not any(is_certainly_new(ids, row) for row in rows)
+
+
+def test_ids_added_one_at_a_time_are_found_after_they_leave_the_filter(ids: Ids) -> None:
+    rows, keys = ordered_rows(1, 900), np.zeros(1, np.uint64)
+    for position in range(len(rows)):
+        ids.known.is_certainly_new(rows[position : position + 1], keys)
+        ids.known.add_single(rows[position : position + 1], position, keys, is_dependent=False)
+    assert ids.known.stored_runs.first_recent_generation > 5
+    assert not any(is_certainly_new(ids, row) for row in rows)
+
+
+def test_old_claims_and_totals_are_found_without_a_transfer_under_their_id(ids: Ids) -> None:
+    claims, reversals = ordered_rows(1, 20)[:, :7].copy(), rows_of(np.arange(10, 30, dtype=np.uint64), Kind.REVERSE)
+    reversals[:, 8:10] = original_ids = ordered_rows(5000, 20)[:, :2].copy()
+    assert ids.known.add_claims(claims).is_first.all()
+    ids.add(reversals)
+    ids.known.flush()
+    ids.settle()
+    ids.restart()
+    assert not ids.known.add_claims(claims).is_first.any()
+    assert ids.known.read_dependent_totals(original_ids).reversed[:, 0].tolist() == list(range(10, 30))
+
+
+def fill_old_runs(ids: Ids, rows: np.ndarray) -> None:
+    """Save the rows in runs, and restart so that the filter in memory has none of them."""
+    for start in range(0, len(rows), 60):
+        ids.add(rows[start : start + 60])
+    ids.known.flush()
+    ids.settle()
+    ids.restart()
+
+
+def test_the_recent_end_of_an_old_transaction_is_found(ids: Ids) -> None:
+    rows = ordered_rows(1, 100)
+    fill_old_runs(ids, rows)
+    ids.known.add(rows[:0], 100, LaterSteps(rows[:1, :2].copy(), np.array([100], np.uint64)))
+    ids.known.flush()
+    assert ids.positions(rows[:1, :2].copy()) == [{0, 100}]
+
+
+def test_new_ordered_ids_read_no_old_ids_although_random_ids_are_among_them(ids: Ids) -> None:
+    rows = ordered_rows(1, 2000)
+    rows[::10, :2] = np.random.default_rng(2).integers(0, 1 << 64, (200, 2), np.uint64)
+    fill_old_runs(ids, rows)
+    with ids.store.write_transaction() as transaction:
+        for run in ids.known.stored_runs.runs[EntryFamily.IDS]:
+            for part in run.live_parts:
+                ids.store.delete_part(transaction, run, part)
+    new_rows = ordered_rows(2001, 500)
+    assert is_certainly_new(ids, new_rows[0])
+    assert not any(ids.positions(new_rows[:, :2].copy()))
+    with pytest.raises(EngineStopped, match="is damaged"):
+        ids.positions(rows[-1:, :2].copy())
+
+
+@pytest.mark.parametrize("family", [EntryFamily.IDS, EntryFamily.RANGES])
+def test_damage_to_any_byte_of_a_bucket_or_entry_stops_the_lookup(ids: Ids, family: EntryFamily) -> None:
+    rows = ordered_rows(1, 16, step_ms=20_000)
+    fill_old_runs(ids, rows)
+    (run,) = ids.known.stored_runs.runs[family]
+    entries_start = entries_address(ids.store, run)
+    for address in range(entries_start - 64 * run.buckets, entries_start + ids.store.read_entries(run, 0).nbytes):
+        flip_bit(ids.folder, address)
+        with pytest.raises(EngineStopped, match=f"part 0 of id run {run.number} is damaged") as stopped:
+            ids.known.find(rows)
+        assert stopped.value.code == ExitCode.INDEX_DAMAGED
+        flip_bit(ids.folder, address)
+    assert (ids.folder / REBUILD_FILE).exists()
+    assert len(ids.known.find(rows).own_matches.key_indexes) == len(rows)
+
+
+@pytest.mark.parametrize("replacement", ["zeros", "another part", "too short"])
+def test_a_replaced_part_stops_the_lookup(ids: Ids, replacement: str) -> None:
+    rows = ordered_rows(1, 60)
+    fill_old_runs(ids, rows)
+    (run,) = ids.known.stored_runs.runs[EntryFamily.IDS]
+    with ids.environment.begin(db=ids.environment.open_db(DATABASE), write=True) as transaction:
+        other_part = transaction.get(KEY.pack(run.family, run.number, 1))
+        value = {"zeros": bytes(len(other_part)), "another part": other_part, "too short": b"x"}[replacement]
+        transaction.put(KEY.pack(run.family, run.number, 0), value)
+    with pytest.raises(EngineStopped, match="part 0 of id run"):
+        ids.known.find(rows)
+    with pytest.raises(EngineStopped, match="part 0 of id run"):
+        ids.store.check_parts()
+
+
+def test_a_merge_frees_its_sources_as_it_goes_and_continues_after_each_restart(tmp_path: Path) -> None:
+    ids, rows = Ids(tmp_path, TINY._replace(unmerged_runs_max=0)), ordered_rows(1, 512)
+    database, expected = ids.environment.open_db(DATABASE), [{position} for position in range(512)]
+    for batch in np.split(rows, 8):
+        ids.add(batch)
+    ids.known.flush()
+    ids.save()
+    for _ in range(18):  # The merged runs have 32 parts of ids and 2 of ranges, and each save writes 2.
+        ids.restart()
+        writes = ids.known.stored_runs.take_pending_writes()
+        with ids.store.write_transaction() as transaction:
+            writes.write(transaction)
+            assert transaction.stat(database)["entries"] <= 32 + 8 + 8
+        assert ids.positions(rows[:, :2].copy()) == expected  # Searches still use the previous manifest.
+    assert [(run.level, run.entry_count) for run in ids.known.stored_runs.runs[EntryFamily.IDS]] == [(1, 512)]
+    ids.close()
+
+
+def test_merges_leave_no_unlisted_part_behind(ids: Ids) -> None:
+    for batch in np.split(ordered_rows(1, 1200), 20):
+        ids.add(batch)
+        ids.settle()
+    database = ids.environment.open_db(DATABASE)
+    with ids.environment.begin() as transaction:
+        assert transaction.stat(database)["entries"] == sum(run.parts for run in ids.store.read_manifest().runs)

@@ -272,7 +272,14 @@ def test_an_id_run_that_says_something_else_is_a_difference(
         bit = 40 if word == 3 else 0  # of one minor unit less, the last commits alone may be the sum
         words[first + word] ^= np.uint64(1 << bit)
 
-    change_words(copy, b"runs", bytes([family]), change)
+    with Store(copy / "store") as store:
+        run = max(
+            (run for run in store.runs.read_manifest().runs if run.family == family), key=lambda run: run.entry_count
+        )
+        entries = store.runs.read_entries(run, run.live_parts[0])
+        change(entries.reshape(-1))
+        with store.runs.write_transaction() as transaction:
+            store.runs.put_part(transaction, run, run.live_parts[0], run.encode(entries, run.live_parts[0]))
     refused(copy, ExitCode.CHECK_FAILED, "does not lead to|do not match its dependent|have no dependent")
 
 
@@ -281,9 +288,10 @@ def test_an_id_run_that_says_something_else_is_a_difference(
     [
         (b"runs", b"\1", "id run"),
         (b"runs", b"\2", "id run"),
+        (b"runs", b"\4", "id run"),
         (b"checkpoint", b"a", "chunk"),
         (b"checkpoint", b"r", "chunk"),
-        (b"state", b"runs of ids", "manifest"),
+        (b"state", b"id index", "manifest"),
         (b"state", b"checkpoint", "manifest"),
     ],
 )
@@ -294,6 +302,8 @@ def test_what_is_damaged_and_made_of_the_journal_is_told_and_made_anew_by_a_star
     shutil.copytree(copy, tmp_path / "sound")
     with opened(tmp_path / "sound") as machine:
         expected = apply_all(machine, sent_again), machine.head
+    with Store(copy / "store") as store:
+        store.delete_unlisted_runs()
     with database(copy, name) as cursor:
         assert cursor.set_range(key)
         data = bytearray(cursor.value())

@@ -1,0 +1,57 @@
+"""Tests the search of a single run of the id index."""
+
+import numpy as np
+import pytest
+
+from engine.core.records import Words
+from engine.storage.ids import runs
+from engine.storage.ids.entries import EntryFamily
+from engine.storage.ids.parts import RECENT, first_key_of_part, part_of_key
+from engine.storage.ids.runs import PART_BYTES, RunDirectory, allocate_address_cache, plan_run
+
+
+def search(entries: Words, keys: np.ndarray, capacity: int) -> tuple[int, np.ndarray, Words]:
+    run = plan_run(EntryFamily.IDS, 1, len(entries), 0, part_bytes=1024)
+    parts = [run.encode(run.select_entries(entries, part), part) for part in run.live_parts]
+    directory = RunDirectory([run], {1: allocate_address_cache(run)}, 0, lambda _, part: parts[part].ctypes.data)
+    key_indexes, matches = np.empty(capacity, np.int64), np.empty((capacity, 2), np.uint64)
+    return directory.find(keys, np.full(len(keys), RECENT, np.uint8), key_indexes, matches), key_indexes, matches
+
+
+@pytest.mark.parametrize("spread", [200, 1 << 20, 1 << 64])
+@pytest.mark.parametrize("size", [1, 2, 9, 300, 5000])
+def test_a_search_finds_every_key_and_no_neighbor(monkeypatch: pytest.MonkeyPatch, spread: int, size: int) -> None:
+    monkeypatch.setattr(runs, "CACHED_ADDRESSES_MAX", 4)
+    rng = np.random.default_rng(1)
+    keys = np.sort(rng.integers(1, spread, size, dtype=np.uint64))
+    entries = np.stack((keys, np.arange(size, dtype=np.uint64)), axis=1)
+    wanted_keys = rng.permutation(np.unique(np.concatenate((keys, keys + 1, keys - 1))))
+    count, key_indexes, matches = search(entries, wanted_keys, size)
+    assert count == size
+    assert sorted(matches.tolist()) == entries.tolist()
+    assert (wanted_keys[key_indexes] == matches[:, 0]).all()
+
+
+def test_keys_on_both_sides_of_a_part_boundary_are_found() -> None:
+    boundaries = [first_key_of_part(part, 7) for part in range(8)]
+    keys = np.array([key for edge in boundaries for key in range(edge - 32, edge + 32) if 0 < key < 1 << 64], np.uint64)
+    assert search(np.stack((keys, keys), axis=1), keys, len(keys))[0] == len(keys)
+
+
+def test_a_search_without_room_reports_how_much_it_needs() -> None:
+    entries = np.array([[5, position] for position in range(9)], np.uint64)
+    assert search(entries, np.array([5], np.uint64), 2)[0] == 9
+
+
+def test_a_run_of_a_trillion_ids_needs_little_memory_and_under_19_bytes_per_id() -> None:
+    run = plan_run(EntryFamily.IDS, 1, 10**12, 0, PART_BYTES)
+    last_part, count = run.parts - 1, 10**12 // run.parts
+    first_key = first_key_of_part(last_part, run.parts)
+    assert [part_of_key(key, run.parts) for key in (first_key - 1, first_key)] == [last_part - 1, last_part]
+    keys = np.sort(np.random.default_rng(1).integers(first_key, 1 << 64, count, np.uint64))
+    value, cache = run.encode(np.stack((keys, keys), axis=1), last_part), allocate_address_cache(run)
+    assert value.nbytes < 19 * count
+    assert cache.nbytes <= 256 << 10
+    directory = RunDirectory([run], {1: cache}, 0, lambda *_: value.ctypes.data)
+    no_room = np.empty(0, np.int64), np.empty((0, 2), np.uint64)
+    assert directory.find(keys, np.full(count, RECENT, np.uint8), *no_room) == count
