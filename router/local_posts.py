@@ -138,32 +138,32 @@ async def post_with_retries(
     last_response: FinalResponse | None = None
     not_logged: set[int] | None = None
     """The indexes of the transfers that every attempt so far reported as not logged. None before the first response."""
+    has_lost_attempt = False
     while True:
         sent_s = time.monotonic()
         try:
             data, follows_lost_attempt = await client.request(POST_TRANSFERS, request, deadline_s, metadata)
         except CallFailed as error:
-            if error.fault.logged is Logged.NO and _gave_up_early(error.fault, sent_s, deadline_s):
+            fault = faults.after_unknown(error.fault) if has_lost_attempt else error.fault
+            has_lost_attempt |= fault.logged is not Logged.NO
+            is_recalling = error.fault.reason == Reason.BUCKETS_CONTENDED and error.fault.logged is Logged.UNKNOWN
+            if _gave_up_early(error.fault, sent_s, deadline_s, is_recalling=is_recalling):
                 continue
             if last_response is None:
-                raise
-            if error.fault.logged is not Logged.NO:  # This attempt may have logged the items.
-                _mark_in_doubt(_item_faults(last_response.message), ())
-                return FinalResponse(
-                    last_response.message.SerializeToString(), last_response.message, follows_lost_attempt=True
-                )
-            return last_response  # The previous response is still accurate.
+                raise CallFailed(fault) from error
+            if has_lost_attempt and _mark_in_doubt(_item_faults(last_response.message), ()):
+                last_response = last_response._replace(data=last_response.message.SerializeToString())
+            return last_response._replace(follows_lost_attempt=has_lost_attempt)
+        has_lost_attempt |= follows_lost_attempt
         message = PostTransfersResponse.FromString(data)
         item_faults = _item_faults(message)
         not_logged_now = {item_fault.item for item_fault in item_faults if item_fault.fault.logged is Logged.NO}
-        if follows_lost_attempt:
+        if has_lost_attempt:
             not_logged = set()
         not_logged = not_logged_now if not_logged is None else not_logged_now & not_logged
         if _mark_in_doubt(item_faults, not_logged):
             data = message.SerializeToString()
-        last_response = FinalResponse(
-            data, message, follows_lost_attempt or (last_response is not None and last_response.follows_lost_attempt)
-        )
+        last_response = FinalResponse(data, message, has_lost_attempt)
         retryable_faults = [
             item_fault.fault
             for item_fault in item_faults
@@ -178,12 +178,10 @@ async def post_with_retries(
         request = next_attempt(join_parts(request))
 
 
-def _gave_up_early(fault: Fault, sent_s: float, deadline_s: float) -> bool:
-    """Return whether the group gave up waiting for another group while the caller still has time for a retry."""
-    return (
-        fault.reason == Reason.GROUP_UNREACHABLE
-        and sent_s + LONG_WAIT_S_MIN <= time.monotonic() <= deadline_s - LONG_WAIT_S_MIN
-    )
+def _gave_up_early(fault: Fault, sent_s: float, deadline_s: float, *, is_recalling: bool = False) -> bool:
+    """Return whether the group gave up waiting for another group or a recall while there is time for a retry."""
+    has_time = sent_s + LONG_WAIT_S_MIN <= time.monotonic() <= deadline_s - LONG_WAIT_S_MIN
+    return has_time and (is_recalling or fault.reason == Reason.GROUP_UNREACHABLE)
 
 
 class _ItemFault(NamedTuple):

@@ -37,9 +37,8 @@ retried.
   can post, unless one router recently sent both (see `claims`).
 - A transfer can overtake an earlier transfer of its batch, but a router does not let it be refused for lack of
   something that the earlier transfer supplies (`router.cross_group.batch_order`).
-- A cross-group chain fails without being logged if it touches more than 16 groups, has a balancing leg, commits or
-  reverses "the whole remaining amount", or has original transfers with different coordinators. If one of its original
-  transfers is also unknown, the chain is logged as refused instead.
+- A cross-group chain fails without being logged if it touches more than 16 groups, or if its legs depend on the amounts
+  of balancing legs in several groups (`coordinator_choice`).
 
 **After a crash.** A caller without a response retries the same id through any router. The groups respond with their
 logged states, and that router continues from there. Without a retry, the recovery worker on each participant's leader

@@ -101,19 +101,15 @@ class BatchResults:
     def merge_resent(self, rows: RowIndexes, resent: "BatchResults") -> None:
         """Merge the results of a separate dispatcher that sent stale or deferred transfers again."""
         newly_logged_rows = sorted(self.newly_logged.intersection(rows.tolist())) if self.newly_logged else []
-        self.merge_subset(rows, resent)
+        self.results[rows] = resent.results
         self.results["flags"][newly_logged_rows] &= ~np.uint16(ResultFlag.REPLAYED)
-
-    def merge_subset(self, rows: RowIndexes, other: "BatchResults") -> None:
-        """Merge the results of a separate dispatcher that posted the transfers at the indexes `rows`."""
-        self.results[rows] = other.results
         for row in rows.tolist():
             self.faults.pop(row, None)
-        self.newly_logged |= {int(rows[index]) for index in other.newly_logged}
-        self.recorded |= {int(rows[index]) for index in other.recorded}
-        self._store_faults(rows, other.faults.items())
-        self.stale += rows[other.stale].tolist()
-        self.note_log_indexes(other.log_indexes)
+        self.newly_logged |= {int(rows[index]) for index in resent.newly_logged}
+        self.recorded |= {int(rows[index]) for index in resent.recorded}
+        self._store_faults(rows, resent.faults.items())
+        self.stale += rows[resent.stale].tolist()
+        self.note_log_indexes(resent.log_indexes)
 
     def fail_stale_rows(self, rows: RowIndexes, fault: Fault) -> None:
         """Give transfers that were routed by an outdated placement a fault instead of posting them again."""

@@ -6,7 +6,7 @@ The paths (local, single transfer, vectorized and general) run concurrently. The
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Coroutine, Sequence, Set
+from collections.abc import Callable, Coroutine, Sequence, Set
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -614,17 +614,11 @@ class BatchDispatcher:
         )
         if not planner.moved_legs or isinstance(own_transaction := planner.build_plan(), PlanFault):
             return
-        if await self._is_known(rows, set(self._sides[rows].reshape(-1).tolist()).difference(own_transaction.groups)):
+        dropped_groups = set(self._sides[rows].reshape(-1).tolist()).difference(own_transaction.groups)
+        if (await find_id_conflicts(self._context, dict.fromkeys(rows.tolist(), dropped_groups))).known_rows:
             planner.moved_legs = {}
         elif self._recent:
             self._recent.overwrite(self._transfers[rows], np.array(own_transaction.plan.sides, np.uint16))
-
-    async def _is_known(self, rows: RowIndexes, groups: Collection[int]) -> bool:
-        """Return whether any of `groups` has logged the id of any transfer at the indexes `rows`.
-
-        Raises `CallFailed`.
-        """
-        return bool((await find_id_conflicts(self._context, dict.fromkeys(rows.tolist(), groups))).known_rows)
 
     async def _ensure_participant_buckets(self, rows: RowIndexes, own: PlannedTransaction) -> None:
         """Create the participants' buckets for split accounts that this transaction uses outside their home groups.

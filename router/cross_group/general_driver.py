@@ -390,13 +390,10 @@ class GeneralDriver:
         """Return the group's state with one shared object per distinct transaction, because they compare by
         identity.
         """
-        return (
-            None
-            if logged is None
-            else logged._replace(
-                transaction=self._transactions_by_digest.setdefault(logged.transaction.digest, logged.transaction)
-            )
-        )
+        if logged is None:
+            return None
+        transaction = self._transactions_by_digest.setdefault(logged.transaction.digest, logged.transaction)
+        return logged._replace(transaction=transaction)
 
     def _record_reply(self, group: int, reply: StepReply) -> None:
         if reply.logged is not None:

@@ -3,7 +3,6 @@
 It also creates the buckets of split accounts that a group reports as missing.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
@@ -12,7 +11,7 @@ import numpy.typing as npt
 
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.records import LINKED_BIT, Words
-from engine.rpc.faults import CallFailed, Logged, Reason, after_unknown
+from engine.rpc.faults import CallFailed
 from router.cross_group.batch_results import BatchResults
 from router.cross_group.classify import RowIndexes
 from router.cross_group.general_driver import RECALL_UNAVAILABLE
@@ -20,9 +19,6 @@ from router.cross_group.network import BatchContext, LocalPostResponse
 
 MISSING_BUCKET_ATTEMPTS_MAX: Final = 4
 """The maximum number of attempts to post transfers to a group that keeps reporting a missing split-account bucket."""
-RECALL_RETRY_S_MIN: Final = 1.0
-"""How long a group must have waited for a recall, and how long the caller must still wait, for the router to retry."""
-_RECALL_PENDING_REASONS: Final = (Reason.GROUP_UNREACHABLE, Reason.BUCKETS_CONTENDED)
 
 RedirectChains = Callable[[Sequence[RowIndexes]], Awaitable[None]]
 """A function that posts chains across groups after a group reported that they have another coordinator.
@@ -46,7 +42,7 @@ class LocalDriver:
     async def post_chain(self, rows: RowIndexes, own: PlannedTransaction) -> bool:
         """Post one chain to its only group, and return whether that group reported a different coordinator."""
         group = own.coordinator
-        response = await self._send(group, self._context.transfers[rows], rows, is_tentative=False)
+        response = await self._send(group, rows, is_tentative=False)
         undecided_rows = self.results.store_local(group, rows, response)
         self.results.fail(undecided_rows.blocked, RECALL_UNAVAILABLE)
         return bool(undecided_rows.elsewhere.any())
@@ -56,8 +52,7 @@ class LocalDriver:
         pending_rows, context = rows, self._context
         for _ in range(MISSING_BUCKET_ATTEMPTS_MAX):
             try:
-                transfers = self.select_transfers(pending_rows)
-                response = await self._send(group, transfers, pending_rows, is_tentative=self.is_tentative)
+                response = await self._send(group, pending_rows, is_tentative=self.is_tentative)
             except CallFailed as error:
                 self.results.fail(pending_rows, error.fault)
                 break
@@ -76,26 +71,11 @@ class LocalDriver:
             if not len(pending_rows) or not await self._create_missing_buckets(group, pending_rows):
                 break
 
-    async def _send(self, group: int, transfers: Words, rows: RowIndexes, *, is_tentative: bool) -> LocalPostResponse:
-        """Post the transfers at the indexes `rows`, and retry while a recall outlasts the timeout of one attempt."""
-        context, now_s, is_retry = self._context, asyncio.get_running_loop().time, False
-        while True:
-            sent_s = now_s()
-            try:
-                response = await context.network.post_local(
-                    group, transfers, context.deadline_s, self.split_epoch(rows), is_tentative
-                )
-            except CallFailed as error:
-                is_pending = error.fault.logged is Logged.UNKNOWN and error.fault.reason in _RECALL_PENDING_REASONS
-                if not (
-                    is_pending and sent_s + RECALL_RETRY_S_MIN <= now_s() <= context.deadline_s - RECALL_RETRY_S_MIN
-                ):
-                    raise CallFailed(after_unknown(error.fault) if is_retry else error.fault) from None
-                is_retry = True
-                continue
-            if not is_retry:
-                return response
-            return response._replace(faults=list(map(after_unknown, response.faults)), follows_lost_attempt=True)
+    async def _send(self, group: int, rows: RowIndexes, *, is_tentative: bool) -> LocalPostResponse:
+        context, transfers = self._context, self.select_transfers(rows)
+        return await context.network.post_local(
+            group, transfers, context.deadline_s, self.split_epoch(rows), is_tentative
+        )
 
     def select_transfers(self, rows: RowIndexes) -> Words:
         """Return the batch's transfers at the indexes `rows`, shape (n, 16). The caller must not modify them."""

@@ -216,11 +216,6 @@ class StepSender:
         submit = self._submit_with_retries if sent_as.placement_epoch == ANY_PLACEMENT else self._submit
         return cast(RunReplies, await submit(request, sent_as, deadline_s))
 
-    async def close(self) -> None:
-        """Wait for the requests in flight to finish."""
-        while self._requests:
-            await asyncio.wait(self._requests)
-
     async def _submit(self, record: StepRecord | RunRequest, sent_as: StepRequestOptions, deadline_s: float) -> Any:
         if self._waiting_rows and self._waiting_rows + len(record.rows) > WAITING_ROWS_MAX:
             raise CallFailed(
