@@ -38,7 +38,6 @@ group. Her group reports that it would refuse the payment. The router waits for 
 import asyncio
 from collections.abc import Callable, Coroutine, Set
 from contextlib import suppress
-from functools import cached_property
 from typing import Any, Final
 
 import numpy as np
@@ -222,13 +221,12 @@ class DeferredPoster:
         if self._results.stale or self._results.is_deferred.any():
             self._end_blocked()
 
-    @cached_property
-    def _sides(self) -> Sides:
-        return _list_ordering_sides(self._context)
-
     def _analyze(self, rows: RowIndexes) -> BatchDependencies:
-        transfers = self._context.transfers.take(rows, axis=0)
-        dependencies = _analyze(transfers, self._sides.take(rows, axis=0), self._has_limits)
+        # A large batch would need too many stages if it allowed for redirects that no group has reported.
+        sides = (_list_ordering_sides(self._context) if self._is_small else self._context.sides).take(rows, axis=0)
+        if self._results.redirected:
+            sides[np.isin(rows, self._results.redirected)] = _UNORDERED_SIDES
+        dependencies = _analyze(self._context.transfers.take(rows, axis=0), sides, self._has_limits)
         dependencies.ignore_funds(self._has_funds[rows])
         return dependencies
 

@@ -40,6 +40,8 @@ class BatchResults:
         """
         self.is_deferred = np.zeros(count, np.bool_)
         """A mask of the transfers that must be sent after their suppliers (`batch_order`), shape (n,)."""
+        self.redirected: list[int] = []
+        """The indexes of the tentative local transfers for which their group named another coordinator."""
         self.newly_logged: set[int] = set()
         """The indexes of the transfers that a group first logged for this request, before they were deferred or
         their routing proved outdated.

@@ -61,6 +61,7 @@ class LocalDriver:
             undecided_rows = self.results.store_local(group, pending_rows, response)
             if self.is_tentative:
                 elsewhere_rows = pending_rows[undecided_rows.elsewhere]
+                self.results.redirected += elsewhere_rows.tolist()
                 self.results.defer(
                     np.concatenate([elsewhere_rows, undecided_rows.blocked, undecided_rows.missing_bucket])
                 )
