@@ -40,7 +40,7 @@ ALONE = lock=$${TMPDIR:-/tmp}/posting-engine-bench.lock; flock --nonblock $$lock
 MAKEFLAGS += --jobs=2
 
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-runtime debian requirements proto reference docs baseline check format test test-quick test-failed test-long demo image up \
+.PHONY: help setup setup-runtime debian s3-server requirements proto reference docs baseline check format test test-quick test-failed test-long demo image up \
 	bench-smoke bench-secure bench-contention bench-peers chaos chaos-controls crashpoints simulate clean $(OPTIONAL)
 
 help: ## list the targets
@@ -91,6 +91,12 @@ debian: ## install the missing packages of requirements/debian.txt, if apt-get c
 	for name in $$missing; do $(APT) install --no-install-recommends $$name </dev/null >/dev/null 2>&1 || absent="$$absent $$name"; done; \
 	[ -z "$$absent" ] || echo "Tests that need these packages of Debian are skipped, as apt-get cannot install them here:$$absent."
 
+# Debian has no S3-compatible server, so SeaweedFS comes from conda-forge.
+s3-server: ## install the S3-compatible server for the tests of cold history, if micromamba can
+	@test -x $(BUILD)/conda/bin/weed || timeout 600 micromamba create --quiet --yes --prefix $(CURDIR)/$(BUILD)/conda \
+		--override-channels --channel conda-forge --file requirements/conda.txt </dev/null >/dev/null 2>&1 \
+		|| echo "micromamba cannot install requirements/conda.txt here, so the tests of S3 need SeaweedFS on the PATH."
+
 requirements: $(BUILD)/dev.stamp ## pin requirements/*.in with hashes, for every supported Python and platform
 	cd requirements && for name in build runtime dev $(OPTIONAL); do \
 		../$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
@@ -132,7 +138,7 @@ test-quick: setup
 test-failed: ## rerun the failed tests of the last run, one at a time
 	$(BIN)/pytest -q --timeout=900 --last-failed --last-failed-no-failures=none
 
-test-long: setup debian ## run the long tests, and the random tests with more examples
+test-long: setup debian s3-server ## run the long tests, and the random tests with more examples
 	HYPOTHESIS_PROFILE=ci $(PYTEST) --numprocesses=$(PROCESSES) --timeout=900 -m "long or hypothesis"
 
 demo: $(BUILD)/beancount.stamp $(BUILD)/kernels.stamp ## import a sample ledger while a leader is killed

@@ -58,6 +58,7 @@ nav:
       - performance.md
       - operating/benchmark.md
       - operating/retention.md
+      - operating/cold-history.md
       - operating/deploy.md
       - security.md
       - operating/checklist.md
@@ -84,6 +85,7 @@ nav:
   - Internals:
       - internals/storage.md
       - internals/id-index.md
+      - internals/cold-history.md
       - internals/reused-ids.md
       - internals/id-claims.md
       - internals/formats.md

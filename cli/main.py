@@ -73,6 +73,7 @@ COMMANDS_BY_TASK: Final = {
         "replicas": ("cli.admin.replicas", "replicas"),
         "lead": ("cli.admin.replicas", "lead"),
         "replace": ("cli.admin.replicas", "replace"),
+        "shrink": ("cli.backups.shrink", "shrink"),
         "upgrade": ("cli.cluster.upgrade", "upgrade"),
     },
     "Backup and recovery": {

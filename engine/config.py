@@ -127,6 +127,10 @@ The store and the read models each map this much, and a process has 2^47 bytes o
 BYTES_MAX: Final = 1 << 62
 COUNT_MAX: Final = (1 << 31) - 1
 """Upper bound of every limit that is a count or a number of milliseconds (about 24 days)."""
+S3_SCHEME: Final = "s3://"
+HOT_DAYS_MAX: Final = 36_500
+_BUCKET_LOCATION: Final = re.compile(r"s3://[a-z0-9][a-z0-9.-]+(/[\w=-][\w.=-]*)*/?", re.ASCII)
+_ENDPOINT: Final = re.compile(rf"https?://({_HOST.pattern})(:[0-9]{{1,5}})?/?", re.ASCII)
 LOOPBACK: Final = "127.0.0.1"
 
 
@@ -459,6 +463,31 @@ class SecurityConfig(_Section, frozen=True):
             raise ValueError("token_issuer must not be empty")
 
 
+class ColdHistoryConfig(_Section, frozen=True):
+    """The `cold_history` section, which moves old history from the replicas to a folder or an S3-compatible bucket."""
+
+    location: str
+    """`s3://BUCKET/PREFIX`, or an existing folder that all replicas share.
+
+    A relative path starts at the folder that contains cluster.yml. A bucket's credentials come from the environment
+    variables `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`.
+    """
+    endpoint: str | None = None
+    """The URL of the S3-compatible server, such as `https://storage.example.com:9000`. A bucket requires it."""
+    region: str = "us-east-1"
+    """The bucket's region."""
+    hot_days: float = 35
+    """History moves after this many days. Keep the days hot that your reports, retries and refunds usually need."""
+    hot_rows_max: int | None = None
+    """History also moves, at any age, while a group has more hot journal rows than this. Set it to bound the disk."""
+    move_rows_min: int = 250_000
+    """Nothing moves until this many journal rows of a group are due, so that objects are few and large."""
+    cache_bytes_max: int = 64 << 20
+    """Maximum bytes of compressed cold history that a replica caches in memory."""
+    read_timeout_ms: int = 3000
+    """Milliseconds after which a read from cold storage fails with a retryable error."""
+
+
 class ClusterConfig(_Section, frozen=True):
     """The top level of cluster.yml."""
 
@@ -508,6 +537,8 @@ class ClusterConfig(_Section, frozen=True):
 
     A bare `security:` is rejected, because YAML reads it as null, which would leave the cluster unsecured.
     """
+    cold_history: ColdHistoryConfig | msgspec.UnsetType = msgspec.UNSET
+    """Moves old history to cheaper storage. After history has moved, the replicas do not start without this section."""
     tls: object = None
     """Not a valid key: use `security`.
 
@@ -648,6 +679,8 @@ def _find_config_problems(config: ClusterConfig) -> Iterator[str]:
             yield f"routers: processes must be from 1 to {ROUTER_PROCESSES_MAX}, not {router.processes}"
     yield from _limit_problems(config.limits)
     yield from _hot_accounts_problems(config.hot_accounts)
+    if isinstance(config.cold_history, ColdHistoryConfig):
+        yield from (f"cold_history: {problem}" for problem in _cold_history_problems(config.cold_history))
 
 
 def _ledger_problems(ledgers: tuple[Ledger, ...]) -> Iterator[str]:
@@ -764,6 +797,27 @@ def _hot_accounts_problems(hot: HotAccountsConfig) -> Iterator[str]:
         yield f"hot_accounts: window_s must be at most {HOT_WINDOW_S_MAX}"
 
 
+def _cold_history_problems(cold: ColdHistoryConfig) -> Iterator[str]:
+    is_bucket = _BUCKET_LOCATION.fullmatch(cold.location)
+    if not is_bucket and (":/" in cold.location or not cold.location.strip() or _needs_shell_expansion(cold.location)):
+        yield f"location must be s3://BUCKET/PREFIX, or a folder's path without ~ or $; got {cold.location!r}"
+    if cold.endpoint is not None and not is_bucket:
+        yield f"endpoint needs a location that starts with {S3_SCHEME}; got {cold.location!r}"
+    if is_bucket and not _ENDPOINT.fullmatch(cold.endpoint or ""):
+        yield "endpoint must be the server's URL without a path, such as https://storage.example.com:9000"
+    if not NAME_PATTERN.fullmatch(cold.region):
+        yield f"region must be a name such as eu-west-1; got {cold.region!r}"
+    for key, lowest, highest in (
+        ("hot_days", 0, HOT_DAYS_MAX),
+        ("hot_rows_max", 0, BYTES_MAX),
+        ("move_rows_min", 1, COUNT_MAX),
+        ("cache_bytes_max", 0, BYTES_MAX),
+        ("read_timeout_ms", 1, COUNT_MAX),
+    ):
+        if (value := getattr(cold, key)) is not None and not lowest <= value <= highest:
+            yield f"{key} must be from {lowest} to {highest}; got {value}"
+
+
 def _find_duplicates(label: str, values: Iterable[object]) -> Iterator[str]:
     for value, count in Counter(values).items():
         if count > 1:
@@ -783,7 +837,10 @@ def _with_absolute_folders(config: ClusterConfig, folder: Path) -> ClusterConfig
         revoked_path = None if security.revoked is None else str(folder / security.revoked)
         security = replace(security, folder=str(folder / security.folder), revoked=revoked_path)
     standby = None if config.standby is None else str(folder / config.standby)
-    return replace(config, groups=groups, security=security, standby=standby)
+    cold = config.cold_history
+    if isinstance(cold, ColdHistoryConfig) and not cold.location.startswith(S3_SCHEME):
+        cold = replace(cold, location=str(folder / cold.location))
+    return replace(config, groups=groups, security=security, standby=standby, cold_history=cold)
 
 
 # Differences between cluster.yml and the settings in the log. The log always wins.

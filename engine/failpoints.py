@@ -1,4 +1,4 @@
-"""Failpoints: named points in a cross-group transaction at which tests make a process kill itself.
+"""Failpoints: named points in a protocol at which tests make a process kill itself.
 
 Setting `POSTING_ENGINE_FAILPOINT=name[:count]` arms one failpoint. The process sends itself SIGKILL when it reaches
 that point for the `count`-th time (default 1), so nothing is flushed, closed or answered. Without the variable,
@@ -22,7 +22,7 @@ class Failpoint(StrEnum):
 
     NODE points lie before a record with the named step is proposed, or after that record is applied but before the
     response. ROUTER and COURIER (recovery worker) points lie before the steps are sent, or after their response
-    arrives.
+    arrives. COLD points lie between the steps of moving history to cold storage.
     """
 
     NODE_BEFORE_RESERVE_LOGGED = "node-before-reserve-logged"
@@ -48,6 +48,11 @@ class Failpoint(StrEnum):
     ROUTER_AFTER_REPLY = "router-after-reply"
     COURIER_BEFORE_SENT = "courier-before-sent"
     COURIER_AFTER_SENT = "courier-after-sent"
+    COLD_AFTER_OBJECT_WRITTEN = "cold-after-object-written"
+    COLD_AFTER_OBJECT_LOGGED = "cold-after-object-logged"
+    COLD_AFTER_RELEASE_LOGGED = "cold-after-release-logged"
+    COLD_BEFORE_BLOCKS_DROPPED = "cold-before-blocks-dropped"
+    COLD_AFTER_BLOCKS_DROPPED = "cold-after-blocks-dropped"
 
 
 class _ArmedFailpoint:

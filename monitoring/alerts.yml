@@ -56,6 +56,20 @@ groups:
             Writes are refused, and freeing disk space does not help. Raise `store_map_bytes_max` under `limits` in
             cluster.yml, then restart the replicas one at a time.
 
+      - alert: PostingEngineColdStorageFailing
+        expr: max by (cluster, group) (posting_engine_cold_failing) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Group {{ $labels.group }} cannot move history to cold storage, or cannot read it back
+
+      - alert: PostingEngineColdHistoryDamaged
+        expr: max by (cluster, group) (posting_engine_cold_damaged_objects) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: An object with the history of group {{ $labels.group }} is missing or damaged
+
       # The replicas of a group hold the same data and fill together, so this alert fires once per group.
       - alert: PostingEngineStoreFilling
         expr: |

@@ -181,3 +181,22 @@ tests:
       - expr: count_over_time(ALERTS{alertname!="PostingEngineProcessDown", alertstate="firing"}[10m])
         eval_time: 10m
         exp_samples: []
+
+  - name: cold storage fails briefly for one group, and loses an object of another
+    interval: 1m
+    input_series:
+      - {series: 'posting_engine_cold_failing{cluster="c", group="0", replica="a"}', values: 0x9 1x5}
+      - {series: 'posting_engine_cold_failing{cluster="c", group="1", replica="a"}', values: 1x15}
+      - {series: 'posting_engine_cold_damaged_objects{cluster="c", group="0", replica="a"}', values: 0x15}
+      - {series: 'posting_engine_cold_damaged_objects{cluster="c", group="1", replica="a"}', values: 1x15}
+    alert_rule_test:
+      - eval_time: 14m
+        alertname: PostingEngineColdStorageFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, group: "1"}
+            exp_annotations: {summary: "Group 1 cannot move history to cold storage, or cannot read it back"}
+      - eval_time: 3m
+        alertname: PostingEngineColdHistoryDamaged
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, group: "1"}
+            exp_annotations: {summary: "An object with the history of group 1 is missing or damaged"}

@@ -12,6 +12,7 @@ import click
 
 from apps.common.output import json_option, print_json
 from cli.cluster.kernels import compile_with_progress
+from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode, require
 
 if TYPE_CHECKING:
@@ -79,8 +80,13 @@ HASH_DIGITS: Final = 64
     help="Recompute every outcome from the rules, at about 50 µs and 2 KB of memory per transfer. With "
     "--no-outcomes, hashes and balances are still checked, but a wrong decision is not found.",
 )
+@click.option(
+    "--config",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="The cluster.yml that names the cold storage. Needed only if some of the replica's history is there.",
+)
 @json_option
-def verify(folder: Path, head: str | None, outcomes: bool, as_json: bool) -> None:
+def verify(folder: Path, head: str | None, outcomes: bool, config: Path | None, as_json: bool) -> None:
     """Check a data folder or an archive offline.
 
     Checks the hashes, outcomes, balances, indexes and log records without changing anything. FOLDER is a replica's data
@@ -98,6 +104,7 @@ def verify(folder: Path, head: str | None, outcomes: bool, as_json: bool) -> Non
         is_archive,
         newest_archive,
     )
+    from engine.storage.cold.cold_storage import open_cold_storage
     from engine.storage.folder import STANDBY_FILE
     from engine.storage.verify.verify import verify as verify_folder
 
@@ -108,9 +115,12 @@ def verify(folder: Path, head: str | None, outcomes: bool, as_json: bool) -> Non
             raise click.BadParameter(message)
         _verify_archive(folder, outcomes, as_json)
         return
+    cold_storage = None if config is None else open_cold_storage(load_config(config))
     with open_lockable_view(folder) as lockable_folder:
         try:
-            report = verify_folder(lockable_folder, audited_head=expected_head, outcomes=outcomes)
+            report = verify_folder(
+                lockable_folder, audited_head=expected_head, outcomes=outcomes, cold_storage=cold_storage
+            )
         except EngineStopped as error:
             if expected_head is None or error.code != ExitCode.DATA_DAMAGED:
                 raise

@@ -57,6 +57,7 @@ def _format_type(value_type: types.Type) -> str:
         types.BoolType: "boolean",
         types.CustomType: "any",
         types.EnumType: "choice",
+        types.FloatType: "number",
         types.IntType: "integer",
         types.StrType: "text",
         types.StructType: "section",

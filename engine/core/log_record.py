@@ -62,6 +62,7 @@ The format version also selects the rules, so that a record has the same outcome
     or resume a bucket have this version too (`engine.service.recall.pauses`).
 15. Used only for records that adjust a reservation. The rules need not test the version, because earlier leaders refuse
     that kind of transfer (`engine.core.kernel.adjustments`).
+16. Used only for COLD records, which change no rule (`engine.storage.cold.records`).
 """
 
 import struct
@@ -90,8 +91,9 @@ RULES_12: Final = 12
 RULES_13: Final = 13
 RULES_14: Final = 14
 RULES_15: Final = 15
+RULES_16: Final = 16
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
-READABLE_VERSIONS: Final = range(1, RULES_15 + 1)
+READABLE_VERSIONS: Final = range(1, RULES_16 + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")
@@ -143,6 +145,8 @@ class RecordKind(IntEnum):
     """Carries the descriptions and reference texts that later rows refer to. Older engines stop at this kind."""
     CLAIMS = 6
     """Binds ids to the transfers that may use them (`engine.core.id_claims`). Older engines stop at this kind."""
+    COLD = 7
+    """Records that history is in cold storage, or brings a part of it back. Older engines stop at this kind."""
 
 
 _EVENTS: Final = int(RecordKind.EVENTS)

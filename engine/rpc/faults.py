@@ -20,6 +20,7 @@ DETAILS_KEY: Final = "grpc-status-details-bin"
 PUSHBACK_KEY: Final = "grpc-retry-pushback-ms"
 PUSHBACK_OVERLOADED_MS: Final = 100
 PUSHBACK_NO_LEADER_MS: Final = 50
+PUSHBACK_COLD_HISTORY_MS: Final = 500
 MILLISECOND_NS: Final = 1_000_000
 
 
@@ -157,6 +158,8 @@ class Reason(StrEnum):
     """Roles require authenticated callers, but this port does not authenticate them. Turn on `security` first."""
     PLAN_DIFFERS = "PLAN_DIFFERS"
     """A step's digest does not match its transfers and plan, or the plan omits this group. Nothing was logged."""
+    COLD_HISTORY_UNAVAILABLE = "COLD_HISTORY_UNAVAILABLE"
+    """The request needs old history, and cold storage is slow, down or damaged. Retry with the same ids."""
 
 
 class Logged(StrEnum):
@@ -237,6 +240,12 @@ def overloaded(message: str, *, reason: Reason = Reason.OVERLOADED) -> Fault:
 def unavailable(reason: Reason, message: str, *, logged: Logged = Logged.NO, leader: str = "") -> Fault:
     """Return an UNAVAILABLE fault, for a request that may succeed later or on another replica."""
     return Fault(UNAVAILABLE, reason, message, logged, retry_after_ms=PUSHBACK_NO_LEADER_MS, leader=leader)
+
+
+def cold_history_unavailable(message: str) -> Fault:
+    """Return the fault for a request that needs cold storage. Its outcome is unknown, because its id may be cold."""
+    reason = Reason.COLD_HISTORY_UNAVAILABLE
+    return Fault(UNAVAILABLE, reason, message, Logged.UNKNOWN, retry_after_ms=PUSHBACK_COLD_HISTORY_MS)
 
 
 def statistics_disabled(message: str) -> Fault:

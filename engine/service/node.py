@@ -47,6 +47,7 @@ from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.api.single_posts import SinglePostHandler
 from engine.service.api.single_steps import SingleStepHandler
 from engine.service.background_tasks import cancel_and_wait, start_background_task
+from engine.service.cold.mover import HistoryMover, build_history_mover
 from engine.service.data_marker import has_data, require_data_present
 from engine.service.disk_monitor import DataFolderMonitor, DiskScrubber
 from engine.service.group_log import LOG_FOLDER, make_log
@@ -73,6 +74,7 @@ from engine.service.store_size import StoreSizeWatch, choose_map_bytes
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
 from engine.service.writing.clock import GroupClock, since_boot_ns
+from engine.storage.cold.cold_storage import ColdStorage, open_cold_storage
 from engine.storage.cross_group.open_transactions import OpenTransaction as Found
 from engine.storage.folder import DataFolder, FolderIdentity, open_folder, record_fatal_errors
 from engine.storage.recovery import StoreLimits, open_state_machine
@@ -269,17 +271,18 @@ async def serve_node(
         await asyncio.get_running_loop().run_in_executor(None, machine.close)
 
 
-def _store_limits(replica_identity: ReplicaIdentity, map_bytes: int) -> StoreLimits:
+def _store_limits(replica_identity: ReplicaIdentity, map_bytes: int, cold_storage: ColdStorage | None) -> StoreLimits:
     resident_bytes = replica_identity.config.limits.store_resident_bytes_max
-    return StoreLimits(map_bytes_max=map_bytes, resident_bytes_max=resident_bytes)
+    return StoreLimits(map_bytes_max=map_bytes, resident_bytes_max=resident_bytes, cold_storage=cold_storage)
 
 
 async def _recover(folder: DataFolder, replica_identity: ReplicaIdentity, map_bytes: int) -> StateMachine:
     """Open and recover the store, log how the recovery went, and check the store against cluster.yml."""
     loop = asyncio.get_running_loop()
     source = group_config(replica_identity.config, replica_identity.group).splits
+    limits = _store_limits(replica_identity, map_bytes, open_cold_storage(replica_identity.config))
     machine, recovery = await loop.run_in_executor(
-        None, open_state_machine, folder, replica_identity.group, _store_limits(replica_identity, map_bytes), source
+        None, open_state_machine, folder, replica_identity.group, limits, source
     )
     LOG.info(
         recovery.format_summary(), extra={"log_index": recovery.log_index, "seconds": round(recovery.elapsed_s, 3)}
@@ -337,7 +340,7 @@ async def _serve(
         folder,
         identity,
         machine,
-        _store_limits(replica_identity, machine.store.map_bytes_max),
+        _store_limits(replica_identity, machine.store.map_bytes_max, machine.store.cold_storage),
         replica_identity.config.limits.disk_free_bytes_min,
     )
     disk, clock = TimedDisk(), _make_clock(replica_identity, clock_ns)
@@ -349,7 +352,8 @@ async def _serve(
         CallerLimits(replica_identity.config.limits),
     )
     store_size = StoreSizeWatch(folder.path, machine.store.map_bytes_max)
-    metrics = _make_metrics(replica, statements, disk, rules, store_size)
+    mover = build_history_mover(replica, statements)
+    metrics = _make_metrics(replica, statements, disk, rules, store_size, mover)
     feed = JournalFeed(replica)
     subscriptions = Subscriptions(EventPublisher(replica, feed).publish)
     snapshots.attach(replica.applier, statements, feed)
@@ -369,8 +373,9 @@ async def _serve(
         log.status,
         lambda: machine.applied_index,
     )
-    administration = admin, JournalServicer(replica, feed)
-    server, *_ = servers = _make_servers(replica, posting, administration, subscriptions, calls, rules, traces)
+    server, *_ = servers = _make_servers(
+        replica, posting, (admin, JournalServicer(replica, feed)), subscriptions, calls, rules, traces
+    )
     groups = RpcGroupLookup(replica, statements, group_clients, folder.path)
     background_tasks: tuple[BackgroundTask, ...] = (
         *_make_reused_id_tasks(replica, groups, folder.path),
@@ -379,6 +384,7 @@ async def _serve(
         ReadinessReporter(replica, server),
         DataFolderMonitor(replica, folder.path),
         store_size,
+        *(() if mover is None else (mover,)),
         *_make_tracking_tasks(replica, group_clients),
     )
     for listener in servers:
@@ -448,7 +454,12 @@ def _applied_roles(replica: Replica) -> Roles:
 
 
 def _make_metrics(
-    replica: Replica, statements: StatementReader, disk: TimedDisk, rules: CallerRules, store_size: StoreSizeWatch
+    replica: Replica,
+    statements: StatementReader,
+    disk: TimedDisk,
+    rules: CallerRules,
+    store_size: StoreSizeWatch,
+    mover: HistoryMover | None,
 ) -> tuple[MetricsServer, ...]:
     """Build the metrics server if cluster.yml gives it an address. Otherwise nothing is counted."""
     address = metrics_address(replica.identity.replica)
@@ -457,7 +468,7 @@ def _make_metrics(
     tally = ApplyCounters()
     replica.machine.on_rows.append(tally.add_rows)
     replica.applier.on_apply.append(tally.add_results)
-    metrics = NodeMetrics(replica, statements, tally, disk, rules, store_size)
+    metrics = NodeMetrics(replica, statements, tally, disk, rules, store_size, mover)
     return (MetricsServer(address, metrics.collect, replica.identity.security),)
 
 

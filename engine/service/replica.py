@@ -22,6 +22,8 @@ from engine.replication.interface import HealthSeverity, NotProposed, ReplicaHea
 from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, overloaded, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts, select_referenced_texts
 from engine.service.background_tasks import start_shared_task
+from engine.service.cold.fetching import FetchingApplier
+from engine.service.cold.thawing import ThawingBatcher
 from engine.service.health_monitors import ClockMonitor, QuorumMonitor
 from engine.service.hot_accounts.statistics import HotAccountStatistics
 from engine.service.metadata_gate import MetadataCheckingBatcher, require_metadata_support
@@ -107,24 +109,7 @@ class Replica:
         members = self.members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
         self._quorum_monitor = QuorumMonitor(log, place.group, members.peers, self._loop.time)
         self.started_s = self._loop.time()
-        self.batcher: Batcher = MetadataCheckingBatcher(
-            log,
-            replace(place.config.limits, store_map_bytes_max=machine.store.map_bytes_max),
-            clock_ns=self.clock.stamp_ns,
-            loop=self._loop,
-            address_of=members.address_of,
-            failed=failed,
-        )
-        self.applier = Applier(
-            machine,
-            log,
-            self._loop,
-            answered=self.batcher.deliver_results,
-            failed=failed,
-            group_records_max=place.config.limits.apply_group_records_max,
-        )
-        self.applier.set_single_result_receiver(self.batcher.deliver_single_result)
-        self.batcher.set_preloader(self.applier.prepare)
+        self.batcher, self.applier = self._build_write_path(failed)
         self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
         self.deadlock_detector = DeadlockDetector(self.now_ns)
         self.recalls = Recalls(
@@ -166,10 +151,39 @@ class Replica:
         """The group time covered by the latest backup reported to this process, or 0 if none was reported."""
         self.outdated_backup_until_s = 0.0
         """The event loop time until which a backup of an earlier release is presumed to be running."""
+        self.backup_without_cold_until_s = 0.0
+        """The same time for a backup that could not copy the records of cold history."""
         self.disk_bytes_free: int | None = None
         """Free space on the store's disk, or None before the first measurement."""
         self._read_since_s: float | None = None
         self._stopping = self._is_taking_over = False
+
+    def _build_write_path(self, failed: Callable[[EngineStopped], None]) -> tuple[Batcher, Applier]:
+        machine, log, limits = self.machine, self.log, self.identity.config.limits
+        storage = machine.store.cold_storage
+        build_batcher = MetadataCheckingBatcher if storage is None else partial(ThawingBatcher, storage, machine)
+        build_applier = Applier if storage is None else partial(FetchingApplier, storage)
+        batcher: Batcher = build_batcher(
+            log,
+            replace(limits, store_map_bytes_max=machine.store.map_bytes_max),
+            clock_ns=self.clock.stamp_ns,
+            loop=self._loop,
+            address_of=self.members.address_of,
+            failed=failed,
+        )
+        applier: Applier = build_applier(
+            machine,
+            log,
+            self._loop,
+            answered=batcher.deliver_results,
+            failed=failed,
+            group_records_max=limits.apply_group_records_max,
+        )
+        if isinstance(batcher, ThawingBatcher) and isinstance(applier, FetchingApplier):
+            batcher.applier = applier
+        applier.set_single_result_receiver(batcher.deliver_single_result)
+        batcher.set_preloader(applier.prepare)
+        return batcher, applier
 
     async def start(self) -> None:
         """Start the apply thread, the log and periodic maintenance. Raises `EngineStopped`."""
@@ -538,10 +552,12 @@ class Replica:
             self.batcher.fail_queued(unavailable(Reason.NOT_LEADER, "this replica stopped leading", leader=leader))
 
     def _may_have_unapplied_change(self) -> bool:
-        """Return whether the unapplied log may contain a settings change, which could move accounts."""
+        """Return whether the unapplied log may contain a record that moves accounts or history."""
         unapplied_records = self.log.records_after(self.machine.applied_index, UNAPPLIED_BYTES_MAX)
         has_more = unapplied_records and self.log.records_after(unapplied_records[-1].log_index, 0)
-        return bool(has_more) or any(read_record_kind(entry.record) == RecordKind.CHANGE for entry in unapplied_records)
+        return bool(has_more) or any(
+            read_record_kind(entry.record) in (RecordKind.CHANGE, RecordKind.COLD) for entry in unapplied_records
+        )
 
     async def _catch_up(self) -> None:
         """Catch up as a new leader: apply earlier leaders' records and expire due reservations, then admit writes."""

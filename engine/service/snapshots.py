@@ -13,15 +13,15 @@ from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.writing.applier import Applier
+from engine.storage.cold.cold_blocks import limit_fetching
 from engine.storage.environment import disk_bytes_free
 from engine.storage.folder import DataFolder, FolderIdentity
 from engine.storage.recovery import StoreLimits, open_state
-from engine.storage.snapshot import SnapshotInfo, install_snapshot, write_snapshot
+from engine.storage.snapshot import SNAPSHOT_FOLDER, SnapshotInfo, install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine
 
 LOG: Final = logging.getLogger(__name__)
 
-SNAPSHOT_FOLDER: Final = "snapshots"
 OUTGOING_FILE_PREFIX: Final = "outgoing"
 INCOMING_FILE: Final = "incoming"
 MEGABYTE: Final = 10**6
@@ -126,6 +126,7 @@ class StoreSnapshots:
         missing_bytes = size + multiplier * self._disk_bytes_spare - disk_bytes_free(self._folder)
         return f"free {-(-missing_bytes // MEGABYTE):,} MB on the disk of {self._folder}" if missing_bytes > 0 else ""
 
+    @limit_fetching(None)  # This job cannot be repeated.
     def _install(self, path: Path, index: int, term: int) -> None:
         started_s = time.monotonic()
         for reader in self._readers:
@@ -168,6 +169,7 @@ async def apply_journal_blocks(
     """
     machine, applier = replica.machine, replica.applier
 
+    @limit_fetching(None)  # This job cannot be repeated.
     def take() -> EngineStopped | None:
         damage_error = None
         try:

@@ -5,6 +5,7 @@ import logging
 from typing import Final
 
 from engine.replication.interface import (
+    COLD_HISTORY_FORMAT_LEVEL,
     LIMITS_FORMAT_LEVEL,
     RESOLVED_PLANS_FORMAT_LEVEL,
     RUNS_FORMAT_LEVEL,
@@ -43,10 +44,12 @@ def upgrade_fault(replica: Replica, feature: str, level: int = LIMITS_FORMAT_LEV
 
 
 def note_backup_release(replica: Replica, format_level: int) -> None:
-    """Remember a backup's report if that backup could not copy runs. Call this on the event loop."""
+    """Remember a backup's report if that backup could not copy newer records. Call this on the event loop."""
+    now_s = asyncio.get_running_loop().time()
+    if format_level < COLD_HISTORY_FORMAT_LEVEL:
+        replica.backup_without_cold_until_s = now_s + OUTDATED_BACKUP_S
     if format_level >= RUNS_FORMAT_LEVEL:
         return
-    now_s = asyncio.get_running_loop().time()
     if now_s >= replica.outdated_backup_until_s:
         LOG.warning(OUTDATED_BACKUP_MESSAGE)
     replica.outdated_backup_until_s = now_s + OUTDATED_BACKUP_S
@@ -80,3 +83,10 @@ def resolved_plans_upgrade_fault(replica: Replica) -> Fault | None:
         return invalid(Reason.STEPS_UNREADABLE, OUTDATED_BACKUP_MESSAGE)
     fault = upgrade_fault(replica, "resolved plans", RESOLVED_PLANS_FORMAT_LEVEL)
     return None if fault is None else invalid(Reason.STEPS_UNREADABLE, fault.message)
+
+
+def cold_history_upgrade_fault(replica: Replica) -> Fault | None:
+    """Return a fault that delays moving history while a replica or a running backup would stop at it, or else None."""
+    if asyncio.get_running_loop().time() < replica.backup_without_cold_until_s:
+        return refused(Reason.CALL_UNKNOWN, "a backup of an earlier release is running: restart it with this release")
+    return upgrade_fault(replica, "cold history", COLD_HISTORY_FORMAT_LEVEL)

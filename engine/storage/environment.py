@@ -28,6 +28,7 @@ DATABASES_MAX: Final = 16
 READERS_MAX: Final = 256
 DISK_FULL_THRESHOLD_BYTES: Final = 16 << 20
 """If less disk space than this is free, an I/O error on a write is reported as a full disk rather than a broken one."""
+STATE_DATABASE: Final = b"state"
 DATA_FILE: Final = "data.mdb"
 LOCK_FILE: Final = "lock.mdb"
 
@@ -189,6 +190,12 @@ def read_prefixed_items(transaction: lmdb.Transaction, prefix: bytes) -> Iterato
         if key[: len(prefix)] != prefix:
             return
         yield bytes(key), bytes(value)
+
+
+def delete_keys_before(cursor: lmdb.Cursor, key: bytes) -> None:
+    """Delete the keys that sort before `key` in the database of a write transaction's cursor."""
+    while cursor.first() and bytes(cursor.key()) < key:
+        cursor.delete()
 
 
 Value = TypeVar("Value")

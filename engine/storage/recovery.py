@@ -5,14 +5,19 @@ date.
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 
 from engine.core.ledger_state import LedgerState
 from engine.core.log_record import LogRecordDamaged, read_record_kind
+from engine.core.records import RECORD_WORDS, Words
 from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
 from engine.storage.checkpoint import CHECKPOINT_INTERVAL_BYTES, CheckpointManifest, Checkpoints, delete_checkpoint
+from engine.storage.cold.cold_blocks import NOT_CONFIGURED_MESSAGE
+from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.environment import build_damaged_error, check_pages, translate_storage_errors, write_transaction
 from engine.storage.folder import DataFolder
 from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits
@@ -37,6 +42,7 @@ class StoreLimits(NamedTuple):
     checkpoint_journal_bytes: int = CHECKPOINT_INTERVAL_BYTES
     recent_rows: int = RECENT_ROWS
     ids: IdIndexLimits = IdIndexLimits()
+    cold_storage: ColdStorage | None = None
 
 
 DEFAULT_LIMITS: Final = StoreLimits()
@@ -93,6 +99,8 @@ def open_state(
     try:
         with translate_storage_errors(folder.store):
             state, summary = _open(folder, group, limits, source)
+    except ColdStorageFailed as error:
+        raise EngineStopped(ExitCode.UNREACHABLE, f"a rebuild needs the whole journal, but {error}") from error
     except Exception as error:  # A damaged page can cause any kind of exception.
         if not isinstance(error, EngineStopped) or error.code == ExitCode.FAILED:
             check_pages(folder.store)
@@ -103,8 +111,15 @@ def open_state(
 def _open(
     folder: DataFolder, group: int, limits: StoreLimits, source: int | None
 ) -> tuple[StoredState, RecoverySummary]:
-    store = Store(folder.store, map_bytes_max=limits.map_bytes_max, resident_bytes_max=limits.resident_bytes_max)
+    store = Store(
+        folder.store,
+        map_bytes_max=limits.map_bytes_max,
+        resident_bytes_max=limits.resident_bytes_max,
+        cold_storage=limits.cold_storage,
+    )
     try:
+        if limits.cold_storage is None and (hot_position := store.cold.hot_start.position):
+            raise EngineStopped(ExitCode.CONFIG_INVALID, NOT_CONFIGURED_MESSAGE.format(hot_position))
         if source is not None and not store.head().log_index:
             store.set_origin(StoreOrigin((source, group), is_live_copy=True))
         return _recover(store, group, limits)
@@ -126,7 +141,7 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
         store.runs.require_no_reported_damage()
         store.runs.check_parts(STARTUP_CHECK_BYTES)
         store.delete_unlisted_runs()
-        return IdempotencyIndex(store.runs, limits.ids, store.journal.rows_at)
+        return IdempotencyIndex(store.runs, limits.ids, partial(_read_rows_or_zeros, store.journal))
 
     checkpoints, book = _load_or_rebuild(store, load, lambda: delete_checkpoint(store))
     head, manifest = _read_verified_head(store), checkpoints.manifest
@@ -149,6 +164,17 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
         rows_replayed=head.next_position - manifest.next_position,
         elapsed_s=0,
     )
+
+
+def _read_rows_or_zeros(journal: Journal, positions: npt.NDArray[np.uint64]) -> Words:
+    """Return journal rows for the id index, or zeros if cold storage fails.
+
+    The index reads rows only to avoid a second entry for a reused id. That saving must not prevent a start.
+    """
+    try:
+        return journal.rows_at(positions)
+    except ColdStorageFailed:
+        return np.zeros((len(positions), RECORD_WORDS), np.uint64)
 
 
 def _read_verified_head(store: Store) -> JournalHead:

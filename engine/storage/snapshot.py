@@ -16,13 +16,14 @@ import lmdb
 from blake3 import blake3
 
 from engine import threads
-from engine.exit_codes import ExitCode, require
-from engine.storage.environment import DATA_FILE, DATABASES_MAX, translate_storage_errors
+from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.storage.environment import DATA_FILE, DATABASES_MAX, STATE_DATABASE, translate_storage_errors
 from engine.storage.files import sync_descriptor, sync_folder
-from engine.storage.folder import DataFolder, FolderIdentity
+from engine.storage.folder import DataFolder, FolderIdentity, open_existing
 from engine.storage.journal.journal import JournalHead, read_head
-from engine.storage.store import STATE_DATABASE, Store
+from engine.storage.store import Store
 
+SNAPSHOT_FOLDER: Final = "snapshots"
 MAGIC: Final = b"pe-snap\n"
 FORMAT_VERSION: Final = 1
 TRAILER: Final = struct.Struct("<8sHHIQQQQ32s32s32s80x32s")
@@ -146,6 +147,26 @@ def install_snapshot(path: Path, folder: DataFolder, identity: FolderIdentity) -
     return info
 
 
+def shrink_store(path: Path) -> tuple[int, int]:
+    """Replace a stopped replica's store with its own snapshot, and return the store's sizes before and after.
+
+    Raises `EngineStopped`.
+    """
+    with open_existing(path) as folder:
+        if folder.identity is None or not (folder.store / DATA_FILE).exists():
+            raise EngineStopped(ExitCode.DATA_MISSING, f"{path} holds no store: name the data folder of one replica")
+        old_file, copy = (folder.store / DATA_FILE).stat(), path / SNAPSHOT_FOLDER / "shrunk"
+        with Store(folder.store, readonly=True) as store:
+            message = f"no history has left {path} for cold storage yet, so there is no space to free"
+            require(store.cold.hot_start.position > 0, ExitCode.REFUSED, message)
+            copy.parent.mkdir(exist_ok=True)
+            write_snapshot(store, folder.identity, copy)
+        copy.chmod(old_file.st_mode)
+        if not os.geteuid():  # The replica could not open a file that belongs to root.
+            os.chown(copy, old_file.st_uid, old_file.st_gid)
+        return old_file.st_size, install_snapshot(copy, folder, folder.identity).data_bytes
+
+
 _DAMAGED_MESSAGE: Final = "snapshot {} is damaged: discard it and fetch another"
 
 
@@ -157,7 +178,8 @@ def _copy_and_hash(store: Store, file: IO[bytes], is_wanted: Callable[[], bool])
     def feed() -> None:
         try:
             with contextlib.closing(os.fdopen(writer, "wb", buffering=0)):
-                store.environment.copyfd(writer)
+                # Compacting omits the pages that cold history has freed.
+                store.environment.copyfd(writer, compact=store.cold.hot_start.position > 0)
         except Exception as error:  # Re-raised on the caller's thread.
             failures.append(error)
 

@@ -62,6 +62,7 @@ from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.batch_loader import BatchLoader
 from engine.storage.checkpoint import CHUNKS_COPIED_PER_SAVE, Checkpoints
+from engine.storage.cold.records import ReleaseCopies, decode_cold_change
 from engine.storage.cross_group.open_transactions import (
     AccountTransactionFinder,
     OpenReferences,
@@ -536,6 +537,8 @@ class StateMachine:
             self._store.texts.add_payload(block.extra)
         elif read_record_kind(block.preamble) == RecordKind.CHANGE:
             self._store.account_metadata.add_change(decode_change(block.extra))
+        elif read_record_kind(block.preamble) == RecordKind.COLD:
+            self._store.cold.apply(header.log_index, block.extra)
         replay_block(self.book, block)
         for callback in self.on_rows:
             callback(block.rows)
@@ -714,6 +717,20 @@ class StateMachine:
             while self._checkpoints.in_progress:
                 self.save()
 
+    def persist_past(self, position: int) -> bool:
+        """Return whether a start would read only journal blocks after `position`.
+
+        If it would read earlier blocks, this begins a checkpoint or an id run, which later saves complete.
+        """
+        has_checkpoint = self._checkpoints.manifest.next_position > position
+        has_ids = self._ids.covered_position > position
+        if not has_checkpoint and not self._checkpoints.in_progress:
+            self.end_save(wait=True)
+            self._checkpoints.begin(self.book)
+        if not has_ids and self._ids.stored_runs.is_idle:
+            self._ids.flush()
+        return has_checkpoint and has_ids
+
     def close(self) -> None:
         """Write a checkpoint, stop the background threads and close the store. After a failure, skip the checkpoint."""
         if not self._failed:
@@ -737,7 +754,7 @@ class StateMachine:
 
     @property
     def _is_background_idle(self) -> bool:
-        return self._ids.stored_runs.is_idle and not self._checkpoints.in_progress
+        return self._ids.stored_runs.is_idle and not self._checkpoints.in_progress and not self._store.cold.pending_drop
 
     def _decode(self, log_index: int, record: bytes | memoryview) -> LogRecord:
         try:
@@ -775,15 +792,18 @@ class StateMachine:
         return ClaimResults(conflicts)
 
     def _apply_control_record(self, log_index: int, term: int, record: LogRecord) -> Results:
-        """Apply a log record without transfers: cluster settings, a settings or metadata change, or transfer
-        descriptions.
-        """
+        """Apply a log record without transfers: settings, a change of them, a change of cold history, or texts."""
         if record.kind == RecordKind.SETTINGS:
             result = apply_settings(self.book, decode_settings(record.extra), record.timestamp_ns)
         elif record.kind == RecordKind.CHANGE:
             change = decode_change(record.extra)
             self._store.account_metadata.add_change(change)
             result = apply_change(self.book, change, record.timestamp_ns)
+        elif record.kind == RecordKind.COLD:
+            record = record._replace(extra=self._store.cold.apply(log_index, record.extra))
+            if record.extra and isinstance(decode_cold_change(record.extra), ReleaseCopies):
+                self._ids.flush()  # Indexing the earlier records again at a start could need the released rows.
+            result = advance_time(self.book, record.timestamp_ns)
         else:
             self._store.texts.add_payload(record.extra)
             result = advance_time(self.book, record.timestamp_ns)
@@ -902,8 +922,7 @@ class StateMachine:
         self._checkpoints.queue_for_writing()
         if not self._is_unsaved and self._is_background_idle:
             return None
-        self._store.texts.begin_save()
-        self._store.account_metadata.begin_save()
+        self._store.begin_save()
         runs = self._ids.stored_runs.take_pending_writes(merge=not is_map_nearly_full)
         return SaveBatch(
             self._store, self._head, self._recent.unsaved_blocks(), self._unsaved_bytes, runs, self._checkpoints
@@ -913,8 +932,7 @@ class StateMachine:
         if save.runs.changes_manifest:
             self._ids.stored_runs.load_live_runs()
         self._checkpoints.count_journal_bytes(save.journal_bytes)
-        self._store.texts.end_save()
-        self._store.account_metadata.end_save()
+        self._store.end_save()
         self._saved_head = save.head
         self._unsaved_bytes -= save.journal_bytes
         self._recent.mark_saved(save.head.log_index)

@@ -9,7 +9,8 @@ database        contents
 `texts`         descriptions, text references and metadata (`journal/texts.py`)
 `beside`        account names (`account_metadata.py`), descriptions and metadata (`account_texts.py`)
 `checkpoint`    chunks of accounts, open reservations and open transactions (`checkpoint.py`)
-`state`         the journal head, the store's origin, and the manifests of the id runs and the checkpoint
+`state`         the journal head, the store's origin, the manifests of the id runs and the checkpoint,
+                and the catalog of cold history (`cold/catalog.py`)
 ==============  ==========================================================================================
 """
 
@@ -28,7 +29,14 @@ from engine.core.records import Words
 from engine.core.settings import Settings
 from engine.exit_codes import ExitCode, require
 from engine.storage.account_metadata import AccountMetadataStore
-from engine.storage.environment import disk_bytes_free, open_environment, translate_storage_errors, write_transaction
+from engine.storage.cold.cold_storage import ColdStorage
+from engine.storage.environment import (
+    STATE_DATABASE,
+    disk_bytes_free,
+    open_environment,
+    translate_storage_errors,
+    write_transaction,
+)
 from engine.storage.ids.run_store import IdRunStore
 from engine.storage.journal.block import EXTRA_SIZE_BYTES, HEADER_BYTES, NO_EXTRA, decode_block
 from engine.storage.journal.journal import (
@@ -99,7 +107,6 @@ sixteenth of the map's size.
 """
 DISK_BYTES_SPARE: Final = 256 << 20
 _SPARE_DIVISOR: Final = 16
-STATE_DATABASE: Final = b"state"
 
 
 class StoreRole(NamedTuple):
@@ -136,10 +143,11 @@ class Store:
         map_bytes_max: int = MAP_BYTES_MAX,
         resident_bytes_max: int = RESIDENT_BYTES_MAX,
         readonly: bool = False,
+        cold_storage: ColdStorage | None = None,
     ) -> None:
         """Open or create the store in `folder`. Offline tools pass `readonly`. Raises `EngineStopped`."""
         require(not readonly or folder.is_dir(), ExitCode.DATA_MISSING, f"there is no store {folder}: check the path")
-        self.folder = folder
+        self.folder, self.cold_storage = folder, cold_storage
         self.map_bytes_max = map_bytes_max
         self.environment = open_environment(folder, map_bytes_max=map_bytes_max, readonly=readonly, reads_ahead=False)
         self.resident = ResidentMemoryLimiter(folder, resident_bytes_max)
@@ -148,7 +156,8 @@ class Store:
         self._close_lock, self._is_closed, self._last_map_bytes_used = threading.Lock(), False, 0
         with translate_storage_errors(folder):
             self.state = self.environment.open_db(STATE_DATABASE, create=not readonly)
-            self.journal = Journal(self.environment, folder)
+            self.journal = Journal(self.environment, folder, cold_storage)
+            self.cold = self.journal.cold_catalog
             self.texts = StoredTexts(self.environment, folder)
             self.account_metadata = AccountMetadataStore(self.environment, folder)
             self.runs = IdRunStore(self.environment, self.state, folder)
@@ -191,6 +200,9 @@ class Store:
         blocks_with_payload = [block for block in blocks if block.data[EXTRA_SIZE_BYTES] != NO_EXTRA]
         self.texts.save(transaction, blocks_with_payload)
         self.account_metadata.save(transaction, blocks_with_payload)
+        self.cold.save(transaction)
+        if self.cold.saving_drop is not None:
+            self.journal.delete_before(transaction, self.cold.saving_drop.first_stored_key)
 
     def note_applied_rows(self, rows: Words) -> None:
         """Update the accounts' texts in memory for newly applied journal rows, shape (n, 16)."""
@@ -199,17 +211,30 @@ class Store:
     def append_archived(self, blocks: Sequence[PackedBlock], head: JournalHead) -> None:
         """Write journal blocks that no state machine has applied to this store, and the journal's new end."""
         for packed_block in blocks:
-            if read_record_kind(memoryview(packed_block.data)[HEADER_BYTES:]) == RecordKind.TEXTS:
+            kind = read_record_kind(memoryview(packed_block.data)[HEADER_BYTES:])
+            if kind == RecordKind.COLD:
+                self.cold.apply(packed_block.log_index, decode_block(packed_block.data).extra)
+            elif kind == RecordKind.TEXTS:
                 self.texts.add_payload(decode_block(packed_block.data).extra)
             elif self.texts.has_any and packed_block.data[EXTRA_SIZE_BYTES] == NO_EXTRA:
                 self.note_applied_rows(decode_block(packed_block.data).rows)
-        self.texts.begin_save()
-        self.account_metadata.begin_save()
+        self.begin_save()
         with write_transaction(self.environment, self.folder) as transaction:
             self.append(transaction, blocks)
             write_head(transaction, self.state, head)
+        self.end_save()
+
+    def begin_save(self) -> None:
+        """Assign the texts, account metadata and changes of cold history in memory to the next `append`."""
+        self.texts.begin_save()
+        self.account_metadata.begin_save()
+        self.cold.begin_save()
+
+    def end_save(self) -> None:
+        """Record that the transaction of that `append` has been committed."""
         self.texts.end_save()
         self.account_metadata.end_save()
+        self.cold.end_save()
 
     def delete_unlisted_runs(self) -> None:
         """Delete the partly written sorted runs of the id index that a crash left behind and the manifest does not

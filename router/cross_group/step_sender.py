@@ -138,6 +138,8 @@ def may_be_caller_specific(fault: Fault) -> bool:
 
     The two-phase commit steps of each call must then be sent separately, so that one call does not fail the others.
     """
+    if fault.reason == Reason.COLD_HISTORY_UNAVAILABLE:
+        return True
     return fault.code == INVALID_ARGUMENT or (fault.reason == Reason.DISK_NEARLY_FULL and fault.logged is Logged.NO)
 
 

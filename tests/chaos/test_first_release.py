@@ -1,5 +1,6 @@
 """Tests that data stored by earlier releases opens with every outcome, account and balance intact."""
 
+import asyncio
 import json
 import re
 import shutil
@@ -14,6 +15,7 @@ from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from postingengine import AccountUpdate, Client, Outcome
 from tests.release import requests, second, third
+from tests.support.cold_history import enable_cold_history, list_metrics_addresses, wait_for_metric
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import restored
 from tests.support.processes.cluster import Cluster
@@ -22,9 +24,9 @@ STORED = Path(requests.__file__).parent
 Opened = Callable[[str], Cluster]
 
 
-@pytest.fixture
-def opened(tmp_path: Path) -> Iterator[Opened]:
-    """Start a cluster from a packed folder."""
+@pytest.fixture(params=["hot", pytest.param("cold", marks=pytest.mark.long)])
+def opened(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Opened]:
+    """Start a cluster from a packed folder, and optionally move its history to cold storage first."""
     found = list[Cluster]()
 
     def start(packed: str) -> Cluster:
@@ -32,7 +34,11 @@ def opened(tmp_path: Path) -> Iterator[Opened]:
         path = tmp_path / "folder" / "cluster.yml"
         path.write_text(re.sub(re.escape(LOOPBACK) + r":\d+", lambda _: free_address(), path.read_text()))
         found.append(Cluster.of(path.parent))
+        if request.param == "cold":
+            enable_cold_history(found[0])
         found[0].start(*found[0].nodes, "router")
+        if request.param == "cold":
+            asyncio.run(wait_for_metric(list_metrics_addresses(found[0]), "cold_dropped_rows", 10))
         return found[0]
 
     yield start

@@ -14,9 +14,11 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 
+from engine.config import ColdHistoryConfig
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind, as_records
@@ -24,11 +26,13 @@ from engine.exit_codes import EngineStopped
 from engine.replication.single_replica_log import SingleLogLimits, SingleReplicaLog
 from engine.replication.wal.segment_format import LogOwner as LogIdentity
 from engine.storage.batch_loader import BatchLoader
+from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.folder import FolderIdentity, open_folder
-from engine.storage.recovery import open_state_machine
+from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from tests.chaos.mixed_cluster import MixedCluster
+from tests.support.cold_history import enable_cold_history, list_metrics_addresses, wait_for_metric
 from tests.support.processes.caller import Books, Caller
 from tests.support.processes.calls import HEAL_S_MAX
 from tests.support.processes.cluster import Cluster
@@ -63,6 +67,12 @@ async def test_every_image_of_a_power_cut_holds_what_was_acknowledged_before_it(
     await check_power_cuts(cluster, tmp_path, is_single=is_single)
 
 
+async def test_a_power_cut_while_history_moves_loses_nothing(cluster: Cluster, tmp_path: Path) -> None:
+    cluster.read()
+    enable_cold_history(cluster, location=str(cluster.folder / "cold"))
+    await check_power_cuts(cluster, tmp_path, is_single=True, images=3 * IMAGES)
+
+
 async def test_a_short_write_without_a_sync_is_found(cluster: MixedCluster, tmp_path: Path) -> None:
     cluster.plant("short-write-unsynced", *cluster.replicas)
     with pytest.raises((AssertionError, EngineStopped), match=r"acknowledged transfers are lost|is damaged at byte"):
@@ -80,6 +90,8 @@ async def check_power_cuts(cluster: Cluster, tmp_path: Path, *, is_single: bool,
     caller = Caller(cluster.router, seed=SEED, is_packed=is_single)
     await caller.create_accounts()
     await load_for(caller, LOAD_S, is_single=is_single)
+    if "cold_history" in cluster.config:
+        await wait_for_metric(list_metrics_addresses(cluster), "cold_dropped_rows", len(caller.books.acknowledged))
     await asyncio.to_thread(cluster.kill, replica)
     recording = recorder.read(process_id, data)
 
@@ -119,8 +131,10 @@ async def start_and_check(
     Returns how many those are.
     """
     cluster_id, failures = str(config["cluster_id"]), list[EngineStopped]()
+    cold_config = msgspec.convert(config.get("cold_history"), ColdHistoryConfig | None)
+    cold_storage = cold_config and ColdStorage(cold_config)
     with open_folder(image, FolderIdentity(cluster_id, 0, replica)) as folder:
-        machine, _ = open_state_machine(folder, 0)
+        machine, _ = open_state_machine(folder, 0, StoreLimits(cold_storage=cold_storage))
         log = SingleReplicaLog(
             folder.path / "log",
             LogIdentity(cluster_id, 0, replica),
@@ -139,7 +153,7 @@ async def start_and_check(
         machine.close()
     assert not failures, f"{place}: {failures}"
     assert not missing, f"{place}: {len(missing)} of {len(due)} acknowledged transfers are lost, {missing[0]} first"
-    await asyncio.to_thread(verify, image)  # raises at the first difference
+    await asyncio.to_thread(verify, image, cold_storage=cold_storage)  # raises at the first difference
     return len(due)
 
 

@@ -19,7 +19,7 @@ import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine
-from engine.config import ClusterConfig, metrics_address, split_address
+from engine.config import ClusterConfig, ColdHistoryConfig, metrics_address, split_address
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.transfer_pb2 import TransferKind
@@ -82,6 +82,7 @@ def test_each_panel_has_a_place_of_its_own() -> None:
 
 async def test_each_metric_that_a_rule_or_a_panel_names_is_told_by_a_live_cluster(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
+    config = msgspec.structs.replace(config, cold_history=ColdHistoryConfig(str(tmp_path)))
 
     def told() -> set[str]:
         names = set[str]()

@@ -182,6 +182,7 @@ class AdminServicer:
         await wait_for_account_count(self._replica.machine.book)
         config, settings = self._replica.identity.config, self._replica.machine.book.settings
         principal = get_caller_identity(context)
+        cold_storage = self._replica.machine.store.cold_storage
         return DescribeClusterResponse(
             cluster_id=config.cluster_id,
             placement_epoch=0 if settings is None else settings.placement_epoch,
@@ -198,6 +199,7 @@ class AdminServicer:
                     else [*unopened_ledger_warnings(settings), *settings_differences(config, settings)]
                 ),
                 *([] if config.standby is None else [STANDBY_FAULT.message]),
+                *([] if cold_storage is None else cold_storage.problems.values()),
             ],
             roles=encode_roles(settings.roles) if settings and principal and principal.is_member else b"",
             has_certificates=isinstance(config.security, SecurityConfig),

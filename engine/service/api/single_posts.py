@@ -73,6 +73,7 @@ class SinglePostHandler:
             and not data[_FLAGS_OFFSET] & _DECLINED_FLAGS
             and data[_FLAGS_OFFSET - 1] != _ADJUST
             and self.replica.can_post_single()
+            and not self.replica.batcher.may_need_thaw(data[_ROW_START:_ROW_END])
             and short_path.is_taken()
         ):
             return SinglePost(self, data, context)
@@ -168,6 +169,7 @@ class SinglePost(SingleSubmission):
             or has_exempt_row(rows)
             or has_variable_leg(rows)
             or find_item_faults(rows, [])
+            or replica.batcher.may_need_thaw(rows.tobytes())
         ):
             self._continue_in_task(serve_post(replica, request, self.deadline_s, self._handler.count))
         else:

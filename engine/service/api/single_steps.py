@@ -61,6 +61,8 @@ class SingleStepHandler:
         step = parse_single_step(request.rows, request.steps, request.group, self._validator)
         if step is None or request.attempt > 1 or step.row[_KIND_AND_FLAGS] not in _ACCEPTED_KINDS:
             return None
+        if self._replica.batcher.may_need_thaw(step.row):
+            return None
         return SingleStepCall(self._replica, request, step, context)
 
 

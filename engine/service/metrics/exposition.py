@@ -21,6 +21,7 @@ from engine.replication.wal.disk import Disk
 from engine.rpc.process.metrics import PREFIX, Histogram, counter, gauge, histogram_metric
 from engine.rpc.security.caller_limits import CallerRules
 from engine.service.api.admin import VERSION
+from engine.service.cold.mover import HistoryMover
 from engine.service.hot_accounts.statistics import ActivityWindow
 from engine.service.metrics.tally import ApplyCounters, JournalRowLabels
 from engine.service.reading.accounts import wait_for_account_count
@@ -155,9 +156,10 @@ class NodeMetrics:
         disk: TimedDisk,
         rules: CallerRules,
         store_size: StoreSizeWatch,
+        mover: HistoryMover | None = None,
     ) -> None:
         self._replica, self._statements, self._tally, self._disk = replica, statements, tally, disk
-        self._rules, self._store_size = rules, store_size
+        self._rules, self._store_size, self._mover = rules, store_size, mover
         self._ages, self._transit = ReservationAges(), TransitAccountIndex()
 
     async def collect(self) -> Iterable[Metric]:
@@ -183,6 +185,7 @@ class NodeMetrics:
             self._process_metrics(),
             self._log_metrics(),
             self._store_metrics(),
+            () if self._mover is None else self._cold_history_metrics(self._mover),
             self._clock_metrics(),
             self._queue_metrics(),
         )
@@ -271,6 +274,21 @@ class NodeMetrics:
         is_full = is_store_limit(self._replica.space_warning)
         yield gauge(
             "store_nearly_full", "1 while writes are refused because the store is at its limit.", float(is_full)
+        )
+
+    def _cold_history_metrics(self, mover: HistoryMover) -> Iterator[Metric]:
+        catalog, storage = self._replica.machine.store.cold, mover.storage
+        yield gauge("cold_rows", "Journal rows that are in cold storage.", catalog.state.end.position)
+        yield gauge("cold_bytes", "Compressed size of the journal in cold storage.", catalog.state.stored_bytes)
+        yield gauge("cold_dropped_rows", "Cold journal rows that have left this replica.", catalog.hot_start.position)
+        yield gauge("cold_due_rows", "On a leader, the journal rows that are due to move.", mover.due_rows)
+        yield gauge("cold_failing", "1 while history cannot be moved, dropped or read back.", bool(storage.problems))
+        yield gauge("cold_damaged_objects", "Objects that were found missing or damaged.", len(storage.damaged_chunks))
+        yield gauge("cold_cache_bytes", "Size of the cold history that is cached in memory.", storage.cached_bytes)
+        yield counter("cold_read_bytes", "Bytes read from cold storage.", storage.fetched_bytes)
+        yield counter("cold_failures", "Requests to cold storage that failed or timed out.", storage.failures)
+        yield counter(
+            "cold_thawed_chunks", "Cold chunks that this replica logged for writes.", mover.batcher.thawed_chunks
         )
 
     def _clock_metrics(self) -> Iterator[Metric]:

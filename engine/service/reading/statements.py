@@ -30,6 +30,7 @@ from engine.rpc.faults import (
     CallFailed,
     Fault,
     Reason,
+    cold_history_unavailable,
     deadline_passed,
     invalid,
     overloaded,
@@ -43,6 +44,7 @@ from engine.service.reading.inherited_references import fill_in_inherited_refere
 from engine.service.reading.snapshot_reads import advance_log_time, find_changes_after, subtract_later_changes
 from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
+from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences
 from engine.storage.journal.block import decode_header
 from engine.storage.state_machine import StateMachine
@@ -175,13 +177,21 @@ class StatementReader:
         views, end = self._views, self._replica.machine.book.next_position
         return end if views is None else max(0, end - views.covered.position)
 
+    def store_views_past(self, position: int) -> bool:
+        """Return whether the read models are stored beyond `position`, and otherwise make them store it soon."""
+        views = self._views
+        return views is not None and views.store_past(position)
+
     def read_store(self, job: Callable[[Store], T]) -> T | None:
         """Run `job` on the calling thread while the store cannot be replaced.
 
-        Returns None if the store is being replaced.
+        Returns None if the store is being replaced. Raises `CallFailed` if cold storage fails.
         """
         with self._use_views() as views:
-            return None if views is None else job(self._replica.machine.store)
+            try:
+                return None if views is None else job(self._replica.machine.store)
+            except ColdStorageFailed as error:
+                raise CallFailed(cold_history_unavailable(str(error))) from error
 
     # -- Reads
 
@@ -290,6 +300,8 @@ class StatementReader:
             result: T | None = await loop.run_in_executor(
                 self._threads, partial(self._read_when_covered, final, until_s, read)
             )
+        except ColdStorageFailed as error:
+            raise CallFailed(cold_history_unavailable(str(error))) from error
         except JournalDamaged as damage:
             raise self._replica.handle_journal_damage(damage) from damage
         # A failure of the read models must not stop the replica, because posting still works.

@@ -10,11 +10,12 @@ import numpy.typing as npt
 
 from engine import threads
 from engine.exit_codes import JournalDamaged
-from engine.rpc.faults import CallFailed, Reason, unavailable
+from engine.rpc.faults import CallFailed, Reason, cold_history_unavailable, unavailable
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.settings import SettingsEventDescriber, describe_limit_updates
 from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
+from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.events import EventReader, JournalEventCursor, JournalEvents, attach_texts
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.day_reservations import complete_ending_events, find_ending_events, read_ended_reservations
@@ -144,6 +145,8 @@ class JournalFeed:
     async def _on_thread(self, read: Callable[..., T], *args: object) -> T:
         try:
             return await self._loop.run_in_executor(self._threads, read, *args)
+        except ColdStorageFailed as error:
+            raise CallFailed(cold_history_unavailable(str(error))) from error
         except JournalDamaged as damage:
             raise self._replica.handle_journal_damage(damage) from damage
 

@@ -170,6 +170,10 @@ class Batcher:
             self._deadlines.discard(submission)
             self.map_budget.finish(size_bytes)
 
+    def may_need_thaw(self, row: bytes) -> bool:
+        """Return whether a transfer may need cold history, which rules out `post_single` and `step_single`."""
+        return False
+
     def post_single(self, submission: SingleSubmission, texts: Texts) -> None:
         """Do the work of `post` for a single transfer, without waiting. Raises `CallFailed` if it is not admitted.
 

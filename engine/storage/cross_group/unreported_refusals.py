@@ -63,7 +63,7 @@ class UnreportedRefusals:
 
     def scan_journal_end(self, journal: Journal, end: int) -> None:
         """Record the refused prepare steps among the last journal rows before position `end`."""
-        with closing(journal.blocks_from(max(0, end - STARTUP_SCAN_ROWS))) as blocks:
+        with closing(journal.blocks_from(max(journal.hot_start.position, end - STARTUP_SCAN_ROWS))) as blocks:
             for block in blocks:
                 self.record_rows(block.rows, block.header.first_position)
 

@@ -106,6 +106,11 @@ class CompactBlock(NamedTuple):
         """Return the timestamps of the omitted rows at `positions`, shape (m,)."""
         return positions - np.uint64(self.header.first_position) + np.uint64(self.header.timestamp_ns)
 
+    def find_first_source_position(self) -> int:
+        """Return the position of the oldest source row."""
+        starts = np.frombuffer(self.data, "<u8", self.range_count, self.stored_layout.requested_offset)
+        return int(self.source_positions(starts).min())
+
     def source_positions(self, positions: Positions) -> Positions:
         """Return the positions of the source rows of the omitted rows at `positions`, shape (m,)."""
         table = np.frombuffer(self.data, "<u8", 2 * self.range_count, self.stored_layout.requested_offset)

@@ -18,6 +18,11 @@ import numpy.typing as npt
 
 from engine.core.log_record import read_format_version
 from engine.core.records import Words
+from engine.storage.cold.catalog import LOG_INDEX_MAX, ColdCatalog
+from engine.storage.cold.cold_blocks import ColdBlocks
+from engine.storage.cold.cold_storage import ColdStorage
+from engine.storage.cold.records import Boundary
+from engine.storage.environment import delete_keys_before
 from engine.storage.journal.block import (
     GENESIS_HASH,
     HEADER_BYTES,
@@ -62,15 +67,32 @@ RawBlocks: TypeAlias = Generator[tuple[tuple[int, int], memoryview], None, None]
 class Journal:
     """Appends journal blocks and reads them by position or log index.
 
-    Any thread may read, because each read opens its own transaction.
+    Any thread may read, because each read opens its own transaction. A read of a block before `hot_start` may
+    raise the exceptions of `ColdBlocks`.
     """
 
-    def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
-        self._environment = environment
+    def __init__(self, environment: lmdb.Environment, folder: Path, cold_storage: ColdStorage | None = None) -> None:
+        self._environment, self.cold_catalog = environment, ColdCatalog(environment, folder)
+        self._cold = ColdBlocks(self.cold_catalog, cold_storage)
         self._database = environment.open_db(DATABASE, create=not environment.flags()["readonly"])
-        self._saved = SavedBlocks(environment, self._database, folder)
+        self._saved = SavedBlocks(environment, self._database, folder, self._cold)
+        self.may_drop_blocks = cold_storage is not None
         self.recent = RecentBlocks(1 << 63, 1 << 63)
         """The in-memory cache of the newest blocks. It stays empty unless a state machine appends to this journal."""
+
+    @property
+    def hot_start(self) -> Boundary:
+        """The boundary before which blocks have left this replica. A reader must begin its transaction first."""
+        return self.cold_catalog.hot_start
+
+    def find_first_needed_key(self, hot_start: Boundary) -> bytes:
+        """Return the key of the oldest block that must stay in LMDB if the blocks after `hot_start` do."""
+        return self._saved.find_first_source_key(KEY.pack(hot_start.position, hot_start.log_index + 1))
+
+    def delete_before(self, transaction: lmdb.Transaction, key: bytes) -> None:
+        """Delete the blocks before `key`, which must be in cold storage, within the caller's transaction."""
+        delete_keys_before(transaction.cursor(self._database), key)
+        self._saved.page_checksums.delete_before(transaction, key)
 
     def reset_verified_pages(self) -> None:
         """Make later reads verify each page again, because the disk may have damaged it since.
@@ -91,7 +113,7 @@ class Journal:
 
         A block's arrays are valid only until the next block is requested. Close the generator if you stop early.
         """
-        for _, data in self.raw_blocks(lambda cursor: seek_position(cursor, position)):
+        for _, data in self._scan((position, LOG_INDEX_MAX), lambda cursor: seek_position(cursor, position)):
             yield self._saved.decode(data)
 
     def verified_blocks_from(self, position: int) -> Generator[Block, None, None]:
@@ -105,7 +127,7 @@ class Journal:
             return is_boundary or seek_position(cursor, position)
 
         previous_hash = b""
-        for key, data in self.raw_blocks(seek):
+        for key, data in self._scan((position, 0), seek):
             try:
                 previous_hash = check_block(data, previous_hash or decode_header(data).previous_hash).hash
                 block = decode_block(data)
@@ -178,11 +200,33 @@ class Journal:
 
         `position` is the end of the journal as of that log index.
         """
-        first_key = KEY.pack(position, log_index + 1)
-        return self.raw_blocks(lambda cursor: bool(cursor.set_range(first_key)))
+        return self._scan((position, log_index + 1), None)
+
+    def _scan(self, key: tuple[int, int], seek: Callable[[lmdb.Cursor], bool] | None) -> RawBlocks:
+        """Yield the cold and hot blocks from `key` on.
+
+        With `seek`, which finds the first block in LMDB, the block that holds the key's position is included too.
+        """
+        is_cold = True
+
+        def seek_if_hot(cursor: lmdb.Cursor) -> bool:
+            nonlocal is_cold
+            is_cold = key <= self.hot_start
+            return not is_cold and (bool(cursor.set_range(KEY.pack(*key))) if seek is None else seek(cursor))
+
+        yield from self.raw_blocks(seek_if_hot)
+        while is_cold:
+            chunk = self.cold_catalog.find_chunk(*key)
+            unpacked = self._cold.unpack(chunk)
+            for header, block in zip(unpacked.headers, unpacked.blocks, strict=True):
+                block_key = header.first_position, header.log_index
+                if block_key >= key or (seek is not None and header.end_position > key[0]):
+                    yield block_key, block
+            key, seek = (chunk.end.position, chunk.end.log_index + 1), None
+            yield from self.raw_blocks(seek_if_hot)
 
     def raw_blocks(self, seek: Callable[[lmdb.Cursor], bool]) -> RawBlocks:
-        """Yield ((first position, log index), bytes) for each stored journal block, without verifying it.
+        """Yield ((first position, log index), bytes) for each journal block in LMDB, without verifying it.
 
         The function `seek` moves the LMDB cursor to the block to start from. A compact block is expanded, which raises
         `JournalDamaged` if damage makes that impossible.
@@ -209,6 +253,8 @@ class Journal:
             return decode_block_at(cached_blocks.locate_block, position)
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             cursor = transaction.cursor()
+            if position < self.hot_start.position:
+                return decode_block_at(self._cold.locate_block, position)
             if not seek_position(cursor, position):
                 return None
             block = self._saved.copy_block(cursor)
@@ -219,7 +265,8 @@ class Journal:
         saved_positions = positions[positions < np.uint64(self.recent.cached.start)]
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             cursor, verified_keys = transaction.cursor(), set[bytes]()
-            for position in saved_positions.tolist():
+            # Cold blocks are verified whenever they are fetched.
+            for position in saved_positions[saved_positions >= self.hot_start.position].tolist():
                 seek_position(cursor, position)
                 if (key := bytes(cursor.key())) not in verified_keys:
                     verified_keys.add(key)
@@ -231,10 +278,13 @@ class Journal:
         The binary search runs over positions, which works because log indexes increase with positions.
         """
         with self._environment.begin(db=self._database, buffers=True) as transaction:
-            cursor = transaction.cursor()
+            cursor, hot_start = transaction.cursor(), self.hot_start
+            if log_index <= hot_start.log_index:
+                data = self._cold.find_block(log_index)
+                return None if data is None else decode_block(data)
             if not cursor.last():
                 return None
-            low, high = 0, KEY.unpack(cursor.key())[0]
+            low, high = hot_start.position, KEY.unpack(cursor.key())[0]
             while low < high:
                 middle = (low + high) // 2
                 cursor.set_range(KEY.pack(middle + 1, 0))
@@ -259,7 +309,9 @@ class Journal:
             cursor = transaction.cursor()
             if not cursor.last():
                 return 0
-            low, high = 0, KEY.unpack(cursor.key())[0]
+            low, high = self.hot_start.position, KEY.unpack(cursor.key())[0]
+            if low and (cold_position := self._cold.find_position_after_time(time_ns, low)) is not None:
+                return cold_position
             while low < high:
                 middle = (low + high + 1) // 2
                 seek_position(cursor, middle)
@@ -350,10 +402,9 @@ class Journal:
         visit: Callable[[BlockLocator, slice], None],
         locate_block: SavedBlockLocator,
     ) -> None:
-        """Split `sorted_positions` into journal positions that must be read from LMDB and cached ones, and visit each
-        set.
+        """Split `sorted_positions` into cold positions, those in LMDB and cached ones, and visit each set.
 
-        `visit` is called for each nonempty set, LMDB first. It receives a function that locates a position's block, and
+        `visit` is called for each nonempty set. It receives a function that locates a position's block, and
         the set's slice of `sorted_positions`. `locate_block` locates the blocks in LMDB.
         """
         cached_blocks = self.recent.cached
@@ -363,11 +414,16 @@ class Journal:
         )
         if uncached_count:
             with self._environment.begin(db=self._database, buffers=True) as transaction:
-                cursor = transaction.cursor()
-                visit(
-                    lambda position: locate_block(cursor, position, sorted_positions[:uncached_count]),
-                    slice(0, uncached_count),
-                )
+                cursor, cold_count = transaction.cursor(), 0
+                if hot_position := self.hot_start.position:
+                    cold_count = int(sorted_positions[:uncached_count].searchsorted(np.uint64(hot_position)))
+                stored = slice(cold_count, uncached_count)
+                if cold_count < uncached_count:
+                    visit(lambda position: locate_block(cursor, position, sorted_positions[stored]), stored)
+            if cold_count:
+                needs_only_rows = locate_block == self._saved.locate_rows
+                locator = self._cold.open_locator(sorted_positions[:cold_count], accepts_excerpts=needs_only_rows)
+                visit(locator, slice(0, cold_count))
         if uncached_count < count:
             self._saved.require_position_exists(int(sorted_positions[-1]), self.recent.end)
             visit(cached_blocks.locate_block, slice(uncached_count, count))

@@ -9,6 +9,7 @@ lookup, decodes the header and stops at the unknown version.
 """
 
 from collections.abc import Iterable
+from itertools import islice
 from typing import Final
 
 import lmdb
@@ -16,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from engine.storage.environment import open_optional_database
+from engine.storage.environment import delete_keys_before, open_optional_database
 from engine.storage.jit import COPIED_BYTES_MAX
 from engine.storage.journal.compact_block import COMPACT_VERSION_FLAG, is_compact
 
@@ -47,6 +48,15 @@ class PageChecksums:
         ]
         checksums = _checksum_page(data, 0) + b"".join(map(xxhash.xxh3_64_digest, later_pages))
         transaction.put(key, checksums, db=self._database, append=True)
+
+    def delete_before(self, transaction: lmdb.Transaction, key: bytes) -> None:
+        """Delete the checksums of the blocks before `key`."""
+        delete_keys_before(transaction.cursor(self._database), key)
+
+    def list_keys_from(self, transaction: lmdb.Transaction, key: bytes, count: int) -> list[bytes]:
+        """Return the keys of up to `count` large or compact blocks from `key` on."""
+        cursor = transaction.cursor(self._database)
+        return list(map(bytes, islice(cursor.iternext(values=False), count))) if cursor.set_range(key) else []
 
     def reset_verified_pages(self) -> None:
         """Forget which pages of journal blocks passed their checksums, so that each is verified again on its

@@ -43,6 +43,8 @@ def open_page(journal: Journal, cursor: JournalCopyCursor, bytes_max: int) -> It
     with closing(journal.raw_blocks_after(cursor.position, cursor.log_index)) as blocks:
         for _, block in blocks:
             piece = block[skip_bytes:]
+            if journal.may_drop_blocks:  # The pieces can outlive the scan's transaction.
+                piece = memoryview(bytes(piece[: bytes_left + 1]))
             skip_bytes = max(0, skip_bytes - len(block))
             if len(piece) > bytes_left:
                 pieces += () if pieces else (piece[:bytes_left],)
@@ -75,10 +77,12 @@ class ScrubCursor(NamedTuple):
 
 
 def scrub_journal(journal: Journal, folder: Path, after: ScrubCursor, bytes_max: int) -> ScrubCursor:
-    """Verify about `bytes_max` of blocks after the cursor `after`, and return the cursor to continue from.
+    """Verify about `bytes_max` of hot blocks after the cursor `after`, and return the cursor to continue from.
 
     `folder` is the store's folder. Raises `EngineStopped(DATA_DAMAGED)` with the log index of a damaged block.
     """
+    if (after.position, after.log_index) < (hot_start := journal.hot_start):
+        after = ScrubCursor(*hot_start, read_bytes=after.read_bytes)
     cursor = after
     with translate_storage_errors(folder), closing(journal.raw_blocks_after(after.position, after.log_index)) as blocks:
         for (_, log_index), data in blocks:

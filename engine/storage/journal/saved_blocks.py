@@ -18,6 +18,7 @@ import numpy as np
 
 from engine.core.records import LEG_SHIFT, LINKED_BIT, RECORD_BYTES, RECORD_WORDS, Words
 from engine.exit_codes import ExitCode, JournalDamaged, require
+from engine.storage.cold.cold_blocks import ColdBlocks
 from engine.storage.jit import COPIED_BYTES_MAX
 from engine.storage.journal.block import (
     HEADER_BYTES,
@@ -64,6 +65,9 @@ SPARSE_READ_ROWS_MAX: Final = 8
 A larger read prefetches whole blocks, because its rows are likely to be close together.
 """
 
+SOURCE_SEARCH_BLOCKS: Final = 4096
+"""Number of large or compact blocks after the cold boundary that are searched for source rows before the boundary."""
+
 _CHAIN_BITS: Final = LINKED_BIT | LEG_MASK << LEG_SHIFT
 """The bits of a row's last word of which at least one is set if the row is a leg of a chain."""
 
@@ -85,7 +89,8 @@ class SavedBlocks:
     A method that expands a block or locates rows moves the cursor. The cursor's transaction must use `buffers=True`.
     """
 
-    def __init__(self, environment: lmdb.Environment, database: "_Database", folder: Path) -> None:
+    def __init__(self, environment: lmdb.Environment, database: "_Database", folder: Path, cold: ColdBlocks) -> None:
+        self._cold = cold
         self._environment = environment
         self._database = database
         self._folder = folder
@@ -126,6 +131,21 @@ class SavedBlocks:
             except BlockDamaged as error:
                 LOG.warning("the journal block at position %d is stored in full: %s", block.first_position, error)
                 return block.data
+
+    def find_first_source_key(self, key: bytes) -> bytes:
+        """Return the key of the oldest stored block that the compact blocks from `key` on refer to, at most `key`."""
+        first_key = key
+        with self._environment.begin(db=self._database, buffers=True) as transaction:
+            cursor = transaction.cursor()
+            for later_key in self.page_checksums.list_keys_from(transaction, key, SOURCE_SEARCH_BLOCKS):
+                if cursor.set_key(later_key) and is_compact((value := self._map_value(cursor)).data):
+                    if not seek_position(cursor, self._decode_compact(value).find_first_source_position()):
+                        cursor.first()
+                    first_key = min(first_key, bytes(cursor.key()))
+        return first_key
+
+    def _is_dropped(self, cursor: lmdb.Cursor, position: int) -> bool:
+        return position < self._cold.catalog.hot_start.position and not seek_position(cursor, position)
 
     # Reads of whole blocks and of headers.
 
@@ -294,6 +314,8 @@ class SavedBlocks:
 
     def _locate_verified_source(self, cursor: lmdb.Cursor, sources: Positions) -> tuple[BlockLayout, memoryview]:
         position = int(sources[0])
+        if self._is_dropped(cursor, position):
+            return self._cold.locate_block(position)
         value = self._find_value(cursor, position)
         if is_compact(value.data):
             layout = self._open_compact(cursor, value, position).stored_layout
@@ -303,6 +325,8 @@ class SavedBlocks:
 
     def _locate_unverified_source(self, cursor: lmdb.Cursor, sources: Positions) -> tuple[BlockLayout, memoryview]:
         """Locate a source block for a caller that compares or hashes the restored rows. Raises `BlockDamaged`."""
+        if self._is_dropped(cursor, int(sources[0])):
+            return self._cold.locate_block(int(sources[0]))
         if not seek_position(cursor, int(sources[0])) or len(data := self.read_value(cursor)) < HEADER_BYTES:
             raise BlockDamaged(f"the block commits position {sources[0]}, which is not stored")
         return read_block_layout(data), data
@@ -352,7 +376,8 @@ class SavedBlocks:
         """Return the value under the cursor, with all its pages in memory.
 
         The LMDB binding touches every page of a value that it returns, which takes longer than reading a row. A large
-        block never moves (`engine.storage.jit`) and is never deleted, so it is fetched once and its view is cached.
+        block never moves (`engine.storage.jit`), so it is fetched once and its view is cached. A dropped block's view
+        is used only by a transaction that still sees the block, and that transaction keeps its pages from being reused.
         """
         key = bytes(cursor.key())
         data = self._block_views.get(key)

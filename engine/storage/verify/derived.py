@@ -24,6 +24,7 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 from engine.storage.store import Store
 from engine.storage.verify.report import build_mismatch_error, expect
+from engine.storage.views.carried_totals import add_run
 from engine.storage.views.run import RunSection
 from engine.storage.views.run_store import NOT_RECORDED, ViewRunInfo, ViewRunReader, ViewsManifest, ViewStore
 from engine.storage.views.text_index import ViewsTailWithTexts
@@ -243,12 +244,18 @@ def check_views(views: ViewStore, store: Store, book: LedgerState) -> int:
     """
     manifest = views.read_manifest()
     _check_origin(manifest, store.journal)
-    expected_first = 0
+    expected_first, totals = 0, np.empty((0, 4), np.uint64)
     with views.open_reader() as reader:
         for run in manifest.runs:
             expect(run.first_position == expected_first, f"the views have a gap at position {expected_first}")
             _check_run(reader, run, store, book)
             expected_first = run.end_position
+            if carried_position := reader.find_totals_around(run.first_position)[1]:
+                totals = add_run(totals, run, reader.sections(run), store.journal)
+                expect(
+                    carried_position > run.end_position or np.array_equal(totals, reader.read_totals(run.end_position)),
+                    f"the views carry other totals to position {carried_position} than the journal gives",
+                )
     return manifest.end_position
 
 

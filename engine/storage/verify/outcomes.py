@@ -168,7 +168,7 @@ class OutcomeChecker:
             return self._model.apply_settings(decode_settings(block.extra), time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.CHANGE:
             return self._model.apply_change(decode_change(block.extra), time_ns), block.extra
-        if read_record_kind(block.preamble) == RecordKind.TEXTS:
+        if read_record_kind(block.preamble) in (RecordKind.TEXTS, RecordKind.COLD):
             return self._model.advance_time(time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.CLAIMS:
             return self._model.advance_time(time_ns), self._model.apply_claims(block.extra)[0]

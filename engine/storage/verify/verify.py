@@ -11,6 +11,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.account_metadata import MetadataByAccount, apply_metadata_change
 from engine.storage.account_texts import AccountTexts, compute_account_texts
 from engine.storage.checkpoint import Checkpoints
+from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cross_group.open_transactions import OpenTransaction, list_open_transactions
 from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.environment import DATA_FILE, build_damaged_error, check_pages
@@ -36,7 +37,7 @@ def read_verified_blocks(journal: Journal, head: JournalHead, audited_head: Audi
     block.
     """
     previous_head, has_seen_audited_head = JournalHead(), audited_head is None
-    for key, data in journal.raw_blocks(lambda cursor: bool(cursor.first())):
+    for key, data in journal.raw_blocks_after(0, -1):
         block = _verify_block(key, data, previous_head)
         header = block.header
         previous_head = JournalHead(header.log_index, header.term, header.end_position, header.hash)
@@ -79,7 +80,13 @@ def _verify_block(key: tuple[int, int], data: memoryview, previous_head: Journal
     return decode_block(data)
 
 
-def verify(path: Path, *, audited_head: AuditedHead | None = None, outcomes: bool = True) -> VerificationReport:
+def verify(
+    path: Path,
+    *,
+    audited_head: AuditedHead | None = None,
+    outcomes: bool = True,
+    cold_storage: ColdStorage | None = None,
+) -> VerificationReport:
     """Verify the data folder at `path` without changing it. No process may have the folder open.
 
     The checks are:
@@ -99,8 +106,17 @@ def verify(path: Path, *, audited_head: AuditedHead | None = None, outcomes: boo
         if not (folder.store / DATA_FILE).exists():
             raise EngineStopped(ExitCode.DATA_MISSING, f"{path} holds no store: check the path")
         check_pages(folder.store)
-        with Store(folder.store, map_bytes_max=_map_bytes(folder.store), readonly=True) as store:
-            report = _verify_store(store, folder, audited_head, outcomes)
+        with Store(
+            folder.store, map_bytes_max=_map_bytes(folder.store), readonly=True, cold_storage=cold_storage
+        ) as store:
+            try:
+                report = _verify_store(store, folder, audited_head, outcomes)
+            except ColdStorageFailed as error:
+                if cold_storage is None:
+                    message = f"the older history of {path} is in cold storage: name its cluster.yml with --config"
+                    raise EngineStopped(ExitCode.CONFIG_INVALID, message) from error
+                code = ExitCode.DATA_DAMAGED if cold_storage.damaged_chunks else ExitCode.UNREACHABLE
+                raise EngineStopped(code, str(error)) from error
     return report._replace(elapsed_s=time.monotonic() - started_s)
 
 

@@ -11,7 +11,9 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.environment import (
     DATA_FILE,
     LOCK_FILE,
@@ -49,6 +51,9 @@ Transactions are kept small because a sync of the Raft log on the same disk wait
 """
 
 
+_TOTALS_PREFIX: Final = b"\xff"
+"""The first byte of the keys of carried totals (`carried_totals`), which sort after the keys of all runs."""
+CACHED_SECTIONS_MAX: Final = 1 << 14
 NOT_RECORDED: Final = -1
 
 SectionCache: TypeAlias = dict[tuple[int, RunSection], npt.NDArray[Any]]
@@ -152,7 +157,10 @@ class ViewStore:
         manifest = self.read_manifest()
         if not manifest.runs:
             return manifest
-        block = journal.block_for_log_index(manifest.log_index)
+        try:
+            block = journal.block_for_log_index(manifest.log_index)
+        except ColdStorageFailed:  # The runs lag behind the hot journal, and the replica must start without them.
+            block = None
         if block is not None and (block.header.hash, block.header.end_position) == (
             manifest.hash,
             manifest.end_position,
@@ -196,6 +204,12 @@ class ViewStore:
                 self._put(transaction, first_position, section, sections[section])
             transaction.put(MANIFEST_KEY, seal(manifest), db=self._state)
 
+    def write_totals(self, position: int, totals: Words, replaced_position: int) -> None:
+        """Store the carried totals at `position`, and delete those at `replaced_position`. Raises `EngineStopped`."""
+        with write_transaction(self._environment, self._folder) as transaction:
+            transaction.delete(_totals_key(replaced_position), db=self._runs)
+            transaction.put(_totals_key(position), totals.reshape(-1).view(np.uint8).data, db=self._runs)
+
     def _put(
         self, transaction: lmdb.Transaction, first_position: int, section: RunSection, words: npt.NDArray[Any]
     ) -> None:
@@ -220,6 +234,19 @@ class ViewRunReader:
     def sections(self, run: ViewRunInfo) -> RunSections:
         """Return the read-only arrays of one statement index run. Each is loaded when it is first accessed."""
         return _LazySections(self._transaction.cursor(), self._prefetcher, run.first_position, self._section_cache)
+
+    def find_totals_around(self, position: int) -> tuple[int, int]:
+        """Return the positions of the last carried totals up to `position` and of the next ones. 0 means none."""
+        cursor = self._transaction.cursor()
+        later = int.from_bytes(cursor.key()[1:], "big") if cursor.set_range(_totals_key(position + 1)) else 0
+        has_earlier = (cursor.prev() if later else cursor.last()) and cursor.key()[:1] == _TOTALS_PREFIX
+        return int.from_bytes(cursor.key()[1:], "big") if has_earlier else 0, later
+
+    def read_totals(self, position: int) -> Words:
+        """Return the carried totals at `position`, shape (accounts, 4). Later accounts had no entries by then."""
+        cursor = self._transaction.cursor()
+        value = self._prefetcher.lazy_value(cursor) if cursor.set_key(_totals_key(position)) else b""
+        return np.frombuffer(value, np.uint64).reshape(-1, 4)
 
 
 class _LazySections(dict[RunSection, npt.NDArray[Any]]):
@@ -246,6 +273,8 @@ class _LazySections(dict[RunSection, npt.NDArray[Any]]):
             if len(value) <= COPIED_BYTES_MAX:  # Copy a small value, because it may move and may be unaligned.
                 words = np.frombuffer(bytes(value), dtype)
             else:
+                if len(self._section_cache) >= CACHED_SECTIONS_MAX:
+                    self._section_cache.clear()
                 words = self._section_cache[cache_key] = np.frombuffer(value, dtype)
         self[section] = words
         return words
@@ -283,3 +312,7 @@ def delete_views(folder: Path) -> None:
 
 def _section_key(first_position: int, section: RunSection) -> bytes:
     return first_position.to_bytes(8, "big") + section.to_bytes(1, "big")
+
+
+def _totals_key(position: int) -> bytes:
+    return _TOTALS_PREFIX + position.to_bytes(8, "big")

@@ -5,6 +5,8 @@ page costs one lookup per run, because a complete run contributes a single store
 read from the journal. If the time of a balance falls inside a run, at most 255 more journal rows are read for that run.
 """
 
+from bisect import bisect_left
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -134,6 +136,18 @@ class BalanceAccumulator:
             begin = self._add_sum(account_entries.sums[full_sums - 1], full_sums * ENTRIES_PER_SUM)
         self.add_entries(run, account_entries.entries[begin:count])
 
+    def add_last(self, run: ViewRunInfo, account_entries: AccountEntries, first: int) -> None:
+        """Add an account's entries in one run from index `first` on, without reading any earlier entry's row."""
+        entries, sums = account_entries.entries, account_entries.sums
+        full_sums = -(-first // ENTRIES_PER_SUM)
+        if len(sums) and full_sums * ENTRIES_PER_SUM < len(entries):
+            entries = entries[: full_sums * ENTRIES_PER_SUM]
+            self._add_sum(sums[-1], 0)
+            if full_sums:
+                earlier = decode_side_totals(sums[full_sums - 1])
+                self._posted = [self._posted[0] - earlier.debits, self._posted[1] - earlier.credits]
+        self.add_entries(run, entries[first:])
+
     def add_entries(self, run: ViewRunInfo, entries: U32Array) -> None:
         """Add some of an account's entries in one statement index run to its totals, by reading their journal rows."""
         self._positions.append((entries >> np.uint32(1)).astype(np.uint64) + np.uint64(run.first_position))
@@ -209,13 +223,34 @@ class StatementReader:
     def balance_before(self, account: int, basis: StatementBasis, time_ns: int) -> SideTotals:
         """Return an account's total posted debits and credits before `time_ns`, by booking time or by value date."""
         accumulator, time_basis = BalanceAccumulator(), _TIME_BASES[basis]
+        carried_position, excess = self._choose_carried_position(time_ns), BalanceAccumulator()
         for run in self._snapshot.runs:
-            self._add_run(accumulator, run, account, time_basis, time_ns)
+            if run.end_position > carried_position:
+                self._add_run(accumulator, run, account, time_basis, time_ns)
+            elif time_basis.bounds(run)[1] >= time_ns:
+                self._add_later_entries(excess, run, account, time_basis, time_ns)
         tail = self._snapshot.tail
         for side, accounts in enumerate((tail.debited, tail.credited)):
             selected_indexes = np.flatnonzero((accounts == account) & (time_basis.times(tail) < np.uint64(time_ns)))
             accumulator.add_amounts(tail.amounts[selected_indexes], side)
-        return accumulator.total(self._journal)
+        totals = accumulator.total(self._journal)
+        if not carried_position or account >= len(carried := self._reader.read_totals(carried_position)):
+            return totals
+        sides = zip(totals, decode_side_totals(carried[account]), excess.total(self._journal), strict=True)
+        return SideTotals(*(added + (base - later) % (1 << 128) for added, base, later in sides))
+
+    def _choose_carried_position(self, time_ns: int) -> int:
+        """Return the position of the carried totals from which to compute a balance, or 0 to start from nothing.
+
+        If the totals before `time_ns` lie in cold history, the next ones are preferred, because the rows between
+        `time_ns` and those may all be hot.
+        """
+        runs = self._snapshot.runs
+        if not self._journal.may_drop_blocks or not runs or runs[0].first_position or not time_ns:
+            return 0
+        index = bisect_left(runs, time_ns, key=attrgetter("last_ns"))
+        earlier, later = self._reader.find_totals_around(runs[index - 1].end_position if index else 0)
+        return later if earlier < self._journal.hot_start.position and 0 < later <= runs[-1].end_position else earlier
 
     def read_page(self, query: StatementQuery) -> StatementPage:
         """Return one page of an account's statement, with running totals."""
@@ -283,6 +318,24 @@ class StatementReader:
             count = len(entries) if is_earlier.all() else int(is_earlier.argmin())
             sums.add_entries(run, entries[count:][is_earlier[count:]])  # This group learned of these decisions later.
         sums.add_first(run, account_entries, count)
+
+    def _add_later_entries(
+        self, sums: BalanceAccumulator, run: ViewRunInfo, account: int, time_basis: _TimeBasis, time_ns: int
+    ) -> None:
+        """Add the entries of a run that `_add_run` would leave out."""
+        sections = self._reader.sections(run)
+        account_entries = find_account_entries(sections, account, JOURNAL_ORDER)
+        if time_basis.bounds(run)[0] >= time_ns or not len(account_entries.entries):
+            sums.add_last(run, account_entries, 0)
+            return
+        timed_entries = self._find_timed_entries(sections, account, time_basis) or find_booked_entries(
+            sections, account
+        )
+        if len(timed_entries.entries):
+            sums.add_last(run, timed_entries, int(np.searchsorted(timed_entries.times, np.uint64(time_ns))))
+        else:
+            first = _count_entries_before(account_entries.entries, run, self._position_at(time_ns))
+            sums.add_last(run, account_entries, first)
 
     # Statement lines.
 

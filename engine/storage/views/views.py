@@ -24,9 +24,11 @@ from engine.core.record_objects import Event, unpack
 from engine.core.records import RECORD_BYTES, Flag, Kind, Words, to_signed
 from engine.core.reshard_history import POSITION_INFINITY
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import read_block_sides, read_booking_times
 from engine.storage.store import MAP_BYTES_MAX, Store
+from engine.storage.views.carried_totals import TotalsCarrier
 from engine.storage.views.journal_scan import scan_journal
 from engine.storage.views.query_types import (
     SideTotals,
@@ -189,6 +191,8 @@ class Views:
         self._urgent = threading.Event()
         self._stopping = False
         self._worked_since_s = 0.0
+        self._wanted_position = -1
+        """A journal position that the stored runs should cover soon, because its block is about to be dropped."""
         self._retries = 0
         self._retry_delay_s = RETRY_S_MIN
         self.failure: EngineStopped | None = None
@@ -201,6 +205,7 @@ class Views:
         last_ns = manifest.runs[-1].last_ns if manifest.runs else 0
         self._covered = ViewsProgress(manifest.log_index, manifest.end_position, last_ns)
         self._tail = ViewsTailWithTexts(manifest.end_position, self._texts, self._run_rows)
+        self._carrier = TotalsCarrier(self._store, self._journal) if self._journal.may_drop_blocks else None
 
     # Lifecycle.
 
@@ -225,6 +230,12 @@ class Views:
         Any thread may call this, and it does not block.
         """
         self._saved.set()
+
+    def store_past(self, position: int) -> bool:
+        """Return whether stored runs and carried totals cover `position`, and otherwise store them soon."""
+        self._wanted_position = position
+        self.wake()
+        return self._carrier is not None and self._carrier.stored_position > position
 
     # Queries, which any thread may run.
 
@@ -402,6 +413,8 @@ class Views:
                 self._index_until_stopped()
             except EngineStopped as engine_error:
                 failure = engine_error
+            except ColdStorageFailed as error:
+                failure = EngineStopped(ExitCode.FAILED, f"the read models are being rebuilt, but {error}")
             except Exception as error:  # An unexpected error pauses the views but must not stop payments.
                 failure = EngineStopped(ExitCode.FAILED, f"the read models failed ({error!r}): report this")
             else:
@@ -413,14 +426,20 @@ class Views:
         """Index new journal blocks for statements and searches until `stop` is called."""
         while not self._stopping:
             self._saved.clear()
-            while self._index_next_blocks() and not self._stopping:
+            while (self._carry_totals() | self._index_next_blocks()) and not self._stopping:
                 pass
+            if self._tail.first_position <= self._wanted_position < self._tail.end_position:
+                self._make_run()
+                continue
             if self._tail_has_rows(self._run_rows // 2):
                 if not self._saved.wait(QUIET_PERIOD_S):
                     self._make_run()
             elif not self._index_older_run():
                 self._saved.wait(IDLE_WAIT_S)
             self._pause(POLL_INTERVAL_S)
+
+    def _carry_totals(self) -> bool:
+        return self._carrier is not None and self._carrier.advance(self._runs, self._wanted_position)
 
     def _handle_failure(self, failure: EngineStopped) -> bool:
         """Record an indexing failure so that queries raise it, and return whether indexing should be retried.

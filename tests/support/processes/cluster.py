@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from string import ascii_lowercase
 from typing import Any, Final
@@ -283,7 +284,9 @@ class Cluster:
         """
         heads, judge = set(), "--outcomes" if outcomes else "--no-outcomes"
         for replica in self.replicas:
-            checked = run("verify", str(self.data_folder(replica)), judge, "--json", timeout_s=VERIFY_S_MAX)
+            checked = run(
+                "verify", str(self.data_folder(replica)), judge, "--json", *self._cold_options, timeout_s=VERIFY_S_MAX
+            )
             if checked.returncode:
                 raise RuntimeError(f"verify of replica {replica} ended with {checked.returncode}: {checked.stderr}")
             found = json.loads(checked.stdout)
@@ -307,11 +310,18 @@ class Cluster:
                 raise RuntimeError(f"the cluster does not answer: {asked.stderr}\n{self.outputs()}")
             time.sleep(0.2)
 
-    def verify(self, replicas: Sequence[str]) -> list[str]:
+    @property
+    def _cold_options(self) -> tuple[str, ...]:
+        return ("--config", str(self.path)) if "cold_history" in self.config else ()
+
+    def verify(self, replicas: Sequence[str], environment: Mapping[str, str] | None = None) -> list[str]:
         """Run `verify` on stopped replicas' data folders, and return a message for each failure."""
         folders = [str(self.data_folder(replica)) for replica in replicas]
+        verify = partial(
+            forked_servers.run, "verify", *self._cold_options, timeout_s=VERIFY_S_MAX, environment=environment
+        )
         with ThreadPoolExecutor(os.cpu_count()) as pool:
-            checked = list(pool.map(lambda folder: run("verify", folder, timeout_s=VERIFY_S_MAX), folders))
+            checked = list(pool.map(verify, folders))
         return [
             f"verify of replica {replica} ended with {one.returncode}: {one.stderr}"
             for replica, one in zip(replicas, checked, strict=True)

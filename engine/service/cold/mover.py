@@ -1,0 +1,172 @@
+"""The background work of cold history: the leader moves old blocks, and every replica drops its copies of them."""
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeVar
+
+from engine import failpoints
+from engine.exit_codes import JournalDamaged
+from engine.failpoints import Failpoint
+from engine.rpc.faults import CallFailed, Reason, unavailable
+from engine.service.background_tasks import cancel_and_wait, start_background_task
+from engine.service.cold.fetching import run_detached
+from engine.service.cold.thawing import THAWED_BYTES_MAX, ThawingBatcher
+from engine.service.reading.statements import StatementReader
+from engine.service.replica import Replica
+from engine.service.upgrade import cold_history_upgrade_fault
+from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
+from engine.storage.cold.moves import find_movable_end, list_droppable_chunks, pack_next_object, plan_drop
+from engine.storage.cold.records import AddObject
+from engine.storage.store import Store
+
+T = TypeVar("T")
+LOG: Final = logging.getLogger(__name__)
+
+POLL_INTERVAL_S: Final = 0.25
+RETRY_DELAY_S_MAX: Final = 15.0
+THAWED_LIFETIME_S: Final = 60.0
+"""How long thawed chunks stay on the replicas if no move releases them earlier."""
+SCRUB_INTERVAL_S: Final = 30.0
+"""Interval at which a replica reads one random chunk, so that an outage or damage is found before a caller needs it."""
+DAY_NS: Final = 86_400 * 10**9
+
+
+class HistoryMover:
+    """Runs the steps of `docs/internals/cold-history.md` on one replica. Use it only on the event loop."""
+
+    def __init__(
+        self, replica: Replica, batcher: ThawingBatcher, statements: StatementReader, storage: ColdStorage
+    ) -> None:
+        self._replica, self._statements = replica, statements
+        self.batcher, self.storage = batcher, storage
+        self._loop = asyncio.get_running_loop()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._unthawed_s = self._loop.time()
+        """The last event loop time at which no chunk was thawed."""
+        self.due_rows = 0
+        """On the leader, the number of rows that are old enough to move and are not cold yet."""
+
+    def start(self) -> None:
+        """Start each activity in its own task, so that a stalled upload holds up no other."""
+        self._tasks = [
+            start_background_task(self._repeat(activity, step, interval_s), activity)
+            for activity, step, interval_s in (
+                ("moving history to cold storage", self._move_object, POLL_INTERVAL_S),
+                ("releasing cold history", self._release_copies, POLL_INTERVAL_S),
+                ("dropping cold history from this replica", self._drop_object, POLL_INTERVAL_S),
+                ("checking cold storage", self._scrub_chunk, SCRUB_INTERVAL_S),
+            )
+        ]
+
+    async def stop(self) -> None:
+        """Stop without waiting for cold storage."""
+        await asyncio.gather(*map(cancel_and_wait, self._tasks))
+
+    async def _repeat(self, activity: str, step: Callable[[], Awaitable[bool]], interval_s: float) -> None:
+        """Run `step` again at once while it makes progress, and with a growing delay while it fails."""
+        delay_s = interval_s
+        while True:
+            await asyncio.sleep(delay_s)
+            try:
+                delay_s = 0.0 if await step() else interval_s
+                self.storage.problems.pop(activity, None)
+            except (ColdStorageFailed, CallFailed, JournalDamaged) as error:
+                if isinstance(error, JournalDamaged):
+                    self._replica.handle_journal_damage(error)
+                problem = f"{activity} is delayed: {error}"
+                if activity not in self.storage.problems:
+                    LOG.warning("%s", problem)
+                self.storage.problems[activity] = problem
+                delay_s = min(2 * delay_s + POLL_INTERVAL_S, RETRY_DELAY_S_MAX)
+
+    @property
+    def _is_writing(self) -> bool:
+        return self._replica.is_leader and self._replica.identity.config.standby is None
+
+    async def _move_object(self) -> bool:
+        replica, self.due_rows = self._replica, self.due_rows if self._is_writing else 0
+        rows_min, start = self.storage.config.move_rows_min, replica.machine.store.cold.state.end.position
+        if not self._is_writing or replica.machine.head.next_position - start <= rows_min:
+            return False
+        due_end = await self._read_store(partial(self._find_due_end, replica.now_ns()))
+        self.due_rows = max(0, due_end - start)
+        if self.due_rows < rows_min:
+            return False
+        if (fault := cold_history_upgrade_fault(replica)) is not None:
+            raise CallFailed(fault)
+        await replica.barrier()
+        end = min(due_end, await replica.applier.run(partial(find_movable_end, replica.machine)))
+        folder = f"{replica.identity.config.cluster_id}/group-{replica.identity.group}"
+        term = replica.log.status().term
+        chunks, data = await self._read_store(lambda store: pack_next_object(store, end, folder, term))
+        if not chunks:
+            return False
+        await run_detached(partial(self.storage.write_verified, chunks[0].name, data))
+        failpoints.reach(Failpoint.COLD_AFTER_OBJECT_WRITTEN)
+        await self.batcher.log_cold_change(AddObject(chunks))
+        failpoints.reach(Failpoint.COLD_AFTER_OBJECT_LOGGED)
+        self.due_rows = max(0, due_end - chunks[-1].end.position)
+        LOG.info("the journal before position %d is in cold storage", chunks[-1].end.position)
+        return True
+
+    def _find_due_end(self, now_ns: int, store: Store) -> int:
+        """Return the position before which the saved journal is too old or too long to stay. Runs on a thread."""
+        config, end = self.storage.config, 0
+        cutoff_ns = max(0, now_ns - int(config.hot_days * DAY_NS))
+        if store.cold.find_chunk_after_time(cutoff_ns) is None:  # Otherwise the search would fetch that chunk.
+            end = store.journal.position_after_time(cutoff_ns)
+        return end if config.hot_rows_max is None else max(end, store.head().next_position - config.hot_rows_max)
+
+    async def _release_copies(self) -> bool:
+        state, now_s = self._replica.machine.store.cold.state, self._loop.time()
+        if state.last_thaw_index <= state.thawed_through:
+            self._unthawed_s = now_s
+        has_old_thaws = now_s - self._unthawed_s > THAWED_LIFETIME_S or 2 * state.thawed_bytes >= THAWED_BYTES_MAX
+        if self._is_writing and (state.released < state.end or has_old_thaws):
+            await self.batcher.release_copies()
+            failpoints.reach(Failpoint.COLD_AFTER_RELEASE_LOGGED)
+            self._unthawed_s = now_s
+        return False
+
+    async def _drop_object(self) -> bool:
+        machine, applier = self._replica.machine, self.batcher.applier
+        catalog = machine.store.cold
+        if catalog.hot_start >= catalog.saved_state.released:
+            return False
+        if not (chunks := await self._read_store(lambda store: list_droppable_chunks(store.cold))):
+            return False
+        are_views_ready = self._statements.store_views_past(chunks[-1].end.position)
+        if not (await applier.run_and_save(partial(machine.persist_past, chunks[-1].end.position)) and are_views_ready):
+            return False
+        frames = await run_detached(partial(self.storage.read_back, chunks))
+        drop = await self._read_store(lambda store: plan_drop(store, chunks, frames))
+        failpoints.reach(Failpoint.COLD_BEFORE_BLOCKS_DROPPED)
+        await applier.run_and_save(partial(catalog.schedule_drop, drop))
+        while catalog.pending_drop is not None and catalog is machine.store.cold:  # A snapshot replaces the catalog.
+            await asyncio.sleep(POLL_INTERVAL_S / 10)
+        failpoints.reach(Failpoint.COLD_AFTER_BLOCKS_DROPPED)
+        return True
+
+    async def _scrub_chunk(self) -> bool:
+        if end := self._replica.machine.store.cold.saved_state.end.position:
+            random_chunk = await self._read_store(lambda store: store.cold.find_chunk(random.randrange(end)))
+            for chunk in (random_chunk, *self.storage.damaged_chunks.values()):
+                await run_detached(partial(self.storage.read_back, [chunk]))
+        return False
+
+    async def _read_store(self, job: Callable[[Store], T]) -> T:
+        result = await asyncio.to_thread(self._statements.read_store, lambda store: (job(store),))
+        if result is None:
+            raise CallFailed(unavailable(Reason.NOT_READY, "a snapshot is replacing the store"))
+        return result[0]
+
+
+def build_history_mover(replica: Replica, statements: StatementReader) -> HistoryMover | None:
+    """Return the replica's mover, or None if cluster.yml has no `cold_history` section."""
+    storage, batcher = replica.machine.store.cold_storage, replica.batcher
+    if storage is None or not isinstance(batcher, ThawingBatcher):
+        return None
+    return HistoryMover(replica, batcher, statements, storage)

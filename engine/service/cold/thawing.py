@@ -1,0 +1,184 @@
+"""Holds a write back until the cold chunks that it needs are in the log."""
+
+import asyncio
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import compress
+from typing import Any, Final
+
+import numpy as np
+from msgspec.structs import replace
+
+from engine.core.records import Words, as_words
+from engine.replication.interface import Role
+from engine.rpc.checks import spread_over_chains
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, cold_history_unavailable, unavailable
+from engine.rpc.texts import NO_TEXTS, Texts
+from engine.service.background_tasks import start_shared_task
+from engine.service.cold.fetching import FetchingApplier, fetch_chunks, require_bounded_size
+from engine.service.metadata_gate import MetadataCheckingBatcher
+from engine.service.writing.batcher import AnyStepSubmission
+from engine.service.writing.submission import Caller, Submission
+from engine.storage.cold.cold_storage import PARALLEL_CHUNKS, ColdStorage
+from engine.storage.cold.needs import Request, find_chunks_to_thaw, is_independent_of_journal, mask_cold_rows
+from engine.storage.cold.records import Chunk, ColdChange, ReleaseCopies, encode_cold_record, split_into_pieces
+from engine.storage.state_machine import StateMachine
+
+THAWED_BYTES_MAX: Final = 512 << 20
+"""No more chunks are thawed while this many bytes await their release."""
+PENDING_THAWS_MAX: Final = 4096
+SHARED_WAIT_S_MAX: Final = 0.5
+"""Longest wait for a thaw by a request that may combine several callers. The thaw continues for their retries."""
+INLINE_ROWS_MAX: Final = 256
+RELEASE_POLL_INTERVAL_S: Final = 0.01
+_STILL_FETCHING: Final = cold_history_unavailable(
+    "an old transfer is still being fetched from cold storage; retry with the same ids"
+)
+
+
+class ThawingBatcher(MetadataCheckingBatcher):
+    """A batcher that thaws cold chunks before it queues a request. Use it only on the event loop."""
+
+    applier: FetchingApplier
+    """The replica's applier, which the owner must set before the first request."""
+
+    def __init__(self, storage: ColdStorage, machine: StateMachine, *arguments: Any, **options: Any) -> None:
+        """Take the arguments of `Batcher` after `machine`."""
+        super().__init__(*arguments, **options)
+        self._storage, self._machine = storage, machine
+        self._thaws: dict[Chunk, asyncio.Task[None]] = {}
+        self._thaw_slots = asyncio.Semaphore(PARALLEL_CHUNKS)
+        self._requests: dict[object, Fault | None] = {}
+        """A token for each unfinished request, with the fault of any `fail_queued` call since it arrived."""
+        self._releasing_through = 0
+        """The log index up to which thawed chunks are about to be released, so that new requests must not use them."""
+        self.thawed_chunks = 0
+
+    async def post(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
+        """Thaw what the rows need, and then post them. Raises `CallFailed`."""
+        with self._track_request() as token:
+            wait_s = 0.0 if caller.is_merged else SHARED_WAIT_S_MAX if caller.is_shared else math.inf
+            try:
+                await self._thaw_for(token, rows, deadline_s, wait_s)
+            except CallFailed as error:
+                if caller.is_merged:  # This makes the router send each call in a request of its own.
+                    raise CallFailed(error.fault._replace(logged=Logged.NO)) from error
+                if not caller.is_shared or error.fault.reason != Reason.COLD_HISTORY_UNAVAILABLE:
+                    raise
+                return await self._post_hot_rows(rows, caller, deadline_s, texts, error.fault)
+            return await super().post(rows, caller, deadline_s, texts)
+
+    async def _post_hot_rows(
+        self, rows: Words, caller: Caller, deadline_s: float, texts: Texts, fault: Fault
+    ) -> Submission:
+        """Give `fault` to the transfers of a shared batch that need cold storage, and post those of other callers."""
+        is_cold = await self.applier.run(partial(mask_cold_rows, self._machine, rows, self._releasing_through))
+        is_cold = spread_over_chains(rows, is_cold)
+        now_ns, now_s, future = self._clock_ns(), self._loop.time(), self._loop.create_future()
+        submission = Submission(rows, caller, future, first_seen_ns=now_ns, arrived_s=now_s, deadline_s=deadline_s)
+        submission.fail_rows(np.flatnonzero(is_cold), fault)
+        if len(hot_rows := np.flatnonzero(~is_cold)):
+            caller = replace(caller, row_identities=tuple(compress(caller.row_identities, ~is_cold)))
+            submission.merge_retry(hot_rows, await super().post(rows[hot_rows], caller, deadline_s, texts))
+        return submission
+
+    async def step(self, submission: AnyStepSubmission) -> AnyStepSubmission:
+        """Thaw what the steps, runs or marked transfers need, and then log them. Raises `CallFailed`."""
+        request = (
+            as_words(submission.rows_bytes(0, submission.count))
+            if isinstance(submission, Submission)
+            else submission.record
+        )
+        with self._track_request() as token:
+            await self._thaw_for(token, request, submission.deadline_s, SHARED_WAIT_S_MAX)
+            return await super().step(submission)
+
+    def may_need_thaw(self, row: bytes) -> bool:
+        """Return whether a single transfer may need a cold chunk, and must therefore avoid the short path."""
+        machine = self._machine
+        if not machine.store.cold.state.end.position:
+            return False
+        return not self.applier.check_at_once(partial(is_independent_of_journal, machine, row))
+
+    def fail_queued(self, fault: Fault) -> None:
+        """Fail the queued requests, and those that wait for a thaw, whose earlier checks are just as outdated."""
+        self._requests = dict.fromkeys(self._requests, fault)
+        super().fail_queued(fault)
+
+    async def log_cold_change(self, change: ColdChange) -> None:
+        """Log a change, even with a nearly full disk, and wait until it is applied. Raises `CallFailed`."""
+        self._require_admission()
+        await self._propose_and_wait(encode_cold_record(change, self._clock_ns()))
+
+    async def release_copies(self) -> None:
+        """Let the replicas drop all cold blocks and thawed chunks, after the requests that may rely on them.
+
+        Without the wait, a retry could find its row hot, stay in the queue, and be applied after the row was dropped
+        (`test_a_release_waits_for_a_request_that_was_checked_before_the_move`). Raises `CallFailed`.
+        """
+        state, term = self._machine.store.cold.state, self._replicated_log.status().term
+        self._releasing_through, earlier_requests = state.last_thaw_index, set(self._requests)
+        while not earlier_requests.isdisjoint(self._requests):  # Each request has a deadline.
+            await asyncio.sleep(RELEASE_POLL_INTERVAL_S)
+        if self._replicated_log.status().term == term:
+            await self.log_cold_change(ReleaseCopies(state.end, state.last_thaw_index))
+
+    def _require_admission(self) -> None:
+        if self.refusal is not None and self.refusal.reason != Reason.DISK_NEARLY_FULL:
+            raise CallFailed(self.refusal)
+
+    @contextmanager
+    def _track_request(self) -> Iterator[object]:
+        token = object()
+        self._requests[token] = None
+        try:
+            yield token
+        finally:
+            del self._requests[token]
+
+    async def _thaw_for(self, token: object, request: Request, deadline_s: float, wait_s_max: float) -> None:
+        catalog = self._machine.store.cold
+        if not catalog.state.end.position:
+            return
+        self._require_admission()
+        check = partial(find_chunks_to_thaw, self._machine, request, self._releasing_through)
+        is_small = len(request if isinstance(request, np.ndarray) else request.rows) <= INLINE_ROWS_MAX
+        while chunks := await self.applier.run(
+            check, is_short=is_small and catalog.saved_state.end == catalog.state.end
+        ):
+            await self._wait_for_thaws(chunks, min(deadline_s - self._loop.time(), wait_s_max))
+        if (fault := self._requests[token]) is not None:
+            raise CallFailed(fault)
+
+    async def _wait_for_thaws(self, chunks: list[Chunk], wait_s: float) -> None:
+        if (status := self._replicated_log.status()).role is not Role.LEADER:
+            leader = self._address_of(status.leader) if status.leader else ""
+            raise CallFailed(unavailable(Reason.NOT_LEADER, "this replica does not lead its group", leader=leader))
+        require_bounded_size(chunks)
+        if len(self._thaws) >= PENDING_THAWS_MAX:
+            raise CallFailed(_STILL_FETCHING)
+        thaws = [self._start_thaw(chunk) for chunk in chunks]
+        finished, unfinished = await asyncio.wait(thaws, timeout=wait_s, return_when=asyncio.FIRST_EXCEPTION)
+        for task in finished:
+            task.result()
+        if unfinished:
+            raise CallFailed(_STILL_FETCHING)
+
+    def _start_thaw(self, chunk: Chunk) -> asyncio.Task[None]:
+        if chunk not in self._thaws:
+            self._thaws[chunk] = start_shared_task(self._thaw(chunk))
+        return self._thaws[chunk]
+
+    async def _thaw(self, chunk: Chunk) -> None:
+        try:
+            async with self._thaw_slots:
+                if self._machine.store.cold.state.thawed_bytes >= THAWED_BYTES_MAX:
+                    raise CallFailed(_STILL_FETCHING)
+                frames = await fetch_chunks(self._storage, [chunk])
+                for piece in split_into_pieces(chunk, frames[chunk.digest]):
+                    await self.log_cold_change(piece)
+                self.thawed_chunks += 1
+        finally:
+            del self._thaws[chunk]

@@ -1,0 +1,143 @@
+"""Gives verified, cached access to cold storage, with a deadline on every wait."""
+
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
+from typing import Final, TypeVar
+
+from blake3 import blake3
+
+from engine import threads
+from engine.config import ClusterConfig, ColdHistoryConfig
+from engine.storage.cold.object_stores import OBJECT_TIMEOUT_S, ObjectStore, open_object_store
+from engine.storage.cold.records import Chunk
+
+T = TypeVar("T")
+
+REQUESTS_MAX: Final = 128
+"""Maximum number of unfinished requests to cold storage, including those that nobody waits for any more."""
+PARALLEL_CHUNKS: Final = 8
+"""Number of chunks that one reader fetches concurrently."""
+UNRESPONSIVE_TIMEOUT_S: Final = 0.05
+"""Timeout after an earlier request has timed out, so that a stall cannot occupy the threads that serve hot reads."""
+
+
+class ColdStorageFailed(Exception):
+    """Raised if cold storage fails, stalls or returns wrong bytes. The message names the object and the next step."""
+
+
+class ColdStorage:
+    """One process's connection to cold storage. Its methods block, and any thread may call them."""
+
+    def __init__(self, config: ColdHistoryConfig, objects: ObjectStore | None = None) -> None:
+        """Set up access to `objects`, by default the store that `config` names. Raises `EngineStopped`."""
+        self.config, self._objects = config, objects or open_object_store(config)
+        self._lock, self._request_slots = threading.Lock(), threading.Semaphore(REQUESTS_MAX)
+        self._cache = OrderedDict[bytes, bytes]()
+        self._is_unresponsive = False
+        self.cached_bytes = self.fetched_bytes = self.failures = 0
+        self.problems: dict[str, str] = {}
+        """A sentence for operators about each background activity that is failing. Only the event loop uses it."""
+        self.damaged_chunks: dict[str, Chunk] = {}
+        """For each object that was found to be missing or wrong, a chunk that has not been read intact since."""
+
+    def get_cached(self, chunk: Chunk) -> bytes | None:
+        """Return a chunk's compressed bytes if they are in the cache. This does not block."""
+        with self._lock:
+            if (data := self._cache.get(chunk.digest)) is not None:
+                self._cache.move_to_end(chunk.digest)
+            return data
+
+    def fetch(self, chunks: Sequence[Chunk]) -> list[bytes]:
+        """Return the compressed bytes of up to `PARALLEL_CHUNKS` chunks. Raises `ColdStorageFailed`."""
+        timeout_s = UNRESPONSIVE_TIMEOUT_S if self._is_unresponsive else self.config.read_timeout_ms / 1000
+        deadline_s = time.monotonic() + timeout_s
+        requests = [self.get_cached(chunk) or self._start(partial(self._read_into_cache, chunk)) for chunk in chunks]
+        return [
+            request if isinstance(request, bytes) else self._wait(request, chunk.name, deadline_s)
+            for chunk, request in zip(chunks, requests, strict=True)
+        ]
+
+    def read_back(self, chunks: Sequence[Chunk]) -> list[bytes]:
+        """Read and verify consecutive chunks of one object, bypassing the cache. Raises `ColdStorageFailed`."""
+        return self._wait(self._start(partial(self._read, chunks)), chunks[0].name, time.monotonic() + OBJECT_TIMEOUT_S)
+
+    def write_verified(self, name: str, data: bytes) -> None:
+        """Write an object, read it back and compare it. Raises `ColdStorageFailed`."""
+
+        def write() -> None:
+            self._objects.write(name, data)
+            if self._objects.read(name, 0, len(data)) != data:
+                raise OSError("it returned other bytes than were just written")
+
+        self._wait(self._start(write), name, time.monotonic() + 2 * OBJECT_TIMEOUT_S)
+
+    def _start(self, request: Callable[[], T]) -> Future[T]:
+        """Run a request on its own thread, because a read from a hung network folder cannot be interrupted."""
+        future = Future[T]()
+
+        def run() -> None:
+            try:
+                result = request()
+                self._is_unresponsive = False
+                future.set_result(result)
+            except Exception as error:
+                future.set_exception(error)
+            finally:
+                self._request_slots.release()
+
+        if self._request_slots.acquire(blocking=False):
+            threads.create_thread("cold", run, gives_way=True).start()
+        else:
+            future.set_exception(OSError(f"{REQUESTS_MAX} earlier requests have not ended"))
+        return future
+
+    def _wait(self, future: Future[T], name: str, deadline_s: float) -> T:
+        try:
+            return future.result(max(0.0, deadline_s - time.monotonic()))
+        except OSError as error:  # This includes the timeout.
+            self.failures += 1
+            self._is_unresponsive |= not future.done()
+            reason = str(error) or "it did not respond in time"
+            message = f"cold storage {self.config.location} failed for {name} ({reason}); check it, then retry"
+            raise ColdStorageFailed(message) from error
+
+    def _read(self, chunks: Sequence[Chunk]) -> list[bytes]:
+        first, last = chunks[0], chunks[-1]
+        try:
+            data = self._objects.read(first.name, first.offset, last.offset + last.size - first.offset)
+        except FileNotFoundError as error:
+            raise self._note_damage(first, "is missing") from error
+        self.fetched_bytes += len(data)
+        frames = [data[chunk.offset - first.offset : chunk.offset - first.offset + chunk.size] for chunk in chunks]
+        for chunk, frame in zip(chunks, frames, strict=True):
+            if blake3(frame).digest() != chunk.digest:
+                raise self._note_damage(chunk, f"is damaged in the {chunk.size} bytes at offset {chunk.offset}")
+            if self.damaged_chunks.get(chunk.name) == chunk:
+                self.damaged_chunks.pop(chunk.name, None)
+        return frames
+
+    def _note_damage(self, chunk: Chunk, problem: str) -> ColdStorageFailed:
+        self.damaged_chunks[chunk.name] = chunk
+        self.failures += 1
+        return ColdStorageFailed(
+            f"the object {chunk.name} in cold storage {self.config.location} {problem}: check `cold_history` in "
+            "cluster.yml, or restore that object from a copy"
+        )
+
+    def _read_into_cache(self, chunk: Chunk) -> bytes:
+        (data,) = self._read([chunk])
+        with self._lock:
+            self.cached_bytes += len(data) - len(self._cache.pop(chunk.digest, b""))
+            self._cache[chunk.digest] = data
+            while self.cached_bytes > self.config.cache_bytes_max:
+                self.cached_bytes -= len(self._cache.popitem(last=False)[1])
+        return data
+
+
+def open_cold_storage(config: ClusterConfig) -> ColdStorage | None:
+    """Return a cluster's cold storage, or None if it has none. Raises `EngineStopped`."""
+    return ColdStorage(config.cold_history) if isinstance(config.cold_history, ColdHistoryConfig) else None

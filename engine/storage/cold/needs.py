@@ -1,0 +1,103 @@
+"""Predicts the cold chunks that applying a request would read, so that the leader can thaw them first.
+
+The prediction must cover every journal read of `BatchLoader`, `load_runs` and `StoredStateResponder`.
+`tests/property/test_cold_history.py` applies random histories without cold storage to check that.
+"""
+
+from typing import Final, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.records import (
+    DEPENDENT_KINDS,
+    FOLLOWED,
+    ID,
+    LAST_WORD,
+    Kind,
+    Words,
+    as_words,
+    copy_word_pairs,
+    extract_kinds,
+)
+from engine.core.runs.apply import expand_ranges, list_settled_ranges
+from engine.core.runs.request import RunRequest
+from engine.storage.cold.catalog import ColdCatalog
+from engine.storage.cold.records import Chunk
+from engine.storage.journal.step_rows import ids_to_words
+from engine.storage.state_machine import StateMachine
+
+_IS_DEPENDENT: Final = np.isin(np.arange(256), list(DEPENDENT_KINDS))
+_KIND_OFFSET: Final = 122
+_NO_POSITIONS: Final = np.empty(0, np.uint64)
+
+
+Request: TypeAlias = Words | StepRecord | RunRequest
+SEPARATE_ROWS_MAX: Final = 64
+"""Maximum number of rows with stored ids that `mask_cold_rows` examines one by one."""
+
+
+def find_chunks_to_thaw(machine: StateMachine, request: Request, thawed_after: int = 0) -> list[Chunk]:
+    """Return cold chunks that a request needs, apart from those thawed after the log index `thawed_after`.
+
+    Call this on the apply thread. Call it again after thawing, because the thawed rows may lead to other chunks.
+    """
+    catalog, loader = machine.store.cold, machine.loader
+    visited = positions = _find_named_positions(machine, request)
+    if len(positions) and catalog.saved_state.end != catalog.state.end:
+        machine.save()
+    thawed_after = max(thawed_after, catalog.state.thawed_through)
+    while len(positions):
+        chunks = _list_chunks(catalog, positions)
+        if missing := [chunk for chunk in chunks if catalog.read_thawed(chunk, thawed_after) is None]:
+            return missing
+        rows = loader.stored_rows_at(positions).rows
+        steps = loader.transaction_states.read_step_details(rows, positions)
+        reservation_ids = rows[extract_kinds(rows[:, LAST_WORD]) == Kind.COMMIT, FOLLOWED : FOLLOWED + 2]
+        ids = np.concatenate((steps.transaction_id[steps.step != 0], reservation_ids))
+        positions = np.setdiff1d(loader.ids.find_ids(ids).entries[:, 1], visited) if len(ids) else _NO_POSITIONS
+        visited = np.concatenate((visited, positions))
+    return []
+
+
+def is_independent_of_journal(machine: StateMachine, row: bytes) -> bool:
+    """Return whether a single transfer has a new id and no original. Call this on the apply thread."""
+    if row[_KIND_OFFSET] in DEPENDENT_KINDS:
+        return False
+    return not len(machine.loader.ids.find_ids(as_words(bytearray(row))[:, ID : ID + 2]).key_indexes)
+
+
+def mask_cold_rows(machine: StateMachine, rows: Words, thawed_after: int) -> npt.NDArray[np.bool_]:
+    """Return which transfers, shape (n, 16), may need a chunk that is not thawed. Call this on the apply thread."""
+    is_cold = np.zeros(len(rows), np.bool_)
+    for word in (ID, FOLLOWED):
+        is_cold[machine.loader.ids.find_ids(copy_word_pairs(rows, word)).key_indexes] = True
+    for index in np.flatnonzero(is_cold)[:SEPARATE_ROWS_MAX].tolist():
+        is_cold[index] = bool(find_chunks_to_thaw(machine, rows[index : index + 1], thawed_after))
+    return is_cold
+
+
+def _find_named_positions(machine: StateMachine, request: Request) -> npt.NDArray[np.uint64]:
+    """Return the ascending positions of the ids in a request, and of the cold rows that it settles."""
+    rows = request if isinstance(request, np.ndarray) else request.rows
+    ids = copy_word_pairs(rows, ID)
+    if (is_dependent := _IS_DEPENDENT[extract_kinds(rows[:, LAST_WORD])]).any():
+        ids = np.concatenate((ids, rows[is_dependent, FOLLOWED : FOLLOWED + 2]))
+    if isinstance(request, StepRecord):
+        ids = np.concatenate((ids, ids_to_words(request.steps["chain_id"])))
+    positions = machine.loader.ids.find_ids(ids).entries[:, 1]
+    if isinstance(request, RunRequest):
+        ranges, cold_end = list_settled_ranges(request.settlements), machine.store.cold.state.end.position
+        if (is_cold := ranges[:, 0] < cold_end).any():
+            settled = expand_ranges(ranges[is_cold])
+            positions = np.concatenate((positions, settled[settled < cold_end]))
+    return np.unique(positions) if len(positions) else positions
+
+
+def _list_chunks(catalog: ColdCatalog, sorted_positions: npt.NDArray[np.uint64]) -> list[Chunk]:
+    chunks, index = list[Chunk](), 0
+    while index < len(sorted_positions) and (position := int(sorted_positions[index])) < catalog.state.end.position:
+        chunks.append(catalog.find_chunk(position))
+        index = int(sorted_positions.searchsorted(np.uint64(chunks[-1].end.position)))
+    return chunks

@@ -1,0 +1,113 @@
+"""Tests that moving history loses nothing if replicas are killed or replaced, or if a real S3 server stalls."""
+
+import asyncio
+import shutil
+import signal
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+import pytest
+
+from engine.failpoints import FAILPOINT_VARIABLE, Failpoint
+from tests.support.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
+from tests.support.ports import free_address
+from tests.support.processes.backed_up_cluster import restored
+from tests.support.processes.caller import Caller
+from tests.support.processes.cluster import Cluster, run
+from tests.support.running_cluster import until
+from tests.support.s3_server import BUCKET, CREDENTIALS, s3_server
+
+pytestmark = pytest.mark.long
+
+
+@asynccontextmanager
+async def posting(caller: Caller, batch: int = 2) -> AsyncIterator[None]:
+    """Post transfers until the block exits."""
+    stopped = asyncio.Event()
+    load = asyncio.create_task(caller.post_until(stopped, tasks=1, batch=batch))
+    try:
+        yield
+    finally:
+        stopped.set()
+        await load
+
+
+async def post_more(caller: Caller, count: int, batch: int = 50) -> None:
+    wanted = len(caller.books.acknowledged) + count
+    async with posting(caller, batch):
+        await until(lambda: len(caller.books.acknowledged) >= wanted, "the transfers are posted")
+
+
+async def require_complete(cluster: Cluster, caller: Caller) -> None:
+    """Retry the oldest transfers, compare the cluster with the caller's books, and verify every replica."""
+    caller.books.unknown.update(list(caller.books.acknowledged.items())[:20])
+    await caller.settle()
+    assert await caller.differences() == []
+    assert set(cluster.stop("router", *cluster.nodes)) == {0}, cluster.outputs()
+    assert cluster.verify(cluster.nodes, CREDENTIALS) == []
+
+
+async def test_a_kill_after_each_step_of_a_move_loses_nothing(tmp_path: Path) -> None:
+    with closing(Cluster(tmp_path, replicas=1)) as cluster:
+        cluster.start("a", "router")
+        caller = Caller(cluster.router, seed=1)
+        await caller.create_accounts()
+        cluster.kill("a")
+        enable_cold_history(cluster)
+        async with posting(caller):
+            for point in (point for point in Failpoint if point.startswith("cold")):
+                cluster.start("a", environment={FAILPOINT_VARIABLE: f"{point}:2"})
+                assert await asyncio.to_thread(cluster.running["a"].wait, WAIT_S_MAX) == -signal.SIGKILL
+            cluster.start("a")
+        await require_complete(cluster, caller)
+
+
+async def test_a_group_outlives_its_leader_a_replica_and_a_stalled_s3_server(tmp_path: Path) -> None:
+    limits = dict.fromkeys(("segment_bytes", "log_retained_bytes_min", "log_retained_bytes_max"), 1_400_000)
+    with closing(Cluster(tmp_path / "cluster", limits=limits | {"log_retained_bytes_min": 1})) as cluster:
+        address = free_address()
+        enable_cold_history(cluster, location=f"s3://{BUCKET}/ledger", endpoint=f"http://{address}", move_rows_min=500)
+        caller, metrics = Caller(cluster.router, seed=2), list_metrics_addresses(cluster)
+        with s3_server(tmp_path / "s3", address) as server:
+            cluster.start(*cluster.nodes, "router", environment=CREDENTIALS)
+            await caller.create_accounts()
+            await post_more(caller, 24_000, batch=500)
+            await wait_for_metric(metrics, "cold_dropped_rows", 23_000)
+            server.send_signal(signal.SIGSTOP)
+            await post_more(caller, 1000)
+            cluster.kill(leader := cluster.leader())
+            await post_more(caller, 1000)
+            shutil.rmtree(cluster.data_folder(leader))
+            assert run("replace", "--config", str(cluster.path), "--replica", leader).returncode == 0
+            cluster.start(leader, environment=CREDENTIALS)
+            await until(lambda: "installed a snapshot" in cluster.output(leader), "the replica is replaced")
+            server.send_signal(signal.SIGCONT)
+            await wait_for_metric(metrics, "cold_dropped_rows", 25_000)
+            await require_complete(cluster, caller)
+
+
+async def test_a_new_group_and_a_backup_have_the_cold_history(tmp_path: Path) -> None:
+    with closing(Cluster(tmp_path / "cluster", replicas=1)) as cluster:
+        enable_cold_history(cluster, move_rows_min=100)
+        cluster.start("a", "router")
+        caller = Caller(cluster.router, seed=3)
+        await caller.create_accounts()
+        await post_more(caller, 1000)
+        await wait_for_metric(list_metrics_addresses(cluster), "cold_dropped_rows", 800)
+        cluster.stop("a", "router")
+        cluster.name_group(1, splits=0)
+        enable_cold_history(cluster, move_rows_min=100)
+        cluster.start(*cluster.nodes, "router")
+        await until(lambda: "has taken over its accounts" in cluster.output("1a"), "the new group serves")
+        copied_count = len(caller.books.acknowledged)
+        await post_more(caller, 2000)
+        await caller.settle()
+        await wait_for_metric(list_metrics_addresses(cluster), "cold_dropped_rows", copied_count + 200)
+        backup = run("backup", "--server", cluster.router, str(tmp_path / "archive"))
+        assert backup.returncode == 0, backup.stderr
+        await require_complete(cluster, caller)
+    shutil.rmtree(cluster.folder / "cold")
+    with restored(tmp_path / "archive", tmp_path / "restored") as copy:
+        caller.address = copy.router
+        assert await caller.differences() == []

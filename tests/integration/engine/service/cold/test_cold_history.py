@@ -1,0 +1,214 @@
+"""Tests what callers see of a running cluster whose history is cold, while cold storage works and while it does not."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc
+import msgspec
+import pytest
+
+from engine.config import ClusterConfig, ColdHistoryConfig
+from engine.core.outcomes import Outcome
+from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
+from engine.service import node as node_module
+from engine.service.cold import mover
+from engine.service.replica import Replica
+from engine.service.upgrade import note_backup_release
+from engine.storage.cold import cold_storage
+from postingengine import AsyncClient
+from postingengine.v1.posting_service_pb2 import GetTransfersRequest, ListEntriesRequest, PostTransfersRequest
+from postingengine.v1.transfer_pb2 import TransferKind
+from tests.support.cold_history import EAGER, WAIT_S_MAX, Behavior, MemoryObjects, read_metric, wait_for_metric
+from tests.support.runbook import advised
+from tests.support.running_cluster import running, two_groups, until
+from tests.support.running_node import Node, cluster, identity, running_node, transfer
+
+ALICE, BOB = identity(1), identity(2)
+OLD = transfer(10, ALICE, BOB, 70)
+
+
+class ColdSite:
+    """The object store of a test's nodes, and their replicas."""
+
+    def __init__(self) -> None:
+        self.objects, self.replicas = MemoryObjects(), list[Replica]()
+
+    async def until_dropped(self) -> None:
+        """Wait until only the last journal row of each replica is hot."""
+        machines = [replica.machine for replica in self.replicas]
+        await until(
+            lambda: all(
+                machine.store.cold.hot_start.position + 1 == machine.head.next_position for machine in machines
+            ),
+            "the history is dropped",
+        )
+
+    @asynccontextmanager
+    async def node_with_old_transfer(self, folder: Path, behavior: Behavior, **settings: Any) -> AsyncIterator[Node]:
+        """Make `OLD` cold, and restart the node with empty caches while cold storage shows `behavior`."""
+        async with running_node(with_cold(cluster(folder))) as node:
+            await post_old_transfer(node)
+            await self.until_dropped()
+        self.objects.behavior = behavior
+        async with running_node(with_cold(cluster(folder), hot_days=1, **settings)) as node:
+            yield node
+
+
+@pytest.fixture
+def site(monkeypatch: pytest.MonkeyPatch) -> ColdSite:
+    site = ColdSite()
+
+    def build_mover(replica: Replica, statements: Any) -> Any:
+        site.replicas = [other for other in site.replicas if other.identity.group != replica.identity.group] + [replica]
+        return mover.build_history_mover(replica, statements)
+
+    monkeypatch.setattr(cold_storage, "open_object_store", lambda _: site.objects)
+    monkeypatch.setattr(node_module, "build_history_mover", build_mover)
+    monkeypatch.setattr(mover, "POLL_INTERVAL_S", 0.02)
+    return site
+
+
+def with_cold(config: ClusterConfig, **settings: Any) -> ClusterConfig:
+    return msgspec.structs.replace(config, cold_history=ColdHistoryConfig("memory", **EAGER | settings))
+
+
+async def post_old_transfer(node: Node) -> None:
+    await node.make_accounts(ALICE, BOB)
+    await node.post(OLD)
+    await node.post(transfer(11, ALICE, BOB))
+
+
+@pytest.mark.parametrize("behavior", ["fails", "stalls", "lies", "forgets"])
+async def test_only_requests_for_cold_transfers_fail(site: ColdSite, tmp_path: Path, behavior: Behavior) -> None:
+    async with site.node_with_old_transfer(tmp_path, behavior, read_timeout_ms=500) as node:
+        for request in (
+            lambda: node.post(OLD),
+            lambda: node.post(transfer(12, ALICE, BOB, kind=TransferKind.TRANSFER_KIND_REVERSE, followed=OLD.id)),
+            lambda: node.posting.GetTransfers(GetTransfersRequest(ids=[OLD.id])),
+            lambda: node.posting.ListEntries(ListEntriesRequest(account=BOB)),
+        ):
+            with pytest.raises(grpc.aio.AioRpcError) as failure:
+                await request()
+            fault = fault_from_rpc_error(failure.value)
+            assert fault and fault.reason == Reason.COLD_HISTORY_UNAVAILABLE and ".zst" in fault.message
+        shared = PostTransfersRequest(transfers=[OLD, transfer(13, ALICE, BOB), transfer(11, ALICE, BOB)], shared=True)
+        cold, *hot = (await node.posting.PostTransfers(shared)).results
+        assert (fault := fault_from_status(cold.fault)) and fault.reason == Reason.COLD_HISTORY_UNAVAILABLE
+        assert [(result.outcome, result.replayed) for result in hot] == [
+            (Outcome.POSTED, False),
+            (Outcome.POSTED, True),
+        ]
+        assert [result.replayed for result in await node.make_accounts(ALICE)] == [True]
+        async with AsyncClient(node.address) as client:
+            assert (await client.account(BOB)).ledger == 1
+            retry = asyncio.ensure_future(client.post(ALICE, BOB, 70, ledger=1, id=OLD.id, timeout_s=WAIT_S_MAX))
+            reads = site.objects.reads
+            await until(lambda: site.objects.reads > reads, "the retry reaches cold storage")
+            site.objects.repair()
+            assert (await retry).replayed
+            assert (await client.balance(BOB)).credits_posted == 72
+
+
+async def test_payments_pass_a_retry_and_a_lookup_that_wait_for_cold_storage(site: ColdSite, tmp_path: Path) -> None:
+    async with site.node_with_old_transfer(tmp_path, "stalls", read_timeout_ms=60_000) as node:
+        reads = site.objects.reads
+        waiting = asyncio.gather(node.post(OLD), node.posting.GetTransfers(GetTransfersRequest(ids=[OLD.id])))
+        await until(lambda: site.objects.reads >= reads + 2, "both requests reach cold storage")
+        assert (await node.post(transfer(12, ALICE, BOB)))[0].outcome == Outcome.POSTED
+        assert not waiting.done()
+        site.objects.repair()
+        (retry,), lookup = await waiting
+        assert retry.replayed and lookup.transfers[0].stored.transfer.amount.low == 70
+
+
+async def test_a_release_waits_for_a_request_that_was_checked_before_the_move(site: ColdSite, tmp_path: Path) -> None:
+    site.objects.behavior = "stalls"
+    async with running_node(with_cold(cluster(tmp_path))) as node:
+        await post_old_transfer(node)
+        batcher, catalog = site.replicas[0].batcher, site.replicas[0].machine.store.cold
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(batcher._transfers, "next_record", lambda: None)
+            retry = asyncio.create_task(node.post(OLD))
+            await until(lambda: batcher.waiting_rows > 0, "the retry is queued")
+            site.objects.repair()
+            await until(lambda: catalog.saved_state.end.position == 4, "the move is saved")
+            assert not catalog.state.released.position
+        batcher._pump_soon()
+        assert (await retry)[0].replayed
+        await site.until_dropped()
+
+
+async def test_nothing_moves_while_a_backup_of_an_earlier_release_runs(site: ColdSite, tmp_path: Path) -> None:
+    async with running_node(with_cold(cluster(tmp_path))) as node:
+        note_backup_release(replica := site.replicas[0], 5)
+        await post_old_transfer(node)
+        storage = replica.machine.store.cold_storage
+        assert storage is not None
+        await until(lambda: "a backup of an earlier release" in str(storage.problems), "the move is delayed")
+        assert not site.objects.objects
+        replica.backup_without_cold_until_s = 0
+        await site.until_dropped()
+
+
+async def test_young_history_moves_only_beyond_the_row_limit(site: ColdSite, tmp_path: Path) -> None:
+    async with running_node(with_cold(cluster(tmp_path), hot_days=1, hot_rows_max=2)) as node:
+        await post_old_transfer(node)
+        catalog = site.replicas[0].machine.store.cold
+        await until(lambda: catalog.hot_start.position >= 3, "the accounts are dropped")
+        assert catalog.state.end.position == 3
+
+
+async def test_two_groups_respond_the_same_after_their_history_has_moved(site: ColdSite, tmp_path: Path) -> None:
+    async def read_all(client: AsyncClient) -> list[Any]:
+        return [
+            [*await client.transfers([payment.id for payment in payments])],
+            [(await client.history(payment.id)).events for payment in payments],
+            [[entry async for entry in client.statement(account)] for account in accounts],
+            [found async for found in client.find_transfers(account=near)],
+            [found async for found in client.find_transfers(reference=identity(7))],
+            await site_cluster.command("events", "--json"),
+            await site_cluster.command("settings", "--json"),
+        ]
+
+    config = two_groups(tmp_path)
+    async with running(config) as site_cluster, AsyncClient(site_cluster.node.address) as client:
+        payer, near, far, other = accounts = [*site_cluster.accounts(0, 2), *site_cluster.accounts(1, 2)]
+        await site_cluster.node.make_accounts(*accounts)
+        payments = [
+            site_cluster.pay(payer, payee, 50, kind=kind, reference=identity(7))
+            for kind in (TransferKind.TRANSFER_KIND_POST, TransferKind.TRANSFER_KIND_RESERVE)
+            for payee in (near, far)
+        ]
+        await site_cluster.post(*payments)
+        await client.balances(accounts)
+        await site_cluster.post(site_cluster.pay(payer, near), site_cluster.pay(far, other))
+        expected = await read_all(client)
+    async with running(with_cold(config)) as site_cluster, AsyncClient(site_cluster.node.address) as client:
+        await site.until_dropped()
+        assert await read_all(client) == expected
+        assert all(result.replayed for result in await site_cluster.node.post(*payments))
+        for payment in payments:
+            follow = client.reverse if payment.kind == TransferKind.TRANSFER_KIND_POST else client.commit
+            assert (await follow(payment.id, payer, payment.credit_account, 20, ledger=1)).posted
+        assert await site_cluster.balance(payer) == -101
+
+
+async def test_damage_is_reported_without_a_request_until_it_is_repaired(
+    site: ColdSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mover, "SCRUB_INTERVAL_S", 0.02)
+    async with running(with_cold(two_groups(tmp_path))) as site_cluster:
+        await site_cluster.node.make_accounts(*site_cluster.accounts(1))
+        await site.until_dropped()
+        site.objects.behavior, address = "lies", str(site_cluster.config.groups[1].replicas[0].metrics)
+        await wait_for_metric([address], "cold_failing", 1)
+        assert await read_metric(address, "cold_damaged_objects") == 1
+        assert min(site.objects.objects) in await site_cluster.command(
+            *advised("ColdStorageFailing", "ColdHistoryDamaged")
+        )
+        site.objects.repair()
+        storage = site.replicas[1].machine.store.cold_storage
+        await until(lambda: storage is not None and not (storage.problems or storage.damaged_chunks), "the alerts end")

@@ -1,0 +1,95 @@
+"""Tests that balances computed from carried totals are exact, and that hot times need no cold storage."""
+
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from engine.core.records import RECORD_DTYPE, Kind
+from engine.exit_codes import EngineStopped
+from engine.storage.state_machine import StateMachine
+from engine.storage.verify.verify import verify
+from engine.storage.views.query_types import StatementBasis
+from engine.storage.views.views import Views
+from tests.support.cold_history import WAIT_S_MAX, MemoryObjects, move_history
+from tests.support.step_histories import opened_group, world
+from tests.support.storage_histories import GENESIS_NS, TINY, apply_all, number_id, opened, record_of, settings_record
+from tests.support.views import covering, lines_of, posted, views_of
+
+ACCOUNTS = [number_id(number) for number in range(1, 41)]
+RECORDS, ROWS = 40, 100
+
+
+def post_history(machine: StateMachine) -> None:
+    """Post amounts that need carries, from one busy account to quiet ones. Some transfers are backdated."""
+    rng, accounts = np.random.default_rng(1), np.zeros(len(ACCOUNTS), RECORD_DTYPE)
+    accounts["id"], accounts["kind"], accounts["ledger"] = ACCOUNTS, Kind.CREATE_ACCOUNT, 1
+    apply_all(machine, [settings_record(), record_of(accounts, GENESIS_NS)])
+    for number in range(1, RECORDS + 1):
+        rows = np.zeros(ROWS, RECORD_DTYPE)
+        rows["id"], rows["kind"], rows["ledger"] = [rng.bytes(16) for _ in rows], Kind.POST, 1
+        rows["debit"], rows["credit"] = ACCOUNTS[0], accounts["id"][rng.integers(1, len(ACCOUNTS), ROWS)]
+        rows["amount_low"], rows["amount_high"] = rng.integers(1, 1 << 64, ROWS, np.uint64), 1
+        rows["effective_at"][:3] = GENESIS_NS + rng.integers(1, 1000 * number, 3)
+        apply_all(machine, [record_of(rows, GENESIS_NS + 1000 * number)])
+
+
+def carry_past(views: Views, position: int) -> None:
+    deadline_s = time.monotonic() + WAIT_S_MAX
+    while not views.store_past(position):
+        assert time.monotonic() < deadline_s and views.failure is None
+        time.sleep(0.01)
+
+
+@pytest.mark.parametrize("cold_end", [1500, 3800])
+def test_balances_are_exact_and_hot_times_read_no_cold_row(tmp_path: Path, cold_end: int) -> None:
+    objects = MemoryObjects()
+    with opened(tmp_path, TINY._replace(cold_storage=objects.connect(cache_bytes_max=1 << 20))) as machine:
+        post_history(machine)
+        lines = {
+            (account, basis): lines_of(machine, account, basis) for account in ACCOUNTS[:4] for basis in StatementBasis
+        }
+        with views_of(machine, tmp_path / "views", 600) as views:
+            carry_past(covering(views, machine), cold_end)
+            move_history(machine, cold_end)
+            for number in reversed(range(RECORDS + 2)):
+                objects.behavior, time_ns = (
+                    "fails" if number >= cold_end // ROWS else "works",
+                    GENESIS_NS + 1000 * number + 30,
+                )
+                for (account, basis), own_lines in lines.items():
+                    balance = views.balance_at(account, basis, time_ns)
+                    assert balance and balance[0] == posted([line for line in own_lines if line[0] <= time_ns])
+        verify_storage = machine.store.cold_storage
+    assert verify(tmp_path, outcomes=False, cold_storage=verify_storage).views_position
+
+
+def test_balances_with_entries_that_other_groups_decided_stay_the_same(tmp_path: Path) -> None:
+    with (
+        world(tmp_path, 1, 150, sends_runs=True) as history,
+        opened_group(tmp_path / "cold", 0, TINY._replace(cold_storage=MemoryObjects().connect())) as machine,
+        views_of(history.machines[0], tmp_path / "hot-views", 40) as hot_views,
+    ):
+        for transaction in history.machines[0].list_open_transactions(-1, 1000):
+            history.recover(0, transaction.stored_state)
+        apply_all(machine, [logged.record for logged in history.logs[0]])
+        times = machine.store.journal.rows_with_booking_times(np.arange(machine.head.next_position, dtype=np.uint64))
+        covering(hot_views, history.machines[0])
+        with views_of(machine, tmp_path / "cold-views", 40) as views:
+            carry_past(covering(views, machine), machine.head.next_position - 1)
+            move_history(machine, chunk_bytes=1 << 16)
+            for time_ns in times[::5, 13].tolist():
+                for query in ((account, basis, time_ns) for account in history.accounts[0] for basis in StatementBasis):
+                    balance, expected = views.balance_at(*query), hot_views.balance_at(*query)
+                    assert balance and expected and balance[0] == expected[0]
+
+
+def test_verify_finds_wrong_totals(tmp_path: Path) -> None:
+    with opened(tmp_path, TINY._replace(cold_storage=MemoryObjects().connect())) as machine:
+        post_history(machine)
+        with views_of(machine, tmp_path / "views", 600) as views:
+            carry_past(covering(views, machine), end := machine.head.next_position - 1)
+            views._store.write_totals(end + 1, np.ones((len(ACCOUNTS), 4), np.uint64), 0)
+    with pytest.raises(EngineStopped, match="carry other totals"):
+        verify(tmp_path, outcomes=False)
